@@ -10,19 +10,23 @@ use std::fmt::Write;
 ///
 /// # Panics
 /// If the output differs from `expected`.
-pub(crate) fn check(wanted: &str, mut answer: impl FnMut(&str) -> Vec<String>) {
-    let mut said = Vec::new();
-    for case in wanted.trim_end().split("\n\n") {
+pub(crate) fn check(expected: &str, mut respond: impl FnMut(&str) -> Vec<String>) {
+    let mut actual = Vec::new();
+    for case in expected.trim_end().split("\n\n") {
         let input = case.split("\n----").next().expect("a case begins with its input");
         let mut text = format!("{input}\n----");
-        let asked = input.lines().filter(|line| !line.starts_with('#'));
-        for line in asked.flat_map(&mut answer) {
+        let commands = input.lines().filter(|line| !line.starts_with('#'));
+        for line in commands.flat_map(&mut respond) {
             write!(text, "\n{line}").expect("writing to a String cannot fail");
         }
-        said.push(text);
+        actual.push(text);
     }
-    let said = said.join("\n\n") + "\n";
-    let other = (1..).zip(said.lines().zip(wanted.lines())).find(|(_, (said, wanted))| said != wanted);
-    assert!(said == wanted, "output differs from the golden file; first difference (line, (actual, expected)): {other:?}; full \
-         output:\n{said}");
+    let actual = actual.join("\n\n") + "\n";
+    let first_difference =
+        (1..).zip(actual.lines().zip(expected.lines())).find(|(_, (actual, expected))| actual != expected);
+    assert!(
+        actual == expected,
+        "output differs from the golden file; first difference (line, (actual, expected)): {first_difference:?}; full \
+         output:\n{actual}"
+    );
 }

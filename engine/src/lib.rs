@@ -27,7 +27,6 @@ macro_rules! planted {
     };
 }
 
-pub mod accounts;
 pub mod controller;
 pub mod coordinator;
 pub mod fetching;
@@ -38,6 +37,7 @@ pub mod io;
 pub mod limits;
 pub mod link;
 pub mod log;
+pub mod memory;
 pub mod metadata;
 pub mod node;
 #[cfg(feature = "planted")]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Minimum memory per core, in bytes. With this much, the budget for ordinary requests fits the largest such request,
 /// which holds one batch of the default maximum size.
-pub const LEAST_MEMORY_PER_CORE: u64 = 32 << 20;
+pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 
 /// Measured memory of an idle partition in bytes, including its part of the metadata images. A core with 1 GiB fits
 /// 67,000 partitions.
@@ -12,7 +12,7 @@ pub(crate) const PARTITION_BYTES: usize = 2_750;
 
 /// Configs, ACLs, quotas and credentials may use the broker's memory divided by this number; 1 GiB allows 130,000
 /// entries. They are not charged to a core, but use the part of `--memory` left to the process.
-pub(crate) const SETTINGS_PART: u64 = 16;
+pub(crate) const SETTINGS_MEMORY_DIVISOR: u64 = 16;
 
 /// The part of a broker's partition limit reserved for internal topics, which groups and transactions require.
 pub(crate) const INTERNAL_PARTITIONS: usize = 200;
@@ -23,7 +23,7 @@ pub(crate) const GROUPS_IN_FLIGHT: usize = 8;
 
 /// Size in bytes at which a commit group is full. Larger groups hold memory longer and gain no throughput, because the
 /// device saturates at 256 KiB. A larger batch forms a group of its own.
-pub(crate) const GROUP_BYTES: usize = 1 << 20;
+pub(crate) const COMMIT_GROUP_BYTES: usize = 1 << 20;
 
 /// The number of files in a journal. Journal space is recycled one file at a time.
 pub const JOURNAL_FILES: usize = 8;
@@ -33,11 +33,11 @@ pub(crate) const JOURNAL_FILE_STEP: u64 = 64 << 10;
 
 /// Minimum journal size per shard, in bytes. Its files must fit a batch of the default maximum size (see
 /// [`max_ordinary_batch_bytes`]).
-pub const SMALLEST_JOURNAL: u64 = JOURNAL_FILES as u64 * (4 << 20);
+pub const MIN_JOURNAL_BYTES: u64 = JOURNAL_FILES as u64 * (4 << 20);
 
 /// Returns the size of the largest batch stored in ordinary journal files of `file_bytes`: half a file, so that a file
 /// switch never wastes more than that. A larger batch gets a dedicated file.
-pub(crate) const fn largest_batch(file_bytes: u64) -> usize {
+pub(crate) const fn max_ordinary_batch_bytes(file_bytes: u64) -> usize {
     (file_bytes / 2) as usize
 }
 
@@ -60,11 +60,11 @@ pub(crate) const DRAIN_BYTES: usize = 512 << 10;
 
 /// How many times a small log's undrained data is copied forward in the journal before it is written to a segment.
 /// Prevents copying an idle partition forever.
-pub(crate) const COPIES_FORWARD: u32 = 2;
+pub(crate) const MAX_FORWARD_COPIES: u32 = 2;
 
 /// Maximum number of small logs drained per checkpoint for having reached `MAX_FORWARD_COPIES`. Each one costs files
 /// and flushes.
-pub(crate) const SEGMENTS_OF_IDLE_LOGS: usize = 256;
+pub(crate) const MAX_IDLE_DRAINS_PER_CHECKPOINT: usize = 256;
 
 /// Connection limit per core. Each connection has a read in flight. The core's io_uring is sized for somewhat more,
 /// because connections are assigned round-robin and may close unevenly.
@@ -78,11 +78,11 @@ pub const TLS_CONNECTION_BYTES: usize = 32 << 10;
 
 /// Tail cache buffers examined for eviction after each durable commit group: enough to keep up with appends, yet cheap
 /// when most buffers are pinned.
-pub(crate) const TAIL_BUFFERS_AT_ONCE: usize = 64;
+pub(crate) const TAIL_EVICTION_BATCH: usize = 64;
 
 /// The tail cache may also use the unused memory of other classes, divided by this number. The remainder serves new
 /// reservations until the cache has shrunk, which takes at most one commit group.
-pub(crate) const IDLE_PART_OF_TAILS: usize = 2;
+pub(crate) const TAIL_IDLE_MEMORY_DIVISOR: usize = 2;
 
 /// A core's buffer pool may retain the core's memory divided by this number.
 pub(crate) const POOL_SHARE: u64 = 16;
@@ -93,7 +93,7 @@ pub(crate) const POOL_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of segment rolls after which one drain ignores `segment.ms` and `segment.index.bytes`; the next drain
 /// honors them again. Both settings can demand a roll per batch, and each roll costs files and flushes that can stall
 /// all producers on the core.
-pub(crate) const EARLY_ROLLS: usize = 16;
+pub(crate) const MAX_EARLY_ROLLS: usize = 16;
 
 /// Maximum bytes in one segment write, unless a single batch is larger.
 pub(crate) const SEGMENT_WRITE_BYTES: usize = 1 << 20;
@@ -104,20 +104,20 @@ pub(crate) const EXTENT_BYTES: usize = 64 << 10;
 
 /// Journal capacity in bytes needed for the extents of one segment write. Two adjacent extents together exceed
 /// [`EXTENT_BYTES`], so there are at most 33, of 85 bytes each.
-pub(crate) const EXTENTS_ROOM: usize = 4 << 10;
+pub(crate) const EXTENTS_JOURNAL_BYTES: usize = 4 << 10;
 
 /// Size in bytes at which a partition's journal bypass queue is full and appends wait.
 pub(crate) const DIRECT_QUEUE_BYTES: usize = 4 << 20;
 
 /// Maximum number of partitions that one core drains concurrently.
-pub(crate) const DRAINS_AT_ONCE: usize = 8;
+pub(crate) const MAX_CONCURRENT_DRAINS: usize = 8;
 
 /// Maximum number of segments that one core flushes concurrently. The file system batches concurrent flushes, so
 /// checkpointing a thousand partitions takes only tens of commits.
-pub(crate) const FLUSHES_AT_ONCE: usize = 32;
+pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 32;
 
 /// Maximum bytes of batches under one checksum in the offset index. A larger batch forms a checksum range of its own.
-pub(crate) const RUN_BYTES: usize = 64 << 10;
+pub(crate) const CHECKSUM_RANGE_BYTES: usize = 64 << 10;
 
 /// Maximum bytes read from one partition's segment at a time, unless a single batch is larger.
 pub(crate) const DISK_READ_BYTES: usize = 1 << 20;
@@ -134,10 +134,10 @@ pub(crate) const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
 
 /// Lower limit on the decompressed batch size that compaction can process, in bytes. The actual limit depends on
 /// memory, and larger batches are left uncompacted.
-pub(crate) const LEAST_CLEANED_BATCH_BYTES: usize = 8 << 20;
+pub(crate) const MIN_CLEANED_BATCH_BYTES: usize = 8 << 20;
 
 /// Upper limit on the decompressed batch size that compaction processes, in bytes, regardless of memory.
-pub(crate) const MOST_CLEANED_BATCH_BYTES: usize = 64 << 20;
+pub(crate) const MAX_CLEANED_BATCH_BYTES: usize = 64 << 20;
 
 /// The step in bytes by which a segment file is preallocated (`fallocate`), outside the acknowledgement path. Smaller
 /// files double in size instead.
@@ -145,19 +145,19 @@ pub(crate) const SEGMENT_STEP: u64 = 1 << 20;
 
 /// Returns the free space below which a disk of `bytes` counts as full for producers. The margin is for draining the
 /// journal and for the broker's own records.
-pub(crate) fn full_below(bytes: u64) -> u64 {
+pub(crate) fn disk_full_threshold(bytes: u64) -> u64 {
     (256 << 20).min(bytes / 50)
 }
 
 /// The initial disk allocation of a segment file, in bytes.
-pub(crate) const SMALLEST_SEGMENT: u64 = 16 << 10;
+pub(crate) const MIN_SEGMENT_ALLOCATION: u64 = 16 << 10;
 
 /// Maximum number of sealed segments whose offset indexes one core caches.
 pub(crate) const CACHED_INDEXES: usize = 256;
 
 /// File descriptors reserved for uses other than logs and connections: io_uring instances, eventfds, standard streams
 /// and directory listings. Counted once for the process and once per core.
-pub const OWN_DESCRIPTORS: usize = 16;
+pub const RUNTIME_DESCRIPTORS: usize = 16;
 
 /// Returns the share of the process's `descriptors` reserved for logs: half. An excess connection only waits for
 /// another to close, whereas a log that cannot open a file must reject writes.
@@ -167,7 +167,7 @@ pub const fn log_descriptors(descriptors: usize) -> usize {
 
 /// Returns the maximum number of not yet identified connections on the inter-node port, given the process's file
 /// descriptor limit.
-pub fn most_strangers(descriptors: usize) -> usize {
+pub fn max_unauthenticated_peers(descriptors: usize) -> usize {
     (descriptors / 64).clamp(4, 64)
 }
 
@@ -203,8 +203,8 @@ pub(crate) fn segment_descriptors(descriptors: Option<usize>, shards: usize) -> 
         active: (share / 4).max(1),
         cached: (share / 8).clamp(1, CACHED_INDEXES),
         reads: (share / 16).max(1),
-        drains: (share / 16).clamp(1, DRAINS_AT_ONCE),
-        flushes: (share / 8).clamp(1, FLUSHES_AT_ONCE),
+        drains: (share / 16).clamp(1, MAX_CONCURRENT_DRAINS),
+        flushes: (share / 8).clamp(1, MAX_CONCURRENT_FLUSHES),
     }
 }
 
@@ -218,17 +218,17 @@ pub(crate) const COORDINATOR_SNAPSHOT_BYTES: u64 = 1 << 20;
 
 /// Bytes of records written in one step of a coordinator snapshot. Less than [`COORDINATOR_BATCH_BYTES`], so that a
 /// step is normally one batch.
-pub(crate) const COORDINATOR_PIECE_BYTES: usize = 48 << 10;
+pub(crate) const SNAPSHOT_STEP_BYTES: usize = 48 << 10;
 
 /// Offsets, members or transactional ids visited in one step of a coordinator snapshot: about a millisecond of work.
-pub(crate) const COORDINATOR_PIECE_LOOKS: usize = 4_096;
+pub(crate) const SNAPSHOT_STEP_ITEMS: usize = 4_096;
 
 /// Bytes of a coordinator's log held in memory at a time while its state is loaded.
 pub(crate) const COORDINATOR_LOAD_BYTES: usize = 1 << 20;
 
 /// Regular expressions that a core matches against topic names concurrently, so that an expensive one delays few
 /// others. Each may take 16 MiB when compiled.
-pub(crate) const LOOK_UPS_AT_ONCE: usize = 3;
+pub(crate) const MAX_CONCURRENT_REGEX_LOOKUPS: usize = 3;
 
 /// Maximum total size in bytes of the offsets that one request asks for by name. No real client needs this much, but a
 /// request that repeats one partition could otherwise exhaust memory.
@@ -239,7 +239,7 @@ pub const NAMED_OFFSETS_BYTES: usize = 64 << 20;
 pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 400;
 
 /// Memory charged per group member in bytes, in addition to twice the size of its ids, protocols and assignment.
-pub(crate) const KEPT_OF_MEMBER_BYTES: usize = 800;
+pub(crate) const MEMBER_OVERHEAD_BYTES: usize = 800;
 
 /// Memory charged for each topic in which a group has committed offsets, in bytes, in addition to twice the size of the
 /// offset records.
@@ -257,11 +257,11 @@ pub(crate) const PRODUCER_BYTES: usize = 400;
 pub(crate) const PRODUCER_COPY_BYTES: usize = 256;
 
 /// Idle producers expired in one step: about a millisecond of work.
-pub(crate) const PRODUCERS_FORGOTTEN_AT_ONCE: usize = 4_096;
+pub(crate) const PRODUCER_EXPIRY_BATCH: usize = 4_096;
 
 /// Memory charged for remembering that a producer asked to open a transaction in a partition or had a batch rejected,
 /// in bytes.
-pub(crate) const PRODUCER_NOTE_BYTES: usize = 200;
+pub(crate) const PRODUCER_ADMISSION_BYTES: usize = 200;
 
 /// Measured memory per partition of a fetch session in bytes, excluding the topic name.
 pub(crate) const FETCH_SESSION_PARTITION_BYTES: usize = 256;
@@ -277,12 +277,12 @@ pub const WAITER_BYTES: usize = 450;
 pub(crate) const SHARE_COORDINATOR_RETRY: Duration = Duration::from_millis(50);
 
 /// How long a share partition's leader retries its share coordinator before returning an error to the group's members.
-pub(crate) const SHARE_COORDINATOR_PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const SHARE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of same-state offset ranges in a share partition, at on the order of a hundred bytes each.
 /// Acknowledgements that would fragment it further are rejected. The maximum `group.share.partition.max.record.locks`
 /// leads to 10,000 ranges, unless batches hold far more records than that.
-pub(crate) const SHARE_PIECES: usize = 20_000;
+pub(crate) const MAX_SHARE_RANGES: usize = 20_000;
 
 /// Maximum number of state batches (same-state offset ranges, 20 bytes each) persisted for a share partition. Its
 /// snapshot must fit in one batch of the smallest journal (see [`MIN_JOURNAL_BYTES`]). The leader has at most
@@ -293,24 +293,24 @@ pub(crate) const SHARE_STATE_BATCHES: usize = 40_000;
 pub(crate) const SHARE_STATE_BYTES: usize = 200;
 
 /// Upper limit on the size of one share partition's persisted state in bytes: 24 per state batch, plus the group id.
-pub(crate) const LARGEST_SHARE_STATE_BYTES: usize = 24 * SHARE_STATE_BATCHES + (64 << 10);
+pub(crate) const MAX_SHARE_STATE_BYTES: usize = 24 * SHARE_STATE_BATCHES + (64 << 10);
 
 /// Maximum number of individually released records that a share group member acquires from one range at a time, unless
 /// it asked for more.
-pub(crate) const SHARE_SINGLES_AT_ONCE: i64 = 10_000;
+pub(crate) const SHARE_REDELIVERY_BATCH: i64 = 10_000;
 
 /// Maximum number of share partition states fetched concurrently for one request.
-pub(crate) const SHARE_STATES_AT_ONCE: usize = 1_000;
+pub(crate) const MAX_CONCURRENT_SHARE_STATES: usize = 1_000;
 
 /// How long a share partition's load failure is remembered. After that, the next request loads it again.
-pub(crate) const SHARE_FAILED: Duration = Duration::from_secs(5);
+pub(crate) const SHARE_LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Idle time after which a share partition without acquired records is evicted from memory. It takes about a hundred
 /// bytes, plus as much for each in-flight offset range.
-pub(crate) const SHARE_IDLE: Duration = Duration::from_secs(600);
+pub(crate) const SHARE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often idle and failed share partitions are checked for eviction.
-pub(crate) const SHARE_LOOK_AROUND: Duration = Duration::from_secs(5);
+pub(crate) const SHARE_EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Memory limit in bytes for compiling and matching a client's regular expression, held for one pass over the names. An
 /// alternation of names as long as the protocol's longest string needs a quarter of it, even if case-insensitive.
@@ -322,6 +322,6 @@ pub const PATTERN_TIME: Duration = Duration::from_secs(2);
 
 /// Returns true if an offset or sequence number is in `0..2^62`, so that adding to it cannot overflow. Counting that
 /// far takes 146 years at a billion per second, so a file with any other value is corrupt even if its checksum matches.
-pub(crate) fn is_reachable(count: impl TryInto<u64>) -> bool {
+pub(crate) fn is_plausible_count(count: impl TryInto<u64>) -> bool {
     count.try_into().is_ok_and(|count| count < 1 << 62)
 }

@@ -32,7 +32,7 @@ pub enum Bug {
     RebuildMixed,
     /// A rebuilt replica does not inherit the offset up to which its leader has removed tombstones
     /// (`gone-not-inherited`).
-    GoneNotInherited,
+    TombstoneRemovalNotInherited,
     /// A rebuild that continues as a catch-up keeps its `settled` offset, below which tombstones are known to be fully
     /// applied (`settled-kept`).
     SettledKept,
@@ -64,16 +64,16 @@ pub enum Bug {
     RepeatsEndedTransaction,
     /// A transaction coordinator reports that a producer has no transaction, without verifying that it is still the
     /// coordinator.
-    DeposedCoordinatorRefuses,
+    DeposedCoordinatorRejects,
     /// Keep-alives that were queued while the process was paused are treated as fresh.
     WaitingKeepAliveCounts,
     /// A replica keeps its compacted log after an unclean leader election (compaction K10: it must restart with an
     /// empty log).
     HolesKeptAcrossUnclean,
     /// An acks=all request is acknowledged as soon as the leader has the batch.
-    AcknowledgesAlone,
+    AcknowledgesWithoutFollowers,
     /// The controller executes a retried request a second time.
-    AskedTwice,
+    RetryExecutedTwice,
     /// A journal commit group is written without being flushed.
     WriteWithoutFlush,
     /// A journal commit group is treated as durable although an earlier one is not.
@@ -99,9 +99,9 @@ pub enum Bug {
     /// Consumers can read up to the log end offset instead of the high watermark.
     HighWatermarkIsLogEnd,
     /// A duplicate batch is acknowledged before the original is durable.
-    DuplicateAnsweredEarly,
+    DuplicateAcknowledgedEarly,
     /// A checkpoint's producer state includes batches beyond the checkpoint's log end offset.
-    SnapshotHoldsCutOffBatch,
+    SnapshotHoldsBatchPastEnd,
     /// A producer id is handed out before the allocation of its id block is durable.
     ProducerIdReused,
     /// The journal references batches in a segment before they are flushed.
@@ -111,7 +111,7 @@ pub enum Bug {
     /// Offset commits from a stale group generation are accepted.
     FencedGenerationCommits,
     /// A coordinator responds before its state change is durable.
-    CoordinatorAnswersEarly,
+    CoordinatorRespondsEarly,
     /// A partition accepts a transaction marker with a stale epoch.
     MarkerOfPreviousEpochAccepted,
     /// The last stable offset passes an open transaction.
@@ -143,39 +143,39 @@ pub enum Bug {
     /// If a crash during a move leaves two directories for a log, startup picks the old one.
     OlderDirectoryWins,
     /// Journal replay ignores a truncation and restores the truncated records.
-    CutForgottenByReplay,
+    TruncationForgottenByReplay,
     /// A truncation removes the whole checksum range that contains the truncation offset.
-    CutForgetsRestOfRun,
+    TruncationDropsWholeRange,
     /// Producer state is not rolled back after a truncation.
-    CutKeepsProducers,
+    TruncationKeepsProducers,
     /// A checkpoint does not record which truncation its segments reflect (`no-cut-in-checkpoint` in the `truncation`
     /// model).
-    NoCutInCheckpoint,
+    NoTruncationInCheckpoint,
     /// Journal replay skips everything written before the last truncation (`older-cut-dropped`).
-    OlderCutDropped,
+    OlderTruncationDropped,
     /// Journal replay skips everything written before the truncation that the checkpoint records
     /// (`checkpoint-cut-enough`).
-    CheckpointCutEnough,
+    CheckpointTruncationEnough,
     /// Appends after a truncation are treated as if they had the previous truncation count (`append-keeps-cut`).
-    AppendKeepsCut,
+    AppendKeepsTruncationCount,
     /// A truncation is ignored if its commit group is corrupt (`lost-cut-ignored`).
-    LostCutIgnored,
+    LostTruncationIgnored,
     /// Recovery does not apply truncations made since the checkpoint to the segments (`no-cut-at-recovery`).
-    NoCutAtRecovery,
+    NoTruncationAtRecovery,
     /// Segment files are truncated before the truncation is in the journal (`segments-cut-early`).
-    SegmentsCutEarly,
+    SegmentsTruncatedEarly,
     /// A truncation takes effect before it is durable (`recycled-by-undurable-cut`).
-    CutCountsBeforeDurable,
+    TruncationCountsBeforeDurable,
     /// A checkpoint records a truncation that its segments do not reflect (`checkpoint-before-cut`,
     /// `checkpoint-mixed`).
-    CheckpointBeforeCut,
+    CheckpointBeforeTruncation,
     /// A journal file that contains a truncation is recycled before a checkpoint records the truncation
     /// (`cut-recycled-early`).
-    CutRecycledEarly,
+    TruncationRecycledEarly,
     /// A log protects only the journal file that contains its end from being recycled (`recycled-by-end`).
     RecycledByEnd,
     /// Journal entries from an earlier owner epoch are replayed (`ownership-ignored`).
-    OwnershipIgnored,
+    OwnerEpochIgnored,
     /// A log moves to another journal without the records that are not yet in a segment (`move-undrained`).
     TakenOverWithoutCopy,
     /// The surviving part of a truncated checksum range is journaled in a different commit group than the truncation
@@ -185,7 +185,7 @@ pub enum Bug {
     /// model).
     HolesAfterThePass,
     /// Compaction drops unreadable records (`clean-over-damage`).
-    CleanOverDamage,
+    CleanOverCorruption,
     /// Compaction can remove a tombstone before all the values that it deletes (`settled-early`).
     SettledEarly,
     /// Compaction processes records beyond the last stable offset (`clean-above-hw`).
@@ -193,7 +193,7 @@ pub enum Bug {
     /// Compaction renumbers records to close offset gaps (`offsets-changed`).
     OffsetsChanged,
     /// A checkpoint does not record the offset up to which tombstones have been removed (`gone-not-durable`).
-    GoneNotDurable,
+    TombstoneRemovalNotDurable,
     /// Removing an abort marker is not tracked like removing a tombstone (`abort-not-counted`).
     AbortNotCounted,
     /// Removing a commit marker is tracked like removing a tombstone (`markers-in-d`).
@@ -227,11 +227,11 @@ pub enum Bug {
     /// The tail cache retains data of deleted topics.
     RemovedTopicKeepsTail,
     /// Long-running work never yields to other tasks.
-    LongWorkInOneTurn,
+    LongWorkNeverYields,
     /// Running out of memory during a journal write is treated as a fatal disk failure.
-    LackEndsJournal,
+    ExhaustionFailsJournal,
     /// A read silently skips a corrupt checksum range.
-    ReaderPassesOverDamage,
+    ReaderSkipsCorruption,
     /// A request reserves memory for its declared size, including memory needed by small requests, and is never
     /// evicted.
     ReservedByAnnouncement,
@@ -246,9 +246,9 @@ pub enum Bug {
     /// Startup does not reserve disk space for the next startup.
     StartKeepsNoReserve,
     /// Files written by an interrupted startup are kept, so the next startup needs as much disk space again.
-    CutOffStartCounts,
+    InterruptedStartCounts,
     /// Coordinators wait for write capacity before they know whether a request writes anything.
-    RoomBeforeDecision,
+    BackpressureBeforeDecision,
     /// A topic deletion takes effect only after its files are unlinked.
     ChangeWaitsForUnlinks,
     /// Producer state ignores the memory limit.
@@ -256,7 +256,7 @@ pub enum Bug {
     /// Fetch sessions ignore the memory limit.
     SessionsWithoutBound,
     /// Records read for responses ignore the memory limit.
-    AnswersWithoutBound,
+    ResponsesWithoutBound,
     /// Startup does not create a larger journal file for a batch that exceeds the normal file size.
     LargeBatchNotAdopted,
     /// A coordinator detects an oversized record only after changing its state, and has to reload the state.
@@ -274,7 +274,7 @@ pub enum Bug {
     /// A follower accepts an append from a stale leader epoch (`zombie-append`).
     ZombieAppend,
     /// A broker stays in the ISR or ELR after restarting with an empty or outdated disk (`blank-disk-stays`).
-    BlankDiskStays,
+    EmptyDiskStays,
     /// A follower matches an append by offset only, ignoring the epoch of the preceding record (`match-offset-only`).
     MatchOffsetOnly,
     /// The ELR is not cleared when the ISR regains its minimum size (`stale-elr`).
@@ -296,7 +296,7 @@ pub enum Bug {
     /// A follower's acknowledgements still count after it restarts (`ack-without-incarnation`).
     AckWithoutIncarnation,
     /// The last ISR member stays electable after restarting with an empty disk (`blank-last-isr-stays`).
-    BlankLastIsrStays,
+    EmptyLastIsrStays,
     /// A broker accepts replicated appends before it has applied its own registration (`unregistered-follows`).
     UnregisteredFollows,
     /// A broker takes on leader and follower roles from metadata that predates its restart
@@ -311,7 +311,7 @@ pub enum Bug {
     /// Leaders are elected only from the ISR, never from the ELR (`elr-never-elected`).
     ElrNeverElected,
     /// A replica outside the ISR and ELR is elected although an ELR member is available.
-    UncleanBesideSeat,
+    UncleanDespiteElr,
     /// An unclean leader election is not recorded as unclean (`unclean-unmarked`).
     UncleanUnmarked,
     /// A replica keeps its high watermark across an unclean leader election (`hw-kept-across-unclean`).
@@ -345,9 +345,9 @@ pub enum Bug {
     HolderAccepts,
     /// Only the node that initiated the bootstrap sends the offer; other nodes do not pass it on
     /// (`founder-alone-offers`).
-    FounderAloneOffers,
+    OnlyInitiatorOffers,
     /// Bootstrap requires only a majority of the listed controllers instead of all (`found-with-majority`).
-    FoundWithMajority,
+    BootstrapWithMajority,
     /// A bootstrap is aborted although it can still reach a majority (`abandon-unchecked`).
     AbandonUnchecked,
     /// Aborting a bootstrap treats an unreachable node's directory as lost (`abandon-without-all-heard`).
@@ -373,28 +373,28 @@ pub enum Bug {
 
 impl Bug {
     /// Bugs in quorum members, planted by the engine's cluster tests.
-    pub const OF_QUORUM: [Bug; 9] = [
+    pub const QUORUM_BUGS: [Bug; 9] = [
         Bug::OlderDiskVotes,
         Bug::AbandonWithEntry,
         Bug::AbandonKeepsDirectory,
         Bug::OfferBeforeDurable,
         Bug::IdentityNotDurable,
-        Bug::AskedTwice,
+        Bug::RetryExecutedTwice,
         Bug::AcknowledgesEntryEarly,
         Bug::DecidesBeforeOwnEntry,
         Bug::RepliesBeforeCommit,
     ];
 
     /// Multi-broker bugs that the server's randomized simulation detects. Its scripted scenarios plant additional ones.
-    pub const OF_CLUSTERS: [Bug; 4] =
-        [Bug::AckPastHole, Bug::RepeatsEndedTransaction, Bug::AcknowledgesAlone, Bug::CatchUpPastTombstones];
+    pub const CLUSTER_BUGS: [Bug; 4] =
+        [Bug::AckPastHole, Bug::RepeatsEndedTransaction, Bug::AcknowledgesWithoutFollowers, Bug::CatchUpPastTombstones];
 
     /// Multi-replica bugs from the `compaction` model that the server's randomized simulation detects.
-    pub const OF_COMPACTED_REPLICAS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
+    pub const COMPACTED_REPLICA_BUGS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
 
     /// Bugs from the `replication` model, planted by the engine's cluster tests.
-    pub const OF_REPLICATION: [Bug; 34] = [
-        Bug::UncleanBesideSeat,
+    pub const REPLICATION_BUGS: [Bug; 34] = [
+        Bug::UncleanDespiteElr,
         Bug::AlterBeforeCommit,
         Bug::ExpandBehindAll,
         Bug::HwOverCommittedIsr,
@@ -403,7 +403,7 @@ impl Bug {
         Bug::ExpandBehindEpochStart,
         Bug::TruncateToHw,
         Bug::ZombieAppend,
-        Bug::BlankDiskStays,
+        Bug::EmptyDiskStays,
         Bug::MatchOffsetOnly,
         Bug::StaleElr,
         Bug::AlterWithoutIncarnation,
@@ -414,7 +414,7 @@ impl Bug {
         Bug::FollowerHwUnmatched,
         Bug::AckUnmatched,
         Bug::AckWithoutIncarnation,
-        Bug::BlankLastIsrStays,
+        Bug::EmptyLastIsrStays,
         Bug::UnregisteredFollows,
         Bug::StaleRegistrationLeads,
         Bug::ShrinkBeforeCommit,
@@ -431,11 +431,11 @@ impl Bug {
     ];
 
     /// Bugs from the bootstrap model, planted by the engine's cluster tests.
-    pub const OF_FOUNDING: [Bug; 10] = [
+    pub const BOOTSTRAP_BUGS: [Bug; 10] = [
         Bug::OneRound,
         Bug::HolderAccepts,
-        Bug::FounderAloneOffers,
-        Bug::FoundWithMajority,
+        Bug::OnlyInitiatorOffers,
+        Bug::BootstrapWithMajority,
         Bug::AbandonUnchecked,
         Bug::AbandonUnheard,
         Bug::StaleHello,
@@ -445,11 +445,11 @@ impl Bug {
     ];
 
     /// Authentication and authorization bugs, planted by the server's security simulation.
-    pub const OF_SECURITY: [Bug; 4] =
+    pub const SECURITY_BUGS: [Bug; 4] =
         [Bug::DenyAfterAllow, Bug::DecisionOutlivesChange, Bug::TokenAfterExpiry, Bug::IdentityOutlivesFailure];
 
     /// Bugs that require retention, compaction, truncation or a log move, planted by the engine's node tests.
-    pub const OF_LOGS: [Bug; 41] = [
+    pub const LOG_BUGS: [Bug; 41] = [
         Bug::StartAheadOfJournal,
         Bug::TombstoneBeforeItsHorizon,
         Bug::CompactedBeforeFlush,
@@ -461,29 +461,29 @@ impl Bug {
         Bug::MoveForgetsTheLatest,
         Bug::MovedBeforeFlush,
         Bug::OlderDirectoryWins,
-        Bug::CutForgottenByReplay,
-        Bug::CutForgetsRestOfRun,
-        Bug::CutKeepsProducers,
-        Bug::NoCutInCheckpoint,
-        Bug::OlderCutDropped,
-        Bug::CheckpointCutEnough,
-        Bug::AppendKeepsCut,
-        Bug::LostCutIgnored,
-        Bug::NoCutAtRecovery,
-        Bug::SegmentsCutEarly,
-        Bug::CutCountsBeforeDurable,
-        Bug::CheckpointBeforeCut,
-        Bug::CutRecycledEarly,
+        Bug::TruncationForgottenByReplay,
+        Bug::TruncationDropsWholeRange,
+        Bug::TruncationKeepsProducers,
+        Bug::NoTruncationInCheckpoint,
+        Bug::OlderTruncationDropped,
+        Bug::CheckpointTruncationEnough,
+        Bug::AppendKeepsTruncationCount,
+        Bug::LostTruncationIgnored,
+        Bug::NoTruncationAtRecovery,
+        Bug::SegmentsTruncatedEarly,
+        Bug::TruncationCountsBeforeDurable,
+        Bug::CheckpointBeforeTruncation,
+        Bug::TruncationRecycledEarly,
         Bug::RecycledByEnd,
-        Bug::OwnershipIgnored,
+        Bug::OwnerEpochIgnored,
         Bug::TakenOverWithoutCopy,
         Bug::RestApart,
         Bug::HolesAfterThePass,
-        Bug::CleanOverDamage,
+        Bug::CleanOverCorruption,
         Bug::SettledEarly,
         Bug::CleanAboveStable,
         Bug::OffsetsChanged,
-        Bug::GoneNotDurable,
+        Bug::TombstoneRemovalNotDurable,
         Bug::AbortNotCounted,
         Bug::CommitCounted,
         Bug::HolesAtTheBound,
@@ -494,7 +494,7 @@ impl Bug {
     ];
 
     /// General broker bugs that belong to none of the other lists.
-    pub const OF_BROKERS: [Bug; 50] = [
+    pub const BROKER_BUGS: [Bug; 50] = [
         Bug::AcknowledgeBeforeFlush,
         Bug::WriteWithoutFlush,
         Bug::AcknowledgePastGap,
@@ -508,13 +508,13 @@ impl Bug {
         Bug::CheckpointAheadOfFlush,
         Bug::ServeBeforeRecoveryFlush,
         Bug::HighWatermarkIsLogEnd,
-        Bug::DuplicateAnsweredEarly,
-        Bug::SnapshotHoldsCutOffBatch,
+        Bug::DuplicateAcknowledgedEarly,
+        Bug::SnapshotHoldsBatchPastEnd,
         Bug::ProducerIdReused,
         Bug::ExtentBeforeSegmentFlush,
         Bug::AssignBeforeRevoke,
         Bug::FencedGenerationCommits,
-        Bug::CoordinatorAnswersEarly,
+        Bug::CoordinatorRespondsEarly,
         Bug::MarkerOfPreviousEpochAccepted,
         Bug::StableOffsetAheadOfOpenTransaction,
         Bug::DirectoryForgottenAfterFullDisk,
@@ -528,21 +528,21 @@ impl Bug {
         Bug::WaiterOutlivesFetch,
         Bug::EvictionStopsAtPinned,
         Bug::RemovedTopicKeepsTail,
-        Bug::LongWorkInOneTurn,
-        Bug::LackEndsJournal,
-        Bug::ReaderPassesOverDamage,
+        Bug::LongWorkNeverYields,
+        Bug::ExhaustionFailsJournal,
+        Bug::ReaderSkipsCorruption,
         Bug::ReservedByAnnouncement,
         Bug::StuckDirectoryIsDiskFailure,
         Bug::UnwritablePartitionPinsJournal,
         Bug::UnwritablePartitionHoldsMemory,
         Bug::QueueWaitsForItsHead,
         Bug::StartKeepsNoReserve,
-        Bug::CutOffStartCounts,
-        Bug::RoomBeforeDecision,
+        Bug::InterruptedStartCounts,
+        Bug::BackpressureBeforeDecision,
         Bug::ChangeWaitsForUnlinks,
         Bug::ProducersWithoutBound,
         Bug::SessionsWithoutBound,
-        Bug::AnswersWithoutBound,
+        Bug::ResponsesWithoutBound,
         Bug::LargeBatchNotAdopted,
         Bug::LargeRecordReloads,
     ];

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::accounts::Class;
+use crate::memory::Class;
 
 /// A monotonic counter with a single writer thread.
 #[derive(Debug, Default)]
@@ -144,7 +144,7 @@ pub struct RequestTimes {
 
 /// Counts of rejected connections, by reason.
 #[derive(Debug, Default)]
-pub struct ConnectionRefusals {
+pub struct ConnectionRejections {
     /// The client's address exceeded its `connection_creation_rate` quota.
     pub rate: Counter,
     /// Accepting the connection failed, usually because file descriptors ran out.
@@ -159,18 +159,18 @@ pub struct ConnectionRefusals {
 
 /// Counts of requests that closed their connection instead of getting a response, by reason.
 #[derive(Debug, Default)]
-pub struct RequestRefusals {
+pub struct RequestRejections {
     /// The request's declared size is outside the accepted range.
     pub size: Counter,
     /// The request could not be decoded.
     pub malformed: Counter,
     /// The request's API key or version is not supported.
-    pub not_served: Counter,
+    pub unsupported: Counter,
     /// The client sent the request or read the response too slowly while others waited for the memory.
     pub slow: Counter,
     /// No response could be produced, for example because the node is shutting down or the response cannot be encoded
     /// in the request's version.
-    pub unanswerable: Counter,
+    pub no_response: Counter,
 }
 
 /// The number of error codes that have counters. Kafka 4.1's codes range from -1 to 133.
@@ -178,28 +178,28 @@ const ERROR_CODES: usize = 136;
 
 /// Counts of rejections, by the Kafka error code returned to the client.
 #[derive(Debug)]
-pub struct Errors([Counter; ERROR_CODES]);
+pub struct ErrorCounts([Counter; ERROR_CODES]);
 
-impl Default for Errors {
-    fn default() -> Errors {
-        Errors(std::array::from_fn(|_| Counter::default()))
+impl Default for ErrorCounts {
+    fn default() -> ErrorCounts {
+        ErrorCounts(std::array::from_fn(|_| Counter::default()))
     }
 }
 
-impl Errors {
+impl ErrorCounts {
     /// Counts one occurrence of `code`, ignoring 0 (no error). Only the owning core may call this.
-    pub fn note(&self, code: i16) {
+    pub fn record(&self, code: i16) {
         if code != 0 {
-            self.0[Self::place(code)].add(1);
+            self.0[Self::index(code)].add(1);
         }
     }
 
     /// Returns the count for error `code`.
     pub fn get(&self, code: i16) -> u64 {
-        self.0[Self::place(code)].get()
+        self.0[Self::index(code)].get()
     }
 
-    fn place(code: i16) -> usize {
+    fn index(code: i16) -> usize {
         usize::try_from(code + 1).unwrap_or(0).min(ERROR_CODES - 1)
     }
 }
@@ -212,7 +212,7 @@ pub struct JournalStats {
     /// Bytes written to journal files, including headers, entry directories and padding.
     pub written_bytes: Counter,
     /// The number of non-empty commit groups that became durable.
-    pub groups: Counter,
+    pub commit_groups: Counter,
     /// Duration of each journal write, including its flush.
     pub flush: Histogram,
     /// The number of journal files in use; normally at most [`crate::limits::JOURNAL_FILES`].
@@ -225,17 +225,17 @@ pub struct HousekeepingStats {
     /// Bytes evicted from the tail cache to stay within its budget.
     pub evicted_bytes: Counter,
     /// Bytes of segments deleted by retention or at a client's request.
-    pub given_up_bytes: Counter,
+    pub deleted_bytes: Counter,
     /// Bytes of segments processed by compaction.
     pub compacted_bytes: Counter,
     /// The part of `compacted_bytes` that compaction kept.
-    pub compacted_left_bytes: Counter,
+    pub compaction_retained_bytes: Counter,
     /// The number of partitions that cannot be fully compacted.
     pub uncleanable: Gauge,
     /// Segment bytes that scrubbing has checked for corruption.
     pub scrubbed_bytes: Counter,
     /// The number of corrupt offset ranges that scrubbing has found.
-    pub damaged_ranges: Gauge,
+    pub corrupt_ranges: Gauge,
     /// When the core last finished scrubbing all its segments, in seconds since the Unix epoch; 0 if it has not yet.
     pub scrubbed_s: Gauge,
     /// The number of segment writes made by drains.
@@ -259,7 +259,7 @@ pub struct ReplicationStats {
     /// Per-peer metrics, by broker id.
     peers: Mutex<BTreeMap<i32, Arc<PeerStats>>>,
     /// The number of corrupt checksum ranges repaired from another replica.
-    pub repaired_runs: Counter,
+    pub repaired_ranges: Counter,
     /// The number of partitions led here with a replica outside the ISR, not counting replicas that a reassignment is
     /// adding.
     pub under_replicated: Gauge,
@@ -271,7 +271,7 @@ pub struct ReplicationStats {
     pub fenced_brokers: Gauge,
     /// The number of brokers that proved to be alive after their ports had refused connections. Their failure is
     /// detected only by lease expiry.
-    pub refusing_brokers: Gauge,
+    pub connection_refused_brokers: Gauge,
     /// The offset of the metadata image that this node serves to clients.
     pub metadata_offset: Gauge,
     /// 1 while this node is the active controller.
@@ -316,7 +316,7 @@ pub struct ConnectionStats {
     /// The number of accepted connections, counted on the accepting core.
     pub accepted: Counter,
     /// Rejected connections by reason, counted on the accepting core.
-    pub refused: ConnectionRefusals,
+    pub rejected: ConnectionRejections,
 }
 
 /// All metrics of one core. Aligned so that two cores never share a cache line.
@@ -337,9 +337,9 @@ pub struct CoreStats {
     /// Total request latency, by request type.
     pub requests: RequestTimes,
     /// Requests that caused their connection to be closed, by reason.
-    pub refusals: RequestRefusals,
+    pub rejections: RequestRejections,
     /// Rejected produce batches, by error code.
-    pub produce_errors: Errors,
+    pub produce_errors: ErrorCounts,
     /// Journal throughput, latency and file usage.
     pub journal: JournalStats,
     /// Background storage work such as drains, checkpoints and cache evictions.
@@ -351,7 +351,7 @@ pub struct CoreStats {
     /// The number of requests waiting at the core's shard for durability or for new records.
     pub waiting: Gauge,
     /// Memory used by each class in bytes, in the order of [`crate::memory::Class::ALL`].
-    pub accounts: [Gauge; Class::ALL.len()],
+    pub memory: [Gauge; Class::ALL.len()],
     /// The number of acknowledged records that are not durable yet. Always 0 unless `durability=relaxed`.
     pub acknowledged_not_durable: Gauge,
 }
@@ -365,14 +365,14 @@ impl Default for CoreStats {
             apis: std::array::from_fn(|_| ApiStats::default()),
             stages: Stages::default(),
             requests: RequestTimes::default(),
-            refusals: RequestRefusals::default(),
-            produce_errors: Errors::default(),
+            rejections: RequestRejections::default(),
+            produce_errors: ErrorCounts::default(),
             journal: JournalStats::default(),
             housekeeping: HousekeepingStats::default(),
             replication: ReplicationStats::default(),
             connections: ConnectionStats::default(),
             waiting: Gauge::default(),
-            accounts: Default::default(),
+            memory: Default::default(),
             acknowledged_not_durable: Gauge::default(),
         }
     }
@@ -385,7 +385,7 @@ impl CoreStats {
     }
 
     /// Records that the core ran its tasks at `now_ns`, on its own clock. The stored time never decreases.
-    pub fn beat(&self, now_ns: u64) {
+    pub fn record_heartbeat(&self, now_ns: u64) {
         let past = now_ns.saturating_sub(self.heartbeat_ns.get());
         self.heartbeat_ns.add(past);
     }
@@ -447,16 +447,16 @@ mod tests {
     }
 
     #[test]
-    fn every_error_has_its_place() {
-        let errors = Errors::default();
-        crate::protocol::ErrorCode::ALL.iter().for_each(|error| errors.note(error.code()));
+    fn every_error_code_has_its_own_counter() {
+        let errors = ErrorCounts::default();
+        crate::protocol::ErrorCode::ALL.iter().for_each(|error| errors.record(error.code()));
         for error in crate::protocol::ErrorCode::ALL {
             assert_eq!(errors.get(error.code()), u64::from(error.code() != 0), "{}", error.name());
         }
     }
 
     #[test]
-    fn every_api_has_its_place() {
+    fn every_api_has_its_own_counters() {
         let stats = CoreStats::default();
         crate::protocol::ApiKey::ALL.iter().for_each(|api| stats.api(api.code()).requests.add(1));
         assert!(crate::protocol::ApiKey::ALL.iter().all(|api| stats.api(api.code()).requests.get() == 1));
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_durable_is_counted_until_it_is() {
+    fn acknowledged_records_are_counted_until_durable() {
         let (stats, mut unflushed) = (CoreStats::default(), Unflushed::default());
         let count = || stats.acknowledged_not_durable.get();
         unflushed.acknowledged(&stats, 'a', 5, 5);
@@ -486,9 +486,9 @@ mod tests {
     }
 
     #[test]
-    fn the_heart_beats_forward() {
+    fn heartbeat_never_decreases() {
         let stats = CoreStats::default();
-        [5, 9, 7].into_iter().for_each(|at| stats.beat(at));
+        [5, 9, 7].into_iter().for_each(|at| stats.record_heartbeat(at));
         assert_eq!(stats.heartbeat_ns.get(), 9);
     }
 }

@@ -24,7 +24,7 @@ use engine::io::{Class, DetachedStream, File, Io, OpenMode, Stream};
 
 const CORES: usize = 2;
 /// Maximum duration of one operation. Exceeding it indicates a lost or late wake-up.
-const LONGEST: Duration = Duration::from_secs(1);
+const MAX_LATENCY: Duration = Duration::from_secs(1);
 
 enum Message {
     Number(u64),
@@ -75,21 +75,21 @@ cases! {
     a_durable_write_is_read_back,
     a_read_past_the_end_is_short,
     a_file_is_truncated_and_allocated,
-    a_missing_file_is_not_found_and_a_made_one_is_not_made_twice,
+    open_modes_are_enforced,
     a_lock_excludes_another_open_file,
     directories_are_made_listed_renamed_and_removed,
     a_dropped_write_still_happens,
     a_dropped_read_leaves_the_file_usable,
     more_operations_than_the_ring_holds,
     a_sleep_is_never_short_and_sleeps_end_in_order,
-    a_dropped_sleep_wakes_nobody,
+    dropped_sleep_is_cancelled,
     a_yield_lets_others_run,
-    silent_peers_keep_nobody_else_out,
+    idle_connections_do_not_block_file_io,
     a_stream_echoes_large_writes_through_small_reads,
     a_stream_is_written_in_many_chunks,
-    a_shutdown_wakes_the_reader_here_and_there,
+    shutdown_wakes_readers_at_both_ends,
     a_dropped_stream_reaches_the_peer,
-    the_end_of_a_peer_is_seen_behind_what_it_sent,
+    peer_close_is_detected_with_unread_data,
     a_dropped_accept_takes_one_connection_at_most,
     a_refused_connection_is_an_error,
     messages_arrive_in_order_both_ways,
@@ -139,7 +139,7 @@ fn pattern(seed: u64, blocks: usize) -> Bytes {
     buffer.freeze()
 }
 
-async fn fresh(io: &Io, world: &World, name: &str) -> File {
+async fn create_file(io: &Io, world: &World, name: &str) -> File {
     io.open(&world.dir.join(name), OpenMode::CreateNew).await.unwrap()
 }
 
@@ -154,7 +154,7 @@ macro_rules! on_core_0 {
 
 async fn a_file_keeps_what_was_written(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     for (position, blocks) in [(0, 4), (4, 1), (100, 300), (2, 2)] {
         let bytes = pattern(position, blocks);
         file.write_at(position * BLOCK as u64, bytes.clone()).await.unwrap();
@@ -173,7 +173,7 @@ async fn a_file_keeps_what_was_written(io: Io, world: Arc<World>) {
 
 async fn a_durable_write_is_read_back(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     io.sync_dir(&world.dir).await.unwrap();
     for round in 0..20 {
         file.write_durable_at(round * BLOCK as u64, pattern(round, 1)).await.unwrap();
@@ -185,7 +185,7 @@ async fn a_durable_write_is_read_back(io: Io, world: Arc<World>) {
 
 async fn a_read_past_the_end_is_short(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     assert_eq!(file.read_at(0, BLOCK).await.unwrap().len(), 0);
     file.write_at(0, pattern(1, 3)).await.unwrap();
     assert_eq!(file.read_at(BLOCK as u64, 8 * BLOCK).await.unwrap()[..], pattern(1, 3)[BLOCK..]);
@@ -194,7 +194,7 @@ async fn a_read_past_the_end_is_short(io: Io, world: Arc<World>) {
 
 async fn a_file_is_truncated_and_allocated(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     file.write_at(0, pattern(1, 8)).await.unwrap();
     file.truncate(5 * BLOCK as u64 - 100).await.unwrap();
     assert_eq!(file.len().await.unwrap(), 5 * BLOCK as u64 - 100);
@@ -206,12 +206,12 @@ async fn a_file_is_truncated_and_allocated(io: Io, world: Arc<World>) {
     assert!(last[BLOCK - 100..].iter().all(|byte| *byte == 0), "truncated data must not reappear");
     let space = io.disk_space(&world.dir).await.unwrap();
     assert!(space.bytes >= space.bytes_available && space.bytes_available > 0 && space.files_available > 0);
-    assert!(file.has_name());
+    assert!(file.is_linked());
     io.remove_file(&world.dir.join("file")).await.unwrap();
-    assert!(!file.has_name(), "an unlinked open file must have no name");
+    assert!(!file.is_linked(), "an unlinked open file must have no name");
 }
 
-async fn a_missing_file_is_not_found_and_a_made_one_is_not_made_twice(io: Io, world: Arc<World>) {
+async fn open_modes_are_enforced(io: Io, world: Arc<World>) {
     on_core_0!(io);
     let path = world.dir.join("file");
     let error = |result: std::io::Result<File>| result.err().expect("an error").kind();
@@ -251,8 +251,8 @@ async fn directories_are_made_listed_renamed_and_removed(io: Io, world: Arc<Worl
     };
     io.create_dir(&at("b")).await.unwrap();
     assert_eq!(io.create_dir(&at("b")).await.unwrap_err().kind(), std::io::ErrorKind::AlreadyExists);
-    fresh(&io, &world, "c").await;
-    fresh(&io, &world, "a").await.write_at(0, pattern(1, 1)).await.unwrap();
+    create_file(&io, &world, "c").await;
+    create_file(&io, &world, "a").await.write_at(0, pattern(1, 1)).await.unwrap();
     assert_eq!(names().await, ["a", "b/", "c"]);
     io.rename(&at("a"), &at("c")).await.unwrap();
     io.rename(&at("b"), &at("d")).await.unwrap();
@@ -276,7 +276,7 @@ async fn start_and_drop(io: &Io, future: impl Future<Output = ()>) {
 
 async fn a_dropped_write_still_happens(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     for round in 0..50u64 {
         let bytes = pattern(round, 16);
         let writer = file.clone();
@@ -292,7 +292,7 @@ async fn a_dropped_write_still_happens(io: Io, world: Arc<World>) {
 
 async fn a_dropped_read_leaves_the_file_usable(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     let bytes = pattern(3, 64);
     file.write_at(0, bytes.clone()).await.unwrap();
     for _ in 0..200 {
@@ -310,7 +310,7 @@ async fn a_dropped_read_leaves_the_file_usable(io: Io, world: Arc<World>) {
 async fn more_operations_than_the_ring_holds(io: Io, world: Arc<World>) {
     on_core_0!(io);
     const MANY: u64 = 3000;
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     let done = Rc::new(Cell::new(0));
     let mut waits = Vec::new();
     for number in 0..MANY {
@@ -353,24 +353,24 @@ async fn a_sleep_is_never_short_and_sleeps_end_in_order(io: Io, _: Arc<World>) {
     assert_eq!(*ended.borrow(), [0, 10, 20, 30, 40, 50]);
 }
 
-async fn a_dropped_sleep_wakes_nobody(io: Io, _: Arc<World>) {
+async fn dropped_sleep_is_cancelled(io: Io, _: Arc<World>) {
     for _ in 0..100 {
         let sleeper = io.clone();
         start_and_drop(&io, async move { sleeper.sleep(Duration::from_secs(3600)).await }).await;
     }
     let start = io.now();
     io.sleep(Duration::from_millis(5)).await;
-    assert!(io.now().since(start) < LONGEST);
+    assert!(io.now().since(start) < MAX_LATENCY);
 }
 
 async fn a_yield_lets_others_run(io: Io, _: Arc<World>) {
-    for class in [Class::Foreground, Class::Replication, Class::CatchUp, Class::Background, Class::Upkeep] {
+    for class in [Class::Foreground, Class::Replication, Class::CatchUp, Class::Background, Class::Maintenance] {
         let ran = Rc::new(Cell::new(false));
         let seen = ran.clone();
         io.spawn(class, async move { seen.set(true) });
         let start = io.now();
         while !ran.get() {
-            assert!(io.now().since(start) < LONGEST, "{class:?} never runs");
+            assert!(io.now().since(start) < MAX_LATENCY, "{class:?} never runs");
             io.yield_now().await;
         }
     }
@@ -389,9 +389,9 @@ async fn pair(io: &Io) -> (Stream, Stream) {
     (accepted, receiver.await.unwrap())
 }
 
-async fn silent_peers_keep_nobody_else_out(io: Io, world: Arc<World>) {
+async fn idle_connections_do_not_block_file_io(io: Io, world: Arc<World>) {
     on_core_0!(io);
-    let file = fresh(&io, &world, "file").await;
+    let file = create_file(&io, &world, "file").await;
     for _ in 0..150 {
         let (one, other) = pair(&io).await;
         for stream in [one, other] {
@@ -462,7 +462,7 @@ async fn a_stream_is_written_in_many_chunks(io: Io, _: Arc<World>) {
     assert_eq!((read.unwrap(), &buffer[..]), (5, &b"hello world"[..]));
 }
 
-async fn a_shutdown_wakes_the_reader_here_and_there(io: Io, _: Arc<World>) {
+async fn shutdown_wakes_readers_at_both_ends(io: Io, _: Arc<World>) {
     on_core_0!(io);
     let (server, client) = pair(&io).await;
     let mut ends = Vec::new();
@@ -492,15 +492,15 @@ async fn a_dropped_stream_reaches_the_peer(io: Io, _: Arc<World>) {
     assert_eq!(read.unwrap(), 0);
 }
 
-async fn the_end_of_a_peer_is_seen_behind_what_it_sent(io: Io, _: Arc<World>) {
+async fn peer_close_is_detected_with_unread_data(io: Io, _: Arc<World>) {
     on_core_0!(io);
     let (server, client) = pair(&io).await;
     client.write(vec![Bytes::from_static(b"unread")]).await.unwrap();
     io.sleep(Duration::from_millis(20)).await;
-    assert!(!server.peer_has_ended());
+    assert!(!server.is_peer_closed());
     drop(client);
     io.sleep(Duration::from_millis(20)).await;
-    assert!(server.peer_has_ended());
+    assert!(server.is_peer_closed());
     let (read, _) = server.read(BytesMut::with_capacity(8)).await;
     assert_eq!(read.unwrap(), 6);
 }
@@ -605,7 +605,7 @@ async fn a_message_wakes_a_sleeping_core(io: Io, world: Arc<World>) {
             inbox.mailbox.send(&io, other, Message::Number(round));
             assert_eq!(inbox.number().await, round);
             let took = io.now().since(sent);
-            assert!(took < LONGEST, "round {round} took {took:?}");
+            assert!(took < MAX_LATENCY, "round {round} took {took:?}");
         } else {
             let number = inbox.number().await;
             inbox.mailbox.send(&io, other, Message::Number(number));
@@ -663,7 +663,7 @@ async fn many_small_operations_with_pauses(io: Io, world: Arc<World>) {
     let rounds: u64 = std::env::var("CORELOG_SOAK").map_or(20_000, |rounds| rounds.parse().unwrap());
     let mut inbox = Inbox::new(&io, &world);
     let other = 1 - io.core();
-    let file = fresh(&io, &world, &format!("file-{}", io.core())).await;
+    let file = create_file(&io, &world, &format!("file-{}", io.core())).await;
     let (server, client) = pair(&io).await;
     file.write_at(0, pattern(1, 16)).await.unwrap();
     io.spawn(Class::Foreground, async move {
@@ -689,7 +689,7 @@ async fn many_small_operations_with_pauses(io: Io, world: Arc<World>) {
             }
         }
         let took = io.now().since(start);
-        assert!(took < LONGEST, "operation {} of round {round} took {took:?}", draw % 8);
+        assert!(took < MAX_LATENCY, "operation {} of round {round} took {took:?}", draw % 8);
         match (draw >> 32) % 16 {
             0 => io.sleep(Duration::from_micros((draw >> 40) % 500)).await,
             1..4 => io.yield_now().await,

@@ -79,7 +79,7 @@ fn modules(folder: &str) -> BTreeMap<Vec<String>, String> {
 }
 
 /// Returns the `crate::` and `super::` paths used in module `here`, resolved from the crate root.
-fn named(code: &str, here: &[String]) -> Vec<Vec<String>> {
+fn referenced_paths(code: &str, here: &[String]) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for (at, root) in code.match_indices("crate::").chain(code.match_indices("super::")) {
         let is_start = !code[..at].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == ':');
@@ -128,7 +128,7 @@ fn layers_point_one_way() {
     let mut wrong = Vec::new();
     for (here, code) in modules("engine/src") {
         let Some(own) = here.first().and_then(|top| rank(top)) else { continue };
-        for path in named(&code, &here) {
+        for path in referenced_paths(&code, &here) {
             let used = path.first().map(String::as_str).unwrap_or_default();
             if used != here[0] && rank(used).is_some_and(|used| used >= own) {
                 wrong.push(format!("{} uses {}", here.join("::"), path.join("::")));
@@ -164,7 +164,7 @@ fn log_folders_import_only_from_lower_folders() {
     let mut violations = Vec::new();
     for (here, code) in modules.iter().filter(|(here, _)| here.len() > 1 && here[0] == "log") {
         let own = rank(&here[1]).unwrap_or_else(|| panic!("log::{} is not listed in LOG_FOLDERS", here[1]));
-        for path in named(&code.replace("pub(in crate::log)", ""), here) {
+        for path in referenced_paths(&code.replace("pub(in crate::log)", ""), here) {
             let is_allowed = match path.as_slice() {
                 // Importing `log` itself or `log::*` would hide which folders are used.
                 [top] => top != "log",
@@ -234,13 +234,13 @@ fn services_do_not_take_a_shard() {
 }
 
 #[test]
-fn no_modules_of_the_server_form_a_circle() {
+fn server_modules_have_no_cycles() {
     let modules = modules("server/src");
     let module_of = |path: &Vec<String>| -> Option<Vec<String>> {
         (1..=path.len()).rev().map(|len| path[..len].to_vec()).find(|path| modules.contains_key(path))
     };
     let uses = |here: &Vec<String>, code: &String| -> BTreeSet<Vec<String>> {
-        named(code, here).iter().filter_map(module_of).filter(|used| used != here).collect()
+        referenced_paths(code, here).iter().filter_map(module_of).filter(|used| used != here).collect()
     };
     let mut left: BTreeMap<_, _> = modules.iter().map(|(here, code)| (here.clone(), uses(here, code))).collect();
     left.remove(&Vec::new());
@@ -255,7 +255,7 @@ fn no_modules_of_the_server_form_a_circle() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the metrics and logging threads, and the
 /// `corelog cluster` client, which runs outside the broker.
-const BESIDE_IO: [&str; 5] = [
+const MAY_BYPASS_IO: [&str; 5] = [
     "server/src/admin/mod.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",
@@ -264,13 +264,14 @@ const BESIDE_IO: [&str; 5] = [
 ];
 
 #[test]
-fn only_the_metrics_and_the_log_go_round_io() {
+fn only_listed_modules_bypass_io() {
     let mut wrong = Vec::new();
     for file in ["engine/src", "server/src"].into_iter().flat_map(|folder| sources(&root().join(folder))) {
         let code = code_of(&file);
         let path = file.strip_prefix(root()).expect("the file is inside the workspace");
         let uses = ["TcpListener", "TcpStream", "UdpSocket", "thread::Builder", "spawn_beside("];
-        if !BESIDE_IO.iter().any(|allowed| path.starts_with(allowed)) && uses.iter().any(|used| code.contains(used)) {
+        if !MAY_BYPASS_IO.iter().any(|allowed| path.starts_with(allowed)) && uses.iter().any(|used| code.contains(used))
+        {
             wrong.push(path.display().to_string());
         }
     }

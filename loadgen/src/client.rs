@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use engine::io::{Io, Stream};
-use engine::protocol::frame::{PREFIX_BYTES, announced_size};
+use engine::protocol::frame::{PREFIX_BYTES, declared_size};
 use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
@@ -28,10 +28,10 @@ const MAX_FRAME: usize = 1 << 30;
 /// Read buffer size in bytes when the size of the next frame is unknown.
 const READ_BYTES: usize = 64 << 10;
 /// How long to wait for a new topic's partitions to get leaders.
-const LEADERS_PATIENCE: Duration = Duration::from_secs(30);
-const RETRY_EVERY: Duration = Duration::from_millis(50);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a response may take, beyond any requested wait, before the run fails.
-pub(crate) const ANSWER_PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The ListOffsets timestamp for the end of a partition. `EARLIEST` selects its start.
 pub(crate) const LATEST: i64 = -1;
@@ -50,9 +50,14 @@ impl Versions {
     /// Returns the highest version of the API that both the broker and loadgen support.
     pub(crate) fn highest(&self, key: ApiKey) -> Result<i16> {
         let ours = key.versions();
-        let (min, max) = *self.0.get(&key.code()).with_context(|| format!("the broker does not support {}", key.name()))?;
+        let (min, max) =
+            *self.0.get(&key.code()).with_context(|| format!("the broker does not support {}", key.name()))?;
         let version = max.min(*ours.end());
-        ensure!(version >= min.max(*ours.start()), "no common version: the broker supports {} versions {min} to {max}, loadgen supports {ours:?}", key.name());
+        ensure!(
+            version >= min.max(*ours.start()),
+            "no common version: the broker supports {} versions {min} to {max}, loadgen supports {ours:?}",
+            key.name()
+        );
         Ok(version)
     }
 }
@@ -76,7 +81,7 @@ impl FrameReader {
             if let Some(frame) = next_frame(&mut self.buffer, MAX_FRAME)? {
                 return Ok(Some(frame));
             }
-            let known = announced_size(&self.buffer, MAX_FRAME)?.map_or(0, |size| size + PREFIX_BYTES);
+            let known = declared_size(&self.buffer, MAX_FRAME)?.map_or(0, |size| size + PREFIX_BYTES);
             let wanted = known.max(self.buffer.len() + PREFIX_BYTES);
             if self.buffer.capacity() < wanted || self.buffer.capacity() == self.buffer.len() {
                 self.buffer.reserve(wanted.max(READ_BYTES) - self.buffer.len());
@@ -97,7 +102,8 @@ impl FrameReader {
 pub(crate) fn decode<'r, R: Request<'static>>(frame: &'r [u8], version: i16) -> Result<(i32, R::Response<'r>)> {
     let mut d = Decoder::new(frame);
     let header = ResponseHeader::decode(&mut d, R::API_KEY, version)?;
-    let body = R::Response::decode(&mut d, version).with_context(|| format!("decoding the response to {} version {version}", R::NAME))?;
+    let body = R::Response::decode(&mut d, version)
+        .with_context(|| format!("decoding the response to {} version {version}", R::NAME))?;
     d.finish()?;
     Ok((header.correlation_id, body))
 }
@@ -115,15 +121,15 @@ impl Connection {
     /// Connects to `address` and fetches the broker's API versions.
     pub(crate) async fn open(io: &Io, address: SocketAddr) -> Result<Connection> {
         let stream = io.connect(address).await.with_context(|| format!("cannot connect to {address}"))?;
-        let stream = tls::begin(stream).await.with_context(|| format!("TLS handshake with {address} failed"))?;
+        let stream = tls::handshake(stream).await.with_context(|| format!("TLS handshake with {address} failed"))?;
         let reader = FrameReader::new(stream.clone());
         let mut connection =
             Connection { stream, reader, versions: Versions::default(), io: io.clone(), correlation_id: 0 };
-        connection.versions = connection.ask_versions().await.context("requesting the broker's API versions")?;
+        connection.versions = connection.request_versions().await.context("requesting the broker's API versions")?;
         Ok(connection)
     }
 
-    async fn ask_versions(&mut self) -> Result<Versions> {
+    async fn request_versions(&mut self) -> Result<Versions> {
         let request = ApiVersionsRequest {
             client_software_name: CLIENT_ID.into(),
             client_software_version: env!("CARGO_PKG_VERSION").into(),
@@ -135,12 +141,12 @@ impl Connection {
             if version > 0 && frame.get(4..6) == Some(&unsupported.to_be_bytes()[..]) {
                 continue;
             }
-            let (_, answer): (_, ApiVersionsResponse<'_>) = decode::<ApiVersionsRequest<'static>>(&frame, version)?;
-            ensure!(answer.error_code == 0, "{}", error_name(answer.error_code));
-            let of = |api: &engine::protocol::messages::api_versions::ApiVersion| {
+            let (_, response): (_, ApiVersionsResponse<'_>) = decode::<ApiVersionsRequest<'static>>(&frame, version)?;
+            ensure!(response.error_code == 0, "{}", error_name(response.error_code));
+            let convert = |api: &engine::protocol::messages::api_versions::ApiVersion| {
                 (api.api_key, (api.min_version, api.max_version))
             };
-            return Ok(Versions(answer.api_keys.iter().map(of).collect()));
+            return Ok(Versions(response.api_keys.iter().map(convert).collect()));
         }
         bail!("the broker rejected every ApiVersions version that was tried")
     }
@@ -150,19 +156,19 @@ impl Connection {
         self.correlation_id += 1;
         let chunks = request_frame(version, self.correlation_id, Some(CLIENT_ID), request)?;
         self.stream.write(chunks).await.context("writing to the broker")?;
-        let frame = self.next_frame(ANSWER_PATIENCE).await?;
-        let answered = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
-        ensure!(answered == Some(self.correlation_id), "the response has an unexpected correlation id");
+        let frame = self.next_frame(RESPONSE_TIMEOUT).await?;
+        let returned = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
+        ensure!(returned == Some(self.correlation_id), "the response has an unexpected correlation id");
         Ok(frame)
     }
 
     /// Reads the next response frame within `timeout`. After an error the connection is unusable.
-    pub(crate) async fn next_frame(&mut self, patience: Duration) -> Result<Bytes> {
-        let late = async {
-            self.io.sleep(patience).await;
-            bail!("no response within {} s", patience.as_secs())
+    pub(crate) async fn next_frame(&mut self, timeout: Duration) -> Result<Bytes> {
+        let timed_out = async {
+            self.io.sleep(timeout).await;
+            bail!("no response within {} s", timeout.as_secs())
         };
-        let frame = future::or(self.reader.next(), late).await?;
+        let frame = future::or(self.reader.next(), timed_out).await?;
         frame.context("the broker closed the connection")
     }
 
@@ -195,42 +201,42 @@ impl Connection {
         };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 30_000, ..Default::default() };
         let (frame, version) = self.call(&request).await?;
-        let (_, answer) = decode::<CreateTopicsRequest<'static>>(&frame, version)?;
-        let result = answer.topics.first().context("the CreateTopics response has no result for the topic")?;
-        let is_there = result.error_code == i16::from(ErrorCode::TopicAlreadyExists);
-        if result.error_code != 0 && !is_there {
+        let (_, response) = decode::<CreateTopicsRequest<'static>>(&frame, version)?;
+        let result = response.topics.first().context("the CreateTopics response has no result for the topic")?;
+        let exists = result.error_code == i16::from(ErrorCode::TopicAlreadyExists);
+        if result.error_code != 0 && !exists {
             let message = result.error_message.as_deref().unwrap_or_default();
             bail!("cannot create topic {name:?}: {} {message}", error_name(result.error_code));
         }
-        Ok(!is_there)
+        Ok(!exists)
     }
 
     /// Returns the topic's metadata once every partition has a leader. If the topic was just `created`, also waits for
     /// it to appear.
     pub(crate) async fn topic(&mut self, io: &Io, name: &str, created: bool) -> Result<Topic> {
         let unknown = i16::from(ErrorCode::UnknownTopicOrPartition);
-        let patience = io.now() + LEADERS_PATIENCE;
+        let deadline = io.now() + LEADER_TIMEOUT;
         loop {
-            let attempt = self.ask_topic(name).await?;
+            let attempt = self.request_topic(name).await?;
             match attempt {
                 Ok(topic) => return Ok(topic),
                 Err(error) if error == unknown && !created => {
                     bail!("there is no topic {name:?}; create it with N partitions using loadgen produce --create N")
                 }
-                Err(error) if io.now() >= patience => bail!("topic {name:?}: {}", error_name(error)),
-                Err(_) => io.sleep(RETRY_EVERY).await,
+                Err(error) if io.now() >= deadline => bail!("topic {name:?}: {}", error_name(error)),
+                Err(_) => io.sleep(RETRY_INTERVAL).await,
             }
         }
     }
 
     /// Requests the topic's metadata once. The inner error is a retriable error code.
-    async fn ask_topic(&mut self, name: &str) -> Result<Result<Topic, i16>> {
+    async fn request_topic(&mut self, name: &str) -> Result<Result<Topic, i16>> {
         let topic = MetadataRequestTopic { name: Some(name.into()), ..Default::default() };
         let request =
             MetadataRequest { topics: Some(vec![topic]), allow_auto_topic_creation: false, ..Default::default() };
         let (frame, version) = self.call(&request).await?;
-        let (_, answer) = decode::<MetadataRequest<'static>>(&frame, version)?;
-        read_topic(&answer, name)
+        let (_, response) = decode::<MetadataRequest<'static>>(&frame, version)?;
+        read_topic(&response, name)
     }
 
     /// Obtains a producer id and epoch for an idempotent producer.
@@ -238,29 +244,30 @@ impl Connection {
         // The schema's default is the empty string, which is not a valid transactional id.
         let transactional_id = None;
         let request = InitProducerIdRequest { transactional_id, transaction_timeout_ms: 60_000, ..Default::default() };
-        let patience = io.now() + LEADERS_PATIENCE;
+        let deadline = io.now() + LEADER_TIMEOUT;
         loop {
             let (frame, version) = self.call(&request).await?;
-            let (_, answer) = decode::<InitProducerIdRequest<'static>>(&frame, version)?;
-            match ErrorCode::from_code(answer.error_code) {
-                Some(ErrorCode::None) => return Ok((answer.producer_id, answer.producer_epoch)),
-                Some(error) if error.retriable() && io.now() < patience => io.sleep(RETRY_EVERY).await,
-                _ => bail!("InitProducerId: {}", error_name(answer.error_code)),
+            let (_, response) = decode::<InitProducerIdRequest<'static>>(&frame, version)?;
+            match ErrorCode::from_code(response.error_code) {
+                Some(ErrorCode::None) => return Ok((response.producer_id, response.producer_epoch)),
+                Some(error) if error.retriable() && io.now() < deadline => io.sleep(RETRY_INTERVAL).await,
+                _ => bail!("InitProducerId: {}", error_name(response.error_code)),
             }
         }
     }
 
     /// Returns the [`LATEST`] or [`EARLIEST`] offset of each of `partitions`, in the same order.
     pub(crate) async fn list_offsets(&mut self, topic: &str, partitions: &[i32], timestamp: i64) -> Result<Vec<i64>> {
-        let of = |&partition_index: &i32| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
-        let topic = ListOffsetsTopic { name: topic.into(), partitions: partitions.iter().map(of).collect() };
+        let convert =
+            |&partition_index: &i32| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
+        let topic = ListOffsetsTopic { name: topic.into(), partitions: partitions.iter().map(convert).collect() };
         let request =
             ListOffsetsRequest { replica_id: -1, topics: vec![topic], timeout_ms: 30_000, ..Default::default() };
         let (frame, version) = self.call(&request).await?;
-        let (_, answer) = decode::<ListOffsetsRequest<'static>>(&frame, version)?;
-        let answered = answer.topics.iter().flat_map(|topic| &topic.partitions);
+        let (_, response) = decode::<ListOffsetsRequest<'static>>(&frame, version)?;
+        let returned = response.topics.iter().flat_map(|topic| &topic.partitions);
         let mut offsets = BTreeMap::new();
-        for partition in answered {
+        for partition in returned {
             let index = partition.partition_index;
             ensure!(
                 partition.error_code == 0,
@@ -269,7 +276,12 @@ impl Connection {
             );
             offsets.insert(index, partition.offset);
         }
-        let offset = |index| offsets.get(index).copied().with_context(|| format!("the ListOffsets response has no offset for partition {index}"));
+        let offset = |index| {
+            offsets
+                .get(index)
+                .copied()
+                .with_context(|| format!("the ListOffsets response has no offset for partition {index}"))
+        };
         partitions.iter().map(offset).collect()
     }
 }
@@ -286,30 +298,30 @@ pub(crate) struct Topic {
 
 /// Waits until every leader of a new topic serves its partitions. The metadata may name a leader before it is ready.
 pub(crate) async fn leaders_ready(io: &Io, topic: &Topic) -> Result<()> {
-    let patience = io.now() + LEADERS_PATIENCE;
-    for lane in deal(&topic.leaders, topic.leaders.len())? {
-        let mut connection = Connection::open(io, lane.address).await?;
-        while let Err(error) = connection.list_offsets(&topic.name, &lane.partitions, LATEST).await {
-            if io.now() >= patience {
+    let deadline = io.now() + LEADER_TIMEOUT;
+    for assignment in assign(&topic.leaders, topic.leaders.len())? {
+        let mut connection = Connection::open(io, assignment.address).await?;
+        while let Err(error) = connection.list_offsets(&topic.name, &assignment.partitions, LATEST).await {
+            if io.now() >= deadline {
                 return Err(error.context(format!("topic {:?} is not ready", topic.name)));
             }
-            io.sleep(RETRY_EVERY).await;
+            io.sleep(RETRY_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-fn read_topic(answer: &MetadataResponse<'_>, name: &str) -> Result<Result<Topic, i16>> {
-    let topic = answer.topics.iter().find(|topic| topic.name.as_deref() == Some(name));
+fn read_topic(response: &MetadataResponse<'_>, name: &str) -> Result<Result<Topic, i16>> {
+    let topic = response.topics.iter().find(|topic| topic.name.as_deref() == Some(name));
     let topic = topic.with_context(|| format!("the Metadata response does not include topic {name:?}"))?;
     if topic.error_code != 0 {
-        let passing = ErrorCode::from_code(topic.error_code).is_some_and(ErrorCode::retriable);
-        ensure!(passing, "topic {name:?}: {}", error_name(topic.error_code));
+        let is_retriable = ErrorCode::from_code(topic.error_code).is_some_and(ErrorCode::retriable);
+        ensure!(is_retriable, "topic {name:?}: {}", error_name(topic.error_code));
         return Ok(Err(topic.error_code));
     }
     let mut leaders = BTreeMap::new();
     for partition in &topic.partitions {
-        let Some(broker) = answer.brokers.iter().find(|broker| broker.node_id == partition.leader_id) else {
+        let Some(broker) = response.brokers.iter().find(|broker| broker.node_id == partition.leader_id) else {
             return Ok(Err(ErrorCode::LeaderNotAvailable.into()));
         };
         let host = broker.host.trim_matches(['[', ']']);
@@ -322,7 +334,7 @@ fn read_topic(answer: &MetadataResponse<'_>, name: &str) -> Result<Result<Topic,
 
 /// The work of one connection: a broker and some of the partitions it leads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Lane {
+pub(crate) struct Assignment {
     pub(crate) address: SocketAddr,
     pub(crate) partitions: Vec<i32>,
     /// Whether other connections may use the same partitions.
@@ -334,26 +346,30 @@ pub(crate) struct Lane {
 ///
 /// # Errors
 /// If there are no partitions, or fewer connections than leaders.
-pub(crate) fn deal(partitions: &BTreeMap<i32, SocketAddr>, connections: usize) -> Result<Vec<Lane>> {
+pub(crate) fn assign(partitions: &BTreeMap<i32, SocketAddr>, connections: usize) -> Result<Vec<Assignment>> {
     let mut brokers: BTreeMap<SocketAddr, Vec<i32>> = BTreeMap::new();
     for (&partition, &leader) in partitions {
         brokers.entry(leader).or_default().push(partition);
     }
     ensure!(!brokers.is_empty(), "there are no partitions to use");
-    ensure!(connections >= brokers.len(), "the partitions are led by {} brokers; use at least that many --connections", brokers.len());
-    let mut lanes = Vec::new();
-    for (place, (&address, led)) in brokers.iter().enumerate() {
-        let own = connections / brokers.len() + usize::from(place < connections % brokers.len());
-        for lane in 0..own {
-            let shared = own > led.len();
+    ensure!(
+        connections >= brokers.len(),
+        "the partitions are led by {} brokers; use at least that many --connections",
+        brokers.len()
+    );
+    let mut assignments = Vec::new();
+    for (position, (&address, led)) in brokers.iter().enumerate() {
+        let count = connections / brokers.len() + usize::from(position < connections % brokers.len());
+        for index in 0..count {
+            let shared = count > led.len();
             let partitions = match shared {
-                true => vec![led[lane % led.len()]],
-                false => led.iter().copied().skip(lane).step_by(own).collect(),
+                true => vec![led[index % led.len()]],
+                false => led.iter().copied().skip(index).step_by(count).collect(),
             };
-            lanes.push(Lane { address, partitions, shared });
+            assignments.push(Assignment { address, partitions, shared });
         }
     }
-    Ok(lanes)
+    Ok(assignments)
 }
 
 #[cfg(test)]
@@ -364,18 +380,21 @@ mod tests {
         SocketAddr::from(([127, 0, 0, 1], port))
     }
 
-    fn dealt(leaders: &[u16], connections: usize) -> Vec<(u16, Vec<i32>, bool)> {
+    fn assigned(leaders: &[u16], connections: usize) -> Vec<(u16, Vec<i32>, bool)> {
         let partitions = leaders.iter().enumerate().map(|(index, port)| (index as i32, address(*port))).collect();
-        let lanes = deal(&partitions, connections).unwrap();
-        lanes.into_iter().map(|lane| (lane.address.port(), lane.partitions, lane.shared)).collect()
+        let assignments = assign(&partitions, connections).unwrap();
+        assignments
+            .into_iter()
+            .map(|assignment| (assignment.address.port(), assignment.partitions, assignment.shared))
+            .collect()
     }
 
     #[test]
     fn each_partition_goes_to_a_connection_of_its_leader() {
-        assert_eq!(dealt(&[1; 5], 2), [(1, vec![0, 2, 4], false), (1, vec![1, 3], false)]);
-        assert_eq!(dealt(&[1, 2, 1], 3), [(1, vec![0], false), (1, vec![2], false), (2, vec![1], false)]);
-        assert_eq!(dealt(&[1], 2), [(1, vec![0], true), (1, vec![0], true)]);
-        assert!(deal(&BTreeMap::from([(0, address(1)), (1, address(2))]), 1).is_err());
+        assert_eq!(assigned(&[1; 5], 2), [(1, vec![0, 2, 4], false), (1, vec![1, 3], false)]);
+        assert_eq!(assigned(&[1, 2, 1], 3), [(1, vec![0], false), (1, vec![2], false), (2, vec![1], false)]);
+        assert_eq!(assigned(&[1], 2), [(1, vec![0], true), (1, vec![0], true)]);
+        assert!(assign(&BTreeMap::from([(0, address(1)), (1, address(2))]), 1).is_err());
     }
 
     #[test]

@@ -291,7 +291,10 @@ impl Cli {
 
 impl Common {
     fn validate(&self) -> Result<()> {
-        ensure!((1..=MAX_CONNECTIONS).contains(&self.connections), "--connections must be between 1 and {MAX_CONNECTIONS}");
+        ensure!(
+            (1..=MAX_CONNECTIONS).contains(&self.connections),
+            "--connections must be between 1 and {MAX_CONNECTIONS}"
+        );
         ensure!((0.0..=MAX_SECONDS).contains(&self.warmup), "--warmup must be between 0 and {MAX_SECONDS} seconds");
         if let Some(duration) = self.duration {
             ensure!(
@@ -341,7 +344,10 @@ impl ProduceArgs {
         ensure!(self.keys != Some(0), "--keys must be at least 1");
         ensure!(self.rate.is_none_or(|rate| rate > 0.0 && rate.is_finite()), "--rate must be above 0");
         ensure!(self.create.is_none_or(|partitions| partitions > 0), "--create needs a partition count of at least 1");
-        ensure!(self.ack_timeout > 0.0 && self.ack_timeout <= MAX_SECONDS, "--ack-timeout must be above 0 and at most 30 days");
+        ensure!(
+            self.ack_timeout > 0.0 && self.ack_timeout <= MAX_SECONDS,
+            "--ack-timeout must be above 0 and at most 30 days"
+        );
         if let Some(records) = self.records_per_request {
             let even = records >= 1 && records.is_multiple_of(self.partitions_per_request);
             ensure!(even, "--records-per-request must be a positive multiple of --partitions-per-request");
@@ -421,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_as_large_as_asked_for() {
+    fn batch_size_follows_the_options() {
         assert_eq!(produce("--duration 1 --batch-records 3").unwrap().records_per_batch(), 3);
         let args = produce("--duration 1 --records-per-request 6 --partitions-per-request 2").unwrap();
         assert_eq!((args.records_per_batch(), args.records_in_request()), (3, 6));
@@ -430,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_refused() {
+    fn invalid_options_are_rejected() {
         for wrong in [
             "",
             "--duration 0",

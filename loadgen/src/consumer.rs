@@ -13,7 +13,7 @@ use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchRespo
 use engine::protocol::{ApiKey, Records, request_frame};
 use engine::record::{BatchError, BatchView, Scratch, batches};
 
-use crate::client::{ANSWER_PATIENCE, CLIENT_ID, Connection, EARLIEST, LATEST, Lane, Topic, decode, error_name};
+use crate::client::{Assignment, CLIENT_ID, Connection, EARLIEST, LATEST, RESPONSE_TIMEOUT, Topic, decode, error_name};
 use crate::config::{ConsumeArgs, From};
 use crate::payload::{self, Stamped, Unverifiable};
 use crate::run::{Run, Sample};
@@ -28,7 +28,7 @@ pub(crate) struct Job {
     pub(crate) run: Arc<Run>,
     pub(crate) args: Arc<ConsumeArgs>,
     pub(crate) topic: Arc<Topic>,
-    pub(crate) lane: Lane,
+    pub(crate) assignment: Assignment,
     /// Index of the connection within the run.
     pub(crate) index: usize,
 }
@@ -79,7 +79,7 @@ struct Partition {
 
 /// One partition's records from a fetch response, not yet verified.
 struct Fetched<'a> {
-    place: usize,
+    slot: usize,
     /// The requested offset. Earlier records in the first batch are skipped.
     from: i64,
     records: &'a [u8],
@@ -106,16 +106,16 @@ pub(crate) async fn consume(io: Io, job: Job) {
         run.fail(|| format!("connection {index}: {error:#}"));
         run.stop();
     }
-    run.lane_done(index);
+    run.connection_done(index);
 }
 
 impl Consumer {
     async fn connect_and_run(io: Io, job: Job) -> Result<()> {
-        let mut connection = Connection::open(&io, job.lane.address).await?;
+        let mut connection = Connection::open(&io, job.assignment.address).await?;
         let version = connection.versions.highest(ApiKey::Fetch)?;
         let partitions = find_partitions(&mut connection, &job).await?;
         let (scratch, plain) = (Scratch::new(), Vec::new());
-        let clock = payload::own_clock();
+        let clock = payload::local_clock_id();
         let mut consumer = Consumer { io, job, connection, version, partitions, fetches: 0, scratch, plain, clock };
         let Some(start) = consumer.job.run.start(&consumer.io).await else { return Ok(()) };
         let end = consumer.job.run.end(start);
@@ -129,26 +129,33 @@ impl Consumer {
             return Ok(());
         }
         self.fetch().await?;
-        let mut moved = self.io.now();
+        let mut last_progress = self.io.now();
         loop {
-            let longest =
-                Duration::from_millis(u64::try_from(self.job.args.max_wait_ms).unwrap_or(0)) + ANSWER_PATIENCE;
-            let frame = self.connection.next_frame(longest).await?;
+            let timeout =
+                Duration::from_millis(u64::try_from(self.job.args.max_wait_ms).unwrap_or(0)) + RESPONSE_TIMEOUT;
+            let frame = self.connection.next_frame(timeout).await?;
             let now = self.io.now();
-            let (correlation_id, answer) = decode::<FetchRequest<'static>>(&frame, self.version)?;
-            ensure!(correlation_id == self.fetches as i32, "the response has correlation id {correlation_id}, expected {}", self.fetches);
-            let fetched = self.take_positions(&answer)?;
+            let (correlation_id, response) = decode::<FetchRequest<'static>>(&frame, self.version)?;
+            ensure!(
+                correlation_id == self.fetches as i32,
+                "the response has correlation id {correlation_id}, expected {}",
+                self.fetches
+            );
+            let fetched = self.advance_positions(&response)?;
             if !fetched.is_empty() {
-                moved = now;
+                last_progress = now;
             }
             // Without --until-end, empty responses are normal: there may be nothing to read.
-            if self.job.args.until_end && now.since(moved) > ANSWER_PATIENCE {
+            if self.job.args.until_end && now.since(last_progress) > RESPONSE_TIMEOUT {
                 let stuck = self.partitions.iter().find(|partition| partition.position < partition.end);
-                let Partition { index, position, end, .. } = stuck.context("fetching stalled although every partition has reached its end")?;
-                bail!("partition {index}: the broker returns no records at offset {position}, although the end \
-                     offset is {end}");
+                let Partition { index, position, end, .. } =
+                    stuck.context("fetching stalled although every partition has reached its end")?;
+                bail!(
+                    "partition {index}: the broker returns no records at offset {position}, although the end \
+                     offset is {end}"
+                );
             }
-            let last = self.at_end() || now >= end || self.job.run.is_over();
+            let last = self.at_end() || now >= end || self.job.run.is_stopped();
             if !last {
                 self.fetch().await?;
             }
@@ -170,15 +177,18 @@ impl Consumer {
         let args = &self.job.args;
         let (before, after) = self.partitions.split_at(self.fetches % self.partitions.len());
         let wanted = after.iter().chain(before).filter(|partition| partition.position < partition.end);
-        let of = |partition: &Partition| FetchPartition {
+        let to_request = |partition: &Partition| FetchPartition {
             partition: partition.index,
             fetch_offset: partition.position,
             partition_max_bytes: args.partition_max_bytes,
             ..Default::default()
         };
         let topic = &self.job.topic;
-        let topic =
-            FetchTopic { topic: topic.name.as_str().into(), topic_id: topic.id, partitions: wanted.map(of).collect() };
+        let topic = FetchTopic {
+            topic: topic.name.as_str().into(),
+            topic_id: topic.id,
+            partitions: wanted.map(to_request).collect(),
+        };
         let request = FetchRequest {
             max_wait_ms: args.max_wait_ms,
             min_bytes: args.min_bytes,
@@ -192,22 +202,23 @@ impl Consumer {
 
     /// Advances the positions past the batches in a response, reading only their headers. Returns the records to
     /// verify.
-    fn take_positions<'a>(&mut self, answer: &'a FetchResponse<'_>) -> Result<Vec<Fetched<'a>>> {
-        ensure!(answer.error_code == 0, "Fetch: {}", error_name(answer.error_code));
+    fn advance_positions<'a>(&mut self, response: &'a FetchResponse<'_>) -> Result<Vec<Fetched<'a>>> {
+        ensure!(response.error_code == 0, "Fetch: {}", error_name(response.error_code));
         let mut fetched = Vec::new();
-        for answered in answer.responses.iter().flat_map(|topic| &topic.partitions) {
-            let index = answered.partition_index;
-            ensure!(answered.error_code == 0, "Fetch of partition {index}: {}", error_name(answered.error_code));
-            let place = self.partitions.iter().position(|partition| partition.index == index);
-            let place = place.with_context(|| format!("the response includes partition {index}, which was not requested"))?;
-            let Some(Records::Borrowed(records)) = &answered.records else { continue };
+        for data in response.responses.iter().flat_map(|topic| &topic.partitions) {
+            let index = data.partition_index;
+            ensure!(data.error_code == 0, "Fetch of partition {index}: {}", error_name(data.error_code));
+            let slot = self.partitions.iter().position(|partition| partition.index == index);
+            let slot =
+                slot.with_context(|| format!("the response includes partition {index}, which was not requested"))?;
+            let Some(Records::Borrowed(records)) = &data.records else { continue };
             if records.is_empty() {
                 continue;
             }
-            let partition = &mut self.partitions[place];
+            let partition = &mut self.partitions[slot];
             let from = partition.position;
             partition.position = position_after(records, from).with_context(|| format!("partition {index}"))?;
-            fetched.push(Fetched { place, from, records });
+            fetched.push(Fetched { slot, from, records });
         }
         Ok(fetched)
     }
@@ -223,13 +234,13 @@ impl Consumer {
                         bytes += size;
                     }
                     Err(error) => {
-                        let index = self.partitions[part.place].index;
+                        let index = self.partitions[part.slot].index;
                         self.job.run.fail(|| format!("partition {index}, batch at {}: {error:#}", batch.base_offset()));
                     }
                 }
             }
         }
-        let all = self.job.run.answered(self.io.core(), now, records, bytes, None);
+        let all = self.job.run.record_request(self.io.core(), now, records, bytes, None);
         let enough = self.job.args.common.records.is_some_and(|wanted| all >= wanted);
         if enough {
             self.job.run.stop();
@@ -249,7 +260,7 @@ impl Consumer {
             return Ok((0, 0));
         }
         ensure!(batch.crc_ok(), "the batch's CRC is wrong");
-        let partition = &mut self.partitions[part.place];
+        let partition = &mut self.partitions[part.slot];
         let (mut count, mut bytes) = (0, 0);
         let mut last_due = None;
         for record in batch.records(&mut self.scratch, &mut self.plain, MAX_PLAIN_BYTES)? {
@@ -267,15 +278,21 @@ impl Consumer {
                 Err(Unverifiable::Corrupt) => bail!("offset {offset} is corrupt"),
             };
             let written_to = stamped.partition.unwrap_or(partition.index);
-            ensure!(written_to == partition.index, "the record at offset {offset} was produced to partition {written_to}");
-            ensure!(partition.sequences.next.len() < MAX_PRODUCERS, "cannot track more than {MAX_PRODUCERS} producers in one partition");
-            if let Err(wrong) = partition.sequences.check(&stamped) {
-                self.job.run.fail(|| describe(partition.index, offset, &stamped, wrong));
+            ensure!(
+                written_to == partition.index,
+                "the record at offset {offset} was produced to partition {written_to}"
+            );
+            ensure!(
+                partition.sequences.next.len() < MAX_PRODUCERS,
+                "cannot track more than {MAX_PRODUCERS} producers in one partition"
+            );
+            if let Err(violation) = partition.sequences.check(&stamped) {
+                self.job.run.fail(|| describe(partition.index, offset, &stamped, violation));
             }
             // The records of a request share a due time and count as one sample. Skip records written before this run
             // or timed by another machine's clock, since their end-to-end latency is meaningless.
-            let is_of_now = stamped.due_ns >= start.0 && payload::clock_of(stamped.producer) == self.clock;
-            if last_due.replace(stamped.due_ns) != Some(stamped.due_ns) && is_of_now {
+            let is_current = stamped.due_ns >= start.0 && payload::clock_of(stamped.producer) == self.clock;
+            if last_due.replace(stamped.due_ns) != Some(stamped.due_ns) && is_current {
                 let latency_ns = now.0.saturating_sub(stamped.due_ns);
                 self.job.run.sample(self.io.core(), Sample { due_ns: stamped.due_ns, latency_ns });
             }
@@ -284,20 +301,20 @@ impl Consumer {
     }
 }
 
-fn describe(partition: i32, offset: i64, stamped: &Stamped, wrong: OutOfOrder) -> String {
+fn describe(partition: i32, offset: i64, stamped: &Stamped, violation: OutOfOrder) -> String {
     let Stamped { producer, sequence, .. } = stamped;
-    let (what, expected) = match wrong {
+    let (problem, expected) = match violation {
         OutOfOrder::Gap { expected } => (format!("{} records are missing before", sequence - expected), expected),
         OutOfOrder::Duplicate { expected } => ("duplicate or out of order".into(), expected),
     };
     format!(
-        "partition {partition}, offset {offset}: {what} sequence {sequence} of producer {producer:x}, expected {expected}"
+        "partition {partition}, offset {offset}: {problem} sequence {sequence} of producer {producer:x}, expected {expected}"
     )
 }
 
 /// Looks up the start and end offsets of the assigned partitions.
 async fn find_partitions(connection: &mut Connection, job: &Job) -> Result<Vec<Partition>> {
-    let indexes = &job.lane.partitions;
+    let indexes = &job.assignment.partitions;
     let latest = connection.list_offsets(&job.topic.name, indexes, LATEST).await?;
     let starts = match job.args.from {
         From::Latest => latest.clone(),
@@ -346,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_and_duplicates_are_told_of_each_producer() {
+    fn gaps_and_duplicates_are_detected_per_producer() {
         let mut sequences = Sequences { complete: true, ..Sequences::default() };
         assert_eq!(sequences.check(&stamped(1, 0)), Ok(()));
         assert_eq!(sequences.check(&stamped(2, 0)), Ok(()));
@@ -355,11 +372,15 @@ mod tests {
         assert_eq!(sequences.check(&stamped(1, 4)), Ok(()), "a gap is reported only once");
         assert_eq!(sequences.check(&stamped(1, 4)), Err(OutOfOrder::Duplicate { expected: 5 }));
         assert_eq!(sequences.check(&stamped(1, 2)), Err(OutOfOrder::Duplicate { expected: 5 }));
-        assert_eq!(sequences.check(&stamped(3, 1)), Err(OutOfOrder::Gap { expected: 0 }), "the producer's first record is missing");
+        assert_eq!(
+            sequences.check(&stamped(3, 1)),
+            Err(OutOfOrder::Gap { expected: 0 }),
+            "the producer's first record is missing"
+        );
     }
 
     #[test]
-    fn a_reader_that_comes_later_takes_any_first_record() {
+    fn partial_read_accepts_any_first_sequence() {
         let mut sequences = Sequences::default();
         assert_eq!(sequences.check(&stamped(1, 70)), Ok(()));
         assert_eq!(sequences.check(&stamped(1, 72)), Err(OutOfOrder::Gap { expected: 71 }));
@@ -375,14 +396,18 @@ mod tests {
 
     #[test]
     fn positions_follow_whole_batches_without_a_gap() {
-        let answer = [batch(10, 5), batch(15, 2), batch(17, 9)].concat();
-        assert_eq!(position_after(&answer, 10).unwrap(), 26);
-        assert_eq!(position_after(&answer, 12).unwrap(), 26, "the position may be inside the first batch");
-        assert_eq!(position_after(&answer[..answer.len() - 1], 10).unwrap(), 17, "a trailing partial batch is ignored");
+        let response = [batch(10, 5), batch(15, 2), batch(17, 9)].concat();
+        assert_eq!(position_after(&response, 10).unwrap(), 26);
+        assert_eq!(position_after(&response, 12).unwrap(), 26, "the position may be inside the first batch");
+        assert_eq!(
+            position_after(&response[..response.len() - 1], 10).unwrap(),
+            17,
+            "a trailing partial batch is ignored"
+        );
         assert_eq!(position_after(&[], 10).unwrap(), 10);
         for (first, second) in [(9, 16), (9, 13)] {
-            let wrong = [batch(first, 5), batch(second, 2)].concat();
-            assert!(position_after(&wrong, 10).is_err(), "{second} does not follow {first} to {}", first + 4);
+            let violation = [batch(first, 5), batch(second, 2)].concat();
+            assert!(position_after(&violation, 10).is_err(), "{second} does not follow {first} to {}", first + 4);
         }
         assert!(position_after(&batch(11, 5), 10).is_err(), "the batch starts after the position");
         assert!(position_after(&batch(3, 5), 10).is_err(), "the batch ends before the position");

@@ -11,7 +11,7 @@ const LOWEST_NS: u64 = 1_000;
 const HIGHEST_NS: u64 = 600_000_000_000;
 const DIGITS: u8 = 3;
 /// Minimum sample count for reporting p99.99, so that 100 samples lie above it.
-const SAMPLES_OF_P9999: u64 = 1_000_000;
+const MIN_SAMPLES_FOR_P9999: u64 = 1_000_000;
 
 /// A histogram of latencies in nanoseconds.
 #[derive(Clone)]
@@ -20,7 +20,10 @@ pub(crate) struct Latencies(Histogram<u64>);
 impl Latencies {
     /// Creates an empty histogram.
     pub(crate) fn new() -> Latencies {
-        Latencies(Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS).expect("the histogram range and precision are valid"))
+        Latencies(
+            Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS)
+                .expect("the histogram range and precision are valid"),
+        )
     }
 
     /// Records one latency, clamped to the histogram's range.
@@ -29,7 +32,7 @@ impl Latencies {
     }
 
     /// Moves all samples from `other` into this histogram.
-    pub(crate) fn take(&mut self, other: &mut Latencies) {
+    pub(crate) fn drain_from(&mut self, other: &mut Latencies) {
         if !other.0.is_empty() {
             self.0.add(&other.0).expect("all latency histograms have the same range");
             other.0.reset();
@@ -57,7 +60,7 @@ impl Latencies {
             p90_ms: ms(90.0),
             p99_ms: ms(99.0),
             p99_9_ms: ms(99.9),
-            p99_99_ms: ms(99.99).filter(|_| self.len() >= SAMPLES_OF_P9999),
+            p99_99_ms: ms(99.99).filter(|_| self.len() >= MIN_SAMPLES_FOR_P9999),
             max_ms: ms(100.0),
         }
     }
@@ -129,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_told_to_three_digits() {
+    fn percentiles_have_three_significant_digits() {
         let summary = evenly(1000).summary();
         let text = summary.to_string();
         let near = |value: Option<f64>, expected: f64| (value.unwrap() / expected - 1.0).abs() < 0.001;
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_bounds_is_the_bound() {
+    fn out_of_range_values_are_clamped() {
         let mut latencies = Latencies::new();
         latencies.record(0);
         latencies.record(u64::MAX);
@@ -157,9 +160,9 @@ mod tests {
     }
 
     #[test]
-    fn taking_moves_all_samples() {
+    fn drain_from_moves_all_samples() {
         let (mut total, mut second) = (evenly(10), evenly(5));
-        total.take(&mut second);
+        total.drain_from(&mut second);
         assert_eq!((total.len(), second.len()), (15, 0));
     }
 

@@ -26,14 +26,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
-use engine::io::local::Bell;
+use engine::io::local::Notify;
 use engine::io::uring::{self, CoreSpec};
 use engine::io::{Class, Io};
 
-use client::{Connection, Lane, Topic, deal};
+use client::{Assignment, Connection, Topic, assign};
 use config::{Cli, Command, Common, ProduceArgs};
 use report::{Machine, Report};
-use run::{Outcome, Run, Span, Watcher};
+use run::{Outcome, Phases, Run, Watcher};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -63,10 +63,10 @@ fn produce(args: ProduceArgs) -> Result<bool> {
     let plan = prepare(&args.common, Some(&args))?;
     let settings = serde_json::to_value(&args)?;
     let args = Arc::new(args);
-    let (job_args, topic, lanes) = (args.clone(), plan.topic.clone(), plan.lanes.len());
-    let connect = move |io: Io, run: Arc<Run>, index: usize, lane: Lane| {
+    let (job_args, topic, connections) = (args.clone(), plan.topic.clone(), plan.assignments.len());
+    let connect = move |io: Io, run: Arc<Run>, index: usize, assignment: Assignment| {
         let (args, topic) = (job_args.clone(), topic.clone());
-        producer::produce(io, producer::Job { run, args, topic, lane, index, lanes })
+        producer::produce(io, producer::Job { run, args, topic, assignment, index, connections })
     };
     let machine = Machine::now();
     let (run, outcome) = execute(&args.common, &plan, connect)?;
@@ -85,7 +85,7 @@ fn produce(args: ProduceArgs) -> Result<bool> {
         settings,
         machine,
         partitions: plan.partitions,
-        connections: plan.lanes.len(),
+        connections: plan.assignments.len(),
         latency,
         outcome,
         failures: run.failures(),
@@ -97,9 +97,9 @@ fn consume(args: config::ConsumeArgs) -> Result<bool> {
     let settings = serde_json::to_value(&args)?;
     let args = Arc::new(args);
     let (job_args, topic) = (args.clone(), plan.topic.clone());
-    let connect = move |io: Io, run: Arc<Run>, index: usize, lane: Lane| {
+    let connect = move |io: Io, run: Arc<Run>, index: usize, assignment: Assignment| {
         let (args, topic) = (job_args.clone(), topic.clone());
-        consumer::consume(io, consumer::Job { run, args, topic, lane, index })
+        consumer::consume(io, consumer::Job { run, args, topic, assignment, index })
     };
     let machine = Machine::now();
     let (run, outcome) = execute(&args.common, &plan, connect)?;
@@ -112,7 +112,7 @@ fn consume(args: config::ConsumeArgs) -> Result<bool> {
         settings,
         machine,
         partitions: plan.partitions,
-        connections: plan.lanes.len(),
+        connections: plan.assignments.len(),
         latency: "one sample per batch: from its scheduled send time until it was consumed; only batches produced on \
              this machine during this run",
         outcome,
@@ -129,12 +129,12 @@ fn finish(report: Report<'_>) -> Result<bool> {
 struct Plan {
     topic: Arc<Topic>,
     partitions: usize,
-    lanes: Vec<Lane>,
+    assignments: Vec<Assignment>,
 }
 
 /// Creates the topic if requested, and assigns its partitions to connections.
 fn prepare(common: &Common, create: Option<&ProduceArgs>) -> Result<Plan> {
-    common.tls_ca.iter().try_for_each(|authority| tls::believe(authority, &common.bootstrap))?;
+    common.tls_ca.iter().try_for_each(|ca_file| tls::configure(ca_file, &common.bootstrap))?;
     let address = common.bootstrap_address()?;
     let (name, wanted) = (common.topic.clone(), create.cloned());
     let core = CoreSpec::new("prepare", None, Duration::ZERO);
@@ -142,18 +142,18 @@ fn prepare(common: &Common, create: Option<&ProduceArgs>) -> Result<Plan> {
     let mut topic = on_first_core(vec![core], find)?.context("interrupted")??;
     if let Some(chosen) = &common.partitions {
         for &partition in &chosen.0 {
-            let there = i32::try_from(partition).is_ok_and(|partition| topic.leaders.contains_key(&partition));
-            ensure!(there, "topic {:?} has no partition {partition}", topic.name);
+            let exists = i32::try_from(partition).is_ok_and(|partition| topic.leaders.contains_key(&partition));
+            ensure!(exists, "topic {:?} has no partition {partition}", topic.name);
         }
         topic.leaders.retain(|partition, _| chosen.0.contains(&(*partition as usize)));
     }
-    let mut lanes = deal(&topic.leaders, common.connections)?;
+    let mut assignments = assign(&topic.leaders, common.connections)?;
     if create.is_none() {
         // Keep one consumer per partition, since several would read the same records.
         let mut seen = BTreeSet::new();
-        lanes.retain(|lane| lane.partitions.iter().all(|partition| seen.insert(*partition)));
+        assignments.retain(|assignment| assignment.partitions.iter().all(|partition| seen.insert(*partition)));
     }
-    Ok(Plan { partitions: topic.leaders.len(), topic: Arc::new(topic), lanes })
+    Ok(Plan { partitions: topic.leaders.len(), topic: Arc::new(topic), assignments })
 }
 
 async fn find_topic(io: Io, address: SocketAddr, name: String, create: Option<ProduceArgs>) -> Result<Topic> {
@@ -169,10 +169,10 @@ async fn find_topic(io: Io, address: SocketAddr, name: String, create: Option<Pr
     }
     let topic = connection.topic(&io, &name, wanted.is_some()).await?;
     if let Some((_, partitions)) = wanted {
-        let there = topic.leaders.len();
+        let actual = topic.leaders.len();
         ensure!(
-            there == partitions as usize,
-            "topic {name:?} already exists with {there} partitions, but --create specifies {partitions}"
+            actual == partitions as usize,
+            "topic {name:?} already exists with {actual} partitions, but --create specifies {partitions}"
         );
         client::leaders_ready(&io, &topic).await?;
     }
@@ -187,13 +187,13 @@ where
     Fut: Future<Output = T> + 'static,
 {
     let result = Arc::new(Mutex::new(None));
-    let place = result.clone();
+    let slot = result.clone();
     uring::run(cores, move |io| {
-        let (place, future, first) = (place.clone(), main(io.clone()), io.core() == 0);
+        let (slot, future, first) = (slot.clone(), main(io.clone()), io.core() == 0);
         async move {
             let value = future.await;
             if first {
-                *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
+                *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(value);
             }
         }
     })?;
@@ -203,21 +203,21 @@ where
 /// Distributes the connections over the cores and runs them. The first core also takes the measurements.
 fn execute<F, Fut>(common: &Common, plan: &Plan, connect: F) -> Result<(Arc<Run>, Outcome)>
 where
-    F: Fn(Io, Arc<Run>, usize, Lane) -> Fut + Clone + Send + 'static,
+    F: Fn(Io, Arc<Run>, usize, Assignment) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = ()> + 'static,
 {
     let specs = cores(common);
-    let span = Span { warmup: common.warmup(), measured: common.measured() };
-    let run = Arc::new(Run::new(span, plan.lanes.len(), specs.len()));
-    let (shared, lanes, n) = (run.clone(), plan.lanes.clone(), specs.len());
+    let span = Phases { warmup: common.warmup(), measured: common.measured() };
+    let run = Arc::new(Run::new(span, plan.assignments.len(), specs.len()));
+    let (shared, assignments, n) = (run.clone(), plan.assignments.clone(), specs.len());
     let (broker_pid, prints) = (common.broker_pid, !common.quiet);
     let outcome = on_first_core(specs, move |io| {
         let (run, connect) = (shared.clone(), connect.clone());
-        let mine: Vec<_> = lanes.iter().cloned().enumerate().skip(io.core()).step_by(n).collect();
+        let mine: Vec<_> = assignments.iter().cloned().enumerate().skip(io.core()).step_by(n).collect();
         async move {
-            let lanes = Lanes::spawn(&io, &run, mine, connect);
+            let assignments = ConnectionTasks::spawn(&io, &run, mine, connect);
             if io.core() > 0 {
-                lanes.ended().await;
+                assignments.ended().await;
                 return None;
             }
             stop_on_signal(&io, run.clone());
@@ -251,30 +251,31 @@ fn stop_on_signal(io: &Io, run: Arc<Run>) {
 }
 
 /// Tracks the connection tasks of one core until they finish.
-struct Lanes {
-    left: Rc<Cell<usize>>,
-    bell: Bell,
+struct ConnectionTasks {
+    running: Rc<Cell<usize>>,
+    notify: Notify,
 }
 
-impl Lanes {
-    fn spawn<F, Fut>(io: &Io, run: &Arc<Run>, lanes: Vec<(usize, Lane)>, connect: F) -> Lanes
+impl ConnectionTasks {
+    fn spawn<F, Fut>(io: &Io, run: &Arc<Run>, assignments: Vec<(usize, Assignment)>, connect: F) -> ConnectionTasks
     where
-        F: Fn(Io, Arc<Run>, usize, Lane) -> Fut,
+        F: Fn(Io, Arc<Run>, usize, Assignment) -> Fut,
         Fut: Future<Output = ()> + 'static,
     {
-        let (left, bell) = (Rc::new(Cell::new(lanes.len())), Bell::default());
-        for (index, lane) in lanes {
-            let (connection, left, bell) = (connect(io.clone(), run.clone(), index, lane), left.clone(), bell.clone());
+        let (running, notify) = (Rc::new(Cell::new(assignments.len())), Notify::default());
+        for (index, assignment) in assignments {
+            let (connection, running, notify) =
+                (connect(io.clone(), run.clone(), index, assignment), running.clone(), notify.clone());
             io.spawn(Class::Foreground, async move {
                 connection.await;
-                left.set(left.get() - 1);
-                bell.ring();
+                running.set(running.get() - 1);
+                notify.notify();
             });
         }
-        Lanes { left, bell }
+        ConnectionTasks { running, notify }
     }
 
     async fn ended(&self) {
-        self.bell.until(|| (self.left.get() == 0).then_some(())).await;
+        self.notify.wait_until(|| (self.running.get() == 0).then_some(())).await;
     }
 }

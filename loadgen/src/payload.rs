@@ -53,7 +53,7 @@ const BASE_SEQUENCE: usize = 53;
 /// Returns an id for this machine's CLOCK_MONOTONIC, derived from the boot id. Times are comparable only if their clock
 /// ids match.
 #[allow(clippy::disallowed_methods, reason = "reads a few bytes from /proc before the run")]
-pub(crate) fn own_clock() -> u16 {
+pub(crate) fn local_clock_id() -> u16 {
     let boot = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     crc32c::crc32c(&boot) as u16
 }
@@ -64,7 +64,7 @@ pub(crate) fn clock_of(producer: u64) -> u16 {
 }
 
 /// Builds a producer id from a clock id and random bits.
-pub(crate) fn producer_by(clock: u16, random: u64) -> u64 {
+pub(crate) fn producer_id(clock: u16, random: u64) -> u64 {
     u64::from(clock) << 48 | random >> 16
 }
 
@@ -188,7 +188,7 @@ pub(crate) struct Layout {
     /// Byte offset of each record value in the batch.
     values: Vec<usize>,
     /// Distance in bytes from the start of a record's key to its value; 0 without keys.
-    lead: usize,
+    key_distance: usize,
     /// For each record, the index of the entry in `shifts` that skips from its stamp to the next stamp or the end of
     /// the batch.
     spans: Vec<usize>,
@@ -218,11 +218,11 @@ pub(crate) struct Template {
     /// Number of distinct keys; `None` if records have no key.
     keys: Option<u64>,
     layout: Rc<Layout>,
-    fixed: Rc<[Fixed]>,
+    fixed: Rc<[FixedCrcs]>,
 }
 
 /// Precomputed CRCs of the constant parts of one record.
-struct Fixed {
+struct FixedCrcs {
     filler_crc: u32,
     /// The raw CRC, starting from zero, of the bytes between this stamp and the next.
     span_crc: u32,
@@ -266,9 +266,9 @@ impl Template {
             return self.bytes.clone();
         }
         self.stamp_records::<false>(&mut batch, stamp);
-        let packed = pack(&batch, self.layout.codec);
+        let compressed = compress_batch(&batch, self.layout.codec);
         self.bytes = batch.freeze();
-        Bytes::from(packed)
+        Bytes::from(compressed)
     }
 
     /// Returns a copy with its own buffer, which can be stamped while this template's batch is in flight.
@@ -279,27 +279,27 @@ impl Template {
 
     /// Writes each record's stamp. With `CHECKSUM`, the return value is the batch CRC.
     fn stamp_records<const CHECKSUM: bool>(&self, batch: &mut [u8], stamp: &Stamp) -> u32 {
-        let lead = self.layout.lead;
+        let key_distance = self.layout.key_distance;
         let mut register = match CHECKSUM {
-            true => advance(!0, &batch[ATTRIBUTES..self.layout.values[0] - lead]),
+            true => advance(!0, &batch[ATTRIBUTES..self.layout.values[0] - key_distance]),
             false => 0,
         };
         let mut fields = [0; STAMP_BYTES];
         put(&mut fields, 0, MAGIC.to_be_bytes());
         put(&mut fields, 8, stamp.producer.to_be_bytes());
         put(&mut fields, 24, stamp.due_ns.to_be_bytes());
-        let place = (stamp.partition as u64 + 1) << SEQUENCE_BITS;
+        let partition_bits = (stamp.partition as u64 + 1) << SEQUENCE_BITS;
         for (i, (&at, fixed)) in self.layout.values.iter().zip(&*self.fixed).enumerate() {
             let sequence = stamp.sequence + i as u64;
-            put(&mut fields, 16, (place | sequence).to_be_bytes());
+            put(&mut fields, 16, (partition_bits | sequence).to_be_bytes());
             let sum = checksum(&fields, fixed.filler_crc);
             put(&mut fields, 4, sum.to_be_bytes());
             put(batch, at, fields);
             if let Some(keys) = self.keys {
-                put(batch, at - lead, key(stamp.producer ^ sequence, keys).to_be_bytes());
+                put(batch, at - key_distance, key(stamp.producer ^ sequence, keys).to_be_bytes());
             }
             if CHECKSUM {
-                let stamped = advance(register, &batch[at - lead..at + STAMP_BYTES]);
+                let stamped = advance(register, &batch[at - key_distance..at + STAMP_BYTES]);
                 register = self.layout.shifts[self.layout.spans[i]].apply(stamped) ^ fixed.span_crc;
             }
         }
@@ -317,12 +317,12 @@ impl Layout {
         let view = BatchView::parse(batch).expect("BatchBuilder produces a valid batch");
         let start = batch.as_ptr() as usize;
         let position = |part: &[u8]| part.as_ptr() as usize - start;
-        let mut lead = 0;
+        let mut key_distance = 0;
         let values: Vec<usize> = Records::new(view.records_section(), view.record_count())
             .map(|record| {
                 let record = record.expect("BatchBuilder produces valid records");
                 let value = position(record.value.expect("every template record has a value"));
-                lead = record.key.map_or(0, |key| value - position(key));
+                key_distance = record.key.map_or(0, |key| value - position(key));
                 value
             })
             .collect();
@@ -333,13 +333,13 @@ impl Layout {
                 shifts.len() - 1
             })
         };
-        let spans = span_ranges(&values, lead, batch.len()).map(|span| shift_over(span.len())).collect();
-        Layout { codec, values, lead, spans, shifts }
+        let spans = span_ranges(&values, key_distance, batch.len()).map(|span| shift_over(span.len())).collect();
+        Layout { codec, values, key_distance, spans, shifts }
     }
 
-    fn fixed(&self, batch: &[u8], value_bytes: usize) -> Rc<[Fixed]> {
-        let spans = span_ranges(&self.values, self.lead, batch.len());
-        let of = |(&at, span): (&usize, std::ops::Range<usize>)| Fixed {
+    fn fixed(&self, batch: &[u8], value_bytes: usize) -> Rc<[FixedCrcs]> {
+        let spans = span_ranges(&self.values, self.key_distance, batch.len());
+        let of = |(&at, span): (&usize, std::ops::Range<usize>)| FixedCrcs {
             filler_crc: crc32c::crc32c(&batch[at + STAMP_BYTES..at + value_bytes]),
             span_crc: advance(0, &batch[span]),
         };
@@ -348,8 +348,8 @@ impl Layout {
 }
 
 /// Returns, for each record, the range of constant bytes from the end of its stamp to the next stamped byte.
-fn span_ranges(values: &[usize], lead: usize, end: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
-    let next = values[1..].iter().map(move |next| next - lead).chain([end]);
+fn span_ranges(values: &[usize], key_distance: usize, end: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
+    let next = values[1..].iter().map(move |next| next - key_distance).chain([end]);
     values.iter().zip(next).map(|(at, next)| at + STAMP_BYTES..next)
 }
 
@@ -365,14 +365,14 @@ fn stamp_header(batch: &mut [u8], stamp: &Stamp, codec: Codec) {
 }
 
 /// Returns a copy of `batch` with its records compressed and its length and CRC updated.
-fn pack(batch: &[u8], codec: Codec) -> Vec<u8> {
-    let mut packed = batch[..HEADER_SIZE].to_vec();
-    compress(codec, codec.default_level(), &batch[HEADER_SIZE..], &mut packed);
-    let length = i32::try_from(packed.len() - LOG_OVERHEAD).expect("the validated batch size fits in an i32");
-    put(&mut packed, BATCH_LENGTH, length.to_be_bytes());
-    let crc = crc32c::crc32c(&packed[ATTRIBUTES..]);
-    put(&mut packed, CRC, crc.to_be_bytes());
-    packed
+fn compress_batch(batch: &[u8], codec: Codec) -> Vec<u8> {
+    let mut compressed = batch[..HEADER_SIZE].to_vec();
+    compress(codec, codec.default_level(), &batch[HEADER_SIZE..], &mut compressed);
+    let length = i32::try_from(compressed.len() - LOG_OVERHEAD).expect("the validated batch size fits in an i32");
+    put(&mut compressed, BATCH_LENGTH, length.to_be_bytes());
+    let crc = crc32c::crc32c(&compressed[ATTRIBUTES..]);
+    put(&mut compressed, CRC, crc.to_be_bytes());
+    compressed
 }
 
 fn put<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
@@ -404,7 +404,8 @@ pub(crate) enum Unverifiable {
 
 /// Verifies a record value's magic number and checksum, and decodes its header.
 pub(crate) fn read(value: &[u8]) -> Result<Stamped, Unverifiable> {
-    let number = |at: usize| u64::from_be_bytes(*value[at..].first_chunk().expect("the value is at least STAMP_BYTES long"));
+    let number =
+        |at: usize| u64::from_be_bytes(*value[at..].first_chunk().expect("the value is at least STAMP_BYTES long"));
     if value.len() < STAMP_BYTES || number(0) >> 32 != u64::from(MAGIC) {
         return Err(Unverifiable::Foreign);
     }
@@ -412,8 +413,8 @@ pub(crate) fn read(value: &[u8]) -> Result<Stamped, Unverifiable> {
     if number(0) as u32 != checksum(&value[..STAMP_BYTES], filler_crc) {
         return Err(Unverifiable::Corrupt);
     }
-    let (place, sequence) = (number(16) >> SEQUENCE_BITS, number(16) & ((1 << SEQUENCE_BITS) - 1));
-    let partition = place.checked_sub(1).map(|index| index as i32);
+    let (partition_bits, sequence) = (number(16) >> SEQUENCE_BITS, number(16) & ((1 << SEQUENCE_BITS) - 1));
+    let partition = partition_bits.checked_sub(1).map(|index| index as i32);
     Ok(Stamped { producer: number(8), partition, sequence, due_ns: number(24) })
 }
 
@@ -440,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stamped_batch_is_valid_however_often_and_whatever_the_codec() {
+    fn restamped_batches_are_valid_for_each_codec() {
         for (records, size) in [(1, 32), (1, 100), (200, 33), (63, 1024), (3, 70_000)] {
             for (codec, filler) in
                 [(Codec::None, Filler::Random), (Codec::Lz4, Filler::Text), (Codec::Zstd, Filler::Zeros)]
@@ -468,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn records_have_one_of_so_many_keys() {
+    fn keys_cover_the_configured_range() {
         let mut template = Template::new(1000, 40, Some(50), Filler::Zeros, Codec::None, &mut Random::new(1, 2));
         let batch = template.stamp(&STAMP);
         let view = BatchView::parse(&batch).unwrap();
@@ -480,14 +481,14 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_stamped_in_place_once_it_was_sent() {
+    fn released_batch_buffer_is_reused() {
         let mut template = Template::new(4, 100, None, Filler::Random, Codec::None, &mut Random::new(1, 2));
         let memory = template.stamp(&STAMP).as_ptr();
         assert_eq!(template.stamp(&STAMP).as_ptr(), memory);
     }
 
     #[test]
-    fn any_changed_byte_is_seen() {
+    fn any_changed_byte_is_detected() {
         let mut template = Template::new(1, 60, Some(7), Filler::Text, Codec::None, &mut Random::new(1, 2));
         let batch = template.stamp(&STAMP);
         let at = template.layout.values[0];
@@ -504,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_a_batch_is_foreseen() {
+    fn records_that_fit_matches_the_encoded_size() {
         for (bytes, size) in [(1000, 32), (65_475, 1024), (9000, 8000), (100_000, 100), (40, 100)] {
             for (keys, key_bytes) in [(None, 0), (Some(5), KEY_BYTES)] {
                 let count = records_that_fit(bytes, key_bytes, size);

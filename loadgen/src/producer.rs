@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use engine::io::local::Bell;
+use engine::io::local::Notify;
 use engine::io::{Class, Instant, Io, Stream};
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use engine::protocol::{ApiKey, request_frame};
 
-use crate::client::{CLIENT_ID, Connection, FrameReader, Lane, Topic, decode, error_name};
+use crate::client::{Assignment, CLIENT_ID, Connection, FrameReader, Topic, decode, error_name};
 use crate::config::{Acks, ProduceArgs};
 use crate::payload::{self, Stamp, Template};
 use crate::run::{Run, Sample};
@@ -26,8 +26,8 @@ use crate::schedule::{Random, Schedule};
 const WRITE_CHUNKS: usize = 60;
 const WRITE_BYTES: usize = 256 << 10;
 /// Maximum length of one sleep, so that a stopped run is noticed promptly.
-const LONGEST_SLEEP: Duration = Duration::from_millis(100);
-const LOOK_FOR_TIMEOUT_EVERY: Duration = Duration::from_millis(250);
+const MAX_SLEEP: Duration = Duration::from_millis(100);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The `timeout_ms` field of each Produce request.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
 
@@ -36,24 +36,24 @@ pub(crate) struct Job {
     pub(crate) run: Arc<Run>,
     pub(crate) args: Arc<ProduceArgs>,
     pub(crate) topic: Arc<Topic>,
-    pub(crate) lane: Lane,
+    pub(crate) assignment: Assignment,
     /// Index of this connection, in `0..connections`.
     pub(crate) index: usize,
-    pub(crate) lanes: usize,
+    pub(crate) connections: usize,
 }
 
 impl Job {
     /// Returns this connection's share of the requests needed for `--records`, or `u64::MAX` without that option.
-    fn quota(&self) -> u64 {
+    fn max_requests(&self) -> u64 {
         let Some(records) = self.args.common.records else { return u64::MAX };
         let requests = records.div_ceil(self.args.records_in_request() as u64);
-        let (lanes, index) = (self.lanes as u64, self.index as u64);
-        requests / lanes + u64::from(index < requests % lanes)
+        let (connections, index) = (self.connections as u64, self.index as u64);
+        requests / connections + u64::from(index < requests % connections)
     }
 }
 
 /// A Produce request that awaits its acknowledgement.
-struct Sent {
+struct InFlightRequest {
     correlation_id: i32,
     due_ns: u64,
     sent_ns: u64,
@@ -71,7 +71,7 @@ struct Partition {
 }
 
 struct State {
-    in_flight: VecDeque<Sent>,
+    in_flight: VecDeque<InFlightRequest>,
     free: Vec<Template>,
     partitions: Vec<Partition>,
     /// Whether the connection has closed or failed.
@@ -89,7 +89,7 @@ struct Producer {
     idempotent: Option<(i64, i16)>,
     prototype: Template,
     state: RefCell<State>,
-    bell: Bell,
+    notify: Notify,
 }
 
 /// Runs one producer connection to completion. An error fails and stops the whole run.
@@ -99,14 +99,17 @@ pub(crate) async fn produce(io: Io, job: Job) {
         run.fail(|| format!("connection {index}: {error:#}"));
         run.stop();
     }
-    run.lane_done(index);
+    run.connection_done(index);
 }
 
 impl Producer {
     async fn connect_and_run(io: Io, job: Job) -> Result<()> {
-        let (led, asked) = (job.lane.partitions.len(), job.args.partitions_per_request);
-        ensure!(led >= asked, "only {led} partitions are assigned, but --partitions-per-request is {asked}; use fewer --connections");
-        let mut connection = Connection::open(&io, job.lane.address).await?;
+        let (led, requested) = (job.assignment.partitions.len(), job.args.partitions_per_request);
+        ensure!(
+            led >= requested,
+            "only {led} partitions are assigned, but --partitions-per-request is {requested}; use fewer --connections"
+        );
+        let mut connection = Connection::open(&io, job.assignment.address).await?;
         let version = connection.versions.highest(ApiKey::Produce)?;
         let idempotent = match job.args.idempotent {
             true => Some(connection.init_producer_id(&io).await?),
@@ -118,7 +121,7 @@ impl Producer {
         producer.clone().spawn_watchdog();
         let sent = producer.send_until(producer.job.run.end(start), start).await;
         if sent.is_ok() {
-            producer.bell.until(|| producer.state(|s| (s.closed || s.in_flight.is_empty()).then_some(()))).await;
+            producer.notify.wait_until(|| producer.state(|s| (s.closed || s.in_flight.is_empty()).then_some(()))).await;
         }
         producer.state(|s| s.closed = true);
         producer.stream.shutdown();
@@ -134,33 +137,33 @@ impl Producer {
         let state = State {
             in_flight: VecDeque::new(),
             free: Vec::new(),
-            partitions: job.lane.partitions.iter().map(partition).collect(),
+            partitions: job.assignment.partitions.iter().map(partition).collect(),
             closed: false,
         };
         // Not derived from the seed, because runs with the same seed may write to the same topic.
-        let producer = payload::producer_by(payload::own_clock(), io.random_u64());
-        let (state, bell) = (RefCell::new(state), Bell::default());
-        Producer { io, job, stream, version, producer, idempotent, prototype, state, bell }
+        let producer = payload::producer_id(payload::local_clock_id(), io.random_u64());
+        let (state, notify) = (RefCell::new(state), Notify::default());
+        Producer { io, job, stream, version, producer, idempotent, prototype, state, notify }
     }
 
-    fn state<T>(&self, of: impl FnOnce(&mut State) -> T) -> T {
-        of(&mut self.state.borrow_mut())
+    fn state<T>(&self, action: impl FnOnce(&mut State) -> T) -> T {
+        action(&mut self.state.borrow_mut())
     }
 
     fn schedule(&self, start: Instant) -> Option<Schedule> {
         let args = &self.job.args;
-        let requests_per_s = args.rate? / args.records_in_request() as f64 / self.job.lanes as f64;
-        let lane = (self.job.index, self.job.lanes);
-        Some(Schedule::new(args.arrival, requests_per_s, args.burst, start.0, lane, args.common.seed))
+        let requests_per_s = args.rate? / args.records_in_request() as f64 / self.job.connections as f64;
+        let connection = (self.job.index, self.job.connections);
+        Some(Schedule::new(args.arrival, requests_per_s, args.burst, start.0, connection, args.common.seed))
     }
 
     async fn send_until(&self, end: Instant, start: Instant) -> Result<()> {
         let mut schedule = self.schedule(start);
-        let mut left = self.job.quota();
+        let mut remaining = self.job.max_requests();
         let mut outgoing = Outgoing::default();
         let mut next_partition = 0;
         let mut correlation_id = 1000;
-        while left > 0 && !self.job.run.is_over() {
+        while remaining > 0 && !self.job.run.is_stopped() {
             let now = self.io.now();
             let due = schedule.as_ref().map_or(now, |schedule| Instant(schedule.due()));
             if due >= end {
@@ -170,15 +173,15 @@ impl Producer {
             if closed {
                 break;
             }
-            self.job.run.plan(self.job.index, schedule.as_ref().map(|_| due.0));
-            let room = in_flight < self.job.args.in_flight;
-            if !room || due > now {
-                self.wait(&mut outgoing, room.then_some(due)).await?;
+            self.job.run.set_next_due(self.job.index, schedule.as_ref().map(|_| due.0));
+            let has_capacity = in_flight < self.job.args.in_flight;
+            if !has_capacity || due > now {
+                self.wait(&mut outgoing, has_capacity.then_some(due)).await?;
                 continue;
             }
             correlation_id += 1;
             self.prepare(correlation_id, due, now, &mut next_partition, &mut outgoing)?;
-            left -= 1;
+            remaining -= 1;
             if let Some(schedule) = &mut schedule {
                 schedule.advance();
             }
@@ -196,11 +199,11 @@ impl Producer {
             return self.flush(outgoing).await;
         }
         match due {
-            Some(due) => self.io.sleep_until(due.min(self.io.now() + LONGEST_SLEEP)).await,
+            Some(due) => self.io.sleep_until(due.min(self.io.now() + MAX_SLEEP)).await,
             None => {
                 let limit = self.job.args.in_flight;
-                let room = || self.state(|s| (s.closed || s.in_flight.len() < limit).then_some(()));
-                self.bell.until(room).await;
+                let has_capacity = || self.state(|s| (s.closed || s.in_flight.len() < limit).then_some(()));
+                self.notify.wait_until(has_capacity).await;
             }
         }
         Ok(())
@@ -221,10 +224,10 @@ impl Producer {
         let mut partition_data = Vec::with_capacity(args.partitions_per_request);
         self.state(|state| {
             for _ in 0..args.partitions_per_request {
-                let place = *next;
-                *next = (place + 1) % state.partitions.len();
+                let slot = *next;
+                *next = (slot + 1) % state.partitions.len();
                 let mut template = state.free.pop().unwrap_or_else(|| self.prototype.copy());
-                let partition = &mut state.partitions[place];
+                let partition = &mut state.partitions[slot];
                 let sequence = partition.sequence;
                 let base_sequence = (sequence & i32::MAX as u64) as i32;
                 let batch = template.stamp(&Stamp {
@@ -237,10 +240,10 @@ impl Producer {
                 });
                 partition.sequence += args.records_per_batch() as u64;
                 partition_data.push(PartitionProduceData { index: partition.index, records: Some(batch.into()) });
-                parts.push((place, template));
+                parts.push((slot, template));
             }
-            state.in_flight.push_back(Sent { correlation_id, due_ns: due.0, sent_ns: now.0, parts });
-            self.job.run.in_flight(self.job.index, state.in_flight.len());
+            state.in_flight.push_back(InFlightRequest { correlation_id, due_ns: due.0, sent_ns: now.0, parts });
+            self.job.run.set_in_flight(self.job.index, state.in_flight.len());
         });
         let topic = &self.job.topic;
         let topic_data =
@@ -272,7 +275,7 @@ impl Producer {
         let io = self.io.clone();
         io.spawn(Class::Foreground, async move {
             if let Err(error) = self.read(&mut reader).await {
-                self.give_up(&format!("{error:#}"));
+                self.abort(&format!("{error:#}"));
             }
         });
     }
@@ -285,73 +288,91 @@ impl Producer {
             }
             let Some(frame) = frame? else { bail!("the broker closed the connection") };
             self.acknowledge(&frame)?;
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
     fn acknowledge(&self, frame: &Bytes) -> Result<()> {
-        let (correlation_id, answer) = decode::<ProduceRequest<'static>>(frame, self.version)?;
+        let (correlation_id, response) = decode::<ProduceRequest<'static>>(frame, self.version)?;
         let sent = self.state(|s| s.in_flight.pop_front()).context("received a response with no request in flight")?;
-        ensure!(correlation_id == sent.correlation_id, "the response has correlation id {correlation_id}, expected {}", sent.correlation_id);
-        let mut answered = 0;
-        for partition in answer.responses.iter().flat_map(|topic| &topic.partition_responses) {
-            let place = self.place_in(&sent, partition.index).context("the response includes a partition that was not in the request")?;
+        ensure!(
+            correlation_id == sent.correlation_id,
+            "the response has correlation id {correlation_id}, expected {}",
+            sent.correlation_id
+        );
+        let mut acknowledged = 0;
+        for partition in response.responses.iter().flat_map(|topic| &topic.partition_responses) {
+            let slot = self
+                .slot_of(&sent, partition.index)
+                .context("the response includes a partition that was not in the request")?;
             if partition.error_code != 0 {
                 let message = partition.error_message.as_deref().unwrap_or_default();
                 bail!("partition {}: {} {message}", partition.index, error_name(partition.error_code));
             }
-            self.check_offset(place, partition.base_offset)?;
-            answered += 1;
+            self.check_offset(slot, partition.base_offset)?;
+            acknowledged += 1;
         }
-        ensure!(answered == sent.parts.len(), "the response covers {answered} of {} partitions", sent.parts.len());
+        ensure!(
+            acknowledged == sent.parts.len(),
+            "the response covers {acknowledged} of {} partitions",
+            sent.parts.len()
+        );
         self.complete(sent);
         Ok(())
     }
 
-    fn place_in(&self, sent: &Sent, index: i32) -> Option<usize> {
+    fn slot_of(&self, sent: &InFlightRequest, index: i32) -> Option<usize> {
         let state = self.state.borrow();
-        sent.parts.iter().map(|(place, _)| *place).find(|place| state.partitions[*place].index == index)
+        sent.parts.iter().map(|(slot, _)| *slot).find(|slot| state.partitions[*slot].index == index)
     }
 
-    fn check_offset(&self, place: usize, base_offset: i64) -> Result<()> {
-        let alone = !self.job.lane.shared && !self.job.args.shared;
-        self.state(|state| state.partitions[place].check_offset(base_offset, alone, self.job.args.records_per_batch()))
+    fn check_offset(&self, slot: usize, base_offset: i64) -> Result<()> {
+        let is_exclusive = !self.job.assignment.shared && !self.job.args.shared;
+        self.state(|state| {
+            state.partitions[slot].check_offset(base_offset, is_exclusive, self.job.args.records_per_batch())
+        })
     }
 
     /// Records a completed request in the statistics and recycles its templates.
-    fn complete(&self, sent: Sent) {
+    fn complete(&self, sent: InFlightRequest) {
         let now = self.io.now();
         let records = self.job.args.records_in_request() as u64;
         let sample = Sample { due_ns: sent.due_ns, latency_ns: now.0.saturating_sub(sent.due_ns) };
-        self.job.run.answered(self.io.core(), now, records, records * self.job.args.record_bytes as u64, Some(sample));
+        self.job.run.record_request(
+            self.io.core(),
+            now,
+            records,
+            records * self.job.args.record_bytes as u64,
+            Some(sample),
+        );
         self.state(|state| {
             state.free.extend(sent.parts.into_iter().map(|(_, template)| template));
-            self.job.run.in_flight(self.job.index, state.in_flight.len());
+            self.job.run.set_in_flight(self.job.index, state.in_flight.len());
         });
     }
 
     /// Records a fatal error, closes this connection and stops the run.
-    fn give_up(&self, reason: &str) {
+    fn abort(&self, reason: &str) {
         self.job.run.fail(|| format!("connection {}: {reason}", self.job.index));
         self.job.run.stop();
         self.state(|s| s.closed = true);
         self.stream.shutdown();
-        self.bell.ring();
+        self.notify.notify();
     }
 
     /// Spawns a task that aborts the run if an acknowledgement takes longer than `--ack-timeout`.
     fn spawn_watchdog(self: Rc<Self>) {
         let io = self.io.clone();
         io.spawn(Class::Foreground, async move {
-            let patience = Duration::from_secs_f64(self.job.args.ack_timeout);
+            let timeout = Duration::from_secs_f64(self.job.args.ack_timeout);
             loop {
-                self.io.sleep(LOOK_FOR_TIMEOUT_EVERY).await;
+                self.io.sleep(TIMEOUT_CHECK_INTERVAL).await;
                 let (closed, oldest) = self.state(|s| (s.closed, s.in_flight.front().map(|sent| sent.sent_ns)));
                 if closed {
                     return;
                 }
-                if oldest.is_some_and(|sent_ns| Instant(sent_ns) + patience < self.io.now()) {
-                    return self.give_up(&format!("no acknowledgement within {} s", patience.as_secs_f64()));
+                if oldest.is_some_and(|sent_ns| Instant(sent_ns) + timeout < self.io.now()) {
+                    return self.abort(&format!("no acknowledgement within {} s", timeout.as_secs_f64()));
                 }
             }
         });
@@ -361,7 +382,7 @@ impl Producer {
 impl Partition {
     /// Checks that an acknowledged batch does not overlap the previous one. With `is_exclusive`, also checks that there
     /// is no gap.
-    fn check_offset(&mut self, base_offset: i64, alone: bool, records: usize) -> Result<()> {
+    fn check_offset(&mut self, base_offset: i64, is_exclusive: bool, records: usize) -> Result<()> {
         let index = self.index;
         ensure!(base_offset >= 0, "partition {index}: acknowledged at invalid offset {base_offset}");
         if let Some(expected) = self.next_offset {
@@ -370,7 +391,7 @@ impl Partition {
                 "partition {index}: offset {base_offset} was acknowledged before; expected at least {expected}"
             );
             ensure!(
-                !alone || base_offset == expected,
+                !is_exclusive || base_offset == expected,
                 "partition {index}: acknowledged at offset {base_offset}, expected {expected} (use --shared \
                  if there are other producers)"
             );
@@ -410,11 +431,11 @@ mod tests {
     #[test]
     fn acknowledged_offsets_have_neither_gap_nor_repetition() {
         let partition = || Partition { index: 0, sequence: 0, next_offset: None };
-        let mut alone = partition();
-        assert!(alone.check_offset(100, true, 10).is_ok(), "the first batch may have any offset");
-        assert!(alone.check_offset(110, true, 10).is_ok());
-        assert!(alone.check_offset(121, true, 10).is_err(), "a gap is rejected");
-        assert!(alone.check_offset(110, true, 10).is_err(), "a repeated offset is rejected");
+        let mut exclusive = partition();
+        assert!(exclusive.check_offset(100, true, 10).is_ok(), "the first batch may have any offset");
+        assert!(exclusive.check_offset(110, true, 10).is_ok());
+        assert!(exclusive.check_offset(121, true, 10).is_err(), "a gap is rejected");
+        assert!(exclusive.check_offset(110, true, 10).is_err(), "a repeated offset is rejected");
         let mut shared = partition();
         assert!(shared.check_offset(0, false, 10).is_ok());
         assert!(shared.check_offset(50, false, 10).is_ok());

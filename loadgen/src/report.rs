@@ -149,11 +149,11 @@ impl Report<'_> {
         }
     }
 
-    fn print_cpu(&self, whose: &str, seconds: Option<f64>) {
+    fn print_cpu(&self, label: &str, seconds: Option<f64>) {
         let Some(seconds) = seconds else { return };
         let text = |value: Option<f64>| value.map_or_else(|| "-".into(), |value| format!("{value:.3}"));
         let (gb, million) = (per(seconds, self.gigabytes()), per(seconds, self.million_records()));
-        println!("{whose:<11} {seconds:.2} s  {} CPU-s/GB  {} CPU-s per million records", text(gb), text(million));
+        println!("{label:<11} {seconds:.2} s  {} CPU-s/GB  {} CPU-s per million records", text(gb), text(million));
     }
 
     fn json(&self) -> serde_json::Value {
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processor_time_is_read_after_a_command_of_any_name() {
+    fn cpu_time_is_parsed_for_any_command_name() {
         let stat = "4242 (a) b (c)) S 1 4242 4242 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 1 0 100 200 300";
         let time = parse_stat(stat).unwrap();
         assert_eq!(time.0, 200);

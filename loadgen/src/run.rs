@@ -16,9 +16,9 @@ use crate::report::ProcessTime;
 /// Number of failure messages that are kept. Further failures are only counted.
 const FAILURES_KEPT: usize = 20;
 /// Delay between the last connection becoming ready and the start, so that every core learns the start time in advance.
-const LEAD: Duration = Duration::from_millis(20);
+const START_DELAY: Duration = Duration::from_millis(20);
 /// How often the watcher polls the run's state.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SECOND_NS: u64 = 1_000_000_000;
 
 /// The statistics of one core's connections.
@@ -52,14 +52,14 @@ struct Gauge {
 
 /// The durations of a run's warm-up and measurement phases.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Span {
+pub(crate) struct Phases {
     pub(crate) warmup: Duration,
     pub(crate) measured: Duration,
 }
 
 /// The state of one load run, shared by all cores.
 pub(crate) struct Run {
-    span: Span,
+    phases: Phases,
     gauges: Vec<Gauge>,
     cores: Vec<Mutex<Counters>>,
     ready: AtomicUsize,
@@ -118,15 +118,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Run {
     /// Creates a run with `connections` connections on `cores` cores.
-    pub(crate) fn new(span: Span, lanes: usize, cores: usize) -> Run {
+    pub(crate) fn new(phases: Phases, connections: usize, cores: usize) -> Run {
         let gauge = |_| Gauge { next_due_ns: AtomicU64::new(u64::MAX), in_flight: AtomicU64::new(0) };
         let counters = |_| {
             let (second, measured) = (Latencies::new(), Latencies::new());
             Mutex::new(Counters { totals: Totals::default(), second, measured })
         };
         Run {
-            span,
-            gauges: (0..lanes).map(gauge).collect(),
+            phases,
+            gauges: (0..connections).map(gauge).collect(),
             cores: (0..cores).map(counters).collect(),
             ready: AtomicUsize::new(0),
             done: AtomicUsize::new(0),
@@ -143,7 +143,7 @@ impl Run {
         self.ready.fetch_add(1, Relaxed);
         loop {
             let start = Instant(self.start_ns.load(Relaxed));
-            if self.is_over() {
+            if self.is_stopped() {
                 return None;
             }
             if start.0 > 0 {
@@ -156,12 +156,12 @@ impl Run {
 
     /// Returns the time at which a run that began at `start` stops sending requests.
     pub(crate) fn end(&self, start: Instant) -> Instant {
-        start + self.span.warmup + self.span.measured
+        start + self.phases.warmup + self.phases.measured
     }
 
     /// Marks a connection as finished.
-    pub(crate) fn lane_done(&self, lane: usize) {
-        self.plan(lane, None);
+    pub(crate) fn connection_done(&self, connection: usize) {
+        self.set_next_due(connection, None);
         self.done.fetch_add(1, Relaxed);
     }
 
@@ -171,7 +171,7 @@ impl Run {
     }
 
     /// Returns true once the run has been signalled to stop.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.stop.load(Relaxed)
     }
 
@@ -190,18 +190,25 @@ impl Run {
     }
 
     /// Publishes when a connection's next request is due.
-    pub(crate) fn plan(&self, lane: usize, due_ns: Option<u64>) {
-        self.gauges[lane].next_due_ns.store(due_ns.unwrap_or(u64::MAX), Relaxed);
+    pub(crate) fn set_next_due(&self, connection: usize, due_ns: Option<u64>) {
+        self.gauges[connection].next_due_ns.store(due_ns.unwrap_or(u64::MAX), Relaxed);
     }
 
     /// Publishes a connection's number of in-flight requests.
-    pub(crate) fn in_flight(&self, lane: usize, requests: usize) {
-        self.gauges[lane].in_flight.store(requests as u64, Relaxed);
+    pub(crate) fn set_in_flight(&self, connection: usize, requests: usize) {
+        self.gauges[connection].in_flight.store(requests as u64, Relaxed);
     }
 
     /// Records a completed request on `core`. Returns the total record count across all cores.
-    pub(crate) fn answered(&self, core: usize, now: Instant, records: u64, bytes: u64, latency: Option<Sample>) -> u64 {
-        let measured_from = self.start_ns.load(Relaxed).saturating_add(self.span.warmup.as_nanos() as u64);
+    pub(crate) fn record_request(
+        &self,
+        core: usize,
+        now: Instant,
+        records: u64,
+        bytes: u64,
+        latency: Option<Sample>,
+    ) -> u64 {
+        let measured_from = self.start_ns.load(Relaxed).saturating_add(self.phases.warmup.as_nanos() as u64);
         let mut counters = lock(&self.cores[core]);
         counters.totals.records += records;
         counters.totals.bytes += bytes;
@@ -218,7 +225,7 @@ impl Run {
 
     /// Records a latency sample without counting a request.
     pub(crate) fn sample(&self, core: usize, sample: Sample) {
-        let measured_from = self.start_ns.load(Relaxed).saturating_add(self.span.warmup.as_nanos() as u64);
+        let measured_from = self.start_ns.load(Relaxed).saturating_add(self.phases.warmup.as_nanos() as u64);
         lock(&self.cores[core]).add(sample, measured_from);
     }
 
@@ -234,10 +241,10 @@ impl Run {
         sum
     }
 
-    fn latencies(&self, of: impl Fn(&mut Counters) -> &mut Latencies) -> Latencies {
+    fn latencies(&self, select: impl Fn(&mut Counters) -> &mut Latencies) -> Latencies {
         let mut sum = Latencies::new();
         for core in &self.cores {
-            sum.take(of(&mut lock(core)));
+            sum.drain_from(select(&mut lock(core)));
         }
         sum
     }
@@ -289,19 +296,19 @@ pub(crate) struct Watcher<'a> {
 impl Watcher<'_> {
     /// Starts the run once all connections are ready, and returns its results once all have finished.
     pub(crate) async fn watch(&self) -> Outcome {
-        let lanes = self.run.gauges.len();
-        while self.run.ready.load(Relaxed) < lanes && !self.run.is_over() {
+        let connections = self.run.gauges.len();
+        while self.run.ready.load(Relaxed) < connections && !self.run.is_stopped() {
             self.io.sleep(Duration::from_millis(1)).await;
         }
-        let start = self.io.now() + LEAD;
+        let start = self.io.now() + START_DELAY;
         let mut from = Snapshot { at: start, ..self.snapshot() };
         self.run.start_ns.store(start.0, Relaxed);
-        let measured_from = start + self.run.span.warmup;
-        let mut warm = self.run.span.warmup.is_zero();
+        let measured_from = start + self.run.phases.warmup;
+        let mut warm = self.run.phases.warmup.is_zero();
         let mut rows = Vec::new();
         let (mut row_from, mut row_totals) = (start, Totals::default());
-        while self.run.done.load(Relaxed) < lanes {
-            self.io.sleep(LOOK_EVERY).await;
+        while self.run.done.load(Relaxed) < connections {
+            self.io.sleep(POLL_INTERVAL).await;
             let now = self.io.now();
             if !warm && now >= measured_from {
                 from = self.snapshot();
@@ -388,12 +395,12 @@ fn print_row(row: &Row) {
 /// Returns true if an open-loop run keeps falling behind: its final lag is significant and has grown since the middle
 /// of the measurement. Growth is a difference rather than a ratio, because lag also builds up during warm-up.
 pub(crate) fn backlog_grows(rows: &[Row]) -> bool {
-    const A_MOMENT_MS: f64 = 250.0;
+    const LAG_TOLERANCE_MS: f64 = 250.0;
     let measured: Vec<&Row> = rows.iter().filter(|row| !row.warmup).collect();
     let Some(last) = measured.last() else { return false };
     let middle = measured[measured.len() / 2];
     // With fewer than three rows, the middle row is the last one, so growth cannot be measured.
-    last.lag_ms > A_MOMENT_MS && (measured.len() < 3 || last.lag_ms - middle.lag_ms > A_MOMENT_MS / 2.0)
+    last.lag_ms > LAG_TOLERANCE_MS && (measured.len() < 3 || last.lag_ms - middle.lag_ms > LAG_TOLERANCE_MS / 2.0)
 }
 
 #[cfg(test)]
@@ -416,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_growing_backlog_is_told_from_a_stall() {
+    fn growing_backlog_is_distinguished_from_a_stall() {
         assert!(backlog_grows(&rows(&[100.0, 200.0, 300.0, 400.0, 500.0])));
         assert!(backlog_grows(&rows(&[-5000.0, 0.0, 0.0, 900.0])));
         assert!(backlog_grows(&rows(&[1000.0])), "a short run that is a second behind");

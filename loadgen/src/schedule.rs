@@ -56,18 +56,18 @@ impl Schedule {
         per_second: f64,
         burst: u32,
         start: u64,
-        lane: (usize, usize),
+        connection: (usize, usize),
         seed: u64,
     ) -> Schedule {
         assert!(per_second > 0.0, "the request rate must be positive");
         let interval = 1e9 / per_second;
-        let (lane, lanes) = lane;
+        let (connection, connections) = connection;
         let burst = match arrival {
             Arrival::Burst => u64::from(burst.max(1)),
             Arrival::Uniform | Arrival::Poisson => 1,
         };
-        let phase = interval * burst as f64 * lane as f64 / lanes as f64;
-        let mut random = Random::new(seed, lane as u64);
+        let phase = interval * burst as f64 * connection as f64 / connections as f64;
+        let mut random = Random::new(seed, connection as u64);
         let (start, elapsed) = match arrival {
             Arrival::Poisson => (start as f64, gap(&mut random, interval)),
             Arrival::Uniform | Arrival::Burst => (start as f64 + phase, 0.0),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_requests_are_an_interval_apart_also_after_days() {
+    fn uniform_schedule_does_not_drift() {
         let mut schedule = Schedule::new(Arrival::Uniform, 1000.0, 1, START, (0, 1), 1);
         assert_eq!(times(&mut schedule, 3), [START, START + 1_000_000, START + 2_000_000]);
         schedule.index = 86_400_000 * 3;
@@ -123,8 +123,8 @@ mod tests {
     }
 
     #[test]
-    fn connections_take_turns() {
-        let first = |lane| Schedule::new(Arrival::Uniform, 1000.0, 1, START, (lane, 4), 1).due();
+    fn connections_are_staggered() {
+        let first = |connection| Schedule::new(Arrival::Uniform, 1000.0, 1, START, (connection, 4), 1).due();
         assert_eq!([0, 1, 2, 3].map(first), [0, 250_000, 500_000, 750_000].map(|after| START + after));
     }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn poisson_has_the_mean_and_the_spread_of_its_rate_and_repeats_with_the_seed() {
+    fn poisson_gaps_are_exponential_and_reproducible() {
         let schedule = |seed| Schedule::new(Arrival::Poisson, 1e6, 1, START, (0, 1), seed);
         let due = times(&mut schedule(9), 100_000);
         assert!(due.is_sorted());

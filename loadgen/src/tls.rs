@@ -14,10 +14,10 @@ static TLS: OnceLock<(Arc<ClientConfig>, ServerName<'static>)> = OnceLock::new()
 
 /// Enables TLS for all later connections. Brokers must present a certificate for the host of `bootstrap`, signed by a
 /// CA in `ca_file`.
-pub(crate) fn believe(authority: &Path, bootstrap: &str) -> Result<()> {
+pub(crate) fn configure(ca_file: &Path, bootstrap: &str) -> Result<()> {
     let mut roots = RootCertStore::empty();
     for certificate in
-        CertificateDer::pem_file_iter(authority).with_context(|| format!("cannot read {}", authority.display()))?
+        CertificateDer::pem_file_iter(ca_file).with_context(|| format!("cannot read {}", ca_file.display()))?
     {
         roots.add(certificate?)?;
     }
@@ -30,7 +30,7 @@ pub(crate) fn believe(authority: &Path, bootstrap: &str) -> Result<()> {
 }
 
 /// Performs the TLS handshake if TLS is enabled; otherwise returns `stream` unchanged.
-pub(crate) async fn begin(stream: Stream) -> Result<Stream> {
+pub(crate) async fn handshake(stream: Stream) -> Result<Stream> {
     let Some((config, name)) = TLS.get() else { return Ok(stream) };
     let stream = stream.with_tls(ClientConnection::new(config.clone(), name.clone())?);
     stream.handshake().await?;

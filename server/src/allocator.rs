@@ -13,7 +13,7 @@ use mimalloc::MiMalloc;
 
 /// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`. Buffer pools and ordinary requests stay
 /// below this size, because a new mapping costs one page fault per 4 KiB.
-const LARGEST_SMALL: usize = 2 << 20;
+const MMAP_THRESHOLD: usize = 2 << 20;
 /// Page size in bytes, which is the alignment that `mmap` guarantees.
 const PAGE: usize = 4096;
 
@@ -33,12 +33,12 @@ const PURGE_DELAY: libc::c_int = 15;
 
 /// Memory limit in bytes below which the purge delay is shortened. On such a node, memory freed in the last second can
 /// reach a tenth of the total, and `--memory` has no headroom for that.
-const MEMORY_TO_SPARE: u64 = 1 << 30;
+const LOW_MEMORY_THRESHOLD: u64 = 1 << 30;
 
 /// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
 /// sooner; the extra page faults cost about a tenth of a CPU under load.
-pub fn bound(memory_bytes: u64) {
-    if memory_bytes < MEMORY_TO_SPARE {
+pub fn tune_for_limit(memory_bytes: u64) {
+    if memory_bytes < LOW_MEMORY_THRESHOLD {
         // SAFETY: the option is a plain integer that allocations and collections only read.
         unsafe { mi_option_set(PURGE_DELAY, 10) };
     }
@@ -46,13 +46,13 @@ pub fn bound(memory_bytes: u64) {
 
 /// Returns this thread's freed memory to the OS once the purge delay has passed. mimalloc only does so by itself when
 /// the thread allocates, which an idle core does not.
-pub fn give_back() {
+pub fn release_free_memory() {
     // SAFETY: `mi_collect` may be called from any thread at any time.
     unsafe { mi_collect(false) };
 }
 
 fn is_mapped(layout: Layout) -> bool {
-    layout.size() > LARGEST_SMALL && layout.align() <= PAGE
+    layout.size() > MMAP_THRESHOLD && layout.align() <= PAGE
 }
 
 /// Creates a zero-filled anonymous mapping of `size` bytes. Returns null if out of memory.
@@ -127,15 +127,20 @@ mod tests {
     use super::*;
 
     /// Serializes the tests, because resident memory is measured for the whole process.
-    static ALONE: Mutex<()> = Mutex::new(());
+    static TEST_LOCK: Mutex<()> = Mutex::new(());
 
     fn resident_bytes() -> usize {
         let statm = std::fs::read_to_string("/proc/self/statm").expect("/proc/self/statm is readable");
-        statm.split(' ').nth(1).and_then(|pages| pages.parse::<usize>().ok()).expect("the second field of statm is a page count") * PAGE
+        statm
+            .split(' ')
+            .nth(1)
+            .and_then(|pages| pages.parse::<usize>().ok())
+            .expect("the second field of statm is a page count")
+            * PAGE
     }
 
     /// Allocates and fills `sizes[0]` bytes, then reallocates to each further size and checks the contents.
-    fn resized(sizes: &[usize]) {
+    fn check_resizes(sizes: &[usize]) {
         let layout = |size| Layout::from_size_align(size, 8).expect("the layout is valid");
         let mut size = sizes[0];
         // SAFETY: each layout matches the allocation, and all accesses are in bounds.
@@ -155,19 +160,19 @@ mod tests {
     }
 
     #[test]
-    fn an_allocation_keeps_what_it_holds_at_every_size() {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        resized(&[1000, LARGEST_SMALL, LARGEST_SMALL + 1, 9 << 20, 40 << 20, 3 << 20, LARGEST_SMALL, 200]);
+    fn realloc_preserves_contents() {
+        let _guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        check_resizes(&[1000, MMAP_THRESHOLD, MMAP_THRESHOLD + 1, 9 << 20, 40 << 20, 3 << 20, MMAP_THRESHOLD, 200]);
     }
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "mimalloc uses the real clock")]
-    fn with_little_memory_what_is_free_is_given_back_soon() {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
-        bound(64 << 20);
+    fn low_memory_limit_releases_freed_memory_quickly() {
+        let _guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        tune_for_limit(64 << 20);
         // Wait out the default purge delay of earlier frees. Otherwise the next frees would be purged on that schedule.
         std::thread::sleep(std::time::Duration::from_millis(1100));
-        give_back();
+        release_free_memory();
         let before = resident_bytes();
         let layout = Layout::from_size_align(100 << 10, 8).expect("the layout is valid");
         // SAFETY: each allocation is written in bounds and freed with its own layout.
@@ -177,17 +182,17 @@ mod tests {
             all.iter().for_each(|memory| Allocator.dealloc(*memory, layout));
         }
         std::thread::sleep(std::time::Duration::from_millis(50));
-        give_back();
+        release_free_memory();
         let kept = resident_bytes().saturating_sub(before);
         assert!(kept < 32 << 20, "{kept} bytes are still resident after freeing 100 MB");
     }
 
     #[test]
-    fn large_memory_is_given_back_at_once() {
-        let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    fn large_allocations_are_released_immediately() {
+        let _guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let before = resident_bytes();
         for _ in 0..8 {
-            resized(&[64 << 20]);
+            check_resizes(&[64 << 20]);
         }
         let kept = resident_bytes().saturating_sub(before);
         assert!(kept < 32 << 20, "{kept} bytes are still resident");

@@ -107,7 +107,7 @@ served! {
 
 impl Api {
     /// Returns true if the API asks the controller for a metadata change that is subject to ACLs.
-    pub fn changes_the_cluster(self) -> bool {
+    pub fn changes_metadata(self) -> bool {
         matches!(
             self,
             Api::CreateTopics
@@ -131,8 +131,8 @@ impl Api {
 
     /// Returns true for admin APIs that keep the whole decoded request in memory while they wait for other cores or
     /// nodes. Producers and consumers need none of them.
-    pub fn waits_unpacked(self) -> bool {
-        self.changes_the_cluster()
+    pub fn waits_while_decoded(self) -> bool {
+        self.changes_metadata()
             || matches!(
                 self,
                 Api::DescribeGroups
@@ -147,7 +147,7 @@ impl Api {
 
     /// Returns true if the API is available on listeners of `endpoint_type`. As in Kafka (KIP-919), a controller
     /// listener offers only a subset: APIs that need no shard.
-    pub fn is_served_at(self, endpoint_type: EndpointType) -> bool {
+    pub fn is_supported_on(self, endpoint_type: EndpointType) -> bool {
         endpoint_type == EndpointType::Broker
             || matches!(
                 self,

@@ -12,13 +12,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use engine::accounts::most_connections;
 use engine::fetching::FetchSessions;
 use engine::io::Io;
-use engine::io::local::Bell;
+use engine::io::local::Notify;
 use engine::limits::{
-    CONNECTION_BYTES, CONNECTIONS_PER_CORE, OWN_DESCRIPTORS, TLS_CONNECTION_BYTES, log_descriptors, most_strangers,
+    CONNECTION_BYTES, CONNECTIONS_PER_CORE, RUNTIME_DESCRIPTORS, TLS_CONNECTION_BYTES, log_descriptors,
+    max_unauthenticated_peers,
 };
+use engine::memory::max_connections;
 use engine::metadata;
 use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
@@ -28,13 +29,13 @@ use engine::protocol::MAX_ELEMENTS;
 use engine::sharing::session::ShareSessions;
 use engine::stats::CoreStats;
 
+use crate::large_requests::LargeRequestPool;
 use crate::limits;
-use crate::quota::{Accounts, QuotaManager};
+use crate::quota::{QuotaManager, QuotaUsage};
 use crate::security::audit::Audit;
-use crate::security::authorizer::{Authorizer, Decisions};
-use crate::security::lobby::Lobby;
+use crate::security::authorizer::{AuthorizationCache, Authorizer};
 use crate::security::node::Security;
-use crate::unpacking::Half;
+use crate::security::preauth::HandshakePool;
 
 /// The node's startup configuration, shared by all cores.
 pub struct BrokerConfig {
@@ -43,18 +44,18 @@ pub struct BrokerConfig {
     /// The listeners and their authentication settings.
     pub security: Security,
     /// Mutable state shared by all cores.
-    pub shared: Shared,
+    pub shared: SharedState,
 }
 
 /// Node-wide state that cores access directly, through atomics and locks instead of messages.
 #[derive(Debug, Default)]
-pub struct Shared {
+pub struct SharedState {
     /// Number of open client connections across all cores.
     pub connections: AtomicUsize,
     /// Number of open connections that exceeded the connection rate quota and are waiting to be closed.
-    pub held_back: AtomicUsize,
+    pub throttled_connections: AtomicUsize,
     /// Number of open connections per client IP address.
-    pub addresses: Mutex<BTreeMap<IpAddr, i64>>,
+    pub connections_by_ip: Mutex<BTreeMap<IpAddr, i64>>,
     /// Whether clients can connect.
     pub listening: AtomicBool,
     /// Whether shutdown has been requested.
@@ -62,7 +63,7 @@ pub struct Shared {
     /// Whether shutdown has completed.
     pub stopped: AtomicBool,
     /// Recent usage of the clients that have a quota.
-    pub accounts: Arc<Mutex<Accounts>>,
+    pub quota_usage: Arc<Mutex<QuotaUsage>>,
     /// The statistics of each core, in the order the cores started.
     pub stats: Mutex<Vec<Arc<CoreStats>>>,
 }
@@ -84,22 +85,22 @@ pub struct Broker {
     /// The ACL authorizer; `None` if authorization is disabled.
     pub authorizer: Option<Arc<Authorizer>>,
     /// Cache of recently allowed topic operations.
-    pub decisions: RefCell<Decisions>,
+    pub authorization_cache: RefCell<AuthorizationCache>,
     /// The audit log, which records denied requests and administrative changes.
     pub audit: Audit,
     /// This core's connections that have not authenticated yet.
-    pub lobby: Rc<Lobby>,
+    pub preauth: Rc<HandshakePool>,
     /// Tracks client usage and computes throttle times.
     pub quotas: Rc<QuotaManager>,
     /// Notified when the node begins to shut down.
-    pub stopping: Bell,
+    pub stopping: Notify,
     /// Notified when a request is waiting for response memory.
-    pub wants_room: Bell,
+    pub memory_pressure: Notify,
     /// Memory for decoding large ListOffsets and DeleteRecords requests. They have a separate pool because they wait
     /// for logs, and a topic's owner can make that wait arbitrarily long.
-    pub unpacked_for_logs: Half,
+    pub large_log_requests: LargeRequestPool,
     /// Memory for decoding all other large requests.
-    pub unpacked: Half,
+    pub large_requests: LargeRequestPool,
 }
 
 /// Configs that are read once at startup; changing them requires a restart.
@@ -114,7 +115,7 @@ pub struct FixedLimits {
     /// Whether consumers are sent to a follower in their rack (`replica.selector.class`).
     pub reads_by_rack: bool,
     /// Idle time after which a connection is closed (`connections.max.idle.ms`). A negative config value means never.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// Whether Metadata requests create missing topics (`auto.create.topics.enable`).
     pub auto_create_topics: bool,
     /// Maximum number of partitions in a DescribeTopicPartitions response (`max.request.partition.size.limit`).
@@ -133,10 +134,10 @@ impl FixedLimits {
         let idle_ms = u64::try_from(values.number("connections.max.idle.ms")).unwrap_or(u64::MAX);
         FixedLimits {
             request_bytes: size("socket.request.max.bytes"),
-            request_elements: limits::request_elements(memory_bytes).min(MAX_ELEMENTS),
+            request_elements: limits::max_request_elements(memory_bytes).min(MAX_ELEMENTS),
             fetch_bytes: size("fetch.max.bytes"),
             reads_by_rack: values.text("replica.selector.class").is_some(),
-            idle: Duration::from_millis(idle_ms),
+            idle_timeout: Duration::from_millis(idle_ms),
             auto_create_topics: values.boolean("auto.create.topics.enable"),
             described_partitions: size("max.request.partition.size.limit"),
             fetch_sessions: size("max.incremental.fetch.session.cache.slots"),
@@ -154,28 +155,28 @@ impl Broker {
         let image = core.image();
         let values = image.broker_values(&config.node.settings);
         let fixed = FixedLimits::new(&values, config.node.memory_bytes);
-        let accounts = config.shared.accounts.clone();
-        let quotas = Rc::new(QuotaManager::new(core.clone(), accounts, &values, config.node.memory_bytes));
+        let budget = config.shared.quota_usage.clone();
+        let quotas = Rc::new(QuotaManager::new(core.clone(), budget, &values, config.node.memory_bytes));
         let authorizer = Authorizer::new(&values).map(Arc::new);
         let slots = fixed.fetch_sessions.div_ceil(config.node.serving_cores());
-        let accounts = core.accounts().clone();
+        let budget = core.memory_budget().clone();
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         Rc::new(Broker {
-            decisions: RefCell::default(),
-            audit: config.security.audit.another(),
-            lobby: Lobby::new(core.io(), config.node.core_memory_bytes()),
+            authorization_cache: RefCell::default(),
+            audit: config.security.audit.fork(),
+            preauth: HandshakePool::new(core.io(), config.node.core_memory_bytes()),
             core,
             config,
-            fetch_sessions: RefCell::new(FetchSessions::new(slots, limits::FETCH_SESSION_EVICTION, accounts.clone())),
-            share_sessions: RefCell::new(ShareSessions::new(share_slots, accounts)),
+            fetch_sessions: RefCell::new(FetchSessions::new(slots, limits::FETCH_SESSION_EVICTION, budget.clone())),
+            share_sessions: RefCell::new(ShareSessions::new(share_slots, budget)),
             producer_ids: RefCell::new(0..0),
             limits: fixed,
             authorizer,
             quotas,
-            stopping: Bell::default(),
-            wants_room: Bell::default(),
-            unpacked_for_logs: Half::default(),
-            unpacked: Half::default(),
+            stopping: Notify::default(),
+            memory_pressure: Notify::default(),
+            large_log_requests: LargeRequestPool::default(),
+            large_requests: LargeRequestPool::default(),
         })
     }
 
@@ -198,18 +199,22 @@ impl Broker {
     /// descriptors, memory and cores.
     pub fn max_connections(&self) -> usize {
         let image = self.image();
-        let most = image.broker_values(self.settings()).number("max.connections");
-        let most = usize::try_from(most).unwrap_or(0);
+        let max = image.broker_values(self.settings()).number("max.connections");
+        let max = usize::try_from(max).unwrap_or(0);
         let cores = self.core.shards() + 1;
         let has_tls = self.config.security.listeners.iter().any(|listener| listener.tls.is_some());
-        let of_core = most_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
-        let most = most.min(self.config.node.serving_cores() * of_core.min(CONNECTIONS_PER_CORE));
+        let per_core = max_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
+        let max = max.min(self.config.node.serving_cores() * per_core.min(CONNECTIONS_PER_CORE));
         // Each shard has two connections to each broker, and so has the metadata core.
-        let of_nodes = |all| {
-            if self.config.node.cluster.is_some() { most_strangers(all) + 2 * cores * image.brokers.len() } else { 0 }
+        let inter_node = |all| {
+            if self.config.node.cluster.is_some() {
+                max_unauthenticated_peers(all) + 2 * cores * image.brokers.len()
+            } else {
+                0
+            }
         };
-        most.min(
-            self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores, of_nodes(all))),
+        max.min(
+            self.config.node.descriptors.map_or(usize::MAX, |all| connection_descriptors(all, cores, inter_node(all))),
         )
     }
 
@@ -253,9 +258,9 @@ pub fn connection_bytes(has_tls: bool) -> usize {
 
 /// Returns how many of the process's file descriptors remain for client connections after those for the logs, the cores
 /// and inter-node connections. The result has a minimum, so a broker with a very low limit still serves some clients.
-fn connection_descriptors(all: usize, cores: usize, of_nodes: usize) -> usize {
-    let others = log_descriptors(all) + OWN_DESCRIPTORS * (1 + cores) + of_nodes;
-    all.saturating_sub(others).max(limits::LEAST_CONNECTIONS)
+fn connection_descriptors(all: usize, cores: usize, inter_node: usize) -> usize {
+    let others = log_descriptors(all) + RUNTIME_DESCRIPTORS * (1 + cores) + inter_node;
+    all.saturating_sub(others).max(limits::MIN_CONNECTIONS)
 }
 
 #[cfg(test)]
@@ -265,7 +270,7 @@ mod tests {
     #[test]
     fn connections_leave_descriptors_to_the_log_and_the_cores() {
         assert_eq!(connection_descriptors(1024, 3, 34), 512 - 64 - 34);
-        assert_eq!(connection_descriptors(64, 3, 0), limits::LEAST_CONNECTIONS);
+        assert_eq!(connection_descriptors(64, 3, 0), limits::MIN_CONNECTIONS);
         assert!(connection_descriptors(1 << 20, 65, 0) > 500_000);
     }
 }

@@ -7,33 +7,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::Instant;
-use engine::io::local::Bell;
+use engine::io::local::Notify;
 use engine::metadata::acls::Subject;
 use engine::metadata::brokers::EndpointType;
 use futures_lite::future;
 
-use crate::security::audit::Who;
+use crate::security::audit::Actor;
 use crate::security::listener::Listener;
 use crate::security::principal::{ANONYMOUS, principal_of, user_of};
 use crate::security::sasl::Identity;
 
 /// Whether a client can still send requests and receive responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Presence {
+pub enum ClientState {
     /// The client can send requests and receive responses.
-    Here,
+    Connected,
     /// The client will send no more requests but can still receive responses. Requests waiting for new records may
     /// return early.
-    Leaving,
+    Closing,
     /// The client can no longer receive responses.
-    Gone,
+    Disconnected,
 }
 
 /// The client at the other end of a connection.
 pub struct Client {
     /// The client's principal, `User:name`, set on authentication.
     principal: OnceCell<Rc<str>>,
-    is_by_token: Cell<bool>,
+    is_token_authenticated: Cell<bool>,
     /// When the SASL session expires unless the client re-authenticates; `None` if it never expires.
     pub session_end: Cell<Option<Instant>>,
     /// The client's IP address, in canonical form.
@@ -45,63 +45,63 @@ pub struct Client {
     /// The listener that accepted the connection.
     pub listener: Arc<Listener>,
     /// Identifies the connection within its core. Ids are never reused.
-    pub number: u64,
+    pub connection_id: u64,
     /// Checksum of the partitions and offsets for which the client was last redirected to a preferred read replica.
-    pub sent_away: Cell<u32>,
+    pub last_redirect: Cell<u32>,
     /// Whether the client has ever fetched records on this connection.
     pub is_consumer: Cell<bool>,
     /// When one of the client's requests started waiting for large-response memory; `None` if none is waiting.
-    pub starves_since: Cell<Option<Instant>>,
-    presence: Cell<Presence>,
-    changed: Bell,
+    pub starved_since: Cell<Option<Instant>>,
+    state: Cell<ClientState>,
+    changed: Notify,
 }
 
 impl Client {
     /// Creates the unauthenticated client of a new connection.
-    pub fn new(peer: SocketAddr, listener: Arc<Listener>, number: u64) -> Client {
+    pub fn new(peer: SocketAddr, listener: Arc<Listener>, connection_id: u64) -> Client {
         let address = peer.ip().to_canonical();
         Client {
             principal: OnceCell::new(),
-            is_by_token: Cell::new(false),
+            is_token_authenticated: Cell::new(false),
             session_end: Cell::new(None),
             address,
             host: address.to_string(),
             peer,
             listener,
-            number,
-            sent_away: Cell::new(0),
+            connection_id,
+            last_redirect: Cell::new(0),
             is_consumer: Cell::new(false),
-            starves_since: Cell::new(None),
-            presence: Cell::new(Presence::Here),
-            changed: Bell::default(),
+            starved_since: Cell::new(None),
+            state: Cell::new(ClientState::Connected),
+            changed: Notify::default(),
         }
     }
 
     /// Records the client's identity after authentication or re-authentication. The user must not change.
-    pub fn know(&self, identity: Identity) {
+    pub fn set_identity(&self, identity: Identity) {
         self.principal.get_or_init(|| principal_of(&identity.user).into());
         assert_eq!(self.user(), identity.user, "a connection's user never changes");
-        self.is_by_token.set(identity.is_by_token);
+        self.is_token_authenticated.set(identity.is_token_authenticated);
     }
 
     /// Returns the user name, or `None` before authentication.
-    pub fn known_user(&self) -> Option<&str> {
+    pub fn authenticated_user(&self) -> Option<&str> {
         self.principal.get().map(|principal| user_of(principal))
     }
 
     /// Returns the user name, or `ANONYMOUS` before authentication.
     pub fn user(&self) -> &str {
-        self.known_user().unwrap_or(ANONYMOUS)
+        self.authenticated_user().unwrap_or(ANONYMOUS)
     }
 
     /// Returns true if the client authenticated with a delegation token.
-    pub fn is_by_token(&self) -> bool {
-        self.is_by_token.get()
+    pub fn is_token_authenticated(&self) -> bool {
+        self.is_token_authenticated.get()
     }
 
     /// Returns the deadline for a request that waits for records: `max_wait_ms` after `now`, or the end of the SASL
     /// session if that is earlier.
-    pub fn waits_until(&self, now: Instant, max_wait_ms: i32) -> Instant {
+    pub fn fetch_deadline(&self, now: Instant, max_wait_ms: i32) -> Instant {
         let wanted = now + Duration::from_millis(u64::try_from(max_wait_ms).unwrap_or(0));
         self.session_end.get().map_or(wanted, |end| end.min(wanted))
     }
@@ -120,8 +120,12 @@ impl Client {
     }
 
     /// Returns the client's description for the audit log.
-    pub fn who(&self) -> Who<'_> {
-        Who { principal: self.principal.get().map(Rc::as_ref), peer: self.peer, listener: self.listener.config.name() }
+    pub fn audit_actor(&self) -> Actor<'_> {
+        Actor {
+            principal: self.principal.get().map(Rc::as_ref),
+            peer: self.peer,
+            listener: self.listener.config.name(),
+        }
     }
 
     /// Returns whether the client connected to a broker listener or a controller listener.
@@ -130,39 +134,39 @@ impl Client {
     }
 
     /// Returns the state of the client's connection.
-    pub fn presence(&self) -> Presence {
-        self.presence.get()
+    pub fn state(&self) -> ClientState {
+        self.state.get()
     }
 
     /// Advances the connection state and wakes waiting tasks. A change to an earlier state is ignored.
-    pub fn go(&self, presence: Presence) {
-        if presence > self.presence.get() {
-            self.presence.set(presence);
-            self.changed.ring();
+    pub fn advance_state(&self, state: ClientState) {
+        if state > self.state.get() {
+            self.state.set(state);
+            self.changed.notify();
         }
     }
 
     /// Returns true if the client will send no more requests.
-    pub fn has_left(&self) -> bool {
-        self.presence.get() >= Presence::Leaving
+    pub fn is_closing(&self) -> bool {
+        self.state.get() >= ClientState::Closing
     }
 
     /// Awaits `wait`, or cancels it and returns `None` once the client starts closing the connection.
-    pub async fn unless_it_leaves<T>(&self, wait: impl Future<Output = T>) -> Option<T> {
-        let left = async {
-            self.left().await;
+    pub async fn unless_closing<T>(&self, wait: impl Future<Output = T>) -> Option<T> {
+        let closing = async {
+            self.closing().await;
             None
         };
-        future::or(left, async { Some(wait.await) }).await
+        future::or(closing, async { Some(wait.await) }).await
     }
 
     /// Waits until the client will send no more requests.
-    pub async fn left(&self) {
-        self.changed.until(|| self.has_left().then_some(())).await;
+    pub async fn closing(&self) {
+        self.changed.wait_until(|| self.is_closing().then_some(())).await;
     }
 
     /// Waits until the client can no longer receive responses.
-    pub async fn gone(&self) {
-        self.changed.until(|| (self.presence.get() == Presence::Gone).then_some(())).await;
+    pub async fn disconnected(&self) {
+        self.changed.wait_until(|| (self.state.get() == ClientState::Disconnected).then_some(())).await;
     }
 }

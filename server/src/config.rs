@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 
-use engine::limits::{LEAST_MEMORY_PER_CORE, OWN_DESCRIPTORS};
+use engine::limits::{MIN_MEMORY_PER_CORE, RUNTIME_DESCRIPTORS};
 use engine::metadata::configs::broker_configs::is_secret;
 use engine::node::{ClusterConfig, MaxDisk};
-use engine::replication::Patience;
+use engine::replication::ReplicationTimeouts;
 
 use crate::cores::parse_cores;
 use crate::security::listener::ListenerConfig;
@@ -138,7 +138,7 @@ pub struct Serve {
     accept_loss: bool,
     /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
     #[arg(skip)]
-    waits_for_names: bool,
+    retries_dns: bool,
     /// Whether `server.properties` configures a secure protocol between nodes. See
     /// [`SecurityConfig::wants_secure_nodes`].
     #[arg(skip)]
@@ -177,7 +177,7 @@ pub struct Settings {
     pub max_disk: Option<MaxDisk>,
     /// Minimum size in bytes of a batch that bypasses the journal and goes directly to its segment; `None` disables the
     /// bypass.
-    pub past_journal_bytes: Option<usize>,
+    pub journal_bypass_bytes: Option<usize>,
     /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
     /// Address of the metrics endpoint; `None` if it is disabled.
@@ -202,7 +202,7 @@ const DEFAULT_DATA_DIR: &str = "./corelog-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
 
 /// Delay between attempts to resolve a listen address.
-const NAME_PAUSE: std::time::Duration = std::time::Duration::from_secs(2);
+const DNS_RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 
 impl Settings {
     /// Returns the static broker configs, including the Kafka equivalents of flags, such as `listeners` and `log.dirs`.
@@ -210,23 +210,23 @@ impl Settings {
         let list = |address: fn(&ListenerConfig) -> String| {
             self.listeners.iter().map(|it| format!("{}://{}", it.name(), address(it))).collect::<Vec<_>>().join(",")
         };
-        let of_flags = [
+        let from_flags = [
             ("advertised.listeners", list(|it| it.advertised.address())),
             ("listeners", list(|it| it.address.to_string())),
-            ("log.dirs", shown(&self.data_dirs)),
+            ("log.dirs", format_dirs(&self.data_dirs)),
         ];
         let mut configs = self.broker_configs.clone();
         if self.cluster.is_some() {
-            let lag_ms = Patience::default().lag.as_millis().to_string();
+            let lag_ms = ReplicationTimeouts::default().lag.as_millis().to_string();
             configs.entry("replica.lag.time.max.ms".to_owned()).or_insert(lag_ms);
         }
-        configs.extend(of_flags.map(|(name, value)| (name.to_owned(), value)));
+        configs.extend(from_flags.map(|(name, value)| (name.to_owned(), value)));
         configs
     }
 }
 
 /// Formats directories as a comma-separated list, like Kafka's `log.dirs`.
-pub fn shown(dirs: &[PathBuf]) -> String {
+pub fn format_dirs(dirs: &[PathBuf]) -> String {
     dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(",")
 }
 
@@ -258,8 +258,8 @@ impl Serve {
             .as_deref()
             .map(read_file)
             .transpose()
-            .map_err(|why| format!("Cannot read the configuration file: {why}."))?;
-        Serve { waits_for_names: true, ..self }.settings(file.as_deref())
+            .map_err(|reason| format!("Cannot read the configuration file: {reason}."))?;
+        Serve { retries_dns: true, ..self }.settings(file.as_deref())
     }
 
     /// Builds the settings from the flags and the configuration file contents in `file`. Flags take precedence.
@@ -267,7 +267,7 @@ impl Serve {
     /// # Errors
     /// A message that describes the problem and how to fix it.
     pub fn settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
-        let mut broker_configs = self.take_configs(file.unwrap_or_default())?;
+        let mut broker_configs = self.collect_broker_configs(file.unwrap_or_default())?;
         if self.listen.is_empty() {
             self.listen.push(DEFAULT_LISTEN.to_owned());
         }
@@ -279,11 +279,9 @@ impl Serve {
             && self.metrics_auth.is_none()
             && !listeners.iter().any(|it| it.protocol.has_tls())
         {
-            return Err(
-                "--tls-cert or --tls-ca is set, but no listener uses TLS; use --listen SSL://HOST:PORT or \
+            return Err("--tls-cert or --tls-ca is set, but no listener uses TLS; use --listen SSL://HOST:PORT or \
                  SASL_SSL://HOST:PORT."
-                    .to_owned(),
-            );
+                .to_owned());
         }
         if let Some(rack) = self.rack.take() {
             broker_configs.insert("broker.rack".to_owned(), rack);
@@ -295,13 +293,13 @@ impl Serve {
                 is_default: given.is_none(),
             }),
         };
-        let is_of_metrics =
+        let is_metrics_address =
             |address: &SocketAddr| address.port() != 0 && metrics.is_some_and(|metrics| metrics.address == *address);
-        if let Some(address) = listeners.iter().map(|it| it.address).find(is_of_metrics) {
+        if let Some(address) = listeners.iter().map(|it| it.address).find(is_metrics_address) {
             return Err(format!("--metrics and --listen both use {address}; choose another port for --metrics."));
         }
         let cores = |flag: &str, text: &Option<String>| {
-            text.as_deref().map(|text| parse_cores(text).map_err(|why| format!("--{flag}: {why}."))).transpose()
+            text.as_deref().map(|text| parse_cores(text).map_err(|reason| format!("--{flag}: {reason}."))).transpose()
         };
         Ok(Settings {
             listeners,
@@ -321,7 +319,7 @@ impl Serve {
             memory_bytes: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
             max_disk: self.max_disk.as_deref().map(parse_max_disk).transpose()?,
-            past_journal_bytes: match self.journal_bypass.as_deref() {
+            journal_bypass_bytes: match self.journal_bypass.as_deref() {
                 None | Some("off") => None,
                 Some(text) => Some(parse_journal_bypass(text)?),
             },
@@ -336,13 +334,13 @@ impl Serve {
 
     /// Collects the Kafka broker configs from the file and the flags. Entries that correspond to a flag are moved into
     /// `self`.
-    fn take_configs(&mut self, file: &[u8]) -> Result<BTreeMap<String, String>, String> {
-        let is_kafkas =
+    fn collect_broker_configs(&mut self, file: &[u8]) -> Result<BTreeMap<String, String>, String> {
+        let is_properties =
             self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties");
-        let mut configs = if is_kafkas { properties::parse(file)? } else { read_toml(file)? };
-        self.take_flags(&mut configs)?;
-        if is_kafkas {
-            self.take_properties(&mut configs)?;
+        let mut configs = if is_properties { properties::parse(file)? } else { read_toml(file)? };
+        self.apply_file_flags(&mut configs)?;
+        if is_properties {
+            self.apply_properties(&mut configs)?;
         }
         for (name, path) in [("ssl.keystore.location", &self.tls_cert), ("ssl.truststore.location", &self.tls_ca)] {
             configs.extend(path.as_ref().map(|path| (name.to_owned(), path.display().to_string())));
@@ -354,7 +352,7 @@ impl Serve {
             let (key, value) = setting.split_once('=').ok_or_else(|| {
                 format!("--set {setting} has no value; use --set KEY=VALUE, for example --set num.partitions=8.")
             })?;
-            if is_secret(key.trim()) && !value.contains(FROM_ENVIRONMENT) {
+            if is_secret(key.trim()) && !value.contains(ENV_PREFIX) {
                 return Err(format!(
                     "{key} is a secret, and command lines are visible to all users of this machine; put it \
                      in the --config file, or use '{key}=${{env:NAME}}'."
@@ -363,9 +361,9 @@ impl Serve {
             configs.insert(key.trim().to_owned(), value.trim().to_owned());
         }
         for (name, value) in &mut configs {
-            *value = with_environment(name, value)?;
+            *value = expand_env(name, value)?;
         }
-        self.take_kafkas_names(&mut configs)?;
+        self.apply_kafka_aliases(&mut configs)?;
         Ok(configs)
     }
 
@@ -373,18 +371,20 @@ impl Serve {
     /// after its process starts.
     #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
     fn resolve(&self, address: &str) -> Result<SocketAddr, String> {
-        let waits = self.waits_for_names && self.controllers.is_some() && host_and_port(address).is_some();
+        let waits = self.retries_dns && self.controllers.is_some() && host_and_port(address).is_some();
         loop {
             match resolve(address) {
-                Err(_) if waits => tracing::warn!("cannot resolve the host name in {address}; retrying until it resolves"),
+                Err(_) if waits => {
+                    tracing::warn!("cannot resolve the host name in {address}; retrying until it resolves")
+                }
                 resolved => return resolved,
             }
-            std::thread::sleep(NAME_PAUSE);
+            std::thread::sleep(DNS_RETRY_INTERVAL);
         }
     }
 
     /// Removes the flag entries from `file` and applies those that the command line does not set.
-    fn take_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
+    fn apply_file_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
         let number = |name: &str, text: String| {
             text.parse().map_err(|_| format!("{name} in the configuration file is {text}, which is not a number."))
         };
@@ -430,12 +430,14 @@ impl Serve {
 
     /// Handles Kafka configs that have an equivalent flag. The node id and the listeners may be set either way; the
     /// others are rejected with a pointer to the flag.
-    fn take_kafkas_names(&mut self, configs: &mut BTreeMap<String, String>) -> Result<(), String> {
+    fn apply_kafka_aliases(&mut self, configs: &mut BTreeMap<String, String>) -> Result<(), String> {
         for name in ["node.id", "broker.id"] {
             let Some(text) = configs.remove(name) else { continue };
             let id = text.parse().map_err(|_| format!("{name} is {text}, which is not a number."))?;
             if let Some(flag) = self.node_id.replace(id).filter(|flag| *flag != id) {
-                return Err(format!("{name} is {id}, but the node id is also set to {flag}; leave one of the two settings out."));
+                return Err(format!(
+                    "{name} is {id}, but the node id is also set to {flag}; leave one of the two settings out."
+                ));
             }
         }
         if let Some(roles) = configs.get("process.roles").filter(|roles| !roles.is_empty())
@@ -476,10 +478,10 @@ fn fill_list(flag: &mut Vec<String>, file: Option<String>) {
 }
 
 /// Prefix of an environment variable reference in a config value (Kafka's `EnvVarConfigProvider`).
-const FROM_ENVIRONMENT: &str = "${env:";
+const ENV_PREFIX: &str = "${env:";
 
 /// Expands the `${env:NAME}` references in the value of config `name`.
-fn with_environment(name: &str, value: &str) -> Result<String, String> {
+fn expand_env(name: &str, value: &str) -> Result<String, String> {
     // Reject other config providers. Otherwise the reference itself would be used as a password.
     let is_provider =
         |word: &str| word != "env" && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
@@ -488,13 +490,17 @@ fn with_environment(name: &str, value: &str) -> Result<String, String> {
             "{name} uses an unsupported config provider; set the value directly, or use ${{env:NAME}}."
         ));
     }
-    let mut parts = value.split(FROM_ENVIRONMENT);
+    let mut parts = value.split(ENV_PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.try_fold(first, |text, part| {
-        let (variable, rest) = part.split_once('}').ok_or(format!("{name} has a {FROM_ENVIRONMENT} reference without a closing }}."))?;
-        let set = std::env::var(variable)
-            .map_err(|_| format!("{name} refers to the environment variable {variable}, which is missing; set it before starting \
-                 the broker."))?;
+        let (variable, rest) =
+            part.split_once('}').ok_or(format!("{name} has a {ENV_PREFIX} reference without a closing }}."))?;
+        let set = std::env::var(variable).map_err(|_| {
+            format!(
+                "{name} refers to the environment variable {variable}, which is missing; set it before starting \
+                 the broker."
+            )
+        })?;
         Ok(text + &set + rest)
     })
 }
@@ -514,7 +520,7 @@ fn read_toml(bytes: &[u8]) -> Result<BTreeMap<String, String>, String> {
 
 fn flatten(name: &str, value: &toml::Value, values: &mut BTreeMap<String, String>) -> Result<(), String> {
     let toml::Value::Table(table) = value else {
-        values.insert(name.to_owned(), text_of(name, value)?);
+        values.insert(name.to_owned(), format_value(name, value)?);
         return Ok(());
     };
     for (key, value) in table {
@@ -525,14 +531,14 @@ fn flatten(name: &str, value: &toml::Value, values: &mut BTreeMap<String, String
 }
 
 /// Formats a TOML value as a Kafka config value. Arrays become comma-separated lists.
-fn text_of(name: &str, value: &toml::Value) -> Result<String, String> {
+fn format_value(name: &str, value: &toml::Value) -> Result<String, String> {
     Ok(match value {
         toml::Value::String(text) => text.clone(),
         toml::Value::Integer(number) => number.to_string(),
         toml::Value::Float(number) => number.to_string(),
         toml::Value::Boolean(flag) => flag.to_string(),
         toml::Value::Array(list) => {
-            list.iter().map(|value| text_of(name, value)).collect::<Result<Vec<_>, _>>()?.join(",")
+            list.iter().map(|value| format_value(name, value)).collect::<Result<Vec<_>, _>>()?.join(",")
         }
         toml::Value::Table(_) | toml::Value::Datetime(_) => {
             return Err(format!(
@@ -558,44 +564,46 @@ pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
 }
 
 /// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
-const SMALL_NUMBER: u64 = 1 << 20;
+const MIN_UNITLESS_SIZE: u64 = 1 << 20;
 /// Smallest batch size accepted without a unit.
-const SMALL_BATCH: u64 = 1 << 10;
+const MIN_UNITLESS_BATCH_SIZE: u64 = 1 << 10;
 
 /// Parses the size given for `flag`. Rejects a number below `small` that has no unit, and suggests `units` in the
 /// error.
-fn parse_meant_size(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
-    let bytes = parse_size(text).map_err(|why| format!("{flag}: {why}"))?;
+fn parse_size_flag(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
+    let bytes = parse_size(text).map_err(|reason| format!("{flag}: {reason}"))?;
     let number = text.trim();
     if bytes < small && number.chars().all(|c| c.is_ascii_digit()) {
         let [one, other] = units;
-        return Err(format!("{flag} {number} would be {number} bytes; add a unit, such as {number}{one} or {number}{other}"));
+        return Err(format!(
+            "{flag} {number} would be {number} bytes; add a unit, such as {number}{one} or {number}{other}"
+        ));
     }
     Ok(bytes)
 }
 
 fn parse_large_size(flag: &str, text: &str) -> Result<u64, String> {
-    parse_meant_size(flag, text, SMALL_NUMBER, ["MiB", "GiB"])
+    parse_size_flag(flag, text, MIN_UNITLESS_SIZE, ["MiB", "GiB"])
 }
 
 fn parse_memory(text: &str) -> Result<u64, String> {
-    parse_large_size("--memory", text).map_err(|why| format!("{why}."))
+    parse_large_size("--memory", text).map_err(|reason| format!("{reason}."))
 }
 
 fn parse_journal(text: &str) -> Result<u64, String> {
-    parse_large_size("--journal", text).map_err(|why| format!("{why}."))
+    parse_large_size("--journal", text).map_err(|reason| format!("{reason}."))
 }
 
 fn parse_journal_bypass(text: &str) -> Result<usize, String> {
-    let bytes = parse_meant_size("--journal-bypass", text, SMALL_BATCH, ["KiB", "MiB"]);
-    bytes.map(|bytes| bytes as usize).map_err(|why| format!("{why}."))
+    let bytes = parse_size_flag("--journal-bypass", text, MIN_UNITLESS_BATCH_SIZE, ["KiB", "MiB"]);
+    bytes.map(|bytes| bytes as usize).map_err(|reason| format!("{reason}."))
 }
 
 /// Parses `--max-disk`: a size or a percentage of the filesystem.
 fn parse_max_disk(text: &str) -> Result<MaxDisk, String> {
     let Some(percent) = text.trim().strip_suffix('%') else {
         let bytes = parse_large_size("--max-disk", text).map(MaxDisk::Bytes);
-        return bytes.map_err(|why| format!("{why}; or give a percentage of the filesystem, such as 90%."));
+        return bytes.map_err(|reason| format!("{reason}; or give a percentage of the filesystem, such as 90%."));
     };
     let percent = percent.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
     percent.map(MaxDisk::Percent).ok_or_else(|| format!("--max-disk {text} is not between 1% and 100%."))
@@ -606,38 +614,42 @@ fn parse_max_disk(text: &str) -> Result<MaxDisk, String> {
 ///
 /// # Errors
 /// A message that states the violated limit.
-pub fn bearable_memory(bytes: u64, shards: u64, most: u64) -> Result<u64, String> {
-    let least = LEAST_MEMORY_PER_CORE * shards;
-    if bytes > most {
-        return Err(format!("--memory is {}MiB, but only {}MiB is available to this process; reduce --memory", bytes >> 20, most >> 20));
+pub fn check_memory(bytes: u64, shards: u64, max: u64) -> Result<u64, String> {
+    let min = MIN_MEMORY_PER_CORE * shards;
+    if bytes > max {
+        return Err(format!(
+            "--memory is {}MiB, but only {}MiB is available to this process; reduce --memory",
+            bytes >> 20,
+            max >> 20
+        ));
     }
-    if bytes >= least {
+    if bytes >= min {
         return Ok(bytes);
     }
     let cores = if shards == 1 { "one core needs" } else { &format!("{shards} cores need") };
     Err(format!(
         "--memory is {bytes} bytes, but {cores} at least {}MiB; increase --memory, or use fewer --cores",
-        least >> 20
+        min >> 20
     ))
 }
 
 /// Address space needed in addition to `--memory`, in bytes: thread stacks, io_uring rings and allocator reservations.
-const ADDRESS_SPACE: u64 = 2 << 30;
+const ADDRESS_SPACE_OVERHEAD: u64 = 2 << 30;
 
 /// Checks that an address space limit of `max` bytes is enough for a broker with `memory_bytes` of memory. With too low
 /// a limit, the process would abort later at the first failed allocation.
 ///
 /// # Errors
 /// A message that states the required limit.
-pub fn check_address_space(memory_bytes: u64, most: u64) -> Result<(), String> {
-    let needed = memory_bytes.saturating_add(ADDRESS_SPACE);
-    if most >= needed {
+pub fn check_address_space(memory_bytes: u64, max: u64) -> Result<(), String> {
+    let needed = memory_bytes.saturating_add(ADDRESS_SPACE_OVERHEAD);
+    if max >= needed {
         return Ok(());
     }
     Err(format!(
         "the address space limit is {}MiB, but --memory {}MiB requires {}MiB; raise RLIMIT_AS (ulimit -v, \
          LimitAS=)",
-        most >> 20,
+        max >> 20,
         memory_bytes >> 20,
         needed >> 20
     ))
@@ -648,13 +660,13 @@ pub fn check_address_space(memory_bytes: u64, most: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// A message that states the required limit.
-pub fn check_descriptors(shards: usize, most: usize) -> Result<(), String> {
-    let needed = OWN_DESCRIPTORS * (2 + shards);
-    if most >= needed {
+pub fn check_descriptors(shards: usize, max: usize) -> Result<(), String> {
+    let needed = RUNTIME_DESCRIPTORS * (2 + shards);
+    if max >= needed {
         return Ok(());
     }
     Err(format!(
-        "the open file limit is {most} descriptors, but at least {needed} are required; raise RLIMIT_NOFILE \
+        "the open file limit is {max} descriptors, but at least {needed} are required; raise RLIMIT_NOFILE \
          (ulimit -n, LimitNOFILE=)"
     ))
 }
@@ -694,35 +706,41 @@ mod tests {
     }
 
     #[test]
-    fn without_a_word_it_serves_this_machine() {
+    fn defaults_listen_on_loopback() {
         let defaults = settings(&[], None).expect("defaults are complete");
         assert_eq!(defaults.listeners, [ListenerConfig::new(Protocol::Plaintext, ([127, 0, 0, 1], 9092).into())]);
         assert_eq!((defaults.node_id, defaults.cores), (1, None));
-        let metrics = |flags: &[&str]| settings(flags, Some("metrics = \"127.0.0.1:2\"")).expect("the metrics address is valid").metrics;
+        let metrics = |flags: &[&str]| {
+            settings(flags, Some("metrics = \"127.0.0.1:2\"")).expect("the metrics address is valid").metrics
+        };
         let at = |port, is_default| Some(MetricsAddress { address: ([127, 0, 0, 1], port).into(), is_default });
         assert_eq!(defaults.metrics, at(9644, true));
         assert_eq!((metrics(&[]), metrics(&["--metrics", "127.0.0.1:3"])), (at(2, false), at(3, false)));
         assert_eq!(metrics(&["--metrics", "off"]), None);
-        let numbered = settings(&["--set", "broker.id=0", "--set", "node.id=0"], None).expect("broker.id and node.id are accepted");
+        let numbered = settings(&["--set", "broker.id=0", "--set", "node.id=0"], None)
+            .expect("broker.id and node.id are accepted");
         assert_eq!((numbered.node_id, numbered.broker_configs.is_empty()), (0, true));
     }
 
     #[test]
-    fn there_may_be_several_data_directories_and_some_that_are_to_be_emptied() {
+    fn parses_multiple_and_retired_data_dirs() {
         let dirs = |flags: &[&str], file| {
             let read = settings(flags, file).expect("the directories are distinct");
-            (shown(&read.data_dirs), read.retired_dirs)
+            (format_dirs(&read.data_dirs), read.retired_dirs)
         };
         assert_eq!(dirs(&[], None), ("./corelog-data".to_owned(), 0));
         assert_eq!(dirs(&["--data-dir", "/a", "--data-dir", "/b"], None), ("/a,/b".to_owned(), 0));
         assert_eq!(dirs(&["--data-dir", "/a"], Some("data-dir = \"/b, /c\"")), ("/a".to_owned(), 0));
         let file = "data-dir = [\"/b\", \"/c\"]\nretire-dir = \"/d\"";
         assert_eq!(dirs(&[], Some(file)), ("/b,/c,/d".to_owned(), 1));
-        assert_eq!(settings(&[], Some(file)).expect("the directories are distinct").static_configs()["log.dirs"], "/b,/c,/d");
+        assert_eq!(
+            settings(&[], Some(file)).expect("the directories are distinct").static_configs()["log.dirs"],
+            "/b,/c,/d"
+        );
     }
 
     #[test]
-    fn flags_win_over_the_file_and_kafkas_names_come_through() {
+    fn flags_override_file_and_broker_configs_pass_through() {
         let file =
             "node-id = 7\ncores = \"0-1\"\nnum.partitions = 3\nlog.retention.ms = 5\n\"min.insync.replicas\" = \"2\"\n";
         let read = settings(&["--cores", "2", "--set", "num.partitions=8"], Some(file)).expect("the file is valid");
@@ -732,34 +750,34 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_addresses_and_wrong_flags_are_refused_with_a_remedy() {
-        let refused = |flags: &[&str]| settings(flags, None).expect_err("the flags are rejected");
-        assert!(refused(&["--listen", "0.0.0.0:9092", "--insecure"]).contains("--advertise"));
-        assert!(refused(&["--advertise", "0.0.0.0:9092"]).contains("wildcard address"));
-        assert!(refused(&["--advertise", "[::]:9092"]).contains("wildcard address"));
-        assert!(refused(&["--listen", "nonsense"]).contains("HOST:PORT"));
-        assert!(refused(&["--metrics", "on"]).contains("HOST:PORT"));
-        assert!(refused(&["--metrics", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
-        assert!(refused(&["--set", "num.partitions"]).contains("KEY=VALUE"));
-        assert!(refused(&["--listen", "MINE://127.0.0.1:1"]).contains("listener.security.protocol.map"));
-        assert!(refused(&["--listen", "127.0.0.1:1,127.0.0.1:2"]).contains("Two listeners"));
-        assert!(refused(&["--advertise", "SSL://a:1"]).contains("no such listener"));
-        assert!(refused(&["--tls-cert", "a.pem"]).contains("SSL://"));
-        assert!(!refused(&["--set", "listener.name.a.ssl.key.password=hunter2"]).contains("hunter2"));
-        assert!(refused(&["--set", "ssl.key.password=${env:NOBODY_HAS_SET_THIS}"]).contains("set it"));
+    fn invalid_flags_are_rejected_with_a_remedy() {
+        let rejected = |flags: &[&str]| settings(flags, None).expect_err("the flags are rejected");
+        assert!(rejected(&["--listen", "0.0.0.0:9092", "--insecure"]).contains("--advertise"));
+        assert!(rejected(&["--advertise", "0.0.0.0:9092"]).contains("wildcard address"));
+        assert!(rejected(&["--advertise", "[::]:9092"]).contains("wildcard address"));
+        assert!(rejected(&["--listen", "nonsense"]).contains("HOST:PORT"));
+        assert!(rejected(&["--metrics", "on"]).contains("HOST:PORT"));
+        assert!(rejected(&["--metrics", "127.0.0.1:9", "--listen", "127.0.0.1:9"]).contains("both"));
+        assert!(rejected(&["--set", "num.partitions"]).contains("KEY=VALUE"));
+        assert!(rejected(&["--listen", "MINE://127.0.0.1:1"]).contains("listener.security.protocol.map"));
+        assert!(rejected(&["--listen", "127.0.0.1:1,127.0.0.1:2"]).contains("Two listeners"));
+        assert!(rejected(&["--advertise", "SSL://a:1"]).contains("no such listener"));
+        assert!(rejected(&["--tls-cert", "a.pem"]).contains("SSL://"));
+        assert!(!rejected(&["--set", "listener.name.a.ssl.key.password=hunter2"]).contains("hunter2"));
+        assert!(rejected(&["--set", "ssl.key.password=${env:NOBODY_HAS_SET_THIS}"]).contains("set it"));
         for name in ["log.dir", "log.dirs"] {
-            assert!(refused(&["--set", &format!("{name}=/big/disk")]).contains("use --data-dir"));
+            assert!(rejected(&["--set", &format!("{name}=/big/disk")]).contains("use --data-dir"));
         }
         assert!(
-            refused(&["--data-dir", "/a", "--data-dir", "/b", "--retire-dir", "/a/"]).contains("/a/ is given twice")
+            rejected(&["--data-dir", "/a", "--data-dir", "/b", "--retire-dir", "/a/"]).contains("/a/ is given twice")
         );
-        assert!(refused(&["--retire-dir", "/a"]).contains("needs a --data-dir"));
-        assert!(refused(&["--set", "node.id=one"]).contains("not a number"));
-        assert!(refused(&["--set", "node.id=1", "--node-id", "2"]).contains("leave one"));
-        assert!(refused(&["--memory", "10"]).contains("10MiB"));
-        assert!(refused(&["--memory", "10x"]).contains("not a size"));
-        assert!(refused(&["--max-disk", "90x"]).contains("90%"));
-        assert!(refused(&["--max-disk", "101%"]).contains("between"));
+        assert!(rejected(&["--retire-dir", "/a"]).contains("needs a --data-dir"));
+        assert!(rejected(&["--set", "node.id=one"]).contains("not a number"));
+        assert!(rejected(&["--set", "node.id=1", "--node-id", "2"]).contains("leave one"));
+        assert!(rejected(&["--memory", "10"]).contains("10MiB"));
+        assert!(rejected(&["--memory", "10x"]).contains("not a size"));
+        assert!(rejected(&["--max-disk", "90x"]).contains("90%"));
+        assert!(rejected(&["--max-disk", "101%"]).contains("between"));
         let max_disk = |text| settings(&["--max-disk", text], None).expect("the limit is valid").max_disk;
         assert_eq!(max_disk("2TiB"), Some(MaxDisk::Bytes(2 << 40)));
         assert_eq!(max_disk("85%"), Some(MaxDisk::Percent(85)));
@@ -769,7 +787,10 @@ mod tests {
             "--max-disk 90 would be 90 bytes; add a unit, such as 90MiB or 90GiB; or give a percentage of \
              the filesystem, such as 90%."
         );
-        assert_eq!(settings(&["--memory", "536870912"], None).expect("a large size needs no unit").memory_bytes, Some(512 << 20));
+        assert_eq!(
+            settings(&["--memory", "536870912"], None).expect("a large size needs no unit").memory_bytes,
+            Some(512 << 20)
+        );
         let open = ["--listen", "0.0.0.0:9092", "--insecure", "--advertise", "b1:9093"];
         assert_eq!(settings(&open, None).expect("the flags are valid").listeners[0].advertised.address(), "b1:9093");
         let v6 = settings(&["--listen", "[::1]:0"], None).expect("the IPv6 loopback address is valid");
@@ -777,17 +798,24 @@ mod tests {
     }
 
     #[test]
-    fn kafkas_file_is_read_as_it_is() {
+    fn reads_unmodified_server_properties() {
         let read = |more: &str| {
             let file = "process.roles=broker,controller\nnode.id=2\nlog.dirs=/a, /b\ncontroller.listener.names=CONTROLLER\n\
                 listeners=OUT://:9092,CONTROLLER://127.0.0.1:9093\nadvertised.listeners=out://b:1\nnum.io.threads=8\nno.such.setting=z\n\
                 listener.security.protocol.map=OUT:SASL_SSL,CONTROLLER:SSL\nnum.partitions : \\\n 3\n";
             settings(&["--config", "server.properties"], Some(&format!("{file}{more}")))
         };
-        let alone = read("controller.quorum.bootstrap.servers=localhost:9093").expect("the single-node file is valid");
-        assert_eq!((alone.node_id, shown(&alone.data_dirs), alone.cluster.is_none()), (2, "/a,/b".to_owned(), true));
-        assert_eq!(Vec::from_iter(alone.broker_configs.keys()), ["listener.security.protocol.map", "num.partitions"]);
-        let [listener] = &alone.listeners[..] else { panic!("{:?}", alone.listeners) };
+        let single_node =
+            read("controller.quorum.bootstrap.servers=localhost:9093").expect("the single-node file is valid");
+        assert_eq!(
+            (single_node.node_id, format_dirs(&single_node.data_dirs), single_node.cluster.is_none()),
+            (2, "/a,/b".to_owned(), true)
+        );
+        assert_eq!(
+            Vec::from_iter(single_node.broker_configs.keys()),
+            ["listener.security.protocol.map", "num.partitions"]
+        );
+        let [listener] = &single_node.listeners[..] else { panic!("{:?}", single_node.listeners) };
         assert_eq!(
             (listener.name(), listener.protocol, listener.advertised.address()),
             ("OUT", Protocol::SaslSsl, "b:1".to_owned())
@@ -858,17 +886,20 @@ mod tests {
     }
 
     #[test]
-    fn memory_that_is_too_small_for_the_cores_is_refused_with_the_least_that_works() {
-        let enough_memory = |bytes, shards| bearable_memory(bytes, shards, 1 << 30);
+    fn insufficient_memory_error_states_the_minimum() {
+        let enough_memory = |bytes, shards| check_memory(bytes, shards, 1 << 30);
         assert_eq!(enough_memory(64 << 20, 2), Ok(64 << 20));
         assert!(enough_memory(2 << 30, 2).expect_err("more than the available memory is rejected").contains("1024MiB"));
-        let refused = enough_memory((64 << 20) - 1, 2).expect_err("too little memory is rejected");
-        assert!(refused.contains("64MiB") && refused.contains("2 cores") && refused.contains("--cores"), "{refused}");
+        let rejected = enough_memory((64 << 20) - 1, 2).expect_err("too little memory is rejected");
+        assert!(
+            rejected.contains("64MiB") && rejected.contains("2 cores") && rejected.contains("--cores"),
+            "{rejected}"
+        );
         assert!(enough_memory(1, 1).expect_err("too little memory is rejected").contains("32MiB"));
     }
 
     #[test]
-    fn sizes_are_read() {
+    fn parses_sizes() {
         for (text, size) in [("512", 512), ("4k", 4096), ("512MiB", 512 << 20), ("8 GiB", 8 << 30), ("1T", 1 << 40)] {
             assert_eq!(parse_size(text), Ok(size), "{text}");
         }

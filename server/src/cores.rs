@@ -14,7 +14,7 @@ pub struct CorePlan {
 }
 
 /// Minimum number of cores for the metadata thread to get its own. With fewer, it shares the last shard's core.
-const CORES_FOR_METADATA: usize = 4;
+const MIN_CORES_FOR_DEDICATED_METADATA: usize = 4;
 
 impl CorePlan {
     /// Builds a plan from the `available` cores, `--cores` (`wanted`; all if `None`) and `--metadata-cores`
@@ -27,7 +27,9 @@ impl CorePlan {
             None => None,
             Some([one]) => Some(*one),
             Some(_) => {
-                return Err("--metadata-cores takes exactly one core, because a node runs a single metadata thread.".into());
+                return Err(
+                    "--metadata-cores takes exactly one core, because a node runs a single metadata thread.".into()
+                );
             }
         };
         let mut shards = wanted.unwrap_or(available).to_vec();
@@ -44,14 +46,14 @@ impl CorePlan {
             shards.retain(|core| Some(*core) != metadata);
         }
         let last = *shards.last().ok_or("There is no core to run on; specify at least one with --cores.")?;
-        if metadata.is_none() && shards.len() >= CORES_FOR_METADATA {
+        if metadata.is_none() && shards.len() >= MIN_CORES_FOR_DEDICATED_METADATA {
             shards.pop();
         }
         Ok(CorePlan { shards, metadata: metadata.unwrap_or(last) })
     }
 
     /// Returns true if the metadata thread shares a core with a shard.
-    pub fn metadata_shares(&self) -> bool {
+    pub fn metadata_shares_core(&self) -> bool {
         self.shards.contains(&self.metadata)
     }
 
@@ -64,7 +66,7 @@ impl CorePlan {
 impl fmt::Display for CorePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shards = CoreList(&self.shards);
-        match self.metadata_shares() {
+        match self.metadata_shares_core() {
             _ if self.shards.is_empty() => write!(f, "no shards, metadata on core {}", self.metadata),
             true => write!(f, "shards on cores {shards}, metadata on core {} (shared with a shard)", self.metadata),
             false => write!(f, "shards on cores {shards}, metadata on core {}", self.metadata),
@@ -99,7 +101,7 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let number = |text: &str| {
-            let number = text.trim().parse::<usize>().ok().filter(|core| *core < MOST_CORES);
+            let number = text.trim().parse::<usize>().ok().filter(|core| *core < MAX_CORES);
             number.ok_or_else(|| format!("\"{part}\" is not a core number or range; expected a list such as 0-3,6"))
         };
         let (first, last) = (number(first)?, number(last)?);
@@ -117,14 +119,14 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
 }
 
 /// Exclusive upper limit on core numbers, which keeps a parsed range small.
-const MOST_CORES: usize = 4096;
+const MAX_CORES: usize = 4096;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_read_and_written_alike() {
+    fn core_lists_round_trip() {
         assert_eq!(parse_cores("0-3,6"), Ok(vec![0, 1, 2, 3, 6]));
         assert_eq!(CoreList(&[0, 1, 2, 3, 6]).to_string(), "0-3,6");
         assert_eq!(parse_cores("5"), Ok(vec![5]));
@@ -134,17 +136,17 @@ mod tests {
     }
 
     #[test]
-    fn metadata_has_a_core_of_its_own_from_four_on() {
+    fn metadata_gets_a_dedicated_core_with_four_or_more() {
         let plan = |available: &[usize]| CorePlan::new(available, None, None).expect("the default plan is valid");
         assert_eq!(plan(&[0, 1, 2, 3]), CorePlan { shards: vec![0, 1, 2], metadata: 3 });
         assert_eq!(plan(&[0, 1]), CorePlan { shards: vec![0, 1], metadata: 1 });
-        assert!(plan(&[0, 1]).metadata_shares());
+        assert!(plan(&[0, 1]).metadata_shares_core());
         assert_eq!(plan(&[7]).all(), [7, 7]);
         assert_eq!(plan(&[0, 1, 2, 3]).to_string(), "shards on cores 0-2, metadata on core 3");
     }
 
     #[test]
-    fn what_is_named_is_taken() {
+    fn explicit_cores_are_used() {
         let plan = |wanted: &[usize], metadata: &[usize]| CorePlan::new(&[0, 1, 2, 3, 4], Some(wanted), Some(metadata));
         assert_eq!(plan(&[1, 2], &[0]), Ok(CorePlan { shards: vec![1, 2], metadata: 0 }));
         assert_eq!(plan(&[1, 2], &[2]), Ok(CorePlan { shards: vec![1, 2], metadata: 2 }));

@@ -9,38 +9,38 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::accounts::{Class as Memory, Reservation};
 use engine::io::Class;
 use engine::io::local::{self, Receiver};
+use engine::memory::{Class as Memory, Reservation};
 use engine::protocol::ApiKey;
 use futures_lite::future;
 
 use crate::apis::Api;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp, memory_of, reserve_now};
 use crate::handlers::{self, produce};
+use crate::large_requests::PoolPermit;
 use crate::limits;
-use crate::memory::{until_written, wait_for_memory, with_memory};
+use crate::request::{ConnectionError, RequestContext, Response, response_memory_class, try_reserve_response};
+use crate::response_memory::{reserve_interim, wait_for_memory, with_memory};
 use crate::security::changes;
-use crate::unpacking::Part;
 
 /// The eventual response to a request that has been started.
-pub enum Pending {
+pub enum PendingResponse {
     /// The response is ready; `None` once it has been taken.
-    Answered(Option<Answer>),
+    Ready(Option<Response>),
     /// A Produce request whose batches have been sent to their shards.
-    Produce(Box<produce::UnderWay>),
+    Produce(Box<produce::InFlightProduce>),
     /// A separate task will deliver the response.
-    Task(Receiver<Answer>),
+    Task(Receiver<Response>),
 }
 
-impl Pending {
+impl PendingResponse {
     /// Returns the throttle time known before the response is ready (Produce only), so that pipelined requests can be
     /// delayed too.
     pub fn throttle(&self) -> Duration {
         match self {
-            Pending::Produce(under_way) => under_way.throttled(),
-            Pending::Answered(_) | Pending::Task(_) => Duration::ZERO,
+            PendingResponse::Produce(in_flight) => in_flight.throttle_time(),
+            PendingResponse::Ready(_) | PendingResponse::Task(_) => Duration::ZERO,
         }
     }
 
@@ -48,10 +48,10 @@ impl Pending {
     pub fn copy_out(&mut self) -> usize {
         let mut copied = 0;
         match self {
-            Pending::Answered(answer) => copied = answer.as_mut().map_or(0, Answer::copy_out),
+            PendingResponse::Ready(response) => copied = response.as_mut().map_or(0, Response::copy_out),
             // Produce responses are small.
-            Pending::Produce(_) => {}
-            Pending::Task(receiver) => receiver.change(|answer| copied = answer.copy_out()),
+            PendingResponse::Produce(_) => {}
+            PendingResponse::Task(receiver) => receiver.modify(|response| copied = response.copy_out()),
         }
         copied
     }
@@ -60,20 +60,20 @@ impl Pending {
     pub fn holds(&mut self, class: Memory) -> bool {
         let mut holds = false;
         match self {
-            Pending::Answered(answer) => holds = answer.as_ref().is_some_and(|answer| answer.holds(class)),
-            Pending::Produce(_) => {}
-            Pending::Task(receiver) => receiver.change(|answer| holds = answer.holds(class)),
+            PendingResponse::Ready(response) => holds = response.as_ref().is_some_and(|response| response.holds(class)),
+            PendingResponse::Produce(_) => {}
+            PendingResponse::Task(receiver) => receiver.modify(|response| holds = response.holds(class)),
         }
         holds
     }
 
     /// Waits for the response, which can be taken only once. Cancel-safe: the future may be dropped and the method
     /// called again.
-    pub async fn answer(&mut self) -> Answer {
+    pub async fn response(&mut self) -> Response {
         match self {
-            Pending::Answered(answer) => answer.take().expect("a response is taken only once"),
-            Pending::Produce(under_way) => under_way.answer().await,
-            Pending::Task(receiver) => receiver.await.unwrap_or_else(Answer::hang_up),
+            PendingResponse::Ready(response) => response.take().expect("a response is taken only once"),
+            PendingResponse::Produce(in_flight) => in_flight.response().await,
+            PendingResponse::Task(receiver) => receiver.await.unwrap_or_else(Response::close_connection),
         }
     }
 }
@@ -83,77 +83,90 @@ impl Pending {
 ///
 /// # Errors
 /// If the connection must be closed.
-pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<Pending, HangUp> {
-    match call.api_key {
+pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<PendingResponse, ConnectionError> {
+    match context.api_key {
         ApiKey::Produce => {
-            room_for_many(broker, &call).await?;
-            return Ok(Pending::Produce(Box::new(produce::start(broker, call).await?)));
+            reserve_for_many_elements(broker, &context).await?;
+            return Ok(PendingResponse::Produce(Box::new(produce::start(broker, context).await?)));
         }
         ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => {
-            return Ok(spawn(broker, call));
+            return Ok(spawn(broker, context));
         }
         _ => {}
     }
-    if call.api.changes_the_cluster() {
-        changes::catch_up(broker, &call).await;
+    if context.api.changes_metadata() {
+        changes::sync_acls(broker, &context).await;
     }
-    let (part, held) = room_to_unpack(broker, &call).await?.unzip();
-    let mut answer = serve_timed(broker, &call).await?;
+    let (part, reservation) = reserve_for_large_request(broker, &context).await?.unzip();
+    let mut response = serve_timed(broker, &context).await?;
     drop(part);
-    if let Some(mut held) = held {
-        held.shrink_to(held.bytes().min(answer.memory));
-        answer.held.get_or_insert(held);
+    if let Some(mut reservation) = reservation {
+        reservation.shrink_to(reservation.bytes().min(response.memory));
+        response.reservation.get_or_insert(reservation);
     }
-    let mut answer = match reserve_now(broker.core.accounts(), answer) {
-        Ok(answer) => answer,
+    let mut response = match try_reserve_response(broker.core.memory_budget(), response) {
+        Ok(response) => response,
         // Drop the response, and build it again once memory is available.
-        Err(answer) if changes_nothing(call.api_key) => {
-            let bytes = answer.memory;
-            drop(answer);
-            let mut held = reserve(broker, &call, memory_of(bytes), bytes).await?;
-            let answer = serve_timed(broker, &call).await?;
-            held.shrink_to(held.bytes().min(answer.memory));
-            Answer { held: Some(held), ..answer }
+        Err(response) if is_repeatable(context.api_key) => {
+            let bytes = response.memory;
+            drop(response);
+            let mut reservation = reserve(broker, &context, response_memory_class(bytes), bytes).await?;
+            let response = serve_timed(broker, &context).await?;
+            reservation.shrink_to(reservation.bytes().min(response.memory));
+            Response { reservation: Some(reservation), ..response }
         }
-        Err(answer) => answer,
+        Err(response) => response,
     };
-    call.count(&answer);
-    answer = with_memory(broker, &call.client, answer).await;
-    Ok(Pending::Answered(Some(answer)))
+    context.record_response(&response);
+    response = with_memory(broker, &context.client, response).await;
+    Ok(PendingResponse::Ready(Some(response)))
 }
 
-async fn serve_timed(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let mut work = serve(broker, call);
-    poll_fn(|cx| call.timed(|| work.as_mut().poll(cx))).await
+async fn serve_timed(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let mut work = serve(broker, context);
+    poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await
 }
 
-async fn reserve(broker: &Broker, call: &Call, class: Memory, bytes: usize) -> Result<Reservation, HangUp> {
-    wait_for_memory(broker, &call.client, broker.core.accounts().nothing(class), bytes).await
+async fn reserve(
+    broker: &Broker,
+    context: &RequestContext,
+    class: Memory,
+    bytes: usize,
+) -> Result<Reservation, ConnectionError> {
+    wait_for_memory(broker, &context.client, broker.core.memory_budget().empty_reservation(class), bytes).await
 }
 
 /// Reserves memory for decoding a large request and for its response; returns `None` for a small request. The very
 /// largest requests run one at a time per pool.
-async fn room_to_unpack<'b>(broker: &'b Broker, call: &Call) -> Result<Option<(Part<'b>, Reservation)>, HangUp> {
-    if call.size() <= if call.api.waits_unpacked() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST } {
+async fn reserve_for_large_request<'b>(
+    broker: &'b Broker,
+    context: &RequestContext,
+) -> Result<Option<(PoolPermit<'b>, Reservation)>, ConnectionError> {
+    if context.size()
+        <= if context.api.waits_while_decoded() { limits::SMALL_ADMIN_REQUEST } else { limits::SMALL_REQUEST }
+    {
         return Ok(None);
     }
-    let half = match call.api_key {
-        ApiKey::ListOffsets | ApiKey::DeleteRecords => &broker.unpacked_for_logs,
-        _ => &broker.unpacked,
+    let pool = match context.api_key {
+        ApiKey::ListOffsets | ApiKey::DeleteRecords => &broker.large_log_requests,
+        _ => &broker.large_requests,
     };
-    let part =
-        half.take(&broker.core, &call.client, call.size() * limits::UNPACKED_FACTOR).await.ok_or(HangUp::Gone)?;
-    let held = reserve(broker, call, Memory::Answers, part.bytes).await?;
-    Ok(Some((part, held)))
+    let part = pool
+        .acquire(&broker.core, &context.client, context.size() * limits::DECODED_SIZE_FACTOR)
+        .await
+        .ok_or(ConnectionError::Disconnected)?;
+    let reservation = reserve(broker, context, Memory::Responses, part.bytes).await?;
+    Ok(Some((part, reservation)))
 }
 
 /// Reserves decoding memory for a produce, fetch or group request with very many array elements. It comes from a
 /// separate class, so these requests wait only for each other and never for unread responses.
-async fn room_for_many(broker: &Broker, call: &Call) -> Result<(), HangUp> {
-    if call.names_many() {
-        let bytes = (call.size() * limits::UNPACKED_FACTOR).min(broker.core.accounts().limit(Memory::Replies));
-        let held = reserve(broker, call, Memory::Replies, bytes).await?;
-        call.unpacked.borrow_mut().push(held);
+async fn reserve_for_many_elements(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
+    if context.has_many_elements() {
+        let bytes = (context.size() * limits::DECODED_SIZE_FACTOR)
+            .min(broker.core.memory_budget().limit(Memory::RequestProcessing));
+        let reservation = reserve(broker, context, Memory::RequestProcessing, bytes).await?;
+        context.decode_memory.borrow_mut().push(reservation);
     }
     Ok(())
 }
@@ -162,23 +175,24 @@ async fn room_for_many(broker: &Broker, call: &Call) -> Result<(), HangUp> {
 /// response that covers its whole session.
 ///
 /// To avoid deadlock, response memory is always reserved before that of [`reserve_for_many_elements`].
-async fn room_for_frame(broker: &Broker, call: &Call) -> Result<(), HangUp> {
-    let of_request = if call.size() > limits::SMALL_REQUEST { call.size() * limits::ANSWERED_FACTOR } else { 0 };
-    let bytes = match call.api_key {
-        ApiKey::Fetch => of_request + handlers::fetch::session_bytes(broker, call),
-        ApiKey::ShareFetch => of_request + handlers::share_fetch::session_bytes(broker, call),
+async fn reserve_for_fetch_response(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
+    let for_request =
+        if context.size() > limits::SMALL_REQUEST { context.size() * limits::FETCH_RESPONSE_FACTOR } else { 0 };
+    let bytes = match context.api_key {
+        ApiKey::Fetch => for_request + handlers::fetch::session_bytes(broker, context),
+        ApiKey::ShareFetch => for_request + handlers::share_fetch::session_bytes(broker, context),
         _ => 0,
     };
-    if memory_of(bytes) == Memory::Answers {
-        let bytes = bytes.min(broker.core.accounts().limit(Memory::Answers) / 2);
-        let held = reserve(broker, call, Memory::Answers, bytes).await?;
-        call.unpacked.borrow_mut().push(held);
+    if response_memory_class(bytes) == Memory::Responses {
+        let bytes = bytes.min(broker.core.memory_budget().limit(Memory::Responses) / 2);
+        let reservation = reserve(broker, context, Memory::Responses, bytes).await?;
+        context.decode_memory.borrow_mut().push(reservation);
     }
     Ok(())
 }
 
 /// Returns true if requests of this API can safely be handled twice.
-fn changes_nothing(api_key: ApiKey) -> bool {
+fn is_repeatable(api_key: ApiKey) -> bool {
     matches!(
         api_key,
         ApiKey::Metadata
@@ -213,122 +227,127 @@ fn changes_nothing(api_key: ApiKey) -> bool {
 
 /// Calls the handler of any API except Produce. Each future is boxed separately. A combined future would be as large as
 /// the largest, and every connection would pay for it even when idle.
-fn serve<'c>(broker: &'c Rc<Broker>, call: &'c Call) -> Pin<Box<dyn Future<Output = Result<Answer, HangUp>> + 'c>> {
-    match call.api {
-        Api::Fetch => Box::pin(handlers::fetch::answer(broker, call)),
-        Api::JoinGroup => Box::pin(handlers::groups::join(broker, call)),
-        Api::SyncGroup => Box::pin(handlers::groups::sync(broker, call)),
-        Api::ListOffsets => Box::pin(handlers::offsets::list(broker, call)),
-        Api::OffsetForLeaderEpoch => Box::pin(handlers::offsets::for_leader_epoch(broker, call)),
-        Api::Metadata => Box::pin(handlers::metadata::metadata(broker, call)),
-        Api::DescribeCluster => Box::pin(handlers::metadata::describe_cluster(broker, call)),
-        Api::DescribeTopicPartitions => Box::pin(handlers::metadata::describe_topic_partitions(broker, call)),
-        Api::SaslHandshake => Box::pin(async { handlers::api_versions::sasl_handshake(call) }),
-        Api::SaslAuthenticate => Box::pin(async { handlers::api_versions::sasl_authenticate(call) }),
-        Api::ApiVersions => Box::pin(async { handlers::api_versions::api_versions(broker, call) }),
-        Api::CreateTopics => Box::pin(handlers::topics::create(broker, call)),
-        Api::DeleteTopics => Box::pin(handlers::topics::delete(broker, call)),
-        Api::CreatePartitions => Box::pin(handlers::topics::create_partitions(broker, call)),
-        Api::InitProducerId => Box::pin(handlers::producer_ids::init(broker, call)),
-        Api::DescribeConfigs => Box::pin(handlers::configs::describe(broker, call)),
-        Api::AlterConfigs => Box::pin(handlers::configs::alter(broker, call)),
-        Api::IncrementalAlterConfigs => Box::pin(handlers::configs::incremental_alter(broker, call)),
-        Api::ListConfigResources => Box::pin(async { handlers::configs::list_resources(broker, call) }),
-        Api::DeleteRecords => Box::pin(handlers::logs::delete_records(broker, call)),
-        Api::DescribeLogDirs => Box::pin(handlers::logs::describe_dirs(broker, call)),
-        Api::AlterReplicaLogDirs => Box::pin(handlers::logs::alter_replica_dirs(broker, call)),
-        Api::ElectLeaders => Box::pin(handlers::cluster::elect_leaders(broker, call)),
-        Api::AlterPartitionReassignments => Box::pin(handlers::cluster::alter_reassignments(broker, call)),
-        Api::ListPartitionReassignments => Box::pin(handlers::cluster::list_reassignments(broker, call)),
-        Api::DescribeQuorum => Box::pin(handlers::quorum::describe(broker, call)),
-        Api::AddRaftVoter => Box::pin(handlers::quorum::add_voter(broker, call)),
-        Api::RemoveRaftVoter => Box::pin(handlers::quorum::remove_voter(broker, call)),
-        Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, call)),
-        Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, call)),
-        Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, call) }),
-        Api::CreateAcls => Box::pin(handlers::acls::create(broker, call)),
-        Api::DeleteAcls => Box::pin(handlers::acls::delete(broker, call)),
-        Api::DescribeClientQuotas => Box::pin(async { handlers::quotas::describe(broker, call) }),
-        Api::AlterClientQuotas => Box::pin(handlers::quotas::alter(broker, call)),
-        Api::DescribeUserScramCredentials => Box::pin(async { handlers::credentials::describe_scram(broker, call) }),
-        Api::AlterUserScramCredentials => Box::pin(handlers::credentials::alter_scram(broker, call)),
-        Api::CreateDelegationToken => Box::pin(handlers::tokens::create(broker, call)),
-        Api::RenewDelegationToken => Box::pin(handlers::tokens::renew(broker, call)),
-        Api::ExpireDelegationToken => Box::pin(handlers::tokens::expire(broker, call)),
-        Api::DescribeDelegationToken => Box::pin(handlers::tokens::describe(broker, call)),
-        Api::ConsumerGroupHeartbeat => Box::pin(handlers::consumer_groups::heartbeat(broker, call)),
-        Api::ConsumerGroupDescribe => Box::pin(handlers::consumer_groups::describe(broker, call)),
-        Api::ShareFetch => Box::pin(handlers::share_fetch::fetch(broker, call)),
-        Api::ShareAcknowledge => Box::pin(handlers::share_fetch::acknowledge(broker, call)),
-        Api::ShareGroupHeartbeat => Box::pin(handlers::share_groups::heartbeat(broker, call)),
-        Api::ShareGroupDescribe => Box::pin(handlers::share_groups::describe(broker, call)),
-        Api::DescribeShareGroupOffsets => Box::pin(handlers::share_offsets::describe(broker, call)),
-        Api::AlterShareGroupOffsets => Box::pin(handlers::share_offsets::alter(broker, call)),
-        Api::DeleteShareGroupOffsets => Box::pin(handlers::share_offsets::delete(broker, call)),
-        Api::InitializeShareGroupState => Box::pin(handlers::share_state::initialize(broker, call)),
-        Api::ReadShareGroupState => Box::pin(handlers::share_state::read(broker, call)),
-        Api::WriteShareGroupState => Box::pin(handlers::share_state::write(broker, call)),
-        Api::DeleteShareGroupState => Box::pin(handlers::share_state::delete(broker, call)),
-        Api::ReadShareGroupStateSummary => Box::pin(handlers::share_state::summarize(broker, call)),
-        Api::FindCoordinator => Box::pin(handlers::coordinators::find(broker, call)),
-        Api::Heartbeat => Box::pin(handlers::groups::heartbeat(broker, call)),
-        Api::LeaveGroup => Box::pin(handlers::groups::leave(broker, call)),
-        Api::DescribeGroups => Box::pin(handlers::groups::describe(broker, call)),
-        Api::ListGroups => Box::pin(handlers::groups::list(broker, call)),
-        Api::DeleteGroups => Box::pin(handlers::groups::delete(broker, call)),
-        Api::OffsetCommit => Box::pin(handlers::group_offsets::commit(broker, call)),
-        Api::OffsetFetch => Box::pin(handlers::group_offsets::fetch(broker, call)),
-        Api::OffsetDelete => Box::pin(handlers::group_offsets::delete(broker, call)),
-        Api::AddPartitionsToTxn => Box::pin(handlers::transactions::add_partitions(broker, call)),
-        Api::AddOffsetsToTxn => Box::pin(handlers::transactions::add_offsets(broker, call)),
-        Api::EndTxn => Box::pin(handlers::transactions::end(broker, call)),
-        Api::WriteTxnMarkers => Box::pin(handlers::transactions::write_markers(broker, call)),
-        Api::TxnOffsetCommit => Box::pin(handlers::transactions::commit_offsets(broker, call)),
-        Api::DescribeProducers => Box::pin(handlers::transactions::describe_producers(broker, call)),
-        Api::DescribeTransactions => Box::pin(handlers::transactions::describe(broker, call)),
-        Api::ListTransactions => Box::pin(handlers::transactions::list(broker, call)),
+fn serve<'c>(
+    broker: &'c Rc<Broker>,
+    context: &'c RequestContext,
+) -> Pin<Box<dyn Future<Output = Result<Response, ConnectionError>> + 'c>> {
+    match context.api {
+        Api::Fetch => Box::pin(handlers::fetch::reply(broker, context)),
+        Api::JoinGroup => Box::pin(handlers::groups::join(broker, context)),
+        Api::SyncGroup => Box::pin(handlers::groups::sync(broker, context)),
+        Api::ListOffsets => Box::pin(handlers::offsets::list(broker, context)),
+        Api::OffsetForLeaderEpoch => Box::pin(handlers::offsets::for_leader_epoch(broker, context)),
+        Api::Metadata => Box::pin(handlers::metadata::metadata(broker, context)),
+        Api::DescribeCluster => Box::pin(handlers::metadata::describe_cluster(broker, context)),
+        Api::DescribeTopicPartitions => Box::pin(handlers::metadata::describe_topic_partitions(broker, context)),
+        Api::SaslHandshake => Box::pin(async { handlers::api_versions::sasl_handshake(context) }),
+        Api::SaslAuthenticate => Box::pin(async { handlers::api_versions::sasl_authenticate(context) }),
+        Api::ApiVersions => Box::pin(async { handlers::api_versions::api_versions(broker, context) }),
+        Api::CreateTopics => Box::pin(handlers::topics::create(broker, context)),
+        Api::DeleteTopics => Box::pin(handlers::topics::delete(broker, context)),
+        Api::CreatePartitions => Box::pin(handlers::topics::create_partitions(broker, context)),
+        Api::InitProducerId => Box::pin(handlers::producer_ids::init(broker, context)),
+        Api::DescribeConfigs => Box::pin(handlers::configs::describe(broker, context)),
+        Api::AlterConfigs => Box::pin(handlers::configs::alter(broker, context)),
+        Api::IncrementalAlterConfigs => Box::pin(handlers::configs::incremental_alter(broker, context)),
+        Api::ListConfigResources => Box::pin(async { handlers::configs::list_resources(broker, context) }),
+        Api::DeleteRecords => Box::pin(handlers::logs::delete_records(broker, context)),
+        Api::DescribeLogDirs => Box::pin(handlers::logs::describe_dirs(broker, context)),
+        Api::AlterReplicaLogDirs => Box::pin(handlers::logs::alter_replica_dirs(broker, context)),
+        Api::ElectLeaders => Box::pin(handlers::cluster::elect_leaders(broker, context)),
+        Api::AlterPartitionReassignments => Box::pin(handlers::cluster::alter_reassignments(broker, context)),
+        Api::ListPartitionReassignments => Box::pin(handlers::cluster::list_reassignments(broker, context)),
+        Api::DescribeQuorum => Box::pin(handlers::quorum::describe(broker, context)),
+        Api::AddRaftVoter => Box::pin(handlers::quorum::add_voter(broker, context)),
+        Api::RemoveRaftVoter => Box::pin(handlers::quorum::remove_voter(broker, context)),
+        Api::UpdateFeatures => Box::pin(handlers::cluster::update_features(broker, context)),
+        Api::UnregisterBroker => Box::pin(handlers::cluster::unregister_broker(broker, context)),
+        Api::DescribeAcls => Box::pin(async { handlers::acls::describe(broker, context) }),
+        Api::CreateAcls => Box::pin(handlers::acls::create(broker, context)),
+        Api::DeleteAcls => Box::pin(handlers::acls::delete(broker, context)),
+        Api::DescribeClientQuotas => Box::pin(async { handlers::quotas::describe(broker, context) }),
+        Api::AlterClientQuotas => Box::pin(handlers::quotas::alter(broker, context)),
+        Api::DescribeUserScramCredentials => Box::pin(async { handlers::credentials::describe_scram(broker, context) }),
+        Api::AlterUserScramCredentials => Box::pin(handlers::credentials::alter_scram(broker, context)),
+        Api::CreateDelegationToken => Box::pin(handlers::tokens::create(broker, context)),
+        Api::RenewDelegationToken => Box::pin(handlers::tokens::renew(broker, context)),
+        Api::ExpireDelegationToken => Box::pin(handlers::tokens::expire(broker, context)),
+        Api::DescribeDelegationToken => Box::pin(handlers::tokens::describe(broker, context)),
+        Api::ConsumerGroupHeartbeat => Box::pin(handlers::consumer_groups::heartbeat(broker, context)),
+        Api::ConsumerGroupDescribe => Box::pin(handlers::consumer_groups::describe(broker, context)),
+        Api::ShareFetch => Box::pin(handlers::share_fetch::fetch(broker, context)),
+        Api::ShareAcknowledge => Box::pin(handlers::share_fetch::acknowledge(broker, context)),
+        Api::ShareGroupHeartbeat => Box::pin(handlers::share_groups::heartbeat(broker, context)),
+        Api::ShareGroupDescribe => Box::pin(handlers::share_groups::describe(broker, context)),
+        Api::DescribeShareGroupOffsets => Box::pin(handlers::share_offsets::describe(broker, context)),
+        Api::AlterShareGroupOffsets => Box::pin(handlers::share_offsets::alter(broker, context)),
+        Api::DeleteShareGroupOffsets => Box::pin(handlers::share_offsets::delete(broker, context)),
+        Api::InitializeShareGroupState => Box::pin(handlers::share_state::initialize(broker, context)),
+        Api::ReadShareGroupState => Box::pin(handlers::share_state::read(broker, context)),
+        Api::WriteShareGroupState => Box::pin(handlers::share_state::write(broker, context)),
+        Api::DeleteShareGroupState => Box::pin(handlers::share_state::delete(broker, context)),
+        Api::ReadShareGroupStateSummary => Box::pin(handlers::share_state::summarize(broker, context)),
+        Api::FindCoordinator => Box::pin(handlers::coordinators::find(broker, context)),
+        Api::Heartbeat => Box::pin(handlers::groups::heartbeat(broker, context)),
+        Api::LeaveGroup => Box::pin(handlers::groups::leave(broker, context)),
+        Api::DescribeGroups => Box::pin(handlers::groups::describe(broker, context)),
+        Api::ListGroups => Box::pin(handlers::groups::list(broker, context)),
+        Api::DeleteGroups => Box::pin(handlers::groups::delete(broker, context)),
+        Api::OffsetCommit => Box::pin(handlers::group_offsets::commit(broker, context)),
+        Api::OffsetFetch => Box::pin(handlers::group_offsets::fetch(broker, context)),
+        Api::OffsetDelete => Box::pin(handlers::group_offsets::delete(broker, context)),
+        Api::AddPartitionsToTxn => Box::pin(handlers::transactions::add_partitions(broker, context)),
+        Api::AddOffsetsToTxn => Box::pin(handlers::transactions::add_offsets(broker, context)),
+        Api::EndTxn => Box::pin(handlers::transactions::end(broker, context)),
+        Api::WriteTxnMarkers => Box::pin(handlers::transactions::write_markers(broker, context)),
+        Api::TxnOffsetCommit => Box::pin(handlers::transactions::commit_offsets(broker, context)),
+        Api::DescribeProducers => Box::pin(handlers::transactions::describe_producers(broker, context)),
+        Api::DescribeTransactions => Box::pin(handlers::transactions::describe(broker, context)),
+        Api::ListTransactions => Box::pin(handlers::transactions::list(broker, context)),
         Api::Produce => unreachable!("Produce requests are dispatched by produce::start"),
     }
 }
 
 /// Handles the request in its own task, because it may have to wait for other clients.
-fn spawn(broker: &Rc<Broker>, call: Call) -> Pending {
+fn spawn(broker: &Rc<Broker>, context: RequestContext) -> PendingResponse {
     let (sender, receiver) = local::oneshot();
-    let of_task = broker.clone();
+    let task_broker = broker.clone();
     broker.io().spawn(Class::Foreground, async move {
-        let answer = serve_beside(&of_task, &call).await.unwrap_or_else(|refusal| {
-            tracing::debug!(%refusal, "request rejected; closing the connection");
-            refusal.count(&of_task.io().stats().refusals);
-            Answer::hang_up()
+        let response = serve_in_task(&task_broker, &context).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "request rejected; closing the connection");
+            error.count(&task_broker.io().stats().rejections);
+            Response::close_connection()
         });
-        call.count(&answer);
-        sender.send(answer);
+        context.record_response(&response);
+        sender.send(response);
     });
-    Pending::Task(receiver)
+    PendingResponse::Task(receiver)
 }
 
-async fn serve_beside(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+async fn serve_in_task(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     // These requests wait for other group members, whose requests need request memory too.
-    let waits_for_members = matches!(call.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
-    if waits_for_members && !call.may_wait(broker.core.accounts(), 0) {
-        tracing::debug!("purgatory memory is exhausted; a JoinGroup or SyncGroup request keeps its request memory while it \
-             waits");
+    let waits_for_members = matches!(context.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
+    if waits_for_members && !context.try_enter_purgatory(broker.core.memory_budget(), 0) {
+        tracing::debug!(
+            "purgatory memory is exhausted; a JoinGroup or SyncGroup request keeps its request memory while it \
+             waits"
+        );
     }
-    room_for_frame(broker, call).await?;
-    room_for_many(broker, call).await?;
-    let mut served = pin!(serve_timed(broker, call));
-    let answer = match waits_for_members {
+    reserve_for_fetch_response(broker, context).await?;
+    reserve_for_many_elements(broker, context).await?;
+    let mut served = pin!(serve_timed(broker, context));
+    let response = match waits_for_members {
         true => match future::poll_once(&mut served).await {
-            Some(answer) => answer,
+            Some(response) => response,
             // The coordinator has received the request. If the client disconnects, the member stays until its session
             // times out.
             None => {
-                call.unpacked.take();
-                call.client.unless_it_leaves(served).await.unwrap_or(Err(HangUp::Gone))
+                context.decode_memory.take();
+                context.client.unless_closing(served).await.unwrap_or(Err(ConnectionError::Disconnected))
             }
         },
         false => served.await,
     }?;
-    call.unpacked.take();
-    Ok(until_written(broker, answer))
+    context.decode_memory.take();
+    Ok(reserve_interim(broker, response))
 }

@@ -89,7 +89,10 @@ fn setting_row(config: &reference::ConfigReference) -> String {
         Some(_) if config.name.ends_with(".min.isr") => "as `min.insync.replicas`".to_owned(),
         Some(_) if config.name == "min.insync.replicas" => "`1` or `2`".to_owned(),
         Some(value) if config.name == "replica.lag.time.max.ms" => {
-            format!("`{}` in a cluster, otherwise `{value}`", engine::replication::Patience::default().lag.as_millis())
+            format!(
+                "`{}` in a cluster, otherwise `{value}`",
+                engine::replication::ReplicationTimeouts::default().lag.as_millis()
+            )
         }
         Some(value) => format!("`{value}`"),
     };
@@ -103,7 +106,8 @@ fn configuration_page() -> String {
         format!("{CONFIGURATION_INTRO}\n## Commands and flags\n{}", command_sections("corelog", &Cli::command()));
     let mut ignored_section = IGNORED_INTRO.to_owned();
     for (resource, configs) in reference::by_resource() {
-        let (effective, ignored): (Vec<_>, Vec<_>) = configs.iter().partition(|config| config_docs::acts(config.name));
+        let (effective, ignored): (Vec<_>, Vec<_>) =
+            configs.iter().partition(|config| config_docs::has_effect(config.name));
         if !effective.is_empty() {
             page += &format!("\n## {resource} settings\n");
             page += &table_header(&["Name", "Type", "Default", "Dynamic", "Description"]);

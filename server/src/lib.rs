@@ -30,24 +30,24 @@ mod admin;
 pub mod allocator;
 pub mod apis;
 pub mod broker;
-pub mod call;
 pub mod cli;
 pub mod client;
 pub mod config;
 pub mod connection;
 pub mod cores;
 pub mod dispatch;
-pub mod figures;
 pub mod handlers;
 pub mod http;
+pub mod large_requests;
 pub mod limits;
 pub mod listener;
 pub mod logging;
-pub mod memory;
 pub mod quota;
+pub mod request;
+pub mod response_memory;
 pub mod run;
 pub mod security;
-pub mod unpacking;
+pub mod stats;
 
 #[cfg(test)]
 mod docs;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 /// Maximum in-flight Produce requests per connection. The Java client uses 5 and librdkafka can use far more, but
 /// throughput stops improving after a few dozen.
-pub const REQUESTS_IN_FLIGHT: usize = 64;
+pub const MAX_REQUESTS_IN_FLIGHT: usize = 64;
 
 /// Maximum total size of a connection's in-flight requests, in bytes. A single larger request is still accepted.
-pub const REQUEST_BYTES_IN_FLIGHT: usize = 16 << 20;
+pub const MAX_REQUEST_BYTES_IN_FLIGHT: usize = 16 << 20;
 
 /// Maximum in-flight Fetch requests per connection. Each response can be as large as `fetch.max.bytes`.
-pub const FETCHES_IN_FLIGHT: usize = 4;
+pub const MAX_FETCHES_IN_FLIGHT: usize = 4;
 
 /// Range of the adaptive socket read size in bytes, which doubles while reads fill the buffer. An idle connection holds
 /// a buffer of the minimum size.
@@ -20,45 +20,45 @@ pub const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
 /// Maximum read size between requests, in bytes, unless the previous read filled its buffer. Limits the memory of a
 /// connection that goes idle after being busy.
-pub const READ_BYTES_WHEN_QUIET: usize = 32 << 10;
+pub const MAX_IDLE_READ_BYTES: usize = 32 << 10;
 
 /// Maximum bytes per socket write. [`WRITE_TIMEOUT`] applies to each write.
-pub const WRITE_BYTES: usize = 1 << 20;
+pub const MAX_WRITE_BYTES: usize = 1 << 20;
 
 /// Maximum length of a share group id in bytes. Every share partition stores the id.
-pub const SHARE_GROUP_ID_BYTES: usize = 512;
+pub const MAX_SHARE_GROUP_ID_BYTES: usize = 512;
 
 /// Delay before responding with SHARE_SESSION_LIMIT_REACHED, which slows the client's retries.
-pub const WAIT_FOR_SESSION: Duration = Duration::from_secs(1);
+pub const SHARE_SESSION_LIMIT_DELAY: Duration = Duration::from_secs(1);
 
 /// Responses up to this many bytes use a separate memory class, so that clients that do not read large responses cannot
 /// block them.
-pub const SMALL_ANSWER: usize = 64 << 10;
+pub const SMALL_RESPONSE: usize = 64 << 10;
 
 /// How long a socket write may stay blocked before the connection can be evicted to free request memory or
 /// small-response memory.
-pub const ANSWER_STALL: Duration = Duration::from_millis(500);
+pub const RESPONSE_STALL: Duration = Duration::from_millis(500);
 
 /// How long a large response may stay unread, or queued behind a waiting fetch, before the connection can be evicted
 /// under memory pressure. Consumers get longer to read theirs.
-pub const LARGE_ANSWER_STALL: Duration = Duration::from_secs(2);
+pub const LARGE_RESPONSE_STALL: Duration = Duration::from_secs(2);
 
 /// Maximum time a fetch waits for new records when no purgatory memory is available.
 pub const WAIT_WITHOUT_MEMORY: Duration = Duration::from_millis(100);
 
 /// A response that stays unread this long is copied, so that it stops pinning shared buffers. A normal client accepts a
 /// write within milliseconds.
-pub const SHARED_ANSWER_STALL: Duration = Duration::from_millis(500);
+pub const SHARED_RESPONSE_STALL: Duration = Duration::from_millis(500);
 
 /// Ready responses are combined into one write until they reach this many bytes.
 pub const WRITE_BATCH_BYTES: usize = 256 << 10;
 
 /// How long a client may take to accept [`MAX_WRITE_BYTES`] before its connection is closed. Unsent responses hold
 /// memory that others need.
-pub const WRITE_STALL: Duration = Duration::from_secs(30);
+pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a client may pause in the middle of a request before its connection is closed.
-pub const BODY_STALL: Duration = Duration::from_secs(60);
+pub const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Receive rate, in bytes per second, below which a request is slow if it also needs more than another second to
 /// finish. Slow requests may be evicted under memory pressure.
@@ -69,17 +69,17 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 /// How long a request waits for memory before slow connections are evicted. Ordinary requests are read and handled in
 /// less time.
-pub const MEMORY_PATIENCE: Duration = Duration::from_millis(100);
+pub const EVICTION_DELAY: Duration = Duration::from_millis(100);
 
 /// Bytes reserved ahead of the received part of a request. Kept small, because the data may never arrive.
-pub const PIECE: usize = 64 << 10;
+pub const RESERVE_STEP: usize = 64 << 10;
 
 /// Bytes reserved ahead for a slowly arriving request, so that it does not absorb all the memory that others free.
-pub const PIECE_OF_SLOW: usize = 4 << 10;
+pub const RESERVE_STEP_SLOW: usize = 4 << 10;
 
 /// Bytes reserved ahead while more than half of the memory class is free. Covers a batch of the default maximum size in
 /// one step.
-pub const PIECE_WITH_ROOM: usize = 1 << 20;
+pub const RESERVE_STEP_LARGE: usize = 1 << 20;
 
 /// Requests up to this many bytes use a separate memory class, so that heartbeats, commits and small batches never wait
 /// behind large uploads.
@@ -90,41 +90,41 @@ pub const SMALL_REQUEST: usize = 64 << 10;
 pub const SMALL_ADMIN_REQUEST: usize = 512;
 
 /// Upper limit on the size of a fetch response without its records, as a multiple of the request size.
-pub const ANSWERED_FACTOR: usize = 3;
+pub const FETCH_RESPONSE_FACTOR: usize = 3;
 
 /// Upper limit on the memory for a decoded request and its response, as a multiple of the request size. For example, a
 /// two-letter topic name takes 5 bytes in a Metadata request and about 250 to process.
-pub const UNPACKED_FACTOR: usize = 50;
+pub const DECODED_SIZE_FACTOR: usize = 50;
 
 /// Maximum number of responses per core being built at once that may be far larger than their requests, such as group
 /// or producer descriptions.
-pub const TOLD_AT_ONCE: usize = 4;
+pub const RESPONSE_PERMITS: usize = 4;
 
 /// Number of array elements that a request may have without reserving decoding memory. Each takes a few hundred bytes
 /// when decoded.
-pub const THINGS_NAMED: usize = 4_000;
+pub const MAX_UNRESERVED_ELEMENTS: usize = 4_000;
 
 /// Returns the maximum number of array elements in a request on a node with `memory_bytes` of memory.
 ///
 /// An element takes up to 500 bytes to process, so one request uses at most an eighth of the memory. The result is four
 /// times the node's partition limit. The minimum allows for share acknowledgements, which can have one element per
 /// record.
-pub fn request_elements(memory_bytes: u64) -> usize {
+pub fn max_request_elements(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 4096).max(1 << 16)
 }
 
 /// Responses up to this many bytes are not charged to any budget while they wait for response memory.
-pub const TINY_ANSWER: usize = 4 << 10;
+pub const TINY_RESPONSE: usize = 4 << 10;
 
 /// Requests above this many bytes use a separate memory class, so that clients that start large requests and never
 /// finish them cannot block others. Larger than any request with one batch of the default maximum size.
 pub const LARGE_REQUEST: usize = 2 << 20;
 
 /// Interval between checks for idle and stalled connections.
-pub const JANITOR_INTERVAL: Duration = Duration::from_secs(1);
+pub const REAPER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum interval between warnings that connections cannot be accepted.
-pub const COMPLAINTS_INTERVAL: Duration = Duration::from_secs(60);
+pub const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often a core publishes its liveness and gauges. Scrapes come every few seconds, and an idle core should mostly
 /// sleep.
@@ -132,28 +132,28 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a core may go without a heartbeat before `/live` reports it as stalled. No request may occupy a core for
 /// this long.
-pub const HEARTBEAT_PATIENCE: Duration = Duration::from_secs(10);
+pub const CORE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum size of an HTTP request to the metrics endpoint, in bytes. Browsers send a few hundred.
-pub const METRICS_REQUEST_BYTES: usize = 8 << 10;
+pub const MAX_METRICS_REQUEST_BYTES: usize = 8 << 10;
 
 /// Maximum number of headers in an HTTP request to the metrics endpoint.
-pub const METRICS_HEADERS: usize = 64;
+pub const MAX_METRICS_HEADERS: usize = 64;
 
 /// Maximum number of concurrent requests to the metrics endpoint.
-pub const METRICS_AT_ONCE: usize = 32;
+pub const MAX_METRICS_CONNECTIONS: usize = 32;
 
 /// Timeout for reading a metrics request, and again for writing its response.
-pub const METRICS_PATIENCE: Duration = Duration::from_secs(2);
+pub const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of log lines queued for output. Each takes a few hundred bytes.
-pub const LOG_LINES: usize = 1024;
+pub const LOG_QUEUE_LINES: usize = 1024;
 
 /// How long the process waits at exit for queued log lines to be written.
-pub const LOG_PATIENCE: Duration = Duration::from_secs(1);
+pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Number of connections that are allowed however low the file descriptor limit is.
-pub const LEAST_CONNECTIONS: usize = 16;
+pub const MIN_CONNECTIONS: usize = 16;
 
 /// How long the acceptor pauses at the connection limit or after a failed accept, such as when out of file descriptors.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -166,94 +166,94 @@ pub const FETCH_SESSION_EVICTION: Duration = Duration::from_secs(120);
 
 /// Maximum throttle time for a quota violation. Equal to the default `connections.max.idle.ms`, beyond which a client
 /// counts as idle anyway.
-pub const LONGEST_THROTTLE: Duration = Duration::from_secs(600);
+pub const MAX_THROTTLE: Duration = Duration::from_secs(600);
 
 /// Number of quota usage entries above which idle ones are dropped. Clients choose their ids, so the count would
 /// otherwise be unlimited.
-pub const QUOTA_ACCOUNTS: usize = 10_000;
+pub const QUOTA_PRUNE_THRESHOLD: usize = 10_000;
 
 /// Estimated size of one quota usage entry in bytes, including its names and sample windows.
-const QUOTA_ACCOUNT_BYTES: u64 = 1 << 10;
+const QUOTA_ENTRY_BYTES: u64 = 1 << 10;
 
 /// Returns the maximum number of usage entries per quota type. They may take 1/32 of `memory_bytes`, capped so that a
 /// full scan takes no longer than a request.
-pub fn most_quota_accounts(memory_bytes: u64) -> usize {
-    (memory_bytes / 32 / QUOTA_ACCOUNT_BYTES).clamp(1_000, 100_000) as usize
+pub fn max_quota_entries(memory_bytes: u64) -> usize {
+    (memory_bytes / 32 / QUOTA_ENTRY_BYTES).clamp(1_000, 100_000) as usize
 }
 
 /// Maximum number of IP addresses whose connection rate is tracked. Each takes about 300 bytes.
-pub const CONNECTION_RATES: usize = 20_000;
+pub const MAX_TRACKED_ADDRESSES: usize = 20_000;
 
 /// Maximum number of connections over their IP's rate quota that are closed after a delay, further capped at an eighth
 /// of the connection limit. Any others are closed immediately.
-pub const HELD_CONNECTIONS: usize = 1_000;
+pub const MAX_THROTTLED_CONNECTIONS: usize = 1_000;
 
 /// Upper limit on the time a DeleteRecords request waits for the deletion to become durable.
-pub const LONGEST_DELETE: Duration = Duration::from_secs(600);
+pub const MAX_DELETE_WAIT: Duration = Duration::from_secs(600);
 
 /// Upper limit on the time a Produce waits for backpressure and the leader's flush, because a waiting request holds
 /// memory. Equal to the clients' default `request.timeout.ms`.
-pub const LONGEST_FLUSH_WAIT: Duration = Duration::from_secs(30);
+pub const MAX_FLUSH_WAIT: Duration = Duration::from_secs(30);
 
 /// Lower limit on the timeout of Produce and DeleteRecords, to allow for the leader's flush. A flush normally takes
 /// milliseconds; a longer disk stall is reported to the client.
-pub const LEAST_FLUSH_WAIT: Duration = Duration::from_secs(5);
+pub const MIN_FLUSH_WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum time a Metadata request waits for a failover in progress. A client refreshes metadata as soon as it loses
 /// its leader, and if it gets the dead leader back it waits up to a second to retry.
-pub const METADATA_HOLD: Duration = Duration::from_millis(300);
+pub const METADATA_FAILOVER_WAIT: Duration = Duration::from_millis(300);
 
 /// Memory allowed per TLS handshake or SASL exchange, in bytes. rustls accepts messages of up to 64 KiB, and no SASL
 /// mechanism has larger tokens.
-pub const SEAT_BYTES: usize = 64 << 10;
+pub const HANDSHAKE_SLOT_BYTES: usize = 64 << 10;
 
 /// Returns how many connections may be authenticating at once on a core with `memory_bytes` of memory. They may take
 /// 1/16 of it, capped at the number a core can complete in a second or two.
-pub fn seats(memory_bytes: u64) -> usize {
-    (memory_bytes as usize / 16 / SEAT_BYTES).clamp(SEATS_OF_ANY_ADDRESS, 1024)
+pub fn handshake_slots(memory_bytes: u64) -> usize {
+    (memory_bytes as usize / 16 / HANDSHAKE_SLOT_BYTES).clamp(HANDSHAKE_SLOT_MARGIN, 1024)
 }
 
 /// How long a connection may keep its handshake slot while others wait. Allows for several intercontinental round trips
 /// while queued behind a thousand other handshakes.
-pub const SEAT_GRACE: Duration = Duration::from_secs(2);
+pub const HANDSHAKE_SLOT_GRACE: Duration = Duration::from_secs(2);
 
 /// How many more handshake slots one IP address may hold than another address that is waiting for a slot.
-pub const SEATS_OF_ANY_ADDRESS: usize = 8;
+pub const HANDSHAKE_SLOT_MARGIN: usize = 8;
 
 /// Interval between checks of the unauthenticated connections, while there are any.
-pub const LOBBY_INTERVAL: Duration = Duration::from_millis(100);
+pub const PREAUTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of certificates in a client's chain. Typical chains have two or three.
-pub const CERTIFICATES: usize = 10;
+pub const MAX_CHAIN_CERTIFICATES: usize = 10;
 
 /// Maximum total size of a client's certificate chain in bytes. A typical certificate takes 1 to 2 KiB. See also
 /// [`MAX_CHAIN_CERTIFICATES`].
-pub const CERTIFICATES_BYTES: usize = 16 << 10;
+pub const MAX_CHAIN_BYTES: usize = 16 << 10;
 
 /// Minimum interval between re-authentications on a connection, as in Kafka.
-pub const REAUTHENTICATION_PAUSE: Duration = Duration::from_secs(1);
+pub const MIN_REAUTHENTICATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a closing connection waits to send the TLS `close_notify` alert.
-pub const GOODBYE_PATIENCE: Duration = Duration::from_secs(1);
+pub const CLOSE_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval between reloads of the key and certificate files.
-pub const STORES_INTERVAL: Duration = Duration::from_secs(10);
+pub const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Number of days before a certificate expires from which a daily warning is logged.
 pub const EXPIRY_WARNING_DAYS: i64 = 14;
 
 /// How long startup waits for the OAuth signing keys (JWKS). Kept short, because other SASL mechanisms do not need
 /// them.
-pub const JWKS_AT_START: Duration = Duration::from_secs(2);
+pub const JWKS_STARTUP_WAIT: Duration = Duration::from_secs(2);
 
 /// Minimum interval between fetches of the OAuth signing keys (JWKS).
-pub const JWKS_PAUSE: Duration = Duration::from_secs(1);
+pub const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum audit lines per core per second, counted separately for authentication failures and for denials.
-pub const AUDIT_LINES_A_SECOND: u32 = 100;
+pub const AUDIT_LINES_PER_SECOND: u32 = 100;
 
 /// Maximum number of audit lines queued for output.
-pub const AUDIT_LINES: usize = 1024;
+pub const AUDIT_QUEUE_LINES: usize = 1024;
 
 /// Maximum length of a name or reason in an audit line, in bytes.
 pub const AUDIT_TEXT_BYTES: usize = 512;
@@ -262,10 +262,10 @@ pub const AUDIT_TEXT_BYTES: usize = 512;
 pub const AUDIT_LIST_BYTES: usize = 8 << 10;
 
 /// Maximum number of audit lines for the changes of one request.
-pub const AUDIT_LINES_OF_REQUEST: usize = 512;
+pub const AUDIT_LINES_PER_REQUEST: usize = 512;
 
 /// Maximum number of items listed in the audit line of a rejected change.
-pub const AUDIT_REFUSED_ITEMS: usize = 3;
+pub const AUDIT_REJECTED_ITEMS: usize = 3;
 
 /// Number of entries in a core's authorization cache. Each covers one connection, topic and operation.
-pub const DECISIONS: usize = 4096;
+pub const AUTHORIZATION_CACHE_ENTRIES: usize = 4096;

@@ -18,7 +18,7 @@ use engine::node::Accepted;
 
 use crate::broker::Broker;
 use crate::limits;
-use crate::quota::{ConnectionRates, Windows};
+use crate::quota::{ConnectionRates, SampleWindows};
 use crate::security::listener::ListenerConfig;
 
 /// Binds a listener's socket. Clients wait in the kernel's backlog until [`accept`] runs.
@@ -41,41 +41,45 @@ fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
             format!("{} is not an address of this machine; choose another with {flag}.", address.ip())
         }
         io::ErrorKind::PermissionDenied => {
-            format!("This process may not listen on port {}; choose a port of 1024 or higher with {flag}.", address.port())
+            format!(
+                "This process may not listen on port {}; choose a port of 1024 or higher with {flag}.",
+                address.port()
+            )
         }
         _ => format!("Cannot listen on {address}: {error}."),
     }
 }
 
 /// Accepts connections on the node's listener number `index` until the node stops.
-pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
-    let name = broker.config.security.listeners[place].config.name();
+pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize) {
+    let name = broker.config.security.listeners[index].config.name();
     let mut next = 0;
-    let mut gate = Gate::new(&broker);
-    let mut complaints = Complaints::default();
+    let mut limiter = ConnectionLimiter::new(&broker);
+    let mut warnings = WarningThrottle::default();
     while !broker.is_stopping() {
-        wait_for_room(&broker, place, &mut complaints).await;
+        wait_for_capacity(&broker, index, &mut warnings).await;
         let accepted = futures_lite::future::or(async { Some(listener.accept().await) }, async {
-            broker.stopping.rung_since(0).await;
+            broker.stopping.notified_since(0).await;
             None
         });
         match accepted.await {
             None => return,
             Some(Ok((stream, peer))) => {
-                if let Some(stream) = gate.admit(&broker, stream, peer) {
-                    deal(&broker, next, stream, Accepted { peer, listener: place });
+                if let Some(stream) = limiter.admit(&broker, stream, peer) {
+                    assign_to_core(&broker, next, stream, Accepted { peer, listener: index });
                     next = (next + 1) % broker.config.node.serving_cores();
                 }
-                let pause = gate.pause(&broker, name);
+                let pause = limiter.pause(&broker, name);
                 if !pause.is_zero() {
                     broker.io().sleep(pause).await;
                 }
             }
             Some(Err(error)) => {
                 // Typically out of file descriptors or memory. New clients wait in the kernel's backlog.
-                complaints
-                    .say(broker.io().now(), || format!("cannot accept connections; new clients wait while the broker retries: {error}"));
-                broker.io().stats().connections.refused.resources.add(1);
+                warnings.warn(broker.io().now(), || {
+                    format!("cannot accept connections; new clients wait while the broker retries: {error}")
+                });
+                broker.io().stats().connections.rejected.resources.add(1);
                 broker.io().sleep(limits::ACCEPT_PAUSE).await;
             }
         }
@@ -84,16 +88,16 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, place: usize) {
 
 /// Enforces the per-IP connection limit, the per-IP rate quota (`connection_creation_rate`) and the overall rate limit
 /// (`max.connection.creation.rate`).
-struct Gate {
+struct ConnectionLimiter {
     rates: ConnectionRates,
-    windows: Windows,
+    windows: SampleWindows,
 }
 
-impl Gate {
-    fn new(broker: &Broker) -> Gate {
+impl ConnectionLimiter {
+    fn new(broker: &Broker) -> ConnectionLimiter {
         let image = broker.image();
-        let windows = Windows::new(&image.broker_values(broker.settings()), "quota");
-        Gate { rates: ConnectionRates::default(), windows }
+        let windows = SampleWindows::new(&image.broker_values(broker.settings()), "quota");
+        ConnectionLimiter { rates: ConnectionRates::default(), windows }
     }
 
     /// Returns the stream if its IP address is within its limits. A connection over the count limit is closed
@@ -101,25 +105,28 @@ impl Gate {
     fn admit(&mut self, broker: &Rc<Broker>, stream: Stream, peer: SocketAddr) -> Option<Stream> {
         let ip = peer.ip().to_canonical();
         if addresses(broker).get(&ip).copied().unwrap_or(0)
-            >= broker.image().broker_values(broker.settings()).connections_of(ip)
+            >= broker.image().broker_values(broker.settings()).max_connections_from(ip)
         {
-            broker.io().stats().connections.refused.address.add(1);
+            broker.io().stats().connections.rejected.address.add(1);
             return None;
         }
-        let bound = quotas::connection_rate(&broker.image().quotas, ip);
-        let Err(throttle) = self.rates.admit(broker.io().now(), self.windows, ip, bound) else { return Some(stream) };
-        broker.io().stats().connections.refused.rate.add(1);
+        let limit = quotas::connection_rate(&broker.image().quotas, ip);
+        let Err(throttle) = self.rates.admit(broker.io().now(), self.windows, ip, limit) else { return Some(stream) };
+        broker.io().stats().connections.rejected.rate.add(1);
         // Throttled connections hold file descriptors, so they count against the connection limit.
         let shared = &broker.config.shared;
-        if shared.held_back.load(Ordering::Relaxed) < limits::HELD_CONNECTIONS.min(broker.max_connections() / 8) {
-            for count in [&shared.held_back, &shared.connections] {
+        if shared.throttled_connections.load(Ordering::Relaxed)
+            < limits::MAX_THROTTLED_CONNECTIONS.min(broker.max_connections() / 8)
+        {
+            for count in [&shared.throttled_connections, &shared.connections] {
                 count.fetch_add(1, Ordering::Relaxed);
             }
-            let (of_task, longest) = (broker.clone(), self.windows.length);
+            let (task_broker, max_delay) = (broker.clone(), self.windows.length);
             broker.io().spawn(Class::Foreground, async move {
-                of_task.io().sleep(longest.min(throttle)).await;
+                task_broker.io().sleep(max_delay.min(throttle)).await;
                 drop(stream);
-                for count in [&of_task.config.shared.held_back, &of_task.config.shared.connections] {
+                for count in [&task_broker.config.shared.throttled_connections, &task_broker.config.shared.connections]
+                {
                     count.fetch_sub(1, Ordering::Relaxed);
                 }
             });
@@ -130,49 +137,51 @@ impl Gate {
     /// Returns how long to wait before the next accept, to honour `max.connection.creation.rate`.
     fn pause(&mut self, broker: &Broker, listener: &str) -> Duration {
         let image = broker.image();
-        let bound = image.broker_values(broker.settings()).listener_bound(listener, "max.connection.creation.rate");
-        if bound >= i64::from(i32::MAX) {
+        let limit = image.broker_values(broker.settings()).listener_limit(listener, "max.connection.creation.rate");
+        if limit >= i64::from(i32::MAX) {
             return Duration::ZERO;
         }
         // As in Kafka, pause for at most one window, so that raising the limit takes effect quickly.
-        self.rates.pause(broker.io().now(), self.windows, bound as f64).min(self.windows.length)
+        self.rates.pause(broker.io().now(), self.windows, limit as f64).min(self.windows.length)
     }
 }
 
 /// Limits warnings about delayed connections to one per minute.
 #[derive(Default)]
-struct Complaints {
-    said: Option<Instant>,
-    unsaid: u64,
+struct WarningThrottle {
+    last_logged: Option<Instant>,
+    suppressed: u64,
 }
 
-impl Complaints {
-    fn say(&mut self, now: Instant, what: impl FnOnce() -> String) {
-        if self.said.is_some_and(|said| now.since(said) < limits::COMPLAINTS_INTERVAL) {
-            self.unsaid += 1;
+impl WarningThrottle {
+    fn warn(&mut self, now: Instant, message: impl FnOnce() -> String) {
+        if self.last_logged.is_some_and(|last_logged| now.since(last_logged) < limits::ACCEPT_WARNING_INTERVAL) {
+            self.suppressed += 1;
             return;
         }
-        self.said = Some(now);
-        let (what, times_unsaid) = (what(), std::mem::take(&mut self.unsaid));
-        tracing::warn!(times_unsaid, "{what}");
+        self.last_logged = Some(now);
+        let (message, suppressed) = (message(), std::mem::take(&mut self.suppressed));
+        tracing::warn!(suppressed, "{message}");
     }
 }
 
-async fn wait_for_room(broker: &Broker, place: usize, complaints: &mut Complaints) {
-    let listener = &broker.config.security.listeners[place];
-    let own = || {
-        broker.image().broker_values(broker.settings()).listener_bound(listener.config.name(), "max.connections")
+async fn wait_for_capacity(broker: &Broker, index: usize, warnings: &mut WarningThrottle) {
+    let listener = &broker.config.security.listeners[index];
+    let listener_limit = || {
+        broker.image().broker_values(broker.settings()).listener_limit(listener.config.name(), "max.connections")
             as usize
     };
     let full = || {
         broker.config.shared.connections.load(Ordering::Relaxed) >= broker.max_connections()
-            || listener.connections.load(Ordering::Relaxed) >= own()
+            || listener.connections.load(Ordering::Relaxed) >= listener_limit()
     };
     if full() {
-        let most = broker.max_connections().min(own());
-        complaints.say(broker.io().now(), || {
-            format!("all {most} connections are in use; new clients wait. The limit is max.connections, or lower if \
-                 file descriptors, memory or cores do not allow that many")
+        let max = broker.max_connections().min(listener_limit());
+        warnings.warn(broker.io().now(), || {
+            format!(
+                "all {max} connections are in use; new clients wait. The limit is max.connections, or lower if \
+                 file descriptors, memory or cores do not allow that many"
+            )
         });
     }
     while full() && !broker.is_stopping() {
@@ -180,7 +189,7 @@ async fn wait_for_room(broker: &Broker, place: usize, complaints: &mut Complaint
     }
 }
 
-fn deal(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
+fn assign_to_core(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
     let stream = stream.detach().expect("a newly accepted stream has no other references");
     broker.config.shared.connections.fetch_add(1, Ordering::Relaxed);
     broker.config.security.listeners[accepted.listener].connections.fetch_add(1, Ordering::Relaxed);
@@ -190,7 +199,7 @@ fn deal(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
 }
 
 /// Removes a closed connection from the node, listener and per-IP counts.
-pub fn on_end(broker: &Broker, accepted: Accepted) {
+pub fn on_close(broker: &Broker, accepted: Accepted) {
     broker.config.shared.connections.fetch_sub(1, Ordering::Relaxed);
     broker.config.security.listeners[accepted.listener].connections.fetch_sub(1, Ordering::Relaxed);
     let (mut addresses, ip) = (addresses(broker), accepted.peer.ip().to_canonical());
@@ -202,7 +211,7 @@ pub fn on_end(broker: &Broker, accepted: Accepted) {
 }
 
 fn addresses(broker: &Broker) -> MutexGuard<'_, BTreeMap<IpAddr, i64>> {
-    broker.config.shared.addresses.lock().expect("the connection count lock is not poisoned")
+    broker.config.shared.connections_by_ip.lock().expect("the connection count lock is not poisoned")
 }
 
 #[cfg(test)]
@@ -210,14 +219,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_a_minute_is_said() {
-        let (mut complaints, mut said) = (Complaints::default(), 0);
+    fn warns_at_most_once_a_minute() {
+        let (mut warnings, mut logged) = (WarningThrottle::default(), 0);
         for tenth in 0..1500 {
-            complaints.say(Instant(tenth * 100_000_000), || {
-                said += 1;
+            warnings.warn(Instant(tenth * 100_000_000), || {
+                logged += 1;
                 String::new()
             });
         }
-        assert_eq!((said, complaints.unsaid), (3, 299));
+        assert_eq!((logged, warnings.suppressed), (3, 299));
     }
 }

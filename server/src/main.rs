@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use clap::Parser;
 use corelog::allocator::{self, Allocator};
-use corelog::broker::{BrokerConfig, Shared};
+use corelog::broker::{BrokerConfig, SharedState};
 use corelog::cli::{self, Cli, Command};
-use corelog::config::{self, Settings, bearable_memory, check_address_space, check_descriptors};
+use corelog::config::{self, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::CorePlan;
-use corelog::security::audit::{Audit, Who};
+use corelog::security::audit::{Actor, Audit};
 use corelog::security::node::Security;
 use corelog::{http, logging, run};
 use engine::io::Io;
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec};
-use engine::limits::{LEAST_MEMORY_PER_CORE, SMALLEST_JOURNAL};
+use engine::limits::{MIN_JOURNAL_BYTES, MIN_MEMORY_PER_CORE};
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
@@ -43,19 +43,23 @@ fn main() -> ExitCode {
     let serve = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
-        Some(Command::Log(look)) => return status(cli::log::run(look)),
-        Some(Command::Cluster(command)) => return status(cli::cluster::cluster(command).map(|()| ExitCode::SUCCESS)),
-        Some(Command::Cert(wanted)) => return status(cli::cert::make(&wanted).map(|()| ExitCode::SUCCESS)),
-        Some(Command::Metadata(command)) => return status(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Log(command)) => return exit_code(cli::log::run(command)),
+        Some(Command::Cluster(command)) => {
+            return exit_code(cli::cluster::cluster(command).map(|()| ExitCode::SUCCESS));
+        }
+        Some(Command::Cert(args)) => return exit_code(cli::cert::generate(&args).map(|()| ExitCode::SUCCESS)),
+        Some(Command::Metadata(command)) => {
+            return exit_code(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS));
+        }
     };
     let outcome = logging::start().and_then(|()| serve.read()).and_then(|settings| run(&settings));
-    logging::finish(outcome.as_ref().err().map(|why| sentence(why)).as_deref());
+    logging::finish(outcome.as_ref().err().map(|reason| with_period(reason)).as_deref());
     if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn status(of_command: Result<ExitCode, String>) -> ExitCode {
-    of_command.unwrap_or_else(|why| {
-        eprintln!("corelog: {}", sentence(&why));
+fn exit_code(result: Result<ExitCode, String>) -> ExitCode {
+    result.unwrap_or_else(|reason| {
+        eprintln!("corelog: {}", with_period(&reason));
         ExitCode::FAILURE
     })
 }
@@ -65,7 +69,7 @@ fn run(settings: &Settings) -> Result<(), String> {
     let mut plan = CorePlan::new(&available, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
     plan.shards.retain(|_| settings.is_broker);
     let config = broker_config(settings, &plan)?;
-    allocator::bound(config.node.memory_bytes);
+    allocator::tune_for_limit(config.node.memory_bytes);
     if let Some(listener) = http::listen(settings.metrics)? {
         http::serve(listener, config.clone(), &plan)
             .map_err(|error| format!("Cannot start the metrics thread: {error}."))?;
@@ -73,19 +77,19 @@ fn run(settings: &Settings) -> Result<(), String> {
     let mailboxes = node_mailboxes(&config.node).into_iter().map(Some).collect();
     let node = Arc::new(Node { config, plan: plan.clone(), mailboxes: Mutex::new(mailboxes) });
     let specs = core_specs(&plan, settings.spin);
-    uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| sentence(&error.to_string()))
+    uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
 }
 
 fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfig>, String> {
     // A dedicated controller gets the memory of one shard.
     let shards = plan.shards.len().max(1) as u64;
     let memory_bytes = match settings.memory_bytes {
-        Some(bytes) => bearable_memory(bytes, shards, memory().unwrap_or(u64::MAX))?,
-        None => {
-            (memory().unwrap_or(FALLBACK_MEMORY) / 2).min(MEMORY_PER_SHARD * shards).max(LEAST_MEMORY_PER_CORE * shards)
-        }
+        Some(bytes) => check_memory(bytes, shards, available_memory().unwrap_or(u64::MAX))?,
+        None => (available_memory().unwrap_or(FALLBACK_MEMORY) / 2)
+            .min(MEMORY_PER_SHARD * shards)
+            .max(MIN_MEMORY_PER_CORE * shards),
     };
-    check_address_space(memory_bytes, uring::most_address_space())?;
+    check_address_space(memory_bytes, uring::max_address_space())?;
     let descriptors = uring::raise_descriptor_limit();
     check_descriptors(plan.shards.len(), descriptors.unwrap_or(usize::MAX))?;
     let node = NodeConfig {
@@ -93,24 +97,24 @@ fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfi
         retired_dirs: settings.retired_dirs,
         node_id: settings.node_id,
         shards: plan.shards.len(),
-        journal_bytes: settings.journal_bytes.unwrap_or(JOURNAL_PER_SHARD * shards).max(SMALLEST_JOURNAL * shards),
+        journal_bytes: settings.journal_bytes.unwrap_or(JOURNAL_PER_SHARD * shards).max(MIN_JOURNAL_BYTES * shards),
         memory_bytes,
         settings: BrokerSettings::new(settings.node_id, settings.static_configs())?,
         accept_loss: settings.accept_loss,
-        past_journal_bytes: settings.past_journal_bytes,
+        journal_bypass_bytes: settings.journal_bypass_bytes,
         snapshot_after_bytes: None,
         descriptors,
         max_disk: settings.max_disk,
         cluster: settings.cluster.clone(),
     };
     let security = security(settings, &node.settings)?;
-    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, shared: Shared::default() }))
+    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, shared: SharedState::default() }))
 }
 
-fn security(settings: &Settings, of_broker: &BrokerSettings) -> Result<Security, String> {
-    let (configs, flags) = (&of_broker.static_configs, &settings.security);
+fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Security, String> {
+    let (configs, flags) = (&broker_settings.static_configs, &settings.security);
     let mut security = Security::new(&settings.listeners, configs, flags)?;
-    settings.cluster.iter().try_for_each(|cluster| security.join(cluster, flags))?;
+    settings.cluster.iter().try_for_each(|cluster| security.configure_cluster(cluster, flags))?;
     settings.metrics.iter().try_for_each(|metrics| security.check_metrics(metrics.address, flags))?;
     let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());
     let by_default = (security.has_secured_listener() || has_acls).then_some(Path::new("-"));
@@ -118,20 +122,23 @@ fn security(settings: &Settings, of_broker: &BrokerSettings) -> Result<Security,
     security.audit = Arc::new(Audit::new(audit_log.map(logging::start_audit).transpose()?));
     if let Some(cluster) = &settings.cluster {
         let audit = security.audit.clone();
-        cluster.trust.set_witness(move |peer, reason| {
-            let who = Who { principal: None, peer, listener: CLUSTER_LISTENER };
-            audit.note_failure(uring::wall_clock_ms(), &who, "TLS", reason);
+        cluster.trust.set_failure_callback(move |peer, reason| {
+            let actor = Actor { principal: None, peer, listener: CLUSTER_LISTENER };
+            audit.record_auth_failure(uring::wall_clock_ms(), &actor, "TLS", reason);
         });
     }
-    settings.data_dirs.iter().for_each(|dir| warn_if_open(dir));
+    settings.data_dirs.iter().for_each(|dir| warn_if_world_writable(dir));
     Ok(security)
 }
 
 /// Warns if a data directory is world-writable. The broker creates directories with mode 0700, but does not change an
 /// existing one, which may be a mount point.
-fn warn_if_open(dir: &Path) {
+fn warn_if_world_writable(dir: &Path) {
     if dir.metadata().is_ok_and(|it| it.mode() & 0o002 != 0) {
-        tracing::warn!("the data directory {0} is world-writable, so any local user can replace its files; run chmod 700 {0}", dir.display());
+        tracing::warn!(
+            "the data directory {0} is world-writable, so any local user can replace its files; run chmod 700 {0}",
+            dir.display()
+        );
     }
 }
 
@@ -139,7 +146,7 @@ fn warn_if_open(dir: &Path) {
 /// it shares a CPU with a shard.
 fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
     let shard = |(index, cpu): (usize, &usize)| CoreSpec::new(format!("shard-{index}"), Some(*cpu), spin);
-    let metadata_spin = if plan.metadata_shares() { Duration::ZERO } else { spin };
+    let metadata_spin = if plan.metadata_shares_core() { Duration::ZERO } else { spin };
     let metadata = CoreSpec::new("metadata", Some(plan.metadata), metadata_spin);
     plan.shards.iter().enumerate().map(shard).chain([metadata]).collect()
 }
@@ -157,24 +164,23 @@ impl Node {
         let mailbox = self.mailboxes.lock().expect("the mailbox lock is not poisoned")[io.core()].take();
         let mailbox = mailbox.expect("each core takes its mailbox only once");
         let ready = |cluster_id: &str, addresses: &[SocketAddr]| {
-            let shown = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| match listener
-                .config
-                .name()
-            {
-                "PLAINTEXT" => address.to_string(),
-                name => format!("{address} ({name})"),
+            let listeners = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| {
+                match listener.config.name() {
+                    "PLAINTEXT" => address.to_string(),
+                    name => format!("{address} ({name})"),
+                }
             });
-            let shown = shown.collect::<Vec<_>>().join(" and ");
-            let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {shown}") };
-            let data_dirs = config::shown(&self.config.node.data_dirs);
+            let listeners = listeners.collect::<Vec<_>>().join(" and ");
+            let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {listeners}") };
+            let data_dirs = config::format_dirs(&self.config.node.data_dirs);
             tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
         };
-        end(run::run_core(io, mailbox, self.config.clone(), ready).await);
+        exit_process(run::run_core(io, mailbox, self.config.clone(), ready).await);
     }
 }
 
 /// Exits the process as soon as the first core finishes.
-fn end(outcome: Result<(), run::Failure>) {
+fn exit_process(outcome: Result<(), run::FatalError>) {
     match outcome {
         // All data is durable, so the other cores have nothing left to do.
         Ok(()) => {
@@ -182,24 +188,24 @@ fn end(outcome: Result<(), run::Failure>) {
             std::process::exit(0)
         }
         // Every core sees the failure. The first one reports it and exits.
-        Err(error) => SAID.call_once(|| {
-            logging::finish(Some(&sentence(&error.to_string())));
+        Err(error) => ERROR_REPORTED.call_once(|| {
+            logging::finish(Some(&with_period(&error.to_string())));
             std::process::exit(1)
         }),
     }
 }
 
 /// Ensures that a fatal error is reported only once.
-static SAID: Once = Once::new();
+static ERROR_REPORTED: Once = Once::new();
 
-fn sentence(text: &str) -> String {
+fn with_period(text: &str) -> String {
     let text = text.trim();
     if text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
 }
 
 /// Returns the memory available to the process in bytes: the minimum of the machine's memory and all cgroup limits.
 #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
-fn memory() -> Option<u64> {
+fn available_memory() -> Option<u64> {
     let read = |path: &Path| std::fs::read(path).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let total = read(Path::new("/proc/meminfo")).and_then(|text| {
         let line = text.lines().find(|line| line.starts_with("MemTotal:"))?.to_owned();
@@ -233,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bounds_of_all_control_groups_above_count() {
+    fn limits_of_ancestor_cgroups_are_included() {
         let of = |text| memory_limits(text).iter().map(|path| path.display().to_string()).collect::<Vec<_>>();
         let unit = "/sys/fs/cgroup/system.slice/corelog.service/memory.max";
         let above = ["/sys/fs/cgroup/system.slice/memory.max", "/sys/fs/cgroup/memory.max"];

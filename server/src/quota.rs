@@ -23,7 +23,7 @@ use crate::limits;
 
 /// The resource that a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum QuotaType {
     /// Bytes of Produce requests.
     Produce,
     /// Bytes of Fetch responses.
@@ -34,43 +34,43 @@ pub enum Kind {
     Mutation,
 }
 
-impl Kind {
+impl QuotaType {
     fn key(self) -> &'static str {
         match self {
-            Kind::Produce => quotas::PRODUCER_BYTE_RATE,
-            Kind::Fetch => quotas::CONSUMER_BYTE_RATE,
-            Kind::Request => quotas::REQUEST_PERCENTAGE,
-            Kind::Mutation => quotas::CONTROLLER_MUTATION_RATE,
+            QuotaType::Produce => quotas::PRODUCER_BYTE_RATE,
+            QuotaType::Fetch => quotas::CONSUMER_BYTE_RATE,
+            QuotaType::Request => quotas::REQUEST_PERCENTAGE,
+            QuotaType::Mutation => quotas::CONTROLLER_MUTATION_RATE,
         }
     }
 }
 
 /// The sample windows over which usage is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Windows {
+pub struct SampleWindows {
     /// Number of windows; at least 1.
     pub count: usize,
     /// Duration of each window.
     pub length: Duration,
 }
 
-impl Windows {
+impl SampleWindows {
     /// Reads the configs `<prefix>.window.num` and `<prefix>.window.size.seconds`.
-    pub fn new(values: &BrokerValues<'_>, prefix: &str) -> Windows {
-        let number = |what: &str| u64::try_from(values.number(&format!("{prefix}.window.{what}"))).unwrap_or(1);
-        Windows {
+    pub fn new(values: &BrokerValues<'_>, prefix: &str) -> SampleWindows {
+        let number = |suffix: &str| u64::try_from(values.number(&format!("{prefix}.window.{suffix}"))).unwrap_or(1);
+        SampleWindows {
             count: usize::try_from(number("num")).unwrap_or(usize::MAX).max(1),
             length: Duration::from_secs(number("size.seconds").max(1)),
         }
     }
 
-    fn all(self) -> Duration {
+    fn total(self) -> Duration {
         self.length.saturating_mul(u32::try_from(self.count).unwrap_or(u32::MAX))
     }
 
     /// Returns the minimum time over which usage is averaged: all windows except the current one, and at least one.
-    fn full(self) -> Duration {
-        self.all().saturating_sub(self.length).max(self.length)
+    fn min_span(self) -> Duration {
+        self.total().saturating_sub(self.length).max(self.length)
     }
 }
 
@@ -82,15 +82,15 @@ pub struct Rate {
 }
 
 impl Rate {
-    fn forget_old(&mut self, now: Instant, windows: Windows) {
-        while self.samples.front().is_some_and(|(began, _)| now.since(*began) >= windows.all()) {
+    fn drop_expired(&mut self, now: Instant, windows: SampleWindows) {
+        while self.samples.front().is_some_and(|(began, _)| now.since(*began) >= windows.total()) {
             self.samples.pop_front();
         }
     }
 
     /// Adds `amount` to the current window, starting a new window if needed.
-    pub fn record(&mut self, now: Instant, windows: Windows, amount: f64) {
-        self.forget_old(now, windows);
+    pub fn record(&mut self, now: Instant, windows: SampleWindows, amount: f64) {
+        self.drop_expired(now, windows);
         match self.samples.back_mut() {
             Some((began, used)) if now.since(*began) < windows.length => *used += amount,
             _ => self.samples.push_back((now, amount)),
@@ -98,43 +98,43 @@ impl Rate {
     }
 
     /// Returns the throttle time that brings the rate down to `limit` per second, or zero if it is within the limit.
-    pub fn throttle(&mut self, now: Instant, windows: Windows, bound: f64) -> Duration {
-        self.forget_old(now, windows);
+    pub fn throttle(&mut self, now: Instant, windows: SampleWindows, limit: f64) -> Duration {
+        self.drop_expired(now, windows);
         let Some((oldest, _)) = self.samples.front() else { return Duration::ZERO };
-        let span = now.since(*oldest).max(windows.full()).as_secs_f64();
+        let span = now.since(*oldest).max(windows.min_span()).as_secs_f64();
         let used: f64 = self.samples.iter().map(|(_, used)| used).sum();
         let rate = used / span;
-        if rate <= bound {
+        if rate <= limit {
             return Duration::ZERO;
         }
-        if bound <= 0.0 {
-            return windows.all();
+        if limit <= 0.0 {
+            return windows.total();
         }
-        let seconds = (rate - bound) / bound * span;
-        Duration::try_from_secs_f64(seconds).unwrap_or(limits::LONGEST_THROTTLE).min(limits::LONGEST_THROTTLE)
+        let seconds = (rate - limit) / limit * span;
+        Duration::try_from_secs_f64(seconds).unwrap_or(limits::MAX_THROTTLE).min(limits::MAX_THROTTLE)
     }
 }
 
 /// A token bucket that refills at the quota rate and holds the allowance of all windows (KIP-599).
 #[derive(Debug)]
-struct Bucket {
+struct TokenBucket {
     tokens: f64,
     filled: Instant,
 }
 
-impl Bucket {
-    fn fill(&mut self, now: Instant, windows: Windows, bound: f64) {
-        let most = bound * windows.all().as_secs_f64();
-        self.tokens = (self.tokens + now.since(self.filled).as_secs_f64() * bound).min(most);
+impl TokenBucket {
+    fn fill(&mut self, now: Instant, windows: SampleWindows, limit: f64) {
+        let capacity = limit * windows.total().as_secs_f64();
+        self.tokens = (self.tokens + now.since(self.filled).as_secs_f64() * limit).min(capacity);
         self.filled = now;
     }
 
-    fn throttle(&self, windows: Windows, bound: f64) -> Duration {
+    fn throttle(&self, windows: SampleWindows, limit: f64) -> Duration {
         if self.tokens >= 0.0 {
             return Duration::ZERO;
         }
-        let seconds = -self.tokens / bound;
-        Duration::try_from_secs_f64(seconds).unwrap_or(windows.all()).min(limits::LONGEST_THROTTLE)
+        let seconds = -self.tokens / limit;
+        Duration::try_from_secs_f64(seconds).unwrap_or(windows.total()).min(limits::MAX_THROTTLE)
     }
 }
 
@@ -143,27 +143,27 @@ const LONG_CLIENT_ID: usize = 200;
 
 /// The key under which usage is tracked: the quota type, plus the user and the client id if the quota distinguishes
 /// them.
-type Account = (Kind, Option<String>, Option<String>);
+type UsageKey = (QuotaType, Option<String>, Option<String>);
 
 /// Returns the form of `client_id` used in keys. An id can be 32 kB, so a long one is reduced to a prefix and a hash.
-fn holder(client_id: &str) -> String {
+fn client_key(client_id: &str) -> String {
     if client_id.len() <= LONG_CLIENT_ID {
         return client_id.to_owned();
     }
     let mut hasher = DefaultHasher::new();
     client_id.hash(&mut hasher);
-    let beginning = &client_id[..client_id.floor_char_boundary(LONG_CLIENT_ID)];
-    format!("{beginning}\0{:016x}", hasher.finish())
+    let prefix = &client_id[..client_id.floor_char_boundary(LONG_CLIENT_ID)];
+    format!("{prefix}\0{:016x}", hasher.finish())
 }
 
 /// The parameters for evicting usage entries.
 #[derive(Debug, Clone, Copy)]
-struct Keeping {
+struct Eviction {
     now: Instant,
     /// An entry unused for this long no longer affects throttling and can be dropped.
     idle_after: Duration,
     /// Hard limit on the number of entries.
-    most: usize,
+    max_entries: usize,
 }
 
 /// A map of usage entries, each with the time of its last use.
@@ -172,78 +172,78 @@ struct Keeping {
 /// constant. Clients choose their own ids, so if the map is full of active entries, the least recently used half is
 /// evicted.
 #[derive(Debug)]
-struct Book<K, A> {
-    accounts: BTreeMap<K, (Instant, A)>,
+struct UsageMap<K, A> {
+    entries: BTreeMap<K, (Instant, A)>,
     /// The number of entries that triggers the next pruning.
-    full_at: usize,
+    prune_at: usize,
 }
 
-impl<K, A> Default for Book<K, A> {
-    fn default() -> Book<K, A> {
-        Book { accounts: BTreeMap::new(), full_at: limits::QUOTA_ACCOUNTS }
+impl<K, A> Default for UsageMap<K, A> {
+    fn default() -> UsageMap<K, A> {
+        UsageMap { entries: BTreeMap::new(), prune_at: limits::QUOTA_PRUNE_THRESHOLD }
     }
 }
 
-impl<K: Ord, A> Book<K, A> {
+impl<K: Ord, A> UsageMap<K, A> {
     /// Returns the entry for `key`, creating it with `open` if needed. May evict other entries.
-    fn entry(&mut self, holder: K, keeping: Keeping, open: impl FnOnce() -> A) -> &mut A {
-        if self.accounts.len() >= self.full_at.min(keeping.most) && !self.accounts.contains_key(&holder) {
-            self.make_room(keeping);
+    fn entry(&mut self, key: K, eviction: Eviction, open: impl FnOnce() -> A) -> &mut A {
+        if self.entries.len() >= self.prune_at.min(eviction.max_entries) && !self.entries.contains_key(&key) {
+            self.prune(eviction);
         }
-        let (used, account) = self.accounts.entry(holder).or_insert_with(|| (keeping.now, open()));
-        *used = keeping.now;
-        account
+        let (used, value) = self.entries.entry(key).or_insert_with(|| (eviction.now, open()));
+        *used = eviction.now;
+        value
     }
 
-    fn make_room(&mut self, Keeping { now, idle_after, most }: Keeping) {
-        let is_full = self.accounts.len() >= most;
-        self.accounts.retain(|_, (used, _)| now.since(*used) < idle_after);
+    fn prune(&mut self, Eviction { now, idle_after, max_entries }: Eviction) {
+        let is_full = self.entries.len() >= max_entries;
+        self.entries.retain(|_, (used, _)| now.since(*used) < idle_after);
         // Free half of the map. Freeing only a few entries would soon cause another full scan.
-        if is_full && self.accounts.len() > most / 2 {
-            let mut uses: Vec<Instant> = self.accounts.values().map(|(used, _)| *used).collect();
+        if is_full && self.entries.len() > max_entries / 2 {
+            let mut uses: Vec<Instant> = self.entries.values().map(|(used, _)| *used).collect();
             let half = uses.len() / 2;
-            let newest_to_go = *uses.select_nth_unstable(half).1;
-            self.accounts.retain(|_, (used, _)| *used > newest_to_go);
+            let cutoff = *uses.select_nth_unstable(half).1;
+            self.entries.retain(|_, (used, _)| *used > cutoff);
         }
-        self.full_at = limits::QUOTA_ACCOUNTS.max(2 * self.accounts.len());
+        self.prune_at = limits::QUOTA_PRUNE_THRESHOLD.max(2 * self.entries.len());
     }
 }
 
 /// The usage of all clients that have a quota, shared by all cores.
 #[derive(Debug, Default)]
-pub struct Accounts {
-    rates: Book<Account, Rate>,
-    buckets: Book<Account, Bucket>,
+pub struct QuotaUsage {
+    rates: UsageMap<UsageKey, Rate>,
+    buckets: UsageMap<UsageKey, TokenBucket>,
 }
 
 /// A core's interface for recording client usage and computing throttle times.
 pub struct QuotaManager {
     core: Core,
-    accounts: Arc<Mutex<Accounts>>,
-    windows: Windows,
-    mutation_windows: Windows,
+    usage: Arc<Mutex<QuotaUsage>>,
+    windows: SampleWindows,
+    mutation_windows: SampleWindows,
     /// Maximum number of entries in each usage map.
-    most_accounts: usize,
+    max_entries: usize,
 }
 
 /// The quota that applies to a client, with the key that its usage is tracked under.
-struct Bound {
-    account: Account,
-    bound: f64,
+struct EffectiveQuota {
+    key: UsageKey,
+    limit: f64,
 }
 
 impl QuotaManager {
     /// Creates the quota manager of `core`. The broker's total `memory_bytes` limits the number of usage entries.
     pub fn new(
         core: Core,
-        accounts: Arc<Mutex<Accounts>>,
+        usage: Arc<Mutex<QuotaUsage>>,
         values: &BrokerValues<'_>,
         memory_bytes: u64,
     ) -> QuotaManager {
-        let windows = Windows::new(values, "quota");
-        let mutation_windows = Windows::new(values, "controller.quota");
-        let most_accounts = limits::most_quota_accounts(memory_bytes);
-        QuotaManager { core, accounts, windows, mutation_windows, most_accounts }
+        let windows = SampleWindows::new(values, "quota");
+        let mutation_windows = SampleWindows::new(values, "controller.quota");
+        let max_entries = limits::max_quota_entries(memory_bytes);
+        QuotaManager { core, usage, windows, mutation_windows, max_entries }
     }
 
     /// Returns this core's statistics.
@@ -257,39 +257,41 @@ impl QuotaManager {
     }
 
     /// Returns true if any quota is configured. Otherwise requests need not be timed.
-    pub fn are_set(&self) -> bool {
+    pub fn has_quotas(&self) -> bool {
         !self.core.image().quotas.is_empty()
     }
 
-    fn bound(&self, client: &Client, client_id: &str, kind: Kind) -> Option<Bound> {
-        let found = quotas::in_force(&self.core.image().quotas, client.user(), client_id, kind.key())?;
+    fn effective_quota(&self, client: &Client, client_id: &str, kind: QuotaType) -> Option<EffectiveQuota> {
+        let found = quotas::effective_quota(&self.core.image().quotas, client.user(), client_id, kind.key())?;
         let user = found.per_user.then(|| client.user().to_owned());
-        let client_id = found.per_client.then(|| holder(client_id));
-        Some(Bound { account: (kind, user, client_id), bound: found.bound })
+        let client_id = found.per_client.then(|| client_key(client_id));
+        Some(EffectiveQuota { key: (kind, user, client_id), limit: found.limit })
     }
 
-    fn keeping(&self, windows: Windows) -> Keeping {
-        Keeping { now: self.now(), idle_after: windows.all(), most: self.most_accounts }
+    fn eviction(&self, windows: SampleWindows) -> Eviction {
+        Eviction { now: self.now(), idle_after: windows.total(), max_entries: self.max_entries }
     }
 
-    fn accounts(&self) -> MutexGuard<'_, Accounts> {
-        self.accounts.lock().expect("the quota usage lock is not poisoned")
+    fn usage(&self) -> MutexGuard<'_, QuotaUsage> {
+        self.usage.lock().expect("the quota usage lock is not poisoned")
     }
 
     /// Records `amount` of usage and returns the client's throttle time, which is zero if it has no such quota.
-    pub fn record(&self, client: &Client, client_id: &str, kind: Kind, amount: f64) -> Duration {
-        let Some(Bound { account, bound }) = self.bound(client, client_id, kind) else { return Duration::ZERO };
-        let keeping = self.keeping(self.windows);
-        let mut accounts = self.accounts();
-        let rate = accounts.rates.entry(account, keeping, Rate::default);
-        rate.record(keeping.now, self.windows, amount);
-        rate.throttle(keeping.now, self.windows, bound)
+    pub fn record(&self, client: &Client, client_id: &str, kind: QuotaType, amount: f64) -> Duration {
+        let Some(EffectiveQuota { key, limit }) = self.effective_quota(client, client_id, kind) else {
+            return Duration::ZERO;
+        };
+        let eviction = self.eviction(self.windows);
+        let mut usage = self.usage();
+        let rate = usage.rates.entry(key, eviction, Rate::default);
+        rate.record(eviction.now, self.windows, amount);
+        rate.throttle(eviction.now, self.windows, limit)
     }
 
     /// Refunds usage that was recorded but did not happen.
-    pub fn unrecord(&self, client: &Client, client_id: &str, kind: Kind, amount: f64) {
-        if let Some(Bound { account, .. }) = self.bound(client, client_id, kind)
-            && let Some((_, rate)) = self.accounts().rates.accounts.get_mut(&account)
+    pub fn unrecord(&self, client: &Client, client_id: &str, kind: QuotaType, amount: f64) {
+        if let Some(EffectiveQuota { key, .. }) = self.effective_quota(client, client_id, kind)
+            && let Some((_, rate)) = self.usage().rates.entries.get_mut(&key)
         {
             rate.record(self.now(), self.windows, -amount);
         }
@@ -299,19 +301,19 @@ impl QuotaManager {
     /// (1 s by default).
     pub fn record_time(&self, client: &Client, client_id: &str, spent: Duration) -> Duration {
         let percent = spent.as_secs_f64() * 100.0;
-        self.record(client, client_id, Kind::Request, percent).min(self.windows.length)
+        self.record(client, client_id, QuotaType::Request, percent).min(self.windows.length)
     }
 
     /// Returns the size of the largest Fetch response that can fit in the client's quota, or `None` if it has no fetch
     /// quota.
-    pub fn most_fetched(&self, client: &Client, client_id: &str) -> Option<usize> {
-        let bound = self.bound(client, client_id, Kind::Fetch)?.bound;
-        Some((bound * self.windows.full().as_secs_f64()) as usize)
+    pub fn max_fetch_bytes(&self, client: &Client, client_id: &str) -> Option<usize> {
+        let limit = self.effective_quota(client, client_id, QuotaType::Fetch)?.limit;
+        Some((limit * self.windows.min_span().as_secs_f64()) as usize)
     }
 
     /// Charges `partitions` to the client's controller mutation quota. With `strict`, charges nothing and returns false
     /// if the quota is already exceeded.
-    pub fn mutate(&self, client: &Client, client_id: &str, partitions: usize, strict: bool) -> bool {
+    pub fn charge_mutations(&self, client: &Client, client_id: &str, partitions: usize, strict: bool) -> bool {
         self.with_bucket(client, client_id, |bucket, _| {
             if strict && bucket.tokens < 0.0 {
                 return false;
@@ -323,44 +325,55 @@ impl QuotaManager {
     }
 
     /// Refunds the charge for partitions that were not created or deleted after all.
-    pub fn unmutate(&self, client: &Client, client_id: &str, partitions: usize) {
+    pub fn refund_mutations(&self, client: &Client, client_id: &str, partitions: usize) {
         self.with_bucket(client, client_id, |bucket, _| bucket.tokens += partitions as f64);
     }
 
     /// Returns the client's throttle time under the controller mutation quota.
     pub fn mutation_throttle(&self, client: &Client, client_id: &str) -> Duration {
         let windows = self.mutation_windows;
-        self.with_bucket(client, client_id, |bucket, bound| bucket.throttle(windows, bound)).unwrap_or_default()
+        self.with_bucket(client, client_id, |bucket, limit| bucket.throttle(windows, limit)).unwrap_or_default()
     }
 
-    fn with_bucket<T>(&self, client: &Client, client_id: &str, act: impl FnOnce(&mut Bucket, f64) -> T) -> Option<T> {
-        let Bound { account, bound } = self.bound(client, client_id, Kind::Mutation)?;
+    fn with_bucket<T>(
+        &self,
+        client: &Client,
+        client_id: &str,
+        act: impl FnOnce(&mut TokenBucket, f64) -> T,
+    ) -> Option<T> {
+        let EffectiveQuota { key, limit } = self.effective_quota(client, client_id, QuotaType::Mutation)?;
         let windows = self.mutation_windows;
-        let keeping = self.keeping(windows);
-        let mut accounts = self.accounts();
-        let full = || Bucket { tokens: bound * windows.all().as_secs_f64(), filled: keeping.now };
-        let bucket = accounts.buckets.entry(account, keeping, full);
-        bucket.fill(keeping.now, windows, bound);
-        Some(act(bucket, bound))
+        let eviction = self.eviction(windows);
+        let mut usage = self.usage();
+        let full = || TokenBucket { tokens: limit * windows.total().as_secs_f64(), filled: eviction.now };
+        let bucket = usage.buckets.entry(key, eviction, full);
+        bucket.fill(eviction.now, windows, limit);
+        Some(act(bucket, limit))
     }
 }
 
 /// Connection creation rates, per IP address and overall. Owned by the accepting core.
 #[derive(Debug, Default)]
 pub struct ConnectionRates {
-    by_ip: Book<IpAddr, Rate>,
+    by_ip: UsageMap<IpAddr, Rate>,
     all: Rate,
 }
 
 impl ConnectionRates {
     /// Records a connection from `ip`. If it would exceed `limit` per second, does not record it and returns the
     /// throttle time as the error.
-    pub fn admit(&mut self, now: Instant, windows: Windows, ip: IpAddr, bound: Option<f64>) -> Result<(), Duration> {
-        let Some(bound) = bound else { return Ok(()) };
-        let keeping = Keeping { now, idle_after: windows.all(), most: limits::CONNECTION_RATES };
-        let rate = self.by_ip.entry(ip, keeping, Rate::default);
+    pub fn admit(
+        &mut self,
+        now: Instant,
+        windows: SampleWindows,
+        ip: IpAddr,
+        limit: Option<f64>,
+    ) -> Result<(), Duration> {
+        let Some(limit) = limit else { return Ok(()) };
+        let eviction = Eviction { now, idle_after: windows.total(), max_entries: limits::MAX_TRACKED_ADDRESSES };
+        let rate = self.by_ip.entry(ip, eviction, Rate::default);
         rate.record(now, windows, 1.0);
-        let throttle = rate.throttle(now, windows, bound);
+        let throttle = rate.throttle(now, windows, limit);
         if throttle.is_zero() {
             return Ok(());
         }
@@ -369,9 +382,9 @@ impl ConnectionRates {
     }
 
     /// Records a connection in the overall rate and returns how long to pause before the next accept.
-    pub fn pause(&mut self, now: Instant, windows: Windows, bound: f64) -> Duration {
+    pub fn pause(&mut self, now: Instant, windows: SampleWindows, limit: f64) -> Duration {
         self.all.record(now, windows, 1.0);
-        self.all.throttle(now, windows, bound)
+        self.all.throttle(now, windows, limit)
     }
 }
 
@@ -379,14 +392,14 @@ impl ConnectionRates {
 mod tests {
     use super::*;
 
-    const WINDOWS: Windows = Windows { count: 11, length: Duration::from_secs(1) };
+    const WINDOWS: SampleWindows = SampleWindows { count: 11, length: Duration::from_secs(1) };
 
     fn at(ms: u64) -> Instant {
         Instant(ms * 1_000_000)
     }
 
     #[test]
-    fn silence_brings_a_rate_back_to_its_bound() {
+    fn throttle_time_restores_the_rate_limit() {
         let mut rate = Rate::default();
         // A burst of ten windows' allowance is within the quota. Any excess is throttled.
         rate.record(at(0), WINDOWS, 1000.0);
@@ -395,12 +408,12 @@ mod tests {
         assert_eq!(rate.throttle(at(10), WINDOWS, 100.0), Duration::from_secs(5));
         assert_eq!(rate.throttle(at(11_000), WINDOWS, 100.0), Duration::ZERO, "expired windows are dropped");
         rate.record(at(20_000), WINDOWS, 1.0);
-        assert_eq!(rate.throttle(at(20_000), WINDOWS, 0.0), WINDOWS.all());
+        assert_eq!(rate.throttle(at(20_000), WINDOWS, 0.0), WINDOWS.total());
     }
 
     #[test]
-    fn a_bucket_holds_what_the_windows_allow() {
-        let mut bucket = Bucket { tokens: 11.0, filled: at(0) };
+    fn bucket_capacity_covers_all_windows() {
+        let mut bucket = TokenBucket { tokens: 11.0, filled: at(0) };
         bucket.tokens -= 13.0;
         assert_eq!(bucket.throttle(WINDOWS, 1.0), Duration::from_secs(2));
         bucket.fill(at(2_000), WINDOWS, 1.0);
@@ -410,51 +423,52 @@ mod tests {
     }
 
     /// Uses each key once, key `n` at millisecond `n`. Returns how many entries were scanned by pruning.
-    fn used_by(
-        book: &mut Book<usize, ()>,
-        holders: std::ops::Range<usize>,
+    fn use_keys(
+        map: &mut UsageMap<usize, ()>,
+        keys: std::ops::Range<usize>,
         idle_after: Duration,
-        most: usize,
+        max_entries: usize,
     ) -> usize {
-        let mut looks = 0;
-        for holder in holders {
-            let (count, full_at, is_new) = (book.accounts.len(), book.full_at, !book.accounts.contains_key(&holder));
-            let _: &mut () = book.entry(holder, Keeping { now: at(holder as u64), idle_after, most }, || ());
-            assert!(book.accounts.len() <= most, "the number of entries stays within the limit");
-            let has_looked = book.full_at != full_at || book.accounts.len() != count + usize::from(is_new);
-            looks += if has_looked { count } else { 0 };
+        let mut scanned = 0;
+        for key in keys {
+            let (count, prune_at, is_new) = (map.entries.len(), map.prune_at, !map.entries.contains_key(&key));
+            let _: &mut () = map.entry(key, Eviction { now: at(key as u64), idle_after, max_entries }, || ());
+            assert!(map.entries.len() <= max_entries, "the number of entries stays within the limit");
+            let has_scanned = map.prune_at != prune_at || map.entries.len() != count + usize::from(is_new);
+            scanned += if has_scanned { count } else { 0 };
         }
-        looks
+        scanned
     }
 
     #[test]
-    fn accounts_in_use_are_not_looked_through_for_each_request() {
-        let (mut book, holders) = (Book::default(), 10 * limits::QUOTA_ACCOUNTS);
-        let looks = [0, 1].map(|_| used_by(&mut book, 0..holders, Duration::MAX, usize::MAX));
-        assert!(book.accounts.len() == holders && looks.iter().sum::<usize>() < 2 * holders, "{looks:?}");
-        used_by(&mut book, holders..3 * holders, Duration::from_millis(5), usize::MAX);
-        assert!(!book.accounts.contains_key(&0), "idle entries are eventually pruned");
+    fn active_entries_are_not_scanned_per_request() {
+        let (mut map, keys) = (UsageMap::default(), 10 * limits::QUOTA_PRUNE_THRESHOLD);
+        let scanned = [0, 1].map(|_| use_keys(&mut map, 0..keys, Duration::MAX, usize::MAX));
+        assert!(map.entries.len() == keys && scanned.iter().sum::<usize>() < 2 * keys, "{scanned:?}");
+        use_keys(&mut map, keys..3 * keys, Duration::from_millis(5), usize::MAX);
+        assert!(!map.entries.contains_key(&0), "idle entries are eventually pruned");
     }
 
     #[test]
-    fn a_full_book_is_not_looked_through_for_each_request_either() {
+    fn full_map_is_not_scanned_per_request() {
         // One entry becomes idle for each new one.
-        let looks = used_by(&mut Book::default(), 0..10_000, Duration::from_millis(100), 100);
-        assert!(looks < 3 * 10_000, "{looks}");
+        let scanned = use_keys(&mut UsageMap::default(), 0..10_000, Duration::from_millis(100), 100);
+        assert!(scanned < 3 * 10_000, "{scanned}");
     }
 
     #[test]
-    fn clients_that_change_their_ids_push_out_one_another_and_not_who_keeps_its_own() {
-        let (mut book, most) = (Book::default(), 100);
-        for turn in 0..100 {
-            used_by(&mut book, 1000 * turn + 1..1000 * turn + 40, Duration::MAX, most);
-            let now = at(1000 * turn as u64 + 500);
-            let _: &mut () = book.entry(0, Keeping { now, idle_after: Duration::MAX, most }, || assert_eq!(turn, 0));
+    fn changing_client_ids_do_not_evict_a_stable_client() {
+        let (mut map, max_entries) = (UsageMap::default(), 100);
+        for round in 0..100 {
+            use_keys(&mut map, 1000 * round + 1..1000 * round + 40, Duration::MAX, max_entries);
+            let now = at(1000 * round as u64 + 500);
+            let _: &mut () =
+                map.entry(0, Eviction { now, idle_after: Duration::MAX, max_entries }, || assert_eq!(round, 0));
         }
     }
 
     #[test]
-    fn connections_above_the_bound_are_not_counted() {
+    fn connections_over_the_limit_are_not_counted() {
         let mut rates = ConnectionRates::default();
         let ip: IpAddr = "10.0.0.1".parse().expect("the IP address is valid");
         let other: IpAddr = "10.0.0.2".parse().expect("the IP address is valid");

@@ -14,14 +14,14 @@ use engine::metadata::brokers::{Endpoint, EndpointType};
 use engine::node::{Core, Message};
 use futures_lite::future;
 
-use crate::broker::{Broker, BrokerConfig, Shared};
+use crate::broker::{Broker, BrokerConfig, SharedState};
 use crate::connection::{self, Connections};
 use crate::security::reload;
 use crate::{handlers, limits, listener};
 
 /// A fatal error that prevents the node from starting or continuing. Its message is meant for the operator.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum FatalError {
     /// The engine cannot start, because of a problem with its directories, disk or metadata.
     #[error(transparent)]
     Start(#[from] engine::node::StartError),
@@ -36,7 +36,7 @@ pub enum Failure {
     Expelled(String),
     /// The shutdown was not clean; the cause has been logged. All acknowledged records are durable.
     #[error("stopped, but not cleanly: some records are only in the journal and will be replayed at the next start")]
-    Stop,
+    UncleanShutdown,
     /// The disk failed while the node was running. Acknowledged records are durable and are recovered at the next
     /// start.
     #[error("the disk has failed ({0}); no further writes were acknowledged. Check the device, then restart the node")]
@@ -53,10 +53,10 @@ pub async fn run_core(
     mailbox: Mailbox<Message>,
     config: Arc<BrokerConfig>,
     ready: impl FnOnce(&str, &[SocketAddr]),
-) -> Result<(), Failure> {
+) -> Result<(), FatalError> {
     // A cluster node may wait indefinitely for its peers, so handle signals during startup. Startup is safe to cancel
     // at any point.
-    let called_off = async {
+    let cancelled = async {
         match config.node.cluster.is_some() && io.core() == 0 {
             true => io.terminated().await,
             false => future::pending().await,
@@ -64,7 +64,7 @@ pub async fn run_core(
         tracing::info!("stopped by a signal during startup");
         Ok(None)
     };
-    match future::or(async { start_core(io.clone(), mailbox, &config).await.map(Some) }, called_off).await? {
+    match future::or(async { start_core(io.clone(), mailbox, &config).await.map(Some) }, cancelled).await? {
         Some(core) => run_started(core, config, ready).await,
         None => Ok(()),
     }
@@ -74,8 +74,8 @@ pub async fn run_core(
 ///
 /// # Errors
 /// If the engine cannot start.
-pub async fn start_core(io: Io, mailbox: Mailbox<Message>, config: &BrokerConfig) -> Result<Core, Failure> {
-    keep_heart(&io, &config.shared);
+pub async fn start_core(io: Io, mailbox: Mailbox<Message>, config: &BrokerConfig) -> Result<Core, FatalError> {
+    start_heartbeat(&io, &config.shared);
     Ok(engine::node::start(io, mailbox, config.node.clone()).await?)
 }
 
@@ -87,7 +87,7 @@ pub async fn run_started(
     core: Core,
     config: Arc<BrokerConfig>,
     ready: impl FnOnce(&str, &[SocketAddr]),
-) -> Result<(), Failure> {
+) -> Result<(), FatalError> {
     let work = async {
         match core.io().core() {
             // A broker's metadata core has no connections.
@@ -96,8 +96,8 @@ pub async fn run_started(
         }
         Ok(())
     };
-    let expelled = async { Err(Failure::Expelled(core.expelled().await)) };
-    future::or(work, future::or(async { Err(Failure::Disk(core.failed().await)) }, expelled)).await
+    let expelled = async { Err(FatalError::Expelled(core.expelled().await)) };
+    future::or(work, future::or(async { Err(FatalError::Disk(core.failed().await)) }, expelled)).await
 }
 
 /// Serves connections on this core until the node has stopped.
@@ -106,7 +106,7 @@ fn serve(
     core: Core,
     config: Arc<BrokerConfig>,
     ready: OnReady<'_>,
-) -> LocalFuture<'_, Result<(), Failure>> {
+) -> LocalFuture<'_, Result<(), FatalError>> {
     Box::pin(serve_until_stopped(first, core, config, ready))
 }
 
@@ -118,17 +118,17 @@ async fn serve_until_stopped(
     core: Core,
     config: Arc<BrokerConfig>,
     ready: OnReady<'_>,
-) -> Result<(), Failure> {
+) -> Result<(), FatalError> {
     let shared = &config.shared;
     let broker = Broker::new(core, config.clone());
     let connections = Rc::new(Connections::default());
-    broker.io().spawn(Class::Foreground, connection::janitor(broker.clone(), connections.clone()));
-    broker.io().spawn(Class::Foreground, connection::make_room(broker.clone(), connections.clone()));
-    broker.io().spawn(Class::Foreground, take_connections(broker.clone(), connections.clone()));
-    broker.io().spawn(Class::Foreground, broker.lobby.clone().keep());
-    broker.io().spawn(Class::Foreground, publish(broker.clone(), connections.clone()));
+    broker.io().spawn(Class::Foreground, connection::reap_connections(broker.clone(), connections.clone()));
+    broker.io().spawn(Class::Foreground, connection::evict_slow_readers(broker.clone(), connections.clone()));
+    broker.io().spawn(Class::Foreground, receive_connections(broker.clone(), connections.clone()));
+    broker.io().spawn(Class::Foreground, broker.preauth.clone().run());
+    broker.io().spawn(Class::Foreground, publish_gauges(broker.clone(), connections.clone()));
     if config.node.cluster.is_some() && config.node.is_broker() {
-        broker.io().spawn(Class::Background, handlers::producer_ids::keep_ids_at_hand(broker.clone()));
+        broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
     }
     if !first {
         wait_for(&broker.core, &shared.stopping).await;
@@ -138,20 +138,20 @@ async fn serve_until_stopped(
     }
     let mut sockets = Vec::new();
     for listener in &config.security.listeners {
-        sockets.push(listener::listen(&broker, &listener.config).await.map_err(Failure::Listen)?);
+        sockets.push(listener::listen(&broker, &listener.config).await.map_err(FatalError::Listen)?);
     }
     let addresses: Vec<SocketAddr> = sockets.iter().map(|socket| socket.local_address()).collect();
     let serve = async {
-        reload::start(&broker).await.map_err(Failure::Listen)?;
+        reload::start(&broker).await.map_err(FatalError::Listen)?;
         if config.node.is_broker() {
             register(&broker, &addresses).await?;
         }
-        for (place, socket) in sockets.into_iter().enumerate() {
-            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), socket, place));
+        for (index, socket) in sockets.into_iter().enumerate() {
+            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), socket, index));
         }
         shared.listening.store(true, Ordering::Relaxed);
         ready(&broker.image().cluster_id, &addresses);
-        future::pending::<Result<(), Failure>>().await
+        future::pending::<Result<(), FatalError>>().await
     };
     let terminated = async {
         broker.io().terminated().await;
@@ -160,21 +160,21 @@ async fn serve_until_stopped(
     future::or(serve, terminated).await?;
     tracing::info!("stopping");
     if broker.image().broker_values(broker.settings()).boolean("controlled.shutdown.enable") {
-        broker.core.give_up_leadership().await;
+        broker.core.controlled_shutdown().await;
     }
     shared.stopping.store(true, Ordering::Relaxed);
     close(&broker, &connections);
     let is_clean = broker.core.stop().await;
     shared.stopped.store(true, Ordering::Relaxed);
     if !is_clean {
-        return Err(Failure::Stop);
+        return Err(FatalError::UncleanShutdown);
     }
     tracing::info!("stopped, everything is on stable storage");
     Ok(())
 }
 
 /// Registers this broker and its advertised endpoints in the cluster metadata.
-async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Failure> {
+async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), FatalError> {
     let listeners = broker.config.security.listeners.iter().map(|listener| &listener.config).zip(listened_on);
     let endpoints =
         listeners.filter(|(config, _)| config.endpoint_type == EndpointType::Broker).map(|(config, address)| {
@@ -184,22 +184,22 @@ async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Fai
     let rack = broker.image().broker_values(broker.settings()).text("broker.rack").map(str::to_owned);
     match broker.core.register(endpoints.collect(), rack).await {
         Some(Ok(())) => Ok(()),
-        Some(Err(refusal)) => {
-            Err(Failure::Register(refusal.message.unwrap_or_else(|| refusal.error.name().to_owned())))
+        Some(Err(api_error)) => {
+            Err(FatalError::Register(api_error.message.unwrap_or_else(|| api_error.error.name().to_owned())))
         }
-        None => Err(Failure::Stop),
+        None => Err(FatalError::UncleanShutdown),
     }
 }
 
 /// Waits until another core sets `flag`. Polls infrequently, since shutdown is not latency-sensitive.
 async fn wait_for(core: &Core, flag: &AtomicBool) {
     while !flag.load(Ordering::Relaxed) {
-        core.io().sleep(limits::JANITOR_INTERVAL).await;
+        core.io().sleep(limits::REAPER_INTERVAL).await;
     }
 }
 
 /// Spawns a task for each connection that the acceptor assigns to this core.
-async fn take_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
+async fn receive_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     while !broker.is_stopping() {
         let (stream, accepted) = broker.core.next_connection().await;
         broker.io().spawn(Class::Foreground, connection::serve(broker.clone(), connections.clone(), stream, accepted));
@@ -207,27 +207,27 @@ async fn take_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
 }
 
 fn close(broker: &Broker, connections: &Connections) {
-    broker.stopping.ring();
+    broker.stopping.notify();
     connections.close_all();
 }
 
 /// Registers the core's statistics with the metrics endpoint and starts its liveness heartbeat.
-fn keep_heart(io: &Io, shared: &Shared) {
+fn start_heartbeat(io: &Io, shared: &SharedState) {
     shared.stats.lock().expect("the stats lock is not poisoned").push(io.stats().clone());
-    let of_task = io.clone();
+    let task_io = io.clone();
     io.spawn(Class::Foreground, async move {
         loop {
-            of_task.stats().beat(of_task.now().0);
-            of_task.sleep(limits::HEARTBEAT_INTERVAL).await;
+            task_io.stats().record_heartbeat(task_io.now().0);
+            task_io.sleep(limits::HEARTBEAT_INTERVAL).await;
         }
     });
 }
 
 /// Task that periodically updates this core's gauges.
-async fn publish(broker: Rc<Broker>, connections: Rc<Connections>) {
+async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
     let stats = broker.io().stats();
     loop {
-        broker.core.publish_figures();
+        broker.core.publish_stats();
         stats.connections.open.set(connections.count() as i64);
         broker.io().sleep(limits::HEARTBEAT_INTERVAL).await;
     }

@@ -18,7 +18,7 @@ struct Mark {
 }
 
 /// Returns the strongly connected components that contain a cycle, including self-loops.
-pub(crate) fn circles(graph: &Graph) -> Vec<BTreeSet<u64>> {
+pub(crate) fn cycles(graph: &Graph) -> Vec<BTreeSet<u64>> {
     let mut search = Search::default();
     for node in graph.keys() {
         if !search.marks.contains_key(node) {
@@ -39,7 +39,7 @@ impl Search {
     fn from(&mut self, graph: &Graph, root: u64) {
         let none = BTreeSet::new();
         let next = |node: u64| graph.get(&node).unwrap_or(&none).iter();
-        self.reach(root);
+        self.visit(root);
         let mut path = vec![(root, next(root))];
         while let Some((node, edges)) = path.last_mut() {
             let node = *node;
@@ -50,7 +50,7 @@ impl Search {
             };
             match self.marks.get(&to) {
                 None => {
-                    self.reach(to);
+                    self.visit(to);
                     path.push((to, next(to)));
                 }
                 Some(mark) if mark.on_stack => {
@@ -62,7 +62,7 @@ impl Search {
         }
     }
 
-    fn reach(&mut self, node: u64) {
+    fn visit(&mut self, node: u64) {
         let index = self.marks.len();
         self.marks.insert(node, Mark { index, low: index, on_stack: true });
         self.stack.push(node);
@@ -103,30 +103,30 @@ impl Search {
 mod tests {
     use super::*;
 
-    fn circles_of(edges: &[(u64, u64)]) -> Vec<Vec<u64>> {
+    fn cycles_of(edges: &[(u64, u64)]) -> Vec<Vec<u64>> {
         let mut graph = Graph::new();
         for (from, to) in edges {
             graph.entry(*from).or_default().insert(*to);
         }
-        let mut found: Vec<Vec<u64>> = circles(&graph).into_iter().map(|found| found.into_iter().collect()).collect();
+        let mut found: Vec<Vec<u64>> = cycles(&graph).into_iter().map(|found| found.into_iter().collect()).collect();
         found.sort();
         found
     }
 
     #[test]
-    fn circles_are_found_and_nothing_else() {
-        assert_eq!(circles_of(&[(1, 2), (2, 3), (1, 3), (4, 3)]), Vec::<Vec<u64>>::new());
-        assert_eq!(circles_of(&[(1, 1)]), [[1]]);
-        assert_eq!(circles_of(&[(1, 2), (2, 1), (2, 3), (3, 4), (4, 5), (5, 3)]), [vec![1, 2], vec![3, 4, 5]]);
+    fn finds_exactly_the_cycles() {
+        assert_eq!(cycles_of(&[(1, 2), (2, 3), (1, 3), (4, 3)]), Vec::<Vec<u64>>::new());
+        assert_eq!(cycles_of(&[(1, 1)]), [[1]]);
+        assert_eq!(cycles_of(&[(1, 2), (2, 1), (2, 3), (3, 4), (4, 5), (5, 3)]), [vec![1, 2], vec![3, 4, 5]]);
         // Two cycles that share a node form one component, which excludes nodes that only lead in or out.
-        assert_eq!(circles_of(&[(0, 1), (1, 2), (2, 1), (2, 3), (3, 2), (3, 9)]), [[1, 2, 3]]);
+        assert_eq!(cycles_of(&[(0, 1), (1, 2), (2, 1), (2, 3), (3, 2), (3, 9)]), [[1, 2, 3]]);
     }
 
     #[test]
     fn long_chains_need_no_deep_stack() {
         let mut edges: Vec<_> = (0..100_000).map(|node| (node, node + 1)).collect();
-        assert!(circles_of(&edges).is_empty());
+        assert!(cycles_of(&edges).is_empty());
         edges.push((100_000, 0));
-        assert_eq!(circles_of(&edges)[0].len(), 100_001);
+        assert_eq!(cycles_of(&edges)[0].len(), 100_001);
     }
 }

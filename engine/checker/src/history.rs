@@ -78,14 +78,14 @@ pub struct Violation {
     /// The affected value, if any.
     pub value: Option<u64>,
     /// A human-readable description of the violation.
-    pub what: String,
+    pub description: String,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.partition {
-            Some(partition) => write!(f, "{:?} at {partition}@{}: {}", self.rule, self.offset, self.what),
-            None => write!(f, "{:?}: {}", self.rule, self.what),
+            Some(partition) => write!(f, "{:?} at {partition}@{}: {}", self.rule, self.offset, self.description),
+            None => write!(f, "{:?}: {}", self.rule, self.description),
         }
     }
 }
@@ -124,7 +124,7 @@ struct Log {
     end: i64,
     start: i64,
     /// Offsets at which a read returned CORRUPT_MESSAGE.
-    damaged: BTreeSet<i64>,
+    corrupt: BTreeSet<i64>,
 }
 
 #[derive(Default)]
@@ -141,7 +141,7 @@ pub struct History {
     /// Maps the first value of each sent range to the range's end and its stream.
     senders: BTreeMap<u64, (u64, u64)>,
     /// The partition and offset at which each value was observed.
-    places: BTreeMap<u64, (Partition, i64)>,
+    locations: BTreeMap<u64, (Partition, i64)>,
     producer_ids: BTreeSet<i64>,
     topics: BTreeMap<[u8; 16], Topic>,
     sweep: u64,
@@ -161,14 +161,19 @@ impl History {
     pub fn sent(&mut self, stream: u64, values: Range<u64>) {
         self.summary.sent += values.end - values.start;
         self.senders.insert(values.start, (values.end, stream));
-        self.streams.get_mut(&stream).expect("a stream must be opened before values are sent on it").values.push(values);
+        self.streams
+            .get_mut(&stream)
+            .expect("a stream must be opened before values are sent on it")
+            .values
+            .push(values);
     }
 
     /// Records that `values` were acknowledged at consecutive offsets from `base_offset`.
     pub fn acknowledged(&mut self, partition: Partition, values: Range<u64>, base_offset: i64) {
         for (offset, value) in (base_offset..).zip(values) {
-            if self.place(partition, offset, value) {
-                let slot = self.log(partition).slots.get_mut(&offset).expect("the value was just recorded at this offset");
+            if self.observe(partition, offset, value) {
+                let slot =
+                    self.log(partition).slots.get_mut(&offset).expect("the value was just recorded at this offset");
                 let first = !std::mem::replace(&mut slot.acknowledged, true);
                 self.summary.acknowledged += u64::from(first);
             }
@@ -183,16 +188,27 @@ impl History {
         let mut expected = records.first().map_or(from, |first| first.0.min(from));
         for &(offset, value) in records {
             if offset != expected {
-                self.break_rule(Rule::Gap, partition, offset, format!("a read from offset {from} skipped offset {expected}"));
+                self.report_at(
+                    Rule::Gap,
+                    partition,
+                    offset,
+                    format!("a read from offset {from} skipped offset {expected}"),
+                );
             }
             if offset >= end {
-                self.break_rule(Rule::PastEnd, partition, offset, format!("read a record at or beyond the reported end offset {end}"));
+                self.report_at(
+                    Rule::PastEnd,
+                    partition,
+                    offset,
+                    format!("read a record at or beyond the reported end offset {end}"),
+                );
             }
             expected = offset + 1;
             self.summary.read += 1;
-            if self.place(partition, offset, value) {
+            if self.observe(partition, offset, value) {
                 let sweep = self.sweep;
-                self.log(partition).slots.get_mut(&offset).expect("the value was just recorded at this offset").sweep = sweep;
+                self.log(partition).slots.get_mut(&offset).expect("the value was just recorded at this offset").sweep =
+                    sweep;
             }
         }
         let log = self.log(partition);
@@ -200,21 +216,21 @@ impl History {
     }
 
     /// Records that a read returned bytes that no producer sent.
-    pub fn read_garbage(&mut self, partition: Partition, offset: i64, what: String) {
-        self.break_rule(Rule::Corrupt, partition, offset, what);
+    pub fn read_garbage(&mut self, partition: Partition, offset: i64, description: String) {
+        self.report_at(Rule::Corrupt, partition, offset, description);
     }
 
     /// Records that a read at `offset` returned CORRUPT_MESSAGE. The caller may excuse the resulting violation if it
     /// injected corruption there.
-    pub fn read_damaged(&mut self, partition: Partition, offset: i64) {
-        if self.log(partition).damaged.insert(offset) {
+    pub fn read_corrupt(&mut self, partition: Partition, offset: i64) {
+        if self.log(partition).corrupt.insert(offset) {
             let value = self.log(partition).slots.get(&offset).map(|slot| slot.value);
             self.violations.push(Violation {
                 rule: Rule::Corrupt,
                 partition: Some(partition),
                 offset,
                 value,
-                what: "a read returned CORRUPT_MESSAGE".to_owned(),
+                description: "a read returned CORRUPT_MESSAGE".to_owned(),
             });
         }
     }
@@ -227,7 +243,7 @@ impl History {
     /// Records the end offset in a response. `floor` is the value of [`History::end`] from before the request was sent.
     pub fn end_seen(&mut self, partition: Partition, floor: i64, end: i64) {
         if end < floor {
-            self.break_rule(Rule::WentBack, partition, end, format!("the end offset decreased from {floor}"));
+            self.report_at(Rule::WentBack, partition, end, format!("the end offset decreased from {floor}"));
         }
         let log = self.log(partition);
         log.end = log.end.max(end);
@@ -248,7 +264,7 @@ impl History {
     /// caller must check that the topic's retention allows this start offset.
     pub fn start_seen(&mut self, partition: Partition, floor: i64, start: i64) {
         if start < floor {
-            self.break_rule(Rule::WentBack, partition, start, format!("the log start offset decreased from {floor}"));
+            self.report_at(Rule::WentBack, partition, start, format!("the log start offset decreased from {floor}"));
         }
         let log = self.log(partition);
         log.start = log.start.max(start);
@@ -257,7 +273,7 @@ impl History {
     /// Records that a producer was assigned `id`, which must be unique.
     pub fn producer_id(&mut self, id: i64) {
         if !self.producer_ids.insert(id) {
-            self.break_general(Rule::Producer, format!("producer id {id} was assigned twice"));
+            self.report_general(Rule::Producer, format!("producer id {id} was assigned twice"));
         }
     }
 
@@ -266,7 +282,7 @@ impl History {
     pub fn topic_seen(&mut self, topic: [u8; 16], deleted_before: bool) {
         self.topics.entry(topic).or_default();
         if deleted_before {
-            self.break_general(Rule::Topic, format!("deleted topic {} has reappeared", name(topic)));
+            self.report_general(Rule::Topic, format!("deleted topic {} has reappeared", name(topic)));
         }
     }
 
@@ -291,8 +307,8 @@ impl History {
     }
 
     /// Records a violation that the caller detected.
-    pub fn broken(&mut self, rule: Rule, partition: Option<Partition>, what: String) {
-        self.violations.push(Violation { rule, partition, offset: -1, value: None, what });
+    pub fn report_violation(&mut self, rule: Rule, partition: Option<Partition>, description: String) {
+        self.violations.push(Violation { rule, partition, offset: -1, value: None, description });
     }
 
     /// Returns the numbers of values sent, acknowledged and read so far.
@@ -312,17 +328,20 @@ impl History {
         for (partition, log) in self.logs.iter().filter(|(partition, _)| topics.contains(&partition.topic)) {
             let missing = log.slots.range(log.start..).filter(|(_, slot)| slot.sweep != self.sweep);
             lost.extend(missing.map(|(offset, slot)| {
-                let told = if slot.acknowledged { "acknowledged" } else { "read" };
-                let what = match log.damaged.contains(offset) {
-                    true => format!("value {} was {told}, but reading its offset now returns CORRUPT_MESSAGE", slot.value),
-                    false => format!("value {} was {told} but is now missing", slot.value),
+                let observed = if slot.acknowledged { "acknowledged" } else { "read" };
+                let description = match log.corrupt.contains(offset) {
+                    true => format!(
+                        "value {} was {observed}, but reading its offset now returns CORRUPT_MESSAGE",
+                        slot.value
+                    ),
+                    false => format!("value {} was {observed} but is now missing", slot.value),
                 };
                 Violation {
                     rule: Rule::Lost,
                     partition: Some(*partition),
                     offset: *offset,
                     value: Some(slot.value),
-                    what,
+                    description,
                 }
             }));
         }
@@ -330,8 +349,11 @@ impl History {
         let known: Vec<_> = self.topics.iter().map(|(id, topic)| (*id, topic.delete_sent, topic.deleted)).collect();
         for (id, delete_sent, deleted) in known {
             match topics.contains(&id) {
-                false if !delete_sent => self.break_general(Rule::Topic, format!("topic {} has disappeared without being deleted", name(id))),
-                true if deleted => self.break_general(Rule::Topic, format!("deleted topic {} has reappeared", name(id))),
+                false if !delete_sent => self
+                    .report_general(Rule::Topic, format!("topic {} has disappeared without being deleted", name(id))),
+                true if deleted => {
+                    self.report_general(Rule::Topic, format!("deleted topic {} has reappeared", name(id)))
+                }
                 _ => {}
             }
         }
@@ -341,12 +363,12 @@ impl History {
     pub fn finish(mut self) -> (Summary, Vec<Violation>) {
         let streams = std::mem::take(&mut self.streams);
         for stream in streams.values() {
-            self.judge_stream(stream);
+            self.check_stream(stream);
         }
         (self.summary, self.violations)
     }
 
-    fn judge_stream(&mut self, stream: &Stream) {
+    fn check_stream(&mut self, stream: &Stream) {
         // Deleted topics and records before the log start offset are not read in full. An unobserved value may have
         // been there if there are enough unread offsets.
         let is_deleted = self.is_delete_sent(stream.partition.topic);
@@ -355,7 +377,7 @@ impl History {
         let mut missing: Option<u64> = None;
         let mut unseen = 0;
         for value in stream.values.iter().cloned().flatten() {
-            let Some((_, offset)) = self.places.get(&value).copied() else {
+            let Some((_, offset)) = self.locations.get(&value).copied() else {
                 missing = missing.or(Some(value));
                 unseen += 1;
                 continue;
@@ -365,12 +387,14 @@ impl History {
             }
             unseen = 0;
             if offset <= last {
-                let what = format!("value {value} precedes a value that was sent earlier, which is at offset {last}");
-                self.break_rule(Rule::Order, stream.partition, offset, what);
+                let description =
+                    format!("value {value} precedes a value that was sent earlier, which is at offset {last}");
+                self.report_at(Rule::Order, stream.partition, offset, description);
             }
             if let Some(missing) = missing.filter(|_| stream.idempotent) {
-                let what = format!("value {value} is present, but the same producer's earlier value {missing} is missing");
-                self.break_rule(Rule::Hole, stream.partition, offset, what);
+                let description =
+                    format!("value {value} is present, but the same producer's earlier value {missing} is missing");
+                self.report_at(Rule::Hole, stream.partition, offset, description);
                 return;
             }
             last = last.max(offset);
@@ -378,30 +402,42 @@ impl History {
     }
 
     /// Records that `value` was observed at `offset`. Returns false if that conflicts with the history.
-    fn place(&mut self, partition: Partition, offset: i64, value: u64) -> bool {
+    fn observe(&mut self, partition: Partition, offset: i64, value: u64) -> bool {
         let sender = self.senders.range(..=value).next_back().filter(|(_, (end, _))| value < *end);
         let stream = sender.and_then(|(_, (_, stream))| self.streams.get(stream));
         if stream.is_none_or(|stream| stream.partition != partition) {
-            self.break_value(Rule::Phantom, partition, offset, value, "was never sent to this partition".to_owned());
+            self.report_value(Rule::Phantom, partition, offset, value, "was never sent to this partition".to_owned());
             return false;
         }
-        let known = self.places.get(&value).copied();
+        let known = self.locations.get(&value).copied();
         if let Some((_, other)) = known.filter(|(_, other)| *other != offset) {
-            self.break_value(Rule::Duplicate, partition, offset, value, format!("also appears at offset {other}"));
+            self.report_value(Rule::Duplicate, partition, offset, value, format!("also appears at offset {other}"));
             return false;
         }
         let sweep = self.sweep;
         let log = self.log(partition);
         let slot = log.slots.entry(offset).or_insert(Slot { value, acknowledged: false, sweep });
-        let (holds, was_damaged) = (slot.value, log.damaged.contains(&offset));
-        if holds != value {
-            self.break_value(Rule::Changed, partition, offset, value, format!("replaced value {holds} at this offset"));
+        let (existing, was_corrupt) = (slot.value, log.corrupt.contains(&offset));
+        if existing != value {
+            self.report_value(
+                Rule::Changed,
+                partition,
+                offset,
+                value,
+                format!("replaced value {existing} at this offset"),
+            );
             return false;
         }
-        if was_damaged {
-            self.break_value(Rule::Changed, partition, offset, value, "is at an offset that previously returned CORRUPT_MESSAGE".to_owned());
+        if was_corrupt {
+            self.report_value(
+                Rule::Changed,
+                partition,
+                offset,
+                value,
+                "is at an offset that previously returned CORRUPT_MESSAGE".to_owned(),
+            );
         }
-        self.places.insert(value, (partition, offset));
+        self.locations.insert(value, (partition, offset));
         true
     }
 
@@ -409,17 +445,17 @@ impl History {
         self.logs.entry(partition).or_default()
     }
 
-    fn break_rule(&mut self, rule: Rule, partition: Partition, offset: i64, what: String) {
-        self.violations.push(Violation { rule, partition: Some(partition), offset, value: None, what });
+    fn report_at(&mut self, rule: Rule, partition: Partition, offset: i64, description: String) {
+        self.violations.push(Violation { rule, partition: Some(partition), offset, value: None, description });
     }
 
-    fn break_value(&mut self, rule: Rule, partition: Partition, offset: i64, value: u64, what: String) {
-        let what = format!("value {value} {what}");
-        self.violations.push(Violation { rule, partition: Some(partition), offset, value: Some(value), what });
+    fn report_value(&mut self, rule: Rule, partition: Partition, offset: i64, value: u64, description: String) {
+        let description = format!("value {value} {description}");
+        self.violations.push(Violation { rule, partition: Some(partition), offset, value: Some(value), description });
     }
 
-    fn break_general(&mut self, rule: Rule, what: String) {
-        self.broken(rule, None, what);
+    fn report_general(&mut self, rule: Rule, description: String) {
+        self.report_violation(rule, None, description);
     }
 }
 

@@ -22,4 +22,4 @@ mod transactions;
 
 pub use groups::Groups;
 pub use history::{History, Partition, Rule, Summary, Violation};
-pub use transactions::{Seen, Transactions};
+pub use transactions::{CommittedRead, Transactions};

@@ -6,11 +6,11 @@
 const TAG: [u8; 4] = *b"clv1";
 const HEADER_BYTES: usize = 16;
 /// Minimum length of a value in bytes. With less filler, a corrupted number could go undetected.
-pub const SHORTEST: usize = HEADER_BYTES + 4;
+pub const MIN_LEN: usize = HEADER_BYTES + 4;
 
 /// Generates the value for `number`, `len` bytes long but at least [`MIN_LEN`].
 pub fn write(number: u64, len: usize) -> Vec<u8> {
-    let len = len.max(SHORTEST);
+    let len = len.max(MIN_LEN);
     let mut out = Vec::with_capacity(len + 8);
     out.extend_from_slice(&TAG);
     out.extend_from_slice(&number.to_le_bytes());
@@ -50,8 +50,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_changed_bit_is_seen() {
-        for len in [SHORTEST, 21, 100] {
+    fn detects_every_bit_flip() {
+        for len in [MIN_LEN, 21, 100] {
             let value = write(7, len);
             assert_eq!(read(&value), Some(7));
             assert_eq!(find(&value).collect::<Vec<_>>(), [(0, 7)]);

@@ -18,20 +18,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::graph::{Graph, circles};
+use crate::graph::{Graph, cycles};
 use crate::{Partition, Rule, Violation};
 
 /// The records in one `read_committed` fetch response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct CommittedRead {
     /// The (offset, value) pairs of committed records.
-    pub shown: Vec<(i64, u64)>,
+    pub committed: Vec<(i64, u64)>,
     /// The (offset, value) pairs of records that the response marks as aborted.
-    pub hidden: Vec<(i64, u64)>,
+    pub aborted: Vec<(i64, u64)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     Committed,
     Aborted,
 }
@@ -39,7 +39,7 @@ enum Fate {
 struct Transaction {
     writer: u64,
     /// The logical start time: the number of transaction outcomes observed before this transaction began.
-    began: u64,
+    started: u64,
     /// The values that the transaction wrote, with their partitions.
     values: Vec<(u64, Partition)>,
     /// The transactions whose values this transaction read.
@@ -50,7 +50,7 @@ struct Transaction {
     /// True until anything happens that could end the transaction.
     surely_open: bool,
     /// The observed outcome, if any, with a description of the evidence.
-    fate: Option<(Fate, &'static str)>,
+    outcome: Option<(Outcome, &'static str)>,
 }
 
 /// Records transaction events and checks them for violations.
@@ -60,7 +60,7 @@ pub struct Transactions {
     /// The transaction of each value.
     writers: BTreeMap<u64, u64>,
     slots: BTreeMap<(Partition, i64), u64>,
-    places: BTreeMap<u64, i64>,
+    locations: BTreeMap<u64, i64>,
     /// Acknowledged offsets of the transactions that are certainly still open, by partition.
     open: BTreeMap<Partition, BTreeMap<i64, u64>>,
     /// The highest observed (high watermark, last stable offset) of each partition.
@@ -68,7 +68,7 @@ pub struct Transactions {
     /// The highest committed consumer offset observed for each writer.
     offsets: BTreeMap<u64, u64>,
     /// Transactions in the order in which their outcomes were observed. Logical time n follows the first n.
-    told: Vec<u64>,
+    decided: Vec<u64>,
     /// Number of producer instances that each writer has successfully initialised.
     producers: BTreeMap<u64, u64>,
     /// Values found by the current sweep (full re-read).
@@ -83,13 +83,13 @@ impl Transactions {
     pub fn begin(&mut self, transaction: u64, writer: u64, may_time_out: bool) {
         let begun = Transaction {
             writer,
-            began: self.told.len() as u64,
+            started: self.decided.len() as u64,
             values: Vec::new(),
             read: BTreeSet::new(),
             commits_offset: false,
             commit_sent: false,
             surely_open: !may_time_out,
-            fate: None,
+            outcome: None,
         };
         assert!(self.transactions.insert(transaction, begun).is_none(), "a transaction must begin only once");
     }
@@ -109,7 +109,7 @@ impl Transactions {
     pub fn acknowledged(&mut self, value: u64, offset: i64) {
         let transaction = self.writers[&value];
         let partition = self.partition_of(value);
-        self.place(partition, offset, value);
+        self.observe(partition, offset, value);
         let end = self.ends.entry(partition).or_default();
         end.0 = end.0.max(offset + 1);
         if self.transactions[&transaction].surely_open {
@@ -125,11 +125,11 @@ impl Transactions {
 
     /// Records that the transaction's commit or abort was acknowledged.
     pub fn ended(&mut self, transaction: u64, commit: bool) {
-        let (fate, why) = match commit {
-            true => (Fate::Committed, "its commit was acknowledged"),
-            false => (Fate::Aborted, "its abort was acknowledged"),
+        let (outcome, reason) = match commit {
+            true => (Outcome::Committed, "its commit was acknowledged"),
+            false => (Outcome::Aborted, "its abort was acknowledged"),
         };
-        self.evidence(transaction, fate, why, None);
+        self.record_outcome(transaction, outcome, reason, None);
     }
 
     /// Records that `writer` is about to initialise a new producer, which aborts its open transactions.
@@ -141,7 +141,7 @@ impl Transactions {
     }
 
     /// Records that `writer` has initialised a new producer. Returns the producer's ordinal, starting at 1.
-    pub fn producer_given(&mut self, writer: u64) -> u64 {
+    pub fn producer_initialized(&mut self, writer: u64) -> u64 {
         let given = self.producers.entry(writer).or_default();
         *given += 1;
         *given
@@ -154,10 +154,12 @@ impl Transactions {
 
     /// Records that a request from a writer's `number`th producer was accepted. `newest` is the value of
     /// [`Transactions::producers`] from before the request was sent.
-    pub fn accepted(&mut self, what: &str, number: u64, newest: u64) {
+    pub fn accepted(&mut self, description: &str, number: u64, newest: u64) {
         if number < newest {
-            let what = format!("{what} from producer instance {number} was accepted after instance {newest} had fenced it");
-            self.broken(Rule::Fenced, None, what);
+            let description = format!(
+                "{description} from producer instance {number} was accepted after instance {newest} had fenced it"
+            );
+            self.report_violation(Rule::Fenced, None, description);
         }
     }
 
@@ -170,38 +172,38 @@ impl Transactions {
     /// [`Transactions::stable`] from before the request was sent.
     pub fn ends_seen(&mut self, partition: Partition, floor: i64, high_watermark: i64, stable: i64) {
         if stable > high_watermark {
-            let what = format!("the last stable offset is past the high watermark {high_watermark}");
-            self.break_at(Rule::Unstable, partition, stable, None, what);
+            let description = format!("the last stable offset is past the high watermark {high_watermark}");
+            self.report_at(Rule::Unstable, partition, stable, None, description);
         }
         if stable < floor {
-            let what = format!("the last stable offset decreased from {floor}");
-            self.break_at(Rule::WentBack, partition, stable, None, what);
+            let description = format!("the last stable offset decreased from {floor}");
+            self.report_at(Rule::WentBack, partition, stable, None, description);
         }
         let passed = self.open.get(&partition).and_then(|open| open.first_key_value()).filter(|open| *open.0 < stable);
         if let Some((offset, transaction)) = passed.map(|(offset, transaction)| (*offset, *transaction)) {
-            let what = format!("transaction {transaction} is still open at this offset, but the last stable offset is {stable}");
-            self.break_at(Rule::Unstable, partition, offset, None, what);
+            let description = format!(
+                "transaction {transaction} is still open at this offset, but the last stable offset is {stable}"
+            );
+            self.report_at(Rule::Unstable, partition, offset, None, description);
         }
         let ends = self.ends.entry(partition).or_default();
         *ends = (ends.0.max(high_watermark), ends.1.max(stable));
     }
 
     /// Records the result of a `read_committed` fetch. `stable` is the last stable offset in the same response.
-    pub fn read_committed(&mut self, partition: Partition, stable: i64, seen: &Seen) {
-        self.read += (seen.shown.len() + seen.hidden.len()) as u64;
-        let cases = [(&seen.shown, Fate::Committed, "one of its values was read as committed")].into_iter().chain([(
-            &seen.hidden,
-            Fate::Aborted,
-            "one of its values was read as aborted",
-        )]);
-        for (records, fate, why) in cases {
+    pub fn read_committed(&mut self, partition: Partition, stable: i64, seen: &CommittedRead) {
+        self.read += (seen.committed.len() + seen.aborted.len()) as u64;
+        let cases = [(&seen.committed, Outcome::Committed, "one of its values was read as committed")]
+            .into_iter()
+            .chain([(&seen.aborted, Outcome::Aborted, "one of its values was read as aborted")]);
+        for (records, outcome, reason) in cases {
             for (offset, value) in records.iter().copied() {
                 if offset >= stable {
-                    let what = format!("value {value} was read at or beyond the last stable offset {stable}");
-                    self.break_at(Rule::Unstable, partition, offset, Some(value), what);
+                    let description = format!("value {value} was read at or beyond the last stable offset {stable}");
+                    self.report_at(Rule::Unstable, partition, offset, Some(value), description);
                 }
-                if self.place(partition, offset, value) {
-                    self.evidence(self.writers[&value], fate, why, Some((partition, offset, value)));
+                if self.observe(partition, offset, value) {
+                    self.record_outcome(self.writers[&value], outcome, reason, Some((partition, offset, value)));
                 }
             }
         }
@@ -211,13 +213,13 @@ impl Transactions {
     pub fn read_uncommitted(&mut self, partition: Partition, records: &[(i64, u64)]) {
         self.read += records.len() as u64;
         for (offset, value) in records {
-            self.place(partition, *offset, *value);
+            self.observe(partition, *offset, *value);
         }
     }
 
     /// Records that `transaction` read the committed values in `seen`.
-    pub fn read_within(&mut self, transaction: u64, seen: &Seen) {
-        let read: Vec<u64> = seen.shown.iter().filter_map(|(_, value)| self.writers.get(value).copied()).collect();
+    pub fn read_within(&mut self, transaction: u64, seen: &CommittedRead) {
+        let read: Vec<u64> = seen.committed.iter().filter_map(|(_, value)| self.writers.get(value).copied()).collect();
         self.get(transaction).read.extend(read);
     }
 
@@ -231,29 +233,38 @@ impl Transactions {
     pub fn offset_seen(&mut self, writer: u64, floor: u64, offset: u64) {
         let found = self.transactions.get(&offset).filter(|found| found.writer == writer && found.commits_offset);
         if found.is_none() {
-            self.broken(Rule::Phantom, None, format!("offset {offset} of writer {writer} was never committed"));
+            self.report_violation(
+                Rule::Phantom,
+                None,
+                format!("offset {offset} of writer {writer} was never committed"),
+            );
             return;
         }
         if offset < floor {
-            self.broken(Rule::Offset, None, format!("the committed offset of writer {writer} decreased from {floor} to {offset}"));
+            self.report_violation(
+                Rule::Offset,
+                None,
+                format!("the committed offset of writer {writer} decreased from {floor} to {offset}"),
+            );
         }
-        self.evidence(offset, Fate::Committed, "its offset commit was visible", None);
+        self.record_outcome(offset, Outcome::Committed, "its offset commit was visible", None);
         let known = self.offsets.entry(writer).or_default();
         *known = (*known).max(offset);
     }
 
     /// Records a violation that the caller detected.
-    pub fn broken(&mut self, rule: Rule, partition: Option<Partition>, what: String) {
-        self.violations.push(Violation { rule, partition, offset: -1, value: None, what });
+    pub fn report_violation(&mut self, rule: Rule, partition: Option<Partition>, description: String) {
+        self.violations.push(Violation { rule, partition, offset: -1, value: None, description });
     }
 
     /// How many transactions are known to be committed and to be aborted, and how many values were read.
     pub fn counts(&self) -> (u64, u64, u64) {
-        let count = |fate| {
-            let known = self.transactions.values().filter(|found| found.fate.is_some_and(|(known, _)| known == fate));
+        let count = |outcome| {
+            let known =
+                self.transactions.values().filter(|found| found.outcome.is_some_and(|(known, _)| known == outcome));
             known.count() as u64
         };
-        (count(Fate::Committed), count(Fate::Aborted), self.read)
+        (count(Outcome::Committed), count(Outcome::Aborted), self.read)
     }
 
     /// Starts a sweep: a full re-read of all partitions with `read_committed`.
@@ -264,34 +275,35 @@ impl Transactions {
     /// Ends a sweep that has read every partition to its end, and reports known values that it did not find as lost.
     /// `offsets` holds each writer's committed consumer offset, or 0 for none.
     pub fn end_sweep(&mut self, offsets: &BTreeMap<u64, u64>) {
-        let missing: Vec<_> = self.places.iter().filter(|(value, _)| !self.swept.contains(value)).collect();
+        let missing: Vec<_> = self.locations.iter().filter(|(value, _)| !self.swept.contains(value)).collect();
         let missing: Vec<_> = missing.into_iter().map(|(value, offset)| (*value, *offset)).collect();
         for (value, offset) in missing {
-            let what = format!("value {value} was acknowledged or read but is now missing");
-            self.break_at(Rule::Lost, self.partition_of(value), offset, Some(value), what);
+            let description = format!("value {value} was acknowledged or read but is now missing");
+            self.report_at(Rule::Lost, self.partition_of(value), offset, Some(value), description);
         }
         let mut torn = Vec::new();
         for (number, found) in &self.transactions {
-            let Some((Fate::Committed, why)) = found.fate else { continue };
+            let Some((Outcome::Committed, reason)) = found.outcome else { continue };
             let missing = found.values.iter().find(|(value, _)| !self.swept.contains(value));
             torn.extend(missing.map(|(value, partition)| {
-                (Some(*partition), format!("transaction {number}: {why}, but value {value} is missing"))
+                (Some(*partition), format!("transaction {number}: {reason}, but value {value} is missing"))
             }));
-            let shown = offsets.get(&found.writer).copied().unwrap_or(0);
-            if found.commits_offset && shown < *number {
-                let what = format!("transaction {number}: {why}, but the committed offset is still {shown}");
-                torn.push((None, what));
+            let fetched = offsets.get(&found.writer).copied().unwrap_or(0);
+            if found.commits_offset && fetched < *number {
+                let description =
+                    format!("transaction {number}: {reason}, but the committed offset is still {fetched}");
+                torn.push((None, description));
             }
         }
-        torn.into_iter().for_each(|(partition, what)| self.broken(Rule::Torn, partition, what));
+        torn.into_iter().for_each(|(partition, description)| self.report_violation(Rule::Torn, partition, description));
     }
 
     /// Checks for dependency cycles and returns all violations.
     pub fn finish(mut self) -> Vec<Violation> {
-        for circle in circles(&self.graph()) {
-            let members: Vec<_> = circle.into_iter().filter(|node| node % 2 == 0).map(|node| node / 2).collect();
-            let what = format!("transactions {members:?} form a dependency cycle");
-            self.broken(Rule::Cycle, None, what);
+        for cycle in cycles(&self.graph()) {
+            let members: Vec<_> = cycle.into_iter().filter(|node| node % 2 == 0).map(|node| node / 2).collect();
+            let description = format!("transactions {members:?} form a dependency cycle");
+            self.report_violation(Rule::Cycle, None, description);
         }
         self.violations
     }
@@ -301,10 +313,10 @@ impl Transactions {
     fn graph(&self) -> Graph {
         let mut graph = Graph::new();
         let committed = |number: &u64| {
-            self.transactions.get(number).is_some_and(|found| matches!(found.fate, Some((Fate::Committed, _))))
+            self.transactions.get(number).is_some_and(|found| matches!(found.outcome, Some((Outcome::Committed, _))))
         };
         let mut add = |from: u64, to: u64| graph.entry(from).or_default().extend([to]);
-        for (index, number) in self.told.iter().enumerate() {
+        for (index, number) in self.decided.iter().enumerate() {
             let moment = 2 * (index as u64 + 1) + 1;
             add(moment - 2, moment);
             if committed(number) {
@@ -312,7 +324,7 @@ impl Transactions {
             }
         }
         for (number, found) in self.transactions.iter().filter(|(number, _)| committed(number)) {
-            add(2 * found.began + 1, 2 * number);
+            add(2 * found.started + 1, 2 * number);
             for read in found.read.iter().filter(|read| *read != number && committed(read)) {
                 add(2 * read, 2 * number);
             }
@@ -338,7 +350,11 @@ impl Transactions {
 
     fn partition_of(&self, value: u64) -> Partition {
         let values = &self.transactions[&self.writers[&value]].values;
-        values.iter().find(|(sent, _)| *sent == value).expect("a value must be listed in the transaction that wrote it").1
+        values
+            .iter()
+            .find(|(sent, _)| *sent == value)
+            .expect("a value must be listed in the transaction that wrote it")
+            .1
     }
 
     fn no_longer_open(&mut self, transaction: u64) {
@@ -350,58 +366,64 @@ impl Transactions {
     }
 
     /// Records that `value` was observed at `offset`. Returns false if that conflicts with the history.
-    fn place(&mut self, partition: Partition, offset: i64, value: u64) -> bool {
+    fn observe(&mut self, partition: Partition, offset: i64, value: u64) -> bool {
         if !self.writers.contains_key(&value) || self.partition_of(value) != partition {
-            let what = format!("value {value} was never sent to this partition");
-            self.break_at(Rule::Phantom, partition, offset, Some(value), what);
+            let description = format!("value {value} was never sent to this partition");
+            self.report_at(Rule::Phantom, partition, offset, Some(value), description);
             return false;
         }
-        let other = *self.places.entry(value).or_insert(offset);
+        let other = *self.locations.entry(value).or_insert(offset);
         if other != offset {
-            let what = format!("value {value} also appears at offset {other}");
-            self.break_at(Rule::Duplicate, partition, offset, Some(value), what);
+            let description = format!("value {value} also appears at offset {other}");
+            self.report_at(Rule::Duplicate, partition, offset, Some(value), description);
             return false;
         }
-        let holds = *self.slots.entry((partition, offset)).or_insert(value);
-        if holds != value {
-            let what = format!("value {value} replaced value {holds} at this offset");
-            self.break_at(Rule::Changed, partition, offset, Some(value), what);
+        let existing = *self.slots.entry((partition, offset)).or_insert(value);
+        if existing != value {
+            let description = format!("value {value} replaced value {existing} at this offset");
+            self.report_at(Rule::Changed, partition, offset, Some(value), description);
             return false;
         }
         self.swept.insert(value);
         true
     }
 
-    fn evidence(&mut self, transaction: u64, fate: Fate, why: &'static str, at: Option<(Partition, i64, u64)>) {
+    fn record_outcome(
+        &mut self,
+        transaction: u64,
+        outcome: Outcome,
+        reason: &'static str,
+        at: Option<(Partition, i64, u64)>,
+    ) {
         let found = self.get(transaction);
-        if fate == Fate::Committed && !found.commit_sent {
-            let what = format!("transaction {transaction}: {why}, but its commit was never requested");
-            self.break_maybe_at(Rule::Dirty, at, what);
+        if outcome == Outcome::Committed && !found.commit_sent {
+            let description = format!("transaction {transaction}: {reason}, but its commit was never requested");
+            self.report_maybe_at(Rule::Dirty, at, description);
             return;
         }
-        match found.fate {
+        match found.outcome {
             None => {
-                found.fate = Some((fate, why));
+                found.outcome = Some((outcome, reason));
                 self.no_longer_open(transaction);
-                self.told.push(transaction);
+                self.decided.push(transaction);
             }
-            Some((known, before)) if known != fate => {
-                let what = format!("transaction {transaction}: {why}, but earlier {before}");
-                self.break_maybe_at(Rule::Torn, at, what);
+            Some((known, before)) if known != outcome => {
+                let description = format!("transaction {transaction}: {reason}, but earlier {before}");
+                self.report_maybe_at(Rule::Torn, at, description);
             }
             Some(_) => {}
         }
     }
 
-    fn break_maybe_at(&mut self, rule: Rule, at: Option<(Partition, i64, u64)>, what: String) {
+    fn report_maybe_at(&mut self, rule: Rule, at: Option<(Partition, i64, u64)>, description: String) {
         match at {
-            Some((partition, offset, value)) => self.break_at(rule, partition, offset, Some(value), what),
-            None => self.broken(rule, None, what),
+            Some((partition, offset, value)) => self.report_at(rule, partition, offset, Some(value), description),
+            None => self.report_violation(rule, None, description),
         }
     }
 
-    fn break_at(&mut self, rule: Rule, partition: Partition, offset: i64, value: Option<u64>, what: String) {
-        self.violations.push(Violation { rule, partition: Some(partition), offset, value, what });
+    fn report_at(&mut self, rule: Rule, partition: Partition, offset: i64, value: Option<u64>, description: String) {
+        self.violations.push(Violation { rule, partition: Some(partition), offset, value, description });
     }
 }
 

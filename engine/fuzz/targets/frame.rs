@@ -5,7 +5,7 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
-use wire::protocol::frame::{FrameError, PREFIX_BYTES, announced_size, next_frame};
+use wire::protocol::frame::{FrameError, PREFIX_BYTES, declared_size, next_frame};
 use libfuzzer_sys::fuzz_target;
 
 /// Feeds `stream` in chunks of `piece` bytes. Returns the frames, the leftover bytes and the first error.
@@ -21,7 +21,7 @@ fn cut(stream: &[u8], piece: usize, max: usize) -> (Vec<Bytes>, BytesMut, Option
                 Ok(None) => break,
                 Err(found) => {
                     assert_eq!(buffer.len(), before, "an error must not consume input");
-                    assert_eq!(announced_size(&buffer, max), Err(found));
+                    assert_eq!(declared_size(&buffer, max), Err(found));
                     error = Some(found);
                 }
             }

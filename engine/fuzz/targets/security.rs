@@ -18,7 +18,7 @@ static SASL: LazyLock<Sasl> = LazyLock::new(|| {
         ("sasl.jaas.config", "PlainLoginModule required user_a=b;"),
         ("sasl.oauthbearer.jwks.endpoint.url", "https://never.invalid/"),
     ];
-    Sasl::new(&Scope::of_all(&configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into())).expect("the SASL configuration must be valid")
+    Sasl::new(&Scope::global(&configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into())).expect("the SASL configuration must be valid")
 });
 
 // The first byte selects the parser. A newline separates multiple inputs.
@@ -38,7 +38,7 @@ fuzz_target!(|data: &[u8]| {
         8 => drop(corelog::config::properties::parse(data)),
         _ => {
             let configs = [("ssl.keystore.key".to_owned(), text.to_string())].into();
-            drop(Stores::read(&Scope::of_all(&configs)).map(|stores| (stores.chain(), stores.key())));
+            drop(Stores::read(&Scope::global(&configs)).map(|stores| (stores.chain(), stores.key())));
         }
     }
 });

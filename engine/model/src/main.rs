@@ -9,7 +9,7 @@
 //! `TRACE=1` also prints the traces of planted bugs. `SECONDS_EACH` (default 300) and `STATES` limit each run.
 
 mod compaction;
-mod founding;
+mod bootstrap;
 mod replication;
 mod truncation;
 
@@ -33,7 +33,7 @@ pub trait Run: Model + Send + Sync + Sized + 'static {
     /// Returns true if the run must find a violation, because it has a planted bug or a flawed variant of a rule.
     fn planted(&self) -> bool;
     fn size(&self) -> Size;
-    fn line(state: &Self::State) -> String;
+    fn format_state(state: &Self::State) -> String;
     fn all() -> Vec<Self>;
 }
 
@@ -59,7 +59,7 @@ where
         .spawn_bfs()
         .join();
     let found: Vec<_> = checker.discoveries().into_iter().collect();
-    let whole = found.is_empty() && begun.elapsed().as_secs() < seconds && checker.state_count() < limit;
+    let is_exhaustive = found.is_empty() && begun.elapsed().as_secs() < seconds && checker.state_count() < limit;
     let verdict = match found.first() {
         Some((name, path)) => format!(
             "{} {name}, {} steps",
@@ -67,7 +67,7 @@ where
             path.clone().into_actions().len()
         ),
         None if planted => "PLANTED ERROR MISSED".into(),
-        None if whole => "holds, all states".into(),
+        None if is_exhaustive => "holds, all states".into(),
         None => "no violation up to the limit".into(),
     };
     println!(
@@ -79,7 +79,7 @@ where
     );
     if let Some((_, path)) = found.into_iter().next().filter(|_| !planted || std::env::var_os("TRACE").is_some()) {
         for (s, a) in path.into_vec() {
-            println!("    {}", M::line(&s));
+            println!("    {}", M::format_state(&s));
             a.into_iter().for_each(|a| println!("  {a:?}"));
         }
         return planted;
@@ -93,10 +93,10 @@ where
     M::State: std::hash::Hash + std::fmt::Debug + Clone + PartialEq + Send + Sync,
     M::Action: std::fmt::Debug + Clone + PartialEq + Send + Sync,
 {
-    let most = if std::env::args().nth(2).is_some_and(|arg| arg == "quick") { Size::Quick } else { Size::Long };
-    let is_asked_for =
-        |m: &M| [m.name(), "list"].contains(&which) || ["all", model].contains(&which) && m.size() <= most;
-    let all = M::all().into_iter().filter(is_asked_for);
+    let max_size = if std::env::args().nth(2).is_some_and(|arg| arg == "quick") { Size::Quick } else { Size::Long };
+    let is_selected =
+        |m: &M| [m.name(), "list"].contains(&which) || ["all", model].contains(&which) && m.size() <= max_size;
+    let all = M::all().into_iter().filter(is_selected);
     let (mut count, mut wrong) = (0, 0);
     for m in all {
         if which == "list" {
@@ -120,7 +120,7 @@ fn main() {
     let runs = [
         run::<truncation::Cfg>("truncation", &which),
         run::<compaction::Cfg>("compaction", &which),
-        run::<founding::Cfg>("founding", &which),
+        run::<bootstrap::Cfg>("founding", &which),
         run::<replication::Model>("replication", &which),
     ];
     let (count, wrong) = runs.iter().fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));

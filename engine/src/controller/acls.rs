@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use super::Context;
 use crate::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, ResourceType};
 use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of ACLs that one request may create or delete (Kafka's `AclControlManager.MAX_RECORDS_PER_USER_OP`).
 pub(crate) const MAX_CHANGES_PER_REQUEST: usize = 10_000;
 
 /// Creates ACLs and returns one result per binding. Creating an existing ACL succeeds.
-pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -> Vec<Result<(), Refusal>> {
+pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -> Vec<Result<(), ApiError>> {
     let mut fresh = BTreeSet::new();
     let mut results = Vec::with_capacity(bindings.len());
     for binding in bindings {
-        context.pace.spend(1).await;
-        let result = check(binding).and_then(|()| check_room(fresh.len()));
+        context.yield_budget.spend(1).await;
+        let result = check(binding).and_then(|()| check_change_limit(fresh.len()));
         if result.is_ok() && !context.image.acls.contains(binding) {
             fresh.insert(binding.clone());
         }
@@ -26,43 +26,43 @@ pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -
     results
 }
 
-/// The number of ACL comparisons that cost one unit of the yield budget (see [`crate::io::Pace`]).
+/// The number of ACL comparisons that cost one unit of the yield budget (see [`crate::io::YieldBudget`]).
 const ACLS_PER_COST: usize = 10;
 
 /// Deletes ACLs. Returns the ACLs that each filter matched.
-pub(super) async fn delete(context: &mut Context<'_>, filters: &[AclFilter]) -> Vec<Result<Vec<AclBinding>, Refusal>> {
-    let (mut doomed, mut told) = (BTreeSet::new(), 0);
+pub(super) async fn delete(context: &mut Context<'_>, filters: &[AclFilter]) -> Vec<Result<Vec<AclBinding>, ApiError>> {
+    let (mut to_delete, mut reported) = (BTreeSet::new(), 0);
     let mut results = Vec::with_capacity(filters.len());
     for filter in filters {
         // An ACL is reported once per matching filter, so the size of the response must be limited too.
-        if let Err(refusal) = check_room(results.len().max(told)) {
-            results.push(Err(refusal));
+        if let Err(api_error) = check_change_limit(results.len().max(reported)) {
+            results.push(Err(api_error));
             continue;
         }
         let compared = if filter.exact_name().is_some() { 0 } else { context.image.acls.len() };
-        context.pace.spend(1 + compared / ACLS_PER_COST).await;
+        context.yield_budget.spend(1 + compared / ACLS_PER_COST).await;
         let matching: Vec<_> = context.image.acls.matching(filter).collect();
-        let result = check_room(doomed.len() + matching.len().saturating_sub(1));
+        let result = check_change_limit(to_delete.len() + matching.len().saturating_sub(1));
         if result.is_ok() {
-            doomed.extend(matching.iter().cloned());
-            told += matching.len();
+            to_delete.extend(matching.iter().cloned());
+            reported += matching.len();
         }
         results.push(result.map(|()| matching));
     }
-    context.records.extend(doomed.into_iter().map(|binding| MetadataRecord::Acl { binding, removed: true }));
+    context.records.extend(to_delete.into_iter().map(|binding| MetadataRecord::Acl { binding, removed: true }));
     results
 }
 
-fn check_room(used: usize) -> Result<(), Refusal> {
+fn check_change_limit(used: usize) -> Result<(), ApiError> {
     if used < MAX_CHANGES_PER_REQUEST {
         return Ok(());
     }
-    let why = format!("Cannot change more than {MAX_CHANGES_PER_REQUEST} ACLs in one request.");
-    Err(Refusal::new(ErrorCode::PolicyViolation, why))
+    let reason = format!("Cannot change more than {MAX_CHANGES_PER_REQUEST} ACLs in one request.");
+    Err(ApiError::new(ErrorCode::PolicyViolation, reason))
 }
 
-fn check(binding: &AclBinding) -> Result<(), Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+fn check(binding: &AclBinding) -> Result<(), ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     let resource = &binding.resource;
     if resource.name.is_empty() {
         return invalid("Invalid empty resource name".to_owned());
@@ -72,8 +72,8 @@ fn check(binding: &AclBinding) -> Result<(), Refusal> {
     }
     let principal = &binding.rule.principal;
     if !principal.contains(':') {
-        let what = "no colon is present separating the principal type from the principal name";
-        return invalid(format!("Could not parse principal from `{principal}` ({what})"));
+        let detail = "no colon is present separating the principal type from the principal name";
+        return invalid(format!("Could not parse principal from `{principal}` ({detail})"));
     }
     Ok(())
 }

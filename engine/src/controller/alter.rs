@@ -7,22 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
 use super::{Context, dynamic_configs, topics};
-use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, Update};
+use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
-use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, in_force, topic_configs};
+use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, effective, topic_configs};
 use crate::metadata::features;
 use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 const SET: i8 = 0;
 const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The yield budget cost of looking up and validating one resource's configs (see [`crate::io::Pace`]).
+/// The yield budget cost of looking up and validating one resource's configs (see [`crate::io::YieldBudget`]).
 const RESOURCE_COST: usize = 10;
 
-type Results = Vec<(ConfigResource, Result<(), Refusal>)>;
+type Results = Vec<(ConfigResource, Result<(), ApiError>)>;
 type Configs = BTreeMap<String, String>;
 
 pub(super) async fn incremental(
@@ -30,14 +30,14 @@ pub(super) async fn incremental(
     resources: &[(ConfigResource, Vec<ConfigChange>)],
     validate_only: bool,
 ) -> Results {
-    let checked_changes = |target: &Target<'_>, changes: &[ConfigChange]| -> Result<Configs, Refusal> {
+    let checked_changes = |target: &ConfigTarget<'_>, changes: &[ConfigChange]| -> Result<Configs, ApiError> {
         check_unique(changes.iter().map(|change| change.name.as_str()))?;
         let is_null = |change: &&ConfigChange| change.operation != DELETE && change.value.is_none();
         check_no_nulls(changes.iter().filter(is_null).map(|change| change.name.as_str()))?;
         target.check_dynamic(changes.iter().map(|change| (change.operation != DELETE, change.name.as_str())))?;
         changed(target, changes)
     };
-    each(context, resources, validate_only, checked_changes).await
+    alter_each(context, resources, validate_only, checked_changes).await
 }
 
 pub(super) async fn replace(
@@ -45,31 +45,31 @@ pub(super) async fn replace(
     resources: &[(ConfigResource, Vec<Setting>)],
     validate_only: bool,
 ) -> Results {
-    let replacement = |target: &Target<'_>, configs: &[Setting]| -> Result<Configs, Refusal> {
+    let replacement = |target: &ConfigTarget<'_>, configs: &[Setting]| -> Result<Configs, ApiError> {
         check_unique(configs.iter().map(|(name, _)| name.as_str()))?;
         check_no_nulls(configs.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name.as_str()))?;
         target.check_dynamic(configs.iter().map(|(name, _)| (true, name.as_str())))?;
         Ok(configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect())
     };
-    each(context, resources, validate_only, replacement).await
+    alter_each(context, resources, validate_only, replacement).await
 }
 
 /// Computes each resource's full new configs with `new_configs`, validates them, and emits records for the differences.
-async fn each<C>(
+async fn alter_each<C>(
     context: &mut Context<'_>,
     resources: &[(ConfigResource, Vec<C>)],
     validate_only: bool,
-    new_configs: impl Fn(&Target<'_>, &[C]) -> Result<Configs, Refusal>,
+    new_configs: impl Fn(&ConfigTarget<'_>, &[C]) -> Result<Configs, ApiError>,
 ) -> Results {
     let counts = occurrences(resources.iter().map(|(resource, _)| resource));
     let mut results: Results = Vec::with_capacity(counts.len());
-    let mut answered = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for (resource, changes) in resources {
-        context.pace.spend(RESOURCE_COST + changes.len()).await;
+        context.yield_budget.spend(RESOURCE_COST + changes.len()).await;
         let result = match counts[resource] {
             1 => records(context, resource, |target| new_configs(target, changes)),
-            _ if !answered.insert(resource) => continue,
-            _ => Err(Refusal::new(ErrorCode::InvalidRequest, "Each resource must appear at most once.")),
+            _ if !reported.insert(resource) => continue,
+            _ => Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once.")),
         };
         let result = result.map(|records| {
             if !validate_only {
@@ -84,11 +84,11 @@ async fn each<C>(
 fn records(
     context: &Context<'_>,
     resource: &ConfigResource,
-    new_configs: impl FnOnce(&Target<'_>) -> Result<Configs, Refusal>,
-) -> Result<Vec<MetadataRecord>, Refusal> {
-    let target = Target::find(context, resource)?;
+    new_configs: impl FnOnce(&ConfigTarget<'_>) -> Result<Configs, ApiError>,
+) -> Result<Vec<MetadataRecord>, ApiError> {
+    let target = ConfigTarget::find(context, resource)?;
     let configs = new_configs(&target)?;
-    target.check_kept(&configs)?;
+    target.check_min_isr_retained(&configs)?;
     target.check(&configs)?;
     let removed = target.current.keys().filter(|name| !configs.contains_key(*name));
     let mut records: Vec<_> = removed.map(|name| target.record(name, None)).collect();
@@ -100,22 +100,22 @@ fn records(
 }
 
 /// Checks the length of a changed value. Longer values stored before the limit existed may stay.
-fn check_length(value: &str) -> Result<(), Refusal> {
+fn check_length(value: &str) -> Result<(), ApiError> {
     if value.len() <= MAX_VALUE_BYTES {
         return Ok(());
     }
-    let why = format!(
+    let reason = format!(
         "The configuration value cannot be added because it exceeds the maximum value size of {MAX_VALUE_BYTES} bytes."
     );
-    Err(Refusal::new(ErrorCode::InvalidConfig, why))
+    Err(ApiError::new(ErrorCode::InvalidConfig, reason))
 }
 
 /// Maximum length of a group id or client metrics subscription name, in bytes.
 const MAX_RESOURCE_NAME_BYTES: usize = 32 << 10;
 
 /// A config resource resolved against the image.
-struct Target<'a> {
-    kind: Kind,
+struct ConfigTarget<'a> {
+    kind: TargetKind,
     /// The configs currently set on the resource.
     current: Configs,
     broker: BrokerValues<'a>,
@@ -123,14 +123,14 @@ struct Target<'a> {
     has_eligible_leaders: bool,
 }
 
-enum Kind {
+enum TargetKind {
     Topic(Uuid),
     Broker(Option<i32>),
     Resource(ResourceKind, String),
 }
 
-impl<'a> Target<'a> {
-    fn find(context: &Context<'a>, resource: &ConfigResource) -> Result<Target<'a>, Refusal> {
+impl<'a> ConfigTarget<'a> {
+    fn find(context: &Context<'a>, resource: &ConfigResource) -> Result<ConfigTarget<'a>, ApiError> {
         let named = if let ConfigResource::Broker(name) = resource { name.parse().ok() } else { None };
         let broker = context.image.values_of(named.unwrap_or(context.settings.node_id), context.settings);
         let has_eligible_leaders = features::level(context.image, features::ELIGIBLE_LEADER_REPLICAS_VERSION) > 0;
@@ -138,10 +138,10 @@ impl<'a> Target<'a> {
             ConfigResource::Topic(name) => {
                 topics::check_name(name)?;
                 let id = context.image.names.get(name).ok_or_else(|| {
-                    Refusal::new(ErrorCode::UnknownTopicOrPartition, format!("The topic '{name}' does not exist."))
+                    ApiError::new(ErrorCode::UnknownTopicOrPartition, format!("The topic '{name}' does not exist."))
                 })?;
                 let current = context.image.topics[id].configs.clone();
-                Ok(Target { kind: Kind::Topic(*id), current, broker, has_eligible_leaders })
+                Ok(ConfigTarget { kind: TargetKind::Topic(*id), current, broker, has_eligible_leaders })
             }
             ConfigResource::Broker(name) => {
                 let id = broker_id(name, context)?;
@@ -150,84 +150,93 @@ impl<'a> Target<'a> {
                     Some(id) => context.image.broker_configs.get(&id),
                 };
                 let current = current.cloned().unwrap_or_default();
-                Ok(Target { kind: Kind::Broker(id), current, broker, has_eligible_leaders })
+                Ok(ConfigTarget { kind: TargetKind::Broker(id), current, broker, has_eligible_leaders })
             }
-            ConfigResource::ClientMetrics(name) => Target::of_resource(context, ResourceKind::ClientMetrics, name),
-            ConfigResource::Group(name) => Target::of_resource(context, ResourceKind::Group, name),
+            ConfigResource::ClientMetrics(name) => {
+                ConfigTarget::of_resource(context, ResourceKind::ClientMetrics, name)
+            }
+            ConfigResource::Group(name) => ConfigTarget::of_resource(context, ResourceKind::Group, name),
             ConfigResource::BrokerLogger(_) => {
-                let why = "Log levels cannot be changed at runtime. Set CORELOG_LOG and restart the broker.";
-                Err(Refusal::new(ErrorCode::InvalidRequest, why))
+                let reason = "Log levels cannot be changed at runtime. Set CORELOG_LOG and restart the broker.";
+                Err(ApiError::new(ErrorCode::InvalidRequest, reason))
             }
             ConfigResource::Other { kind, .. } => {
-                Err(Refusal::new(ErrorCode::InvalidRequest, format!("Unsupported resource type: {kind}")))
+                Err(ApiError::new(ErrorCode::InvalidRequest, format!("Unsupported resource type: {kind}")))
             }
         }
     }
 
-    fn of_resource(context: &Context<'a>, kind: ResourceKind, name: &str) -> Result<Target<'a>, Refusal> {
+    fn of_resource(context: &Context<'a>, kind: ResourceKind, name: &str) -> Result<ConfigTarget<'a>, ApiError> {
         if name.is_empty() {
-            return Err(Refusal::new(ErrorCode::InvalidRequest, "Default resources are not allowed."));
+            return Err(ApiError::new(ErrorCode::InvalidRequest, "Default resources are not allowed."));
         }
         if name.len() > MAX_RESOURCE_NAME_BYTES {
-            return Err(Refusal::new(ErrorCode::InvalidRequest, "The name of the resource is too long."));
+            return Err(ApiError::new(ErrorCode::InvalidRequest, "The name of the resource is too long."));
         }
         let broker = context.image.broker_values(context.settings);
         let current = context.image.resource_config(kind, name).cloned().unwrap_or_default();
-        Ok(Target { kind: Kind::Resource(kind, name.to_owned()), current, broker, has_eligible_leaders: false })
+        Ok(ConfigTarget {
+            kind: TargetKind::Resource(kind, name.to_owned()),
+            current,
+            broker,
+            has_eligible_leaders: false,
+        })
     }
 
     /// For a broker resource, checks that the configs can be changed at runtime. Each item of `changed` is (whether a
     /// value is set rather than deleted, config name).
-    fn check_dynamic<'n>(&self, changed: impl Iterator<Item = (bool, &'n str)>) -> Result<(), Refusal> {
-        let Kind::Broker(broker) = self.kind else {
+    fn check_dynamic<'n>(&self, changed: impl Iterator<Item = (bool, &'n str)>) -> Result<(), ApiError> {
+        let TargetKind::Broker(broker) = self.kind else {
             return Ok(());
         };
         let changed: Vec<_> = changed.collect();
-        let named = |is_wrong: &dyn Fn(bool, Update) -> bool| {
-            let wrong = changed.iter().filter(|(is_set, name)| is_wrong(*is_set, dynamic_configs::update(name)));
+        let named = |is_wrong: &dyn Fn(bool, UpdateMode) -> bool| {
+            let wrong = changed.iter().filter(|(is_set, name)| is_wrong(*is_set, dynamic_configs::update_mode(name)));
             wrong.map(|(_, name)| *name).collect::<Vec<_>>().join(", ")
         };
-        let fixed = named(&|_, update| update == Update::Fixed);
+        let fixed = named(&|_, update| update == UpdateMode::Fixed);
         if !fixed.is_empty() {
-            let why = format!("Cannot update these configs dynamically: Set({fixed})");
-            return Err(Refusal::new(ErrorCode::InvalidRequest, why));
+            let reason = format!("Cannot update these configs dynamically: Set({fixed})");
+            return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
         }
-        let per_broker = named(&|is_set, update| is_set && broker.is_none() && update == Update::PerBroker);
+        let per_broker = named(&|is_set, update| is_set && broker.is_none() && update == UpdateMode::PerBroker);
         if !per_broker.is_empty() {
-            let why = "Cannot update these configs at default cluster level, broker id must be specified";
-            return Err(Refusal::new(ErrorCode::InvalidRequest, format!("{why}: Set({per_broker})")));
+            let reason = "Cannot update these configs at default cluster level, broker id must be specified";
+            return Err(ApiError::new(ErrorCode::InvalidRequest, format!("{reason}: Set({per_broker})")));
         }
         let is_own = broker.is_some() && changed.iter().any(|(_, name)| *name == MIN_INSYNC_REPLICAS);
         if is_own && self.has_eligible_leaders {
-            let why = "Broker-level min.insync.replicas cannot be altered while ELR is enabled.";
-            return Err(Refusal::new(ErrorCode::InvalidConfig, why));
+            let reason = "Broker-level min.insync.replicas cannot be altered while ELR is enabled.";
+            return Err(ApiError::new(ErrorCode::InvalidConfig, reason));
         }
         Ok(())
     }
 
     /// Rejects removing the cluster-wide `min.insync.replicas` while ELR is enabled, because all nodes must agree on
     /// the value.
-    fn check_kept(&self, configs: &Configs) -> Result<(), Refusal> {
-        let is_removed = matches!(self.kind, Kind::Broker(None))
+    fn check_min_isr_retained(&self, configs: &Configs) -> Result<(), ApiError> {
+        let is_removed = matches!(self.kind, TargetKind::Broker(None))
             && self.current.contains_key(MIN_INSYNC_REPLICAS)
             && !configs.contains_key(MIN_INSYNC_REPLICAS);
         if is_removed && self.has_eligible_leaders {
-            let why = "Cluster-level min.insync.replicas cannot be removed while ELR is enabled.";
-            return Err(Refusal::new(ErrorCode::InvalidConfig, why));
+            let reason = "Cluster-level min.insync.replicas cannot be removed while ELR is enabled.";
+            return Err(ApiError::new(ErrorCode::InvalidConfig, reason));
         }
         Ok(())
     }
 
-    fn check(&self, configs: &Configs) -> Result<(), Refusal> {
-        let invalid_config = |why| Refusal::new(ErrorCode::InvalidConfig, why);
+    fn check(&self, configs: &Configs) -> Result<(), ApiError> {
+        let invalid_config = |reason| ApiError::new(ErrorCode::InvalidConfig, reason);
         match &self.kind {
-            Kind::Topic(_) => topic_configs::check(configs).map_err(invalid_config),
-            Kind::Resource(kind, _) => resource_configs::check(*kind, configs, &self.broker).map_err(invalid_config),
-            Kind::Broker(broker) => {
-                let then = self.broker.with(broker.is_some(), configs);
+            TargetKind::Topic(_) => topic_configs::check(configs).map_err(invalid_config),
+            TargetKind::Resource(kind, _) => {
+                resource_configs::check(*kind, configs, &self.broker).map_err(invalid_config)
+            }
+            TargetKind::Broker(broker) => {
+                let updated = self.broker.with(broker.is_some(), configs);
                 let checked = broker_configs::check_dynamic(configs);
-                let checked = checked.and_then(|()| dynamic_configs::check_change(&self.broker, &then));
-                checked.map_err(|why| Refusal::new(ErrorCode::InvalidRequest, why))
+                let checked = checked.and_then(|()| dynamic_configs::check_change(&self.broker, &updated));
+                checked.map_err(|reason| ApiError::new(ErrorCode::InvalidRequest, reason))
             }
         }
     }
@@ -236,16 +245,16 @@ impl<'a> Target<'a> {
     /// unknown.
     fn inherited(&self, name: &str) -> Option<(ConfigType, String)> {
         match &self.kind {
-            Kind::Resource(kind, _) => {
+            TargetKind::Resource(kind, _) => {
                 let def = resource_configs::find(*kind, name)?;
                 Some((def.config.kind, resource_configs::resolve(def, &Configs::new(), &self.broker)))
             }
-            Kind::Topic(_) => {
+            TargetKind::Topic(_) => {
                 let def = topic_configs::find(name)?;
-                Some((def.config.kind, in_force::resolve(def, &Configs::new(), &self.broker)))
+                Some((def.config.kind, effective::resolve(def, &Configs::new(), &self.broker)))
             }
-            Kind::Broker(_) => {
-                let def = broker_configs::find_meant(name)?.config;
+            TargetKind::Broker(_) => {
+                let def = broker_configs::find_ignoring_listener(name)?.config;
                 Some((def.kind, self.broker.text(def.name).unwrap_or_default().to_owned()))
             }
         }
@@ -254,18 +263,18 @@ impl<'a> Target<'a> {
     fn record(&self, name: &str, value: Option<&String>) -> MetadataRecord {
         let (name, value) = (name.to_owned(), value.cloned());
         match &self.kind {
-            Kind::Topic(topic_id) => MetadataRecord::TopicConfig { topic_id: *topic_id, name, value },
-            Kind::Broker(broker) => MetadataRecord::BrokerConfig { broker: *broker, name, value },
-            Kind::Resource(kind, resource) => {
+            TargetKind::Topic(topic_id) => MetadataRecord::TopicConfig { topic_id: *topic_id, name, value },
+            TargetKind::Broker(broker) => MetadataRecord::BrokerConfig { broker: *broker, name, value },
+            TargetKind::Resource(kind, resource) => {
                 MetadataRecord::ResourceConfig { kind: *kind, resource: resource.clone(), name, value }
             }
         }
     }
 }
 
-fn broker_id(name: &str, context: &Context<'_>) -> Result<Option<i32>, Refusal> {
+fn broker_id(name: &str, context: &Context<'_>) -> Result<Option<i32>, ApiError> {
     let settings = context.settings;
-    let invalid = |why| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+    let invalid = |reason| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     if name.is_empty() {
         return Ok(None);
     }
@@ -278,22 +287,22 @@ fn broker_id(name: &str, context: &Context<'_>) -> Result<Option<i32>, Refusal> 
     }
 }
 
-fn check_unique<'n>(names: impl Iterator<Item = &'n str>) -> Result<(), Refusal> {
+fn check_unique<'n>(names: impl Iterator<Item = &'n str>) -> Result<(), ApiError> {
     if occurrences(names).values().any(|count| *count > 1) {
-        return Err(Refusal::new(ErrorCode::InvalidRequest, "Error due to duplicate config keys"));
+        return Err(ApiError::new(ErrorCode::InvalidRequest, "Error due to duplicate config keys"));
     }
     Ok(())
 }
 
-fn check_no_nulls<'n>(nulls: impl Iterator<Item = &'n str>) -> Result<(), Refusal> {
+fn check_no_nulls<'n>(nulls: impl Iterator<Item = &'n str>) -> Result<(), ApiError> {
     let nulls: Vec<_> = nulls.collect();
     if nulls.is_empty() {
         return Ok(());
     }
-    Err(Refusal::new(ErrorCode::InvalidRequest, format!("Null value not supported for : {}", nulls.join(", "))))
+    Err(ApiError::new(ErrorCode::InvalidRequest, format!("Null value not supported for : {}", nulls.join(", "))))
 }
 
-fn changed(target: &Target<'_>, changes: &[ConfigChange]) -> Result<Configs, Refusal> {
+fn changed(target: &ConfigTarget<'_>, changes: &[ConfigChange]) -> Result<Configs, ApiError> {
     let mut configs = target.current.clone();
     for change in changes {
         let value = change.value.clone().unwrap_or_default();
@@ -305,8 +314,8 @@ fn changed(target: &Target<'_>, changes: &[ConfigChange]) -> Result<Configs, Ref
                 configs.insert(change.name.clone(), value);
             }
             unknown => {
-                let why = format!("Unknown operation type {unknown}");
-                return Err(Refusal::new(ErrorCode::InvalidRequest, why));
+                let reason = format!("Unknown operation type {unknown}");
+                return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
             }
         }
     }
@@ -314,15 +323,15 @@ fn changed(target: &Target<'_>, changes: &[ConfigChange]) -> Result<Configs, Ref
 }
 
 /// Applies an APPEND or SUBTRACT to the effective value of a list config, and returns the new value.
-fn edited_list(target: &Target<'_>, change: &ConfigChange, value: &str) -> Result<String, Refusal> {
+fn edited_list(target: &ConfigTarget<'_>, change: &ConfigChange, value: &str) -> Result<String, ApiError> {
     let name = change.name.as_str();
     let Some((kind, inherited)) = target.inherited(name) else {
-        return Err(Refusal::new(ErrorCode::InvalidConfig, format!("Unknown topic config name: {name}")));
+        return Err(ApiError::new(ErrorCode::InvalidConfig, format!("Unknown topic config name: {name}")));
     };
     if kind != ConfigType::List {
         let operation = if change.operation == APPEND { "APPEND" } else { "SUBTRACT" };
-        let why = format!("Can't {operation} to key {name} because its type is not LIST.");
-        return Err(Refusal::new(ErrorCode::InvalidConfig, why));
+        let reason = format!("Can't {operation} to key {name} because its type is not LIST.");
+        return Err(ApiError::new(ErrorCode::InvalidConfig, reason));
     }
     let current = target.current.get(name).unwrap_or(&inherited);
     let mut elements: Vec<&str> = configs::list(current).collect();
@@ -330,8 +339,8 @@ fn edited_list(target: &Target<'_>, change: &ConfigChange, value: &str) -> Resul
         let taken: BTreeSet<&str> = configs::list(value).collect();
         elements.retain(|element| !taken.contains(element));
     } else {
-        let mut there: BTreeSet<&str> = elements.iter().copied().collect();
-        elements.extend(configs::list(value).filter(|element| there.insert(element)));
+        let mut present: BTreeSet<&str> = elements.iter().copied().collect();
+        elements.extend(configs::list(value).filter(|element| present.insert(element)));
     }
     Ok(elements.join(","))
 }

@@ -10,15 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::Context;
-use super::seats::{Change, is_pending};
+use super::partition_change::{PartitionChange, has_pending_removal};
 use crate::log::PartitionId;
-use crate::metadata::brokers::{Broker, Fence, Standing};
+use crate::metadata::brokers::{Broker, BrokerStatus, FenceReason};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
-/// The number of visited partitions that cost one unit of the yield budget (see [`crate::io::Pace`]).
+/// The number of visited partitions that cost one unit of the yield budget (see [`crate::io::YieldBudget`]).
 const PARTITIONS_PER_COST: usize = 16;
 
 /// A broker process's request to register with the controller.
@@ -30,7 +30,7 @@ pub struct Registration {
     /// later ones.
     pub directories: BTreeMap<Uuid, Vec<Uuid>>,
     /// The possible data loss that the broker detected at startup.
-    pub doubts: Doubts,
+    pub suspect_logs: SuspectLogs,
     /// Whether the operator confirmed that the old disk is lost (`--accept-loss`). Otherwise it might just be
     /// unmounted.
     pub is_disk_replaced: bool,
@@ -38,43 +38,45 @@ pub struct Registration {
 
 /// The logs of a broker that may have lost data, as detected at startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Doubts {
+pub struct SuspectLogs {
     /// Partitions that may have lost records at the end of their log.
-    pub unproved: BTreeSet<PartitionId>,
+    pub unverified_ends: BTreeSet<PartitionId>,
     /// Set if whole partitions may have vanished. Lists the only partitions that the broker is known to have.
     pub only_known: Option<BTreeSet<PartitionId>>,
     /// Partitions for which the journal lost some records and their leader epochs. The broker leaves the ISR and ELR to
     /// replicate them again, unless it is the last electable replica.
-    pub holed: BTreeSet<PartitionId>,
+    pub with_gaps: BTreeSet<PartitionId>,
     /// The disk generation stored on the broker's disk, if readable; see
     /// [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation).
-    pub age: Option<u64>,
+    pub disk_generation: Option<u64>,
 }
 
-impl Doubts {
+impl SuspectLogs {
     /// Returns true if the disk's generation is lower than the one recorded for broker `id`, which means that the disk
     /// was restored from an older copy.
     pub fn is_older_copy(&self, image: &MetadataImage, id: i32) -> bool {
-        self.age.zip(image.profiles.get(&id)).is_some_and(|(age, profile)| age < profile.age)
+        self.disk_generation
+            .zip(image.node_infos.get(&id))
+            .is_some_and(|(disk_generation, node_info)| disk_generation < node_info.disk_generation)
     }
 
-    fn cost_seat(&self, id: PartitionId, is_last: bool) -> bool {
+    fn loses_eligibility(&self, id: PartitionId, is_last: bool) -> bool {
         let is_unknown = self.only_known.as_ref().is_some_and(|known| !known.contains(&id));
-        is_unknown || self.unproved.contains(&id) || (self.holed.contains(&id) && !is_last)
+        is_unknown || self.unverified_ends.contains(&id) || (self.with_gaps.contains(&id) && !is_last)
     }
 }
 
 impl Registration {
     /// Returns true if this process has all data directories of the `registered` incarnation. All are required, because
     /// the controller does not know which partition was in which directory.
-    pub fn succeeds(&self, registered: &Broker) -> bool {
+    pub fn is_successor_of(&self, registered: &Broker) -> bool {
         // force-standalone resets the registered incarnations to zero.
-        let knows_it = |incarnations: &Vec<Uuid>| {
+        let has_incarnation = |incarnations: &Vec<Uuid>| {
             incarnations.contains(&registered.incarnation) || registered.incarnation.is_zero()
         };
         // A broker that ran in single-node mode registered no directories.
-        self.directories.values().any(knows_it)
-            && registered.directories.iter().all(|id| self.directories.get(id).is_some_and(knows_it))
+        self.directories.values().any(has_incarnation)
+            && registered.directories.iter().all(|id| self.directories.get(id).is_some_and(has_incarnation))
     }
 }
 
@@ -83,14 +85,14 @@ impl Registration {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fencing {
     /// The brokers to fence, each with the reason.
-    pub brokers: BTreeMap<i32, Fence>,
+    pub brokers: BTreeMap<i32, FenceReason>,
     /// For each newly or already fenced broker, the brokers that echoed a nonce issued after its removal became due.
     pub witnesses: BTreeMap<i32, BTreeSet<i32>>,
 }
 
 /// Registers a new incarnation as fenced and returns its broker epoch (replication R14: an empty or older disk loses
 /// eligibility).
-pub(super) async fn register(context: &mut Context<'_>, registration: &Registration) -> Result<i64, Refusal> {
+pub(super) async fn register(context: &mut Context<'_>, registration: &Registration) -> Result<i64, ApiError> {
     let (image, id) = (context.image, registration.broker.id);
     let registered = image.brokers.get(&id);
     if let Some(same) = registered.filter(|known| known.incarnation == registration.broker.incarnation) {
@@ -98,7 +100,7 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     }
     // This ensures that a leader loses its leader epoch before its next incarnation can lead.
     let mut is_settled = image.is_fenced(id) && !pending(context, image).await.contains(&id);
-    let mut fence = Some(Fence::Starting);
+    let mut fence = Some(FenceReason::Starting);
     if planted!(RegisterWhilePending) {
         is_settled = image.is_fenced(id);
     }
@@ -106,49 +108,56 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         (is_settled, fence) = (true, None);
     }
     if !is_settled {
-        let why = format!("The previous incarnation of broker {id} has not been fenced and removed from all ISRs yet.");
-        return Err(Refusal::new(ErrorCode::DuplicateBrokerRegistration, why));
+        let reason =
+            format!("The previous incarnation of broker {id} has not been fenced and removed from all ISRs yet.");
+        return Err(ApiError::new(ErrorCode::DuplicateBrokerRegistration, reason));
     }
-    let is_same = registered.is_some_and(|known| registration.succeeds(known));
-    let mut is_intact = is_same && !registration.doubts.is_older_copy(image, id);
-    if planted!(BlankDiskStays) {
+    let is_same = registered.is_some_and(|known| registration.is_successor_of(known));
+    let mut is_intact = is_same && !registration.suspect_logs.is_older_copy(image, id);
+    if planted!(EmptyDiskStays) {
         is_intact = true;
     }
-    let mut last_seats = 0;
-    let unseated = change_partitions(context, image, image.topics.values(), |partition, state, change| {
-        let is_last = state.seats().count() == 1;
-        let is_lost =
-            state.seats().any(|seat| seat == id) && (!is_intact || registration.doubts.cost_seat(partition, is_last));
-        last_seats += usize::from(is_lost && is_last);
-        is_lost.then(|| if is_last && !is_intact { change().unseat(id).put_last(id) } else { change().unseat(id) })
+    let mut last_replica_count = 0;
+    let partition_records = change_partitions(context, image, image.topics.values(), |partition, state, change| {
+        let is_last = state.electable().count() == 1;
+        let is_lost = state.electable().any(|replica| replica == id)
+            && (!is_intact || registration.suspect_logs.loses_eligibility(partition, is_last));
+        last_replica_count += usize::from(is_lost && is_last);
+        is_lost.then(|| {
+            if is_last && !is_intact {
+                change().revoke_eligibility(id).put_last(id)
+            } else {
+                change().revoke_eligibility(id)
+            }
+        })
     });
-    let unseated = unseated.await;
-    if last_seats > 0 && !is_intact && !registration.is_disk_replaced {
-        let why = format!(
+    let partition_records = partition_records.await;
+    if last_replica_count > 0 && !is_intact && !registration.is_disk_replaced {
+        let reason = format!(
             "Broker {id} has an empty or outdated data directory, but was the last replica with all records \
-             of {last_seats} partition(s). Restore its data directory. If the data is lost, start the broker \
+             of {last_replica_count} partition(s). Restore its data directory. If the data is lost, start the broker \
              with --accept-loss and run an unclean leader election."
         );
-        return Err(Refusal::new(ErrorCode::InvalidRegistration, why));
+        return Err(ApiError::new(ErrorCode::InvalidRegistration, reason));
     }
     let broker = Broker {
         epoch: image.offset + 1,
         directories: registration.directories.keys().copied().collect(),
-        standing: Standing { fence, outlived_refusal: false },
+        status: BrokerStatus { fence, survived_connection_refused: false },
         ..registration.broker.clone()
     };
     context.records.push(MetadataRecord::RegisterBroker(broker));
-    context.records.extend(unseated);
+    context.records.extend(partition_records);
     Ok(image.offset + 1)
 }
 
 /// Permanently removes a stopped broker. Fails if it is the last electable replica of any partition.
-pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), Refusal> {
+pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), ApiError> {
     let image = context.image;
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     if !image.brokers.contains_key(&id) {
-        let why = format!("Broker ID {id} is not currently registered");
-        return Err(Refusal::new(ErrorCode::BrokerIdNotRegistered, why));
+        let reason = format!("Broker ID {id} is not currently registered");
+        return Err(ApiError::new(ErrorCode::BrokerIdNotRegistered, reason));
     }
     if image.brokers.len() == 1 {
         return invalid("The only broker of the cluster cannot be unregistered.".to_owned());
@@ -156,20 +165,20 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     if !image.is_fenced(id) || pending(context, image).await.contains(&id) {
         return invalid(format!("Broker {id} is still considered alive. Stop it and wait until it is fenced."));
     }
-    let mut last_seats = 0;
-    let unseated = change_partitions(context, image, image.topics.values(), |_, state, change| {
-        state.seats().find(|seat| *seat == id)?;
-        last_seats += usize::from(state.seats().count() == 1);
-        Some(change().unseat(id))
+    let mut last_replica_count = 0;
+    let partition_records = change_partitions(context, image, image.topics.values(), |_, state, change| {
+        state.electable().find(|replica| *replica == id)?;
+        last_replica_count += usize::from(state.electable().count() == 1);
+        Some(change().revoke_eligibility(id))
     });
-    let unseated = unseated.await;
-    if last_seats > 0 {
+    let partition_records = partition_records.await;
+    if last_replica_count > 0 {
         return invalid(format!(
-            "Broker {id} is the last replica with all records of {last_seats} partition(s). Restart it, run \
+            "Broker {id} is the last replica with all records of {last_replica_count} partition(s). Restart it, run \
              an unclean leader election, or delete the affected topics."
         ));
     }
-    context.records.extend(unseated);
+    context.records.extend(partition_records);
     context.records.push(MetadataRecord::UnregisterBroker { id });
     Ok(())
 }
@@ -178,7 +187,7 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
 /// Returns the brokers whose ISR removal is still pending.
 pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTreeSet<i32> {
     let fences = fencing.brokers.iter().filter(|(id, _)| !context.image.is_fenced(**id));
-    let fences: Vec<_> = fences.map(|(id, why)| (*id, Some(*why))).collect();
+    let fences: Vec<_> = fences.map(|(id, reason)| (*id, Some(*reason))).collect();
     let image = set_fences(context, &fences);
     let has_outlived = |member: i32, other: i32| {
         if planted!(SettleWithoutEcho) {
@@ -196,10 +205,10 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
                 && fenced().all(|other| has_outlived(*member, other))
         };
         let witness = state.replicas.iter().copied().find(is_witness);
-        if witness.is_none() && is_pending(&image, state) {
+        if witness.is_none() && has_pending_removal(&image, state) {
             pending.extend(fenced());
         }
-        Some(witness.into_iter().fold(change(), Change::settle))
+        Some(witness.into_iter().fold(change(), PartitionChange::remove_fenced))
     });
     let changes = changes.await;
     context.records.extend(changes);
@@ -211,13 +220,13 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
 pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) -> BTreeSet<i32> {
     let pending = pending(context, context.image).await;
     let is_due = |id: &&i32| context.image.brokers.contains_key(id) && context.image.is_fenced(**id);
-    let back: Vec<_> = brokers.difference(&pending).filter(is_due).map(|id| (*id, None)).collect();
-    let image = set_fences(context, &back);
-    let is_back = |member: &i32| back.contains(&(*member, None));
+    let returning: Vec<_> = brokers.difference(&pending).filter(is_due).map(|id| (*id, None)).collect();
+    let image = set_fences(context, &returning);
+    let is_returning = |member: &i32| returning.contains(&(*member, None));
     let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
-        state.seats().find(is_back)?;
-        let member = state.replicas.iter().copied().find(|member| state.isr.contains(member) && is_back(member));
-        Some(member.into_iter().fold(change(), Change::settle))
+        state.electable().find(is_returning)?;
+        let member = state.replicas.iter().copied().find(|member| state.isr.contains(member) && is_returning(member));
+        Some(member.into_iter().fold(change(), PartitionChange::remove_fenced))
     });
     let changes = changes.await;
     context.records.extend(changes);
@@ -225,18 +234,19 @@ pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) 
 }
 
 /// Emits a status record for each broker in `fences`, and returns the image with those records applied.
-fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> MetadataImage {
+fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<FenceReason>)]) -> MetadataImage {
     let mut image = context.image.clone();
     for &(id, fence) in fences {
-        let before = image.brokers[&id].standing;
-        let outlived_refusal = before.outlived_refusal || (before.fence, fence) == (Some(Fence::Refused), None);
-        if outlived_refusal && !before.outlived_refusal {
+        let before = image.brokers[&id].status;
+        let survived_connection_refused =
+            before.survived_connection_refused || (before.fence, fence) == (Some(FenceReason::ConnectionRefused), None);
+        if survived_connection_refused && !before.survived_connection_refused {
             tracing::warn!(
                 "broker {id} is alive although its ports refused connections (check firewall rules); until \
                  it restarts, detecting its failure takes a full broker.session.timeout.ms"
             );
         }
-        let record = MetadataRecord::BrokerStanding { id, standing: Standing { fence, outlived_refusal } };
+        let record = MetadataRecord::BrokerStatus { id, status: BrokerStatus { fence, survived_connection_refused } };
         image.apply(&record).expect("the broker is registered");
         context.records.push(record);
     }
@@ -247,8 +257,9 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<Fence>)]) -> Met
 async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> {
     let mut pending = BTreeSet::new();
     for topic in image.topics.values() {
-        context.pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
-        let members = topic.partitions.iter().filter(|state| is_pending(image, state)).flat_map(|state| &state.isr);
+        context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+        let members =
+            topic.partitions.iter().filter(|state| has_pending_removal(image, state)).flat_map(|state| &state.isr);
         pending.extend(members.filter(|member| image.is_fenced(**member)));
     }
     pending
@@ -260,17 +271,18 @@ pub(super) async fn change_partitions<'i>(
     context: &Context<'_>,
     image: &'i MetadataImage,
     topics: impl IntoIterator<Item = &'i Arc<Topic>>,
-    mut decide: impl FnMut(PartitionId, &'i PartitionState, &dyn Fn() -> Change<'i>) -> Option<Change<'i>>,
+    mut decide: impl FnMut(PartitionId, &'i PartitionState, &dyn Fn() -> PartitionChange<'i>) -> Option<PartitionChange<'i>>,
 ) -> Vec<MetadataRecord> {
     let mut records = Vec::new();
     for topic in topics {
         let (topic_id, min, before) = (topic.id, image.min_insync_replicas(topic), records.len());
         for (partition, state) in (0..).zip(&topic.partitions) {
-            let change = decide(PartitionId { topic_id, partition }, state, &|| Change::of(image, state, min));
-            let state = change.and_then(Change::conclude);
+            let change =
+                decide(PartitionId { topic_id, partition }, state, &|| PartitionChange::new(image, state, min));
+            let state = change.and_then(PartitionChange::build);
             records.extend(state.map(|state| MetadataRecord::Partition { topic_id, partition, state }));
         }
-        context.pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST + records.len() - before).await;
+        context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST + records.len() - before).await;
     }
     records
 }

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::request::ConfigResource;
 use crate::metadata::configs::broker_configs::{
     self, BROKER_CONFIGS, BrokerConfigDef, BrokerValues, ConfigSource, INTERNAL_CONFIGS, Level, MIN_INSYNC_REPLICAS,
-    Settings, Update,
+    Settings, UpdateMode,
 };
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
-use crate::metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, Valid, in_force};
+use crate::metadata::configs::{ConfigDef, ConfigType, Constraint, MAX_VALUE_BYTES, effective};
 use crate::metadata::image::MetadataImage;
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// One config of a resource, as reported by DescribeConfigs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,11 +54,11 @@ pub fn describe(
     image: &MetadataImage,
     settings: &Settings,
     resource: &ConfigResource,
-) -> Result<Vec<ConfigEntry>, Refusal> {
+) -> Result<Vec<ConfigEntry>, ApiError> {
     match resource {
         ConfigResource::Topic(name) => {
             let topic =
-                image.topic(name).ok_or_else(|| Refusal::new(ErrorCode::UnknownTopicOrPartition, String::new()))?;
+                image.topic(name).ok_or_else(|| ApiError::new(ErrorCode::UnknownTopicOrPartition, String::new()))?;
             let entries = topic_entries(&topic.configs, &image.broker_values(settings));
             // Partitions can differ in replica count. Report the minimum that all of them guarantee.
             let default = topic.partitions.iter().map(|state| state.effective_min_isr(None)).min().unwrap_or(1);
@@ -74,18 +74,18 @@ pub fn describe(
             Ok(logger_entries())
         }
         ConfigResource::ClientMetrics(name) if name.is_empty() => {
-            Err(Refusal::new(ErrorCode::InvalidRequest, "Client metrics subscription name must not be empty"))
+            Err(ApiError::new(ErrorCode::InvalidRequest, "Client metrics subscription name must not be empty"))
         }
         ConfigResource::ClientMetrics(name) => Ok(client_metrics_entries(image, name)),
         ConfigResource::Group(name) if name.is_empty() => {
-            Err(Refusal::new(ErrorCode::InvalidRequest, "Group name must not be empty"))
+            Err(ApiError::new(ErrorCode::InvalidRequest, "Group name must not be empty"))
         }
         ConfigResource::Group(name) => {
             let own = image.resource_config(ResourceKind::Group, name).cloned().unwrap_or_default();
             Ok(group_entries(&own, &image.broker_values(settings)))
         }
         ConfigResource::Other { kind, .. } => {
-            Err(Refusal::new(ErrorCode::InvalidRequest, format!("Unsupported resource type: {kind}")))
+            Err(ApiError::new(ErrorCode::InvalidRequest, format!("Unsupported resource type: {kind}")))
         }
     }
 }
@@ -108,17 +108,17 @@ fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry>
             value: Some(value.clone()),
             source: ConfigSource::ClientMetrics,
         });
-        entry(&def.config, Some(value), set.into_iter().collect(), Update::Dynamic)
+        entry(&def.config, Some(value), set.into_iter().collect(), UpdateMode::Dynamic)
     });
     entries.collect()
 }
 
 /// Returns a single read-only `root` logger, with the most verbose level enabled at startup.
 fn logger_entries() -> Vec<ConfigEntry> {
-    let def = ConfigDef::new("root", ConfigType::String, None, Valid::Any);
+    let def = ConfigDef::new("root", ConfigType::String, None, Constraint::Any);
     let level = tracing::level_filters::LevelFilter::current().to_string().to_ascii_uppercase();
     let source = ConfigSource::BrokerLogger;
-    vec![ConfigEntry { source, ..entry(&def, Some(level), Vec::new(), Update::Fixed) }]
+    vec![ConfigEntry { source, ..entry(&def, Some(level), Vec::new(), UpdateMode::Fixed) }]
 }
 
 /// Returns all configs of a group whose overrides are `own`.
@@ -129,20 +129,20 @@ fn group_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> V
         // A value inherited from the broker is reported as the default, under the group config's name.
         let source = if own.contains_key(name) { ConfigSource::Group } else { ConfigSource::Default };
         let synonym = ConfigSynonym { name: name.into(), value: Some(value.clone()), source };
-        entry(&def.config, Some(value), vec![synonym], Update::Dynamic)
+        entry(&def.config, Some(value), vec![synonym], UpdateMode::Dynamic)
     });
     entries.collect()
 }
 
-fn check_logger_broker(name: &str, node_id: i32) -> Result<(), Refusal> {
+fn check_logger_broker(name: &str, node_id: i32) -> Result<(), ApiError> {
     match name.is_empty() {
-        true => Err(Refusal::new(ErrorCode::InvalidRequest, "Broker id must not be empty")),
+        true => Err(ApiError::new(ErrorCode::InvalidRequest, "Broker id must not be empty")),
         false => check_broker(name, node_id),
     }
 }
 
-fn check_broker(name: &str, node_id: i32) -> Result<(), Refusal> {
-    let invalid = |message| Err(Refusal::new(ErrorCode::InvalidRequest, message));
+fn check_broker(name: &str, node_id: i32) -> Result<(), ApiError> {
+    let invalid = |message| Err(ApiError::new(ErrorCode::InvalidRequest, message));
     match name.parse::<i32>() {
         Err(_) => invalid(format!("Broker id must be an integer, but it is: {name}")),
         Ok(id) if id != node_id => {
@@ -204,7 +204,7 @@ fn topic_entry(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &Br
     }
     let names: Vec<_> = def.synonyms.iter().map(|synonym| synonym.name).collect();
     push_broker_synonyms(&mut synonyms, &names, broker);
-    entry(&def.config, Some(in_force::resolve(def, own, broker)), synonyms, Update::Dynamic)
+    entry(&def.config, Some(effective::resolve(def, own, broker)), synonyms, UpdateMode::Dynamic)
 }
 
 /// Appends each value set under one of `names`, in order of precedence, followed by the default of the first name.
@@ -255,8 +255,8 @@ fn cluster_entries(image: &MetadataImage) -> Vec<ConfigEntry> {
 /// Builds the entry for a config that is set but not in the config table: a per-listener config, or an unknown one,
 /// which is treated as sensitive.
 fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> ConfigEntry {
-    let unknown = ConfigDef::new("", ConfigType::Password, None, Valid::Any);
-    let def = broker_configs::find_meant(name).map_or(unknown, |def| def.config);
+    let unknown = ConfigDef::new("", ConfigType::Password, None, Constraint::Any);
+    let def = broker_configs::find_ignoring_listener(name).map_or(unknown, |def| def.config);
     let name: Cow<'static, str> = name.to_owned().into();
     let set = levels.filter_map(|level| {
         let value = Some(level.values.get(&*name)?.clone());
@@ -264,13 +264,13 @@ fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> Confi
     });
     let synonyms: Vec<_> = set.collect();
     let value = synonyms.first().and_then(|synonym| synonym.value.clone());
-    ConfigEntry { name: name.clone(), ..entry(&def, value, synonyms, Update::Fixed) }
+    ConfigEntry { name: name.clone(), ..entry(&def, value, synonyms, UpdateMode::Fixed) }
 }
 
-fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym>, update: Update) -> ConfigEntry {
+fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym>, update: UpdateMode) -> ConfigEntry {
     // Kafka does not reveal these authorizer settings.
-    let is_of_rights = matches!(def.name, "super.users" | "allow.everyone.if.no.acl.found");
-    let is_sensitive = def.kind == ConfigType::Password || is_of_rights;
+    let is_authorizer_config = matches!(def.name, "super.users" | "allow.everyone.if.no.acl.found");
+    let is_sensitive = def.kind == ConfigType::Password || is_authorizer_config;
     // A static value, or one stored by an earlier version, may be too long for a response.
     let is_shown = |value: &String| !is_sensitive && value.len() <= MAX_VALUE_BYTES;
     for synonym in &mut synonyms {
@@ -280,7 +280,7 @@ fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym
         name: def.name.into(),
         value: value.filter(is_shown),
         source: synonyms.first().map_or(ConfigSource::Default, |synonym| synonym.source),
-        read_only: update == Update::Fixed,
+        read_only: update == UpdateMode::Fixed,
         is_sensitive,
         kind: def.kind,
         synonyms,
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topics_own_value_covers_the_brokers() {
+    fn topic_value_overrides_broker_value() {
         let statics = BTreeMap::from([("log.retention.hours".to_owned(), "2".to_owned())]);
         let settings = Settings::new(1, statics).expect("valid settings");
         let image = MetadataImage::default();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_no_answer_holds_is_not_shown() {
+    fn oversized_value_is_withheld() {
         let long = "10000:1,".repeat(7_737);
         let settings = Settings::new(1, BTreeMap::from([("super.users".to_owned(), long.clone())]));
         let settings = settings.expect("static values may exceed the response limit");
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn brokers_show_themselves_alone() {
+    fn broker_describes_only_itself() {
         let settings = Settings::new(1, BTreeMap::new()).expect("valid settings");
         let image = MetadataImage::default();
         let describe = |name: &str| describe(&image, &settings, &ConfigResource::Broker(name.to_owned()));

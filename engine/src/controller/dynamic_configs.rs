@@ -3,10 +3,10 @@
 //! A config name may have a listener prefix. As in Kafka, unknown custom configs are accepted: they are stored and
 //! reported as sensitive, but have no effect.
 
-use crate::metadata::configs::broker_configs::{self, BrokerValues, Update};
+use crate::metadata::configs::broker_configs::{self, BrokerValues, UpdateMode};
 
 /// The first components of Kafka 4.1's broker config names, sorted.
-const KAFKAS_WORDS: &[&str] = &[
+const KAFKA_CONFIG_PREFIXES: &[&str] = &[
     "add",
     "advertised",
     "allow",
@@ -70,10 +70,11 @@ const KAFKAS_WORDS: &[&str] = &[
 ];
 
 /// Configs that may be set for one listener on all brokers (`ClusterLevelListenerConfigs`).
-const OF_LISTENERS: &[&str] = &["max.connection.creation.rate", "max.connections", "num.network.threads"];
+const CLUSTER_LEVEL_LISTENER_CONFIGS: &[&str] =
+    &["max.connection.creation.rate", "max.connections", "num.network.threads"];
 
 /// Thread count configs. One update may at most double or halve them (Kafka's `DynamicThreadPool`).
-const THREADS: &[&str] = &[
+const THREAD_COUNT_CONFIGS: &[&str] = &[
     "background.threads",
     "log.cleaner.threads",
     "num.io.threads",
@@ -86,20 +87,20 @@ const THREADS: &[&str] = &[
 ];
 
 /// Returns whether, and at which scope, the config `name` can be changed at runtime.
-pub(super) fn update(name: &str) -> Update {
-    let Some(name) = broker_configs::of_listener(name) else {
+pub(super) fn update_mode(name: &str) -> UpdateMode {
+    let Some(name) = broker_configs::strip_listener_prefix(name) else {
         // As in Kafka, key and trust stores can only be changed per listener.
         if ["ssl.key.", "ssl.keystore.", "ssl.truststore."].iter().any(|store| name.starts_with(store)) {
-            return Update::Fixed;
+            return UpdateMode::Fixed;
         }
-        let of_unknown = if is_custom(name) { Update::Dynamic } else { Update::Fixed };
-        return broker_configs::find(name).map_or(of_unknown, |def| def.update);
+        let fallback = if is_custom(name) { UpdateMode::Dynamic } else { UpdateMode::Fixed };
+        return broker_configs::find(name).map_or(fallback, |def| def.update);
     };
     match broker_configs::find(name) {
-        Some(_) if OF_LISTENERS.contains(&name) => Update::Dynamic,
-        Some(def) if def.update == Update::Fixed && name.starts_with("sasl.") => Update::Fixed,
-        None if !is_custom(name) => Update::Fixed,
-        _ => Update::PerBroker,
+        Some(_) if CLUSTER_LEVEL_LISTENER_CONFIGS.contains(&name) => UpdateMode::Dynamic,
+        Some(def) if def.update == UpdateMode::Fixed && name.starts_with("sasl.") => UpdateMode::Fixed,
+        None if !is_custom(name) => UpdateMode::Fixed,
+        _ => UpdateMode::PerBroker,
     }
 }
 
@@ -107,28 +108,28 @@ pub(super) fn update(name: &str) -> Update {
 /// prefixes is not: it is an unsupported config or a typo. Nor is a SASL mechanism config, which may hold a password.
 fn is_custom(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
-    KAFKAS_WORDS.binary_search(&first).is_err() && !name.contains(".sasl.")
+    KAFKA_CONFIG_PREFIXES.binary_search(&first).is_err() && !name.contains(".sasl.")
 }
 
 /// Validates a change of the effective broker configs from `current` to `updated`.
 ///
 /// # Errors
 /// Returns the error message for the client.
-pub(super) fn check_change(now: &BrokerValues<'_>, then: &BrokerValues<'_>) -> Result<(), String> {
-    broker_configs::check_retention(then)?;
-    broker_configs::check_addresses(then)?;
-    for name in THREADS {
-        let (now, then) = (now.number(name), then.number(name));
-        let why = match then {
-            _ if then == now => continue,
+pub(super) fn check_change(current: &BrokerValues<'_>, updated: &BrokerValues<'_>) -> Result<(), String> {
+    broker_configs::check_retention(updated)?;
+    broker_configs::check_addresses(updated)?;
+    for name in THREAD_COUNT_CONFIGS {
+        let (current, updated) = (current.number(name), updated.number(name));
+        let reason = match updated {
+            _ if updated == current => continue,
             ..1 => "value should be at least 1".to_owned(),
-            _ if then < now / 2 => format!("value should be at least half the current value {now}"),
-            _ if then > now * 2 => {
-                format!("value should not be greater than double the current value {now}")
+            _ if updated < current / 2 => format!("value should be at least half the current value {current}"),
+            _ if updated > current * 2 => {
+                format!("value should not be greater than double the current value {current}")
             }
             _ => continue,
         };
-        return Err(format!("Dynamic thread count update validation failed for {name}={then}, {why}"));
+        return Err(format!("Dynamic thread count update validation failed for {name}={updated}, {reason}"));
     }
     Ok(())
 }
@@ -139,9 +140,9 @@ mod tests {
 
     #[test]
     fn names_are_sorted_and_known() {
-        assert!(KAFKAS_WORDS.is_sorted());
-        for name in THREADS.iter().chain(OF_LISTENERS) {
-            assert_eq!(update(name), Update::Dynamic, "{name}");
+        assert!(KAFKA_CONFIG_PREFIXES.is_sorted());
+        for name in THREAD_COUNT_CONFIGS.iter().chain(CLUSTER_LEVEL_LISTENER_CONFIGS) {
+            assert_eq!(update_mode(name), UpdateMode::Dynamic, "{name}");
         }
     }
 }

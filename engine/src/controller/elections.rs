@@ -6,16 +6,16 @@ use std::collections::BTreeSet;
 
 use super::Context;
 use super::brokers::change_partitions;
+use super::partition_change::PartitionChange;
 use super::placement;
-use super::request::shown;
-use super::seats::Change;
-use crate::coordinator::Kind;
+use super::request::truncate_name;
+use crate::coordinator::CoordinatorKind;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of partitions moved to their preferred leader in one automatic rebalance.
-const PREFERRED_AT_ONCE: usize = 1_000;
+const MAX_PREFERRED_ELECTIONS: usize = 1_000;
 
 /// A requested reassignment of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,17 +52,20 @@ impl ElectionType {
 /// same partition is rejected.
 pub(super) async fn change_each<T>(
     context: &mut Context<'_>,
-    wishes: &[T],
-    decide: impl Fn(&MetadataImage, &T) -> Result<Option<MetadataRecord>, Refusal>,
-) -> Vec<Result<(), Refusal>> {
-    let (mut changed, mut results) = (BTreeSet::new(), Vec::with_capacity(wishes.len()));
-    for wish in wishes {
-        context.pace.spend(1).await;
-        results.push(decide(context.image, wish).and_then(|record| {
+    items: &[T],
+    decide: impl Fn(&MetadataImage, &T) -> Result<Option<MetadataRecord>, ApiError>,
+) -> Vec<Result<(), ApiError>> {
+    let (mut changed, mut results) = (BTreeSet::new(), Vec::with_capacity(items.len()));
+    for item in items {
+        context.yield_budget.spend(1).await;
+        results.push(decide(context.image, item).and_then(|record| {
             if let Some(MetadataRecord::Partition { topic_id, partition, .. }) = &record
                 && !changed.insert((*topic_id, *partition))
             {
-                return Err(Refusal::new(ErrorCode::InvalidRequest, "The partition appears more than once in the request."));
+                return Err(ApiError::new(
+                    ErrorCode::InvalidRequest,
+                    "The partition appears more than once in the request.",
+                ));
             }
             context.records.extend(record);
             Ok(())
@@ -73,12 +76,12 @@ pub(super) async fn change_each<T>(
 
 /// Moves leadership back to preferred leaders that are in sync (`auto.leader.rebalance.enable`).
 pub(super) async fn rebalance(context: &mut Context<'_>) {
-    let (image, mut left) = (context.image, PREFERRED_AT_ONCE);
+    let (image, mut left) = (context.image, MAX_PREFERRED_ELECTIONS);
     let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
         let preferred = state.replicas[0];
         let is_due = state.leader != preferred && state.isr.contains(&preferred) && !image.is_fenced(preferred);
         left = left.checked_sub(1).filter(|_| is_due)?;
-        Some(change().led_by(preferred))
+        Some(change().with_leader(preferred))
     });
     let changes = changes.await;
     context.records.extend(changes);
@@ -86,25 +89,25 @@ pub(super) async fn rebalance(context: &mut Context<'_>) {
 
 /// Runs unclean elections for leaderless partitions of topics that allow them (replication R22: only if no electable
 /// replica is unfenced). Also adds replicas to internal topics that were created with too few brokers.
-pub(super) async fn tend(context: &mut Context<'_>) {
+pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
     let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();
     for topic in image.topics.values() {
-        context.pace.spend(1).await;
+        context.yield_budget.spend(1).await;
         let allows_unclean = image.allows_unclean_election(topic, settings);
-        let kind = Kind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
-        let factor = kind.map_or(0, |kind| placement::internal_factor(image, settings, kind));
+        let kind = CoordinatorKind::ALL.into_iter().find(|kind| kind.topic() == topic.name);
+        let factor = kind.map_or(0, |kind| placement::internal_replication_factor(image, settings, kind));
         if !allows_unclean && topic.partitions.iter().all(|state| state.replicas.len() >= factor) {
             continue;
         }
         let changes = change_partitions(context, image, [topic], |id, state, change| {
             if state.leader == NO_LEADER {
                 let replica = state.replicas.iter().find(|replica| allows_unclean && unfenced.contains(replica))?;
-                return Some(change().led_uncleanly_by(*replica));
+                return Some(change().with_unclean_leader(*replica));
             }
-            let lacking = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;
-            let others = placement::round(&unfenced, id.partition as usize).filter(|id| !state.replicas.contains(id));
-            let target: Vec<i32> = state.replicas.iter().copied().chain(others.take(lacking)).collect();
+            let missing = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;
+            let others = placement::rotated(&unfenced, id.partition as usize).filter(|id| !state.replicas.contains(id));
+            let target: Vec<i32> = state.replicas.iter().copied().chain(others.take(missing)).collect();
             Some(change().reassigned_to(&target))
         });
         let changes = changes.await;
@@ -123,26 +126,26 @@ pub fn elect(
     kind: ElectionType,
     topic: &str,
     partition: i32,
-) -> Result<MetadataRecord, Refusal> {
-    let unknown = |what: String| Refusal::new(ErrorCode::UnknownTopicOrPartition, what);
-    let known = image.topic(topic).ok_or_else(|| unknown(format!("No such topic as {}", shown(topic))))?;
+) -> Result<MetadataRecord, ApiError> {
+    let unknown = |message: String| ApiError::new(ErrorCode::UnknownTopicOrPartition, message);
+    let known = image.topic(topic).ok_or_else(|| unknown(format!("No such topic as {}", truncate_name(topic))))?;
     let state = state_of(image, topic, partition)
         .ok_or_else(|| unknown(format!("No such partition as {topic}-{partition}")))?;
     let (preferred, unfenced) = (state.replicas[0], state.replicas.iter().find(|replica| !image.is_fenced(**replica)));
-    let change = Change::of(image, state, image.min_insync_replicas(known));
+    let change = PartitionChange::new(image, state, image.min_insync_replicas(known));
     let change = match kind {
         ElectionType::Preferred if state.leader == preferred => Err(ErrorCode::ElectionNotNeeded),
         ElectionType::Preferred if unfenced == Some(&preferred) && state.isr.contains(&preferred) => {
-            Ok(change.led_by(preferred))
+            Ok(change.with_leader(preferred))
         }
         ElectionType::Preferred => Err(ErrorCode::PreferredLeaderNotAvailable),
         // An unfenced ISR or ELR member would already have been elected.
         ElectionType::Unclean if state.leader != NO_LEADER => Err(ErrorCode::ElectionNotNeeded),
         ElectionType::Unclean => {
-            unfenced.map(|replica| change.led_uncleanly_by(*replica)).ok_or(ErrorCode::EligibleLeadersNotAvailable)
+            unfenced.map(|replica| change.with_unclean_leader(*replica)).ok_or(ErrorCode::EligibleLeadersNotAvailable)
         }
     };
-    let state = change.map_err(Refusal::plain)?.conclude().expect("electing a new leader changes the partition state");
+    let state = change.map_err(ApiError::plain)?.build().expect("electing a new leader changes the partition state");
     Ok(MetadataRecord::Partition { topic_id: known.id, partition, state })
 }
 
@@ -152,39 +155,40 @@ pub fn elect(
 /// Fails if the partition is unknown, the target replicas are invalid, or the reassignment cannot be cancelled.
 pub(super) fn reassign(
     image: &MetadataImage,
-    wish: &Reassignment,
+    reassignment: &Reassignment,
     may_change_factor: bool,
-) -> Result<Option<MetadataRecord>, Refusal> {
-    let Reassignment { topic, partition, replicas } = wish;
-    let unknown = |what: String| Refusal::new(ErrorCode::UnknownTopicOrPartition, what);
-    let known = image.topic(topic).ok_or_else(|| unknown(format!("Unable to find a topic named {}.", shown(topic))))?;
+) -> Result<Option<MetadataRecord>, ApiError> {
+    let Reassignment { topic, partition, replicas } = reassignment;
+    let unknown = |message: String| ApiError::new(ErrorCode::UnknownTopicOrPartition, message);
+    let known =
+        image.topic(topic).ok_or_else(|| unknown(format!("Unable to find a topic named {}.", truncate_name(topic))))?;
     let state = state_of(image, topic, *partition)
         .ok_or_else(|| unknown(format!("Unable to find partition {topic}:{partition}.")))?;
-    let change = Change::of(image, state, image.min_insync_replicas(known));
+    let change = PartitionChange::new(image, state, image.min_insync_replicas(known));
     let change = match replicas {
-        None if !state.is_being_reassigned() => return Err(Refusal::plain(ErrorCode::NoReassignmentInProgress)),
-        None if state.seats().all(|seat| state.adding.contains(&seat)) => {
-            let why = format!(
+        None if !state.is_being_reassigned() => return Err(ApiError::plain(ErrorCode::NoReassignmentInProgress)),
+        None if state.electable().all(|replica| state.adding.contains(&replica)) => {
+            let reason = format!(
                 "Unable to revert partition assignment for {topic}:{partition} because it would require an unclean leader election."
             );
-            return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
+            return Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason));
         }
-        None => change.not_reassigned(),
+        None => change.cancel_reassignment(),
         Some(replicas) => {
             check_replicas(image, replicas)?;
             let factor = state.replicas.len() - state.removing.len();
             if !may_change_factor && replicas.len() != factor {
-                let why = format!("The replication factor is changed from {factor} to {}", replicas.len());
-                return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
+                let reason = format!("The replication factor is changed from {factor} to {}", replicas.len());
+                return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
             }
             change.reassigned_to(replicas)
         }
     };
-    Ok(change.conclude().map(|state| MetadataRecord::Partition { topic_id: known.id, partition: *partition, state }))
+    Ok(change.build().map(|state| MetadataRecord::Partition { topic_id: known.id, partition: *partition, state }))
 }
 
-fn check_replicas(image: &MetadataImage, replicas: &[i32]) -> Result<(), Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
+fn check_replicas(image: &MetadataImage, replicas: &[i32]) -> Result<(), ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason));
     if replicas.is_empty() {
         return invalid("The manual partition assignment includes an empty replica list.".to_owned());
     }

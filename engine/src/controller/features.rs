@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::Context;
-use super::request::shown;
+use super::request::truncate_name;
 use crate::metadata::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS};
 use crate::metadata::features::{
     ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, STREAMS_VERSION, find, level,
@@ -13,7 +13,7 @@ use crate::metadata::features::{
 use crate::metadata::image::MetadataImage;
 use crate::metadata::min_isr::MIN_ISR_VERSION;
 use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// A requested change of a feature's finalized level.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,16 +35,16 @@ pub(super) async fn update(
     context: &mut Context<'_>,
     updates: &[FeatureUpdate],
     validate_only: bool,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let mut records = Vec::new();
     let mut named = BTreeSet::new();
     for update in updates {
-        context.pace.spend(1).await;
+        context.yield_budget.spend(1).await;
         let current = level(context.image, &update.name);
         check(update, current, context.settings.node_id)?;
         check_nodes(update, context.image)?;
         if !named.insert(&update.name) {
-            return Err(Refusal::new(ErrorCode::InvalidRequest, "Each feature must appear at most once."));
+            return Err(ApiError::new(ErrorCode::InvalidRequest, "Each feature must appear at most once."));
         }
         if update.level != current {
             records.push(MetadataRecord::Feature { name: update.name.clone(), level: update.level });
@@ -78,7 +78,7 @@ pub(super) fn enable_min_isr_version() -> MetadataRecord {
 /// A cluster-level value of 1 is removed: bootstrap used to write it, and it would hide static values and the default.
 /// Topic overrides stay, because those written at topic creation look the same as an operator's.
 pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
-    let supports = |id: &i32| image.profiles.get(id).is_some_and(|profile| profile.supports(MIN_ISR_VERSION, 1));
+    let supports = |id: &i32| image.node_infos.get(id).is_some_and(|node_info| node_info.supports(MIN_ISR_VERSION, 1));
     let all_support = || image.voters.is_empty() || image.brokers.keys().chain(image.voters.keys()).all(supports);
     if !image.has_legacy_min_isr() || !all_support() {
         return Vec::new();
@@ -101,11 +101,11 @@ pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
     records
 }
 
-fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), Refusal> {
+fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), ApiError> {
     let FeatureUpdate { name, level, upgrade_type } = update;
-    let invalid = |why: &str| {
-        let why = format!("Invalid update version {level} for feature {}. {why}", shown(name));
-        Err(Refusal::new(ErrorCode::InvalidUpdateVersion, why))
+    let invalid = |reason: &str| {
+        let reason = format!("Invalid update version {level} for feature {}. {reason}", truncate_name(name));
+        Err(ApiError::new(ErrorCode::InvalidUpdateVersion, reason))
     };
     if name == STREAMS_VERSION && *level == 0 {
         return Ok(());
@@ -134,7 +134,7 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), Refus
             return invalid("Can't downgrade the version of this feature.");
         }
         if name == METADATA_VERSION && METADATA_CHANGES.iter().any(|changed| (level + 1..=current).contains(changed)) {
-            return Err(downgrade_of_metadata(*level, *upgrade_type));
+            return Err(metadata_downgrade_error(*level, *upgrade_type));
         }
     }
     if *level > current && *upgrade_type != UPGRADE {
@@ -144,29 +144,29 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), Refus
 }
 
 /// Checks that every node supports the level. Stopped nodes count too, because they could not rejoin otherwise.
-fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &MetadataImage) -> Result<(), Refusal> {
-    let Some((id, profile)) = image.profiles.iter().find(|(_, profile)| !profile.supports(name, *level)) else {
+fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &MetadataImage) -> Result<(), ApiError> {
+    let Some((id, node_info)) = image.node_infos.iter().find(|(_, node_info)| !node_info.supports(name, *level)) else {
         return Ok(());
     };
     let role = if image.brokers.contains_key(id) { "Broker" } else { "Controller" };
-    let supports = match profile.features.get(name) {
+    let supports = match node_info.features.get(name) {
         Some(levels) => format!("only supports versions {}-{}", levels.start(), levels.end()),
         None => "does not support this feature.".to_owned(),
     };
-    let why = format!("Invalid update version {level} for feature {name}. {role} {id} {supports}");
-    Err(Refusal::new(ErrorCode::InvalidUpdateVersion, why))
+    let reason = format!("Invalid update version {level} for feature {name}. {role} {id} {supports}");
+    Err(ApiError::new(ErrorCode::InvalidUpdateVersion, reason))
 }
 
 /// The `metadata.version` levels that changed the metadata format (Kafka's `MetadataVersion.didMetadataChange`).
 const METADATA_CHANGES: &[i16] = &[7, 8, 11, 13, 14, 15, 17, 23];
 
 /// Returns the error for a `metadata.version` downgrade that could lose records of a newer format.
-fn downgrade_of_metadata(level: i16, upgrade_type: i8) -> Refusal {
-    let why = match upgrade_type {
+fn metadata_downgrade_error(level: i16, upgrade_type: i8) -> ApiError {
+    let reason = match upgrade_type {
         UNSAFE_DOWNGRADE => "Unsafe metadata downgrade is not supported in this version.",
         _ => "Refusing to perform the requested downgrade because it might delete metadata information.",
     };
-    Refusal::new(ErrorCode::InvalidUpdateVersion, format!("Invalid metadata.version {level}. {why}"))
+    ApiError::new(ErrorCode::InvalidUpdateVersion, format!("Invalid metadata.version {level}. {reason}"))
 }
 
 #[cfg(test)]
@@ -174,14 +174,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_supported_is_finalised() {
+    fn only_supported_levels_are_finalized() {
         let check = |name: &str, level, upgrade_type, current| {
             check(&FeatureUpdate { name: name.to_owned(), level, upgrade_type }, current, 1)
         };
         assert_eq!(check(METADATA_VERSION, 27, UPGRADE, 27), Ok(()));
         assert_eq!(check(METADATA_VERSION, 27, UPGRADE, 26), Ok(()));
         for level in 23..27 {
-            assert_eq!(check(METADATA_VERSION, level, SAFE_DOWNGRADE, 27), Ok(()), "a downgrade to level 23 or higher loses no metadata");
+            assert_eq!(
+                check(METADATA_VERSION, level, SAFE_DOWNGRADE, 27),
+                Ok(()),
+                "a downgrade to level 23 or higher loses no metadata"
+            );
         }
         assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 1), Ok(()));
         assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 0), Ok(()), "a cluster at level 0 can upgrade");
@@ -207,8 +211,8 @@ mod tests {
             (STREAMS_VERSION, 1, UPGRADE),
         ] {
             let current = find(name).map_or(0, |feature| feature.initial);
-            let refused = check(name, level, upgrade_type, current).expect_err("an unsupported update is rejected");
-            assert_eq!(refused.error, ErrorCode::InvalidUpdateVersion, "{name} {level}");
+            let rejected = check(name, level, upgrade_type, current).expect_err("an unsupported update is rejected");
+            assert_eq!(rejected.error, ErrorCode::InvalidUpdateVersion, "{name} {level}");
         }
     }
 }

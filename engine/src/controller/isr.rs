@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::Context;
 use super::brokers::change_partitions;
-use super::seats::{Change, is_pending};
+use super::partition_change::{PartitionChange, has_pending_removal};
 use crate::log::PartitionId;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::partitions::{IsrChange, PartitionState};
@@ -22,8 +22,8 @@ pub(super) async fn alter(
     let mut changed = BTreeSet::new();
     let mut results = Vec::with_capacity(changes.len());
     for (id, change) in changes {
-        context.pace.spend(1).await;
-        let state = decide(context.image, *id, change);
+        context.yield_budget.spend(1).await;
+        let state = next_state(context.image, *id, change);
         // A second change to the same partition has a stale partition epoch.
         let state = state.and_then(|state| changed.insert(*id).then_some(state).ok_or(ErrorCode::InvalidUpdateVersion));
         let (topic_id, partition) = (id.topic_id, id.partition);
@@ -32,12 +32,12 @@ pub(super) async fn alter(
     results
 }
 
-fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<PartitionState, ErrorCode> {
+fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<PartitionState, ErrorCode> {
     let topic = image.topics.get(&id.topic_id).ok_or(ErrorCode::UnknownTopicId)?;
     let state = usize::try_from(id.partition).ok().and_then(|index| topic.partitions.get(index));
     let state = state.ok_or(ErrorCode::UnknownTopicOrPartition)?;
-    let is_asked_for = |replica: &i32| change.isr.iter().any(|(member, _)| member == replica);
-    let isr: Vec<i32> = state.replicas.iter().copied().filter(is_asked_for).collect();
+    let is_requested = |replica: &i32| change.isr.iter().any(|(member, _)| member == replica);
+    let isr: Vec<i32> = state.replicas.iter().copied().filter(is_requested).collect();
     let is_eligible = |(member, incarnation): &(i32, Uuid)| {
         let mut is_same = image.incarnation(*member) == Some(*incarnation);
         if planted!(AlterWithoutIncarnation) {
@@ -45,11 +45,11 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
         }
         state.isr.contains(member) || (is_same && !image.is_fenced(*member))
     };
-    let mut has_pending_fence = is_pending(image, state);
+    let mut has_pending_fence = has_pending_removal(image, state);
     if planted!(AlterWhilePending) {
         has_pending_fence = false;
     }
-    let refusals = [
+    let checks = [
         (change.leader_epoch > state.leader_epoch, ErrorCode::NotController),
         (change.partition_epoch > state.partition_epoch, ErrorCode::NotController),
         (change.leader_epoch < state.leader_epoch, ErrorCode::FencedLeaderEpoch),
@@ -61,22 +61,22 @@ fn decide(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Result<
         (has_pending_fence, ErrorCode::OperationNotAttempted),
         (!change.isr.iter().all(is_eligible), ErrorCode::IneligibleReplica),
     ];
-    if let Some((_, error)) = refusals.into_iter().find(|(applies, _)| *applies) {
+    if let Some((_, error)) = checks.into_iter().find(|(applies, _)| *applies) {
         return Err(error);
     }
-    let next = Change::of(image, state, image.min_insync_replicas(topic));
+    let next = PartitionChange::new(image, state, image.min_insync_replicas(topic));
     let next = match change.successor() {
-        Some(member) if state.isr.contains(&member) && !image.is_fenced(member) => next.led_by(member),
+        Some(member) if state.isr.contains(&member) && !image.is_fenced(member) => next.with_leader(member),
         Some(_) => return Err(ErrorCode::IneligibleReplica),
         None => next.with_isr(isr),
     };
-    Ok(next.conclude().expect("an accepted ISR change bumps the partition epoch"))
+    Ok(next.build().expect("an accepted ISR change bumps the partition epoch"))
 }
 
 /// Returns the partition records that recompute the ELR when the records in `context` change `min.insync.replicas`.
 /// `after` is the image with those records applied. Both sets must go into one log entry: a lower minimum lets the
 /// leader commit records that ELR members do not have.
-pub(super) async fn follow_min(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
+pub(super) async fn update_elr_for_min_isr(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
     let mut topics = BTreeSet::new();
     for record in &context.records {
         if let MetadataRecord::TopicConfig { topic_id, name, .. } = record

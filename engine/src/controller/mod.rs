@@ -12,13 +12,13 @@ mod dynamic_configs;
 pub mod elections;
 pub mod features;
 mod isr;
+pub mod node_info;
+mod partition_change;
 pub(crate) mod placement;
 pub(crate) mod producer_ids;
-pub mod profiles;
 pub mod quotas;
 pub mod request;
 pub mod scram;
-mod seats;
 pub mod sessions;
 mod tokens;
 pub mod topics;
@@ -32,10 +32,10 @@ pub use request::{
     NewTopic, NewTopicState, ProducerIds, Setting, TopicName,
 };
 
-use crate::io::Pace;
+use crate::io::YieldBudget;
 use crate::metadata::image::ApplyError;
 use crate::metadata::{MetadataImage, MetadataRecord, Settings, is_internal};
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The inputs for handling one controller request, and the records produced so far.
 pub(crate) struct Context<'a> {
@@ -43,16 +43,16 @@ pub(crate) struct Context<'a> {
     settings: &'a Settings,
     /// The ids of the registered brokers, sorted.
     brokers: Vec<i32>,
-    most: Bounds,
+    limits: MetadataLimits,
     random: &'a mut dyn FnMut() -> u64,
     records: Vec<MetadataRecord>,
     /// Lets very large requests yield to the other tasks on the core.
-    pace: &'a Pace,
+    yield_budget: &'a YieldBudget,
 }
 
 /// Limits on the size of the cluster metadata, derived from the available memory.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct MetadataLimits {
     /// Maximum total number of partitions, including those of internal topics.
     pub partitions: usize,
     /// Maximum memory for configs, ACLs, quotas and credentials; see [`MetadataImage::setting_bytes`].
@@ -74,19 +74,19 @@ pub struct Decision {
 pub struct Controller {
     image: Arc<MetadataImage>,
     settings: Arc<Settings>,
-    most: Bounds,
+    limits: MetadataLimits,
 }
 
 impl Controller {
     /// Creates a controller with an empty image and no size limits.
     pub fn new(settings: Arc<Settings>) -> Controller {
-        let most = Bounds { partitions: usize::MAX, setting_bytes: usize::MAX };
-        Controller { image: Arc::default(), settings, most }
+        let limits = MetadataLimits { partitions: usize::MAX, setting_bytes: usize::MAX };
+        Controller { image: Arc::default(), settings, limits }
     }
 
     /// Sets the metadata size limits for later requests.
-    pub(crate) fn bound(&mut self, most: Bounds) {
-        self.most = most;
+    pub(crate) fn set_limits(&mut self, limits: MetadataLimits) {
+        self.limits = limits;
     }
 
     /// Returns the node's startup settings.
@@ -95,7 +95,7 @@ impl Controller {
     }
 
     /// Returns a controller with the same settings and limits and an empty image.
-    pub(crate) fn blank(&self) -> Controller {
+    pub(crate) fn with_empty_image(&self) -> Controller {
         Controller { image: Arc::default(), ..self.clone() }
     }
 
@@ -105,8 +105,13 @@ impl Controller {
     }
 
     /// Handles a request against the latest image, without modifying `self`.
-    pub async fn handle(&self, request: &ControllerRequest, random: &mut dyn FnMut() -> u64, pace: &Pace) -> Decision {
-        let mut context = self.context(random, pace);
+    pub async fn handle(
+        &self,
+        request: &ControllerRequest,
+        random: &mut dyn FnMut() -> u64,
+        yield_budget: &YieldBudget,
+    ) -> Decision {
+        let mut context = self.context(random, yield_budget);
         let reply = match request {
             ControllerRequest::CreateTopics { topics, validate_only } => {
                 ControllerReply::CreateTopics(topics::create(&mut context, topics, *validate_only).await)
@@ -147,16 +152,17 @@ impl Controller {
                     |image: &_, (topic, index): &(String, i32)| elections::elect(image, *kind, topic, *index).map(Some);
                 ControllerReply::Partitions(elections::change_each(&mut context, partitions, elect).await)
             }
-            ControllerRequest::Reassign { wishes, may_change_factor } => {
-                let reassign = |image: &_, wish: &_| elections::reassign(image, wish, *may_change_factor);
-                ControllerReply::Partitions(elections::change_each(&mut context, wishes, reassign).await)
+            ControllerRequest::Reassign { reassignments, may_change_factor } => {
+                let reassign =
+                    |image: &_, reassignment: &_| elections::reassign(image, reassignment, *may_change_factor);
+                ControllerReply::Partitions(elections::change_each(&mut context, reassignments, reassign).await)
             }
-            ControllerRequest::Rebalance => {
+            ControllerRequest::RebalanceLeaders => {
                 elections::rebalance(&mut context).await;
                 ControllerReply::Done(Ok(()))
             }
-            ControllerRequest::Tend => {
-                elections::tend(&mut context).await;
+            ControllerRequest::MaintainPartitions => {
+                elections::maintain_partitions(&mut context).await;
                 ControllerReply::Done(Ok(()))
             }
             ControllerRequest::UnregisterBroker(id) => {
@@ -166,8 +172,8 @@ impl Controller {
             ControllerRequest::RemoveVoter(id, directory_id) => {
                 ControllerReply::Done(voters::remove(&mut context, *id, *directory_id))
             }
-            ControllerRequest::Introduce(introduction) => {
-                profiles::introduce(&mut context, introduction);
+            ControllerRequest::AnnounceNode(introduction) => {
+                node_info::announce(&mut context, introduction);
                 ControllerReply::Done(Ok(()))
             }
             // In a cluster, the quorum driver supplies the actual state.
@@ -184,37 +190,37 @@ impl Controller {
             ControllerRequest::AlterUserScramCredentials(alterations) => {
                 ControllerReply::AlterUserScramCredentials(scram::alter(&mut context, alterations).await)
             }
-            ControllerRequest::BeginScram { secret, first } => {
-                ControllerReply::Done(scram::begin(&mut context, secret, first).await)
+            ControllerRequest::InitScram { secret, first } => {
+                ControllerReply::Done(scram::init(&mut context, secret, first).await)
             }
             ControllerRequest::CreateDelegationToken(id, token) => {
                 ControllerReply::Done(tokens::create(&mut context, id, token).await)
             }
-            ControllerRequest::EndDelegationToken { id, expiry_ms, now_ms } => {
-                let record = tokens::end(&context.image.tokens, id, *expiry_ms, *now_ms);
+            ControllerRequest::SetDelegationTokenExpiry { id, expiry_ms, now_ms } => {
+                let record = tokens::set_expiry(&context.image.tokens, id, *expiry_ms, *now_ms);
                 ControllerReply::Done(record.map(|record| context.records.push(record)))
             }
             ControllerRequest::UpdateFeatures { updates, validate_only } => {
                 ControllerReply::UpdateFeatures(features::update(&mut context, updates, *validate_only).await)
             }
         };
-        let mut after = self.with(&context.records);
+        let mut after = self.with_records(&context.records);
         // The upgrade accompanies the change that makes it possible, so that read-only requests write nothing.
         if !context.records.is_empty() {
             let upgrade = features::upgrade_min_isr(&after.image);
-            after = after.with(&upgrade);
+            after = after.with_records(&upgrade);
             context.records.extend(upgrade);
         }
-        let following = isr::follow_min(&context, &after.image).await;
-        let after = after.with(&following);
-        context.records.extend(following);
+        let elr_records = isr::update_elr_for_min_isr(&context, &after.image).await;
+        let after = after.with_records(&elr_records);
+        context.records.extend(elr_records);
         let records = context.records;
-        match self.has_memory_for(request, &after) || makes_internal(&records) {
+        match self.has_memory_for(request, &after) || creates_internal_topic(&records) {
             true => Decision { records, reply, after },
             false => {
-                let why = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, \
+                let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, \
                      or increase --memory.";
-                let reply = request.refused(&Refusal::new(ErrorCode::PolicyViolation, why));
+                let reply = request.rejected(&ApiError::new(ErrorCode::PolicyViolation, reason));
                 Decision { records: Vec::new(), reply, after: self.clone() }
             }
         }
@@ -225,17 +231,15 @@ impl Controller {
     /// denied access.
     fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
         use ControllerRequest as R;
-        let kept = match request {
-            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::BeginScram { .. } => {
-                0
-            }
-            _ => self.most.setting_bytes / 4,
+        let reserved = match request {
+            R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::InitScram { .. } => 0,
+            _ => self.limits.setting_bytes / 4,
         };
-        after.image.setting_bytes <= (self.most.setting_bytes - kept).max(self.image.setting_bytes)
+        after.image.setting_bytes <= (self.limits.setting_bytes - reserved).max(self.image.setting_bytes)
     }
 
     /// Returns a copy with `records` applied. The image offset stays, because the records are not in the log yet.
-    pub(crate) fn with(&self, records: &[MetadataRecord]) -> Controller {
+    pub(crate) fn with_records(&self, records: &[MetadataRecord]) -> Controller {
         let mut after = self.clone();
         if !records.is_empty() {
             after.apply(records, self.image.offset).expect("the controller's records apply to its own image");
@@ -244,7 +248,7 @@ impl Controller {
     }
 
     /// Returns the records that initialize a new cluster, or none if the cluster already has an id.
-    pub(crate) fn found(&self, cluster_id: impl FnOnce() -> Uuid) -> Vec<MetadataRecord> {
+    pub(crate) fn bootstrap_records(&self, cluster_id: impl FnOnce() -> Uuid) -> Vec<MetadataRecord> {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
@@ -263,16 +267,16 @@ impl Controller {
         Ok(())
     }
 
-    fn context<'a>(&'a self, random: &'a mut dyn FnMut() -> u64, pace: &'a Pace) -> Context<'a> {
+    fn context<'a>(&'a self, random: &'a mut dyn FnMut() -> u64, yield_budget: &'a YieldBudget) -> Context<'a> {
         let (image, settings) = (&self.image, &self.settings);
         let brokers = image.brokers.keys().copied().collect();
-        Context { image, settings, brokers, most: self.most, random, records: Vec::new(), pace }
+        Context { image, settings, brokers, limits: self.limits, random, records: Vec::new(), yield_budget }
     }
 }
 
 /// Returns true if the records create an internal topic. These are exempt from the memory limit, because groups and
 /// transactions depend on them.
-fn makes_internal(records: &[MetadataRecord]) -> bool {
+fn creates_internal_topic(records: &[MetadataRecord]) -> bool {
     records.iter().any(|record| matches!(record, MetadataRecord::Topic { name, .. } if is_internal(name)))
 }
 

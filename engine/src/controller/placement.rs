@@ -8,40 +8,41 @@ use std::collections::BTreeMap;
 use super::Context;
 use super::request::NewTopic;
 use super::topics::MAX_PARTITIONS_PER_REQUEST;
-use crate::coordinator::Kind;
+use crate::coordinator::CoordinatorKind;
 use crate::metadata::{MetadataImage, Settings};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// Returns the replicas of each partition of a new topic, leader first. There is at least one partition, and each has
 /// at least one replica.
-pub(super) fn of_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Refusal> {
+pub(super) fn place_new_topic(context: &mut Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, ApiError> {
     if !topic.assignments.is_empty() {
-        return assigned(context, topic);
+        return manual_assignment(context, topic);
     }
     let broker = context.image.broker_values(context.settings);
     let replication_factor = match i64::from(topic.replication_factor) {
         -1 => broker.number("default.replication.factor"),
         factor => factor,
     };
-    let partitions = topic.wanted_partitions(broker.number("num.partitions"));
+    let partitions = topic.requested_partitions(broker.number("num.partitions"));
     if replication_factor < 1 {
-        let why = "Replication factor must be larger than 0, or -1 to use the default value.";
-        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
+        let reason = "Replication factor must be larger than 0, or -1 to use the default value.";
+        return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
     }
     if partitions < 1 {
-        let why = "Number of partitions was set to an invalid non-positive value.";
-        return Err(Refusal::new(ErrorCode::InvalidPartitions, why));
+        let reason = "Number of partitions was set to an invalid non-positive value.";
+        return Err(ApiError::new(ErrorCode::InvalidPartitions, reason));
     }
     let brokers = context.brokers.len();
     if replication_factor > i64::try_from(brokers).expect("the broker count fits in an i64") {
-        let why = format!(
+        let reason = format!(
             "Unable to replicate the partition {replication_factor} time(s): The target replication factor of \
              {replication_factor} cannot be reached because only {brokers} broker(s) are registered."
         );
-        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
+        return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
     }
     // Place at most one partition beyond the limit. That is enough for the caller to reject the request.
-    let partitions = usize::try_from(partitions).expect("the partition count is positive").min(MAX_PARTITIONS_PER_REQUEST + 1);
+    let partitions =
+        usize::try_from(partitions).expect("the partition count is positive").min(MAX_PARTITIONS_PER_REQUEST + 1);
     place(context, partitions, usize::try_from(replication_factor).expect("the replication factor is positive"))
 }
 
@@ -51,42 +52,42 @@ pub(super) fn place(
     context: &mut Context<'_>,
     partitions: usize,
     replication_factor: usize,
-) -> Result<Vec<Vec<i32>>, Refusal> {
+) -> Result<Vec<Vec<i32>>, ApiError> {
     let (fenced, unfenced): (Vec<i32>, Vec<i32>) = context.brokers.iter().partition(|id| context.image.is_fenced(**id));
     if unfenced.is_empty() {
-        let why = format!(
+        let reason = format!(
             "Unable to replicate the partition {replication_factor} time(s): All brokers are currently fenced."
         );
-        return Err(Refusal::new(ErrorCode::InvalidReplicationFactor, why));
+        return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
     }
     let start = (context.random)() as usize % context.brokers.len();
-    let unfenced = across_racks(context.image, &unfenced);
-    let replicas = |turn| {
-        let mut replicas = stripe(context.image, &unfenced, turn, replication_factor);
-        replicas.extend(round(&fenced, turn).take(replication_factor - replicas.len()));
+    let unfenced = interleave_racks(context.image, &unfenced);
+    let replicas = |position| {
+        let mut replicas = stripe(context.image, &unfenced, position, replication_factor);
+        replicas.extend(rotated(&fenced, position).take(replication_factor - replicas.len()));
         replicas
     };
     Ok((start..start + partitions).map(replicas).collect())
 }
 
 /// Orders brokers so that racks alternate: the first broker of each rack, then the second of each, and so on.
-fn across_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
+fn interleave_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
     let mut seen: BTreeMap<_, usize> = BTreeMap::new();
-    let place = |id: &i32| {
+    let sort_key = |id: &i32| {
         let rack = &image.brokers[id].rack;
         (*seen.entry(rack).and_modify(|before| *before += 1).or_default(), rack, *id)
     };
-    let mut places: Vec<_> = brokers.iter().map(place).collect();
-    places.sort_unstable();
-    places.into_iter().map(|(.., id)| id).collect()
+    let mut keys: Vec<_> = brokers.iter().map(sort_key).collect();
+    keys.sort_unstable();
+    keys.into_iter().map(|(.., id)| id).collect()
 }
 
 /// Picks up to `count` replicas for the partition at `position`. Both the leader and its followers rotate, so that a
 /// failed broker's load spreads over all others.
-fn stripe(image: &MetadataImage, brokers: &[i32], turn: usize, count: usize) -> Vec<i32> {
-    let mut others: Vec<i32> = round(brokers, turn).collect();
+fn stripe(image: &MetadataImage, brokers: &[i32], position: usize, count: usize) -> Vec<i32> {
+    let mut others: Vec<i32> = rotated(brokers, position).collect();
     let mut replicas = vec![others.remove(0)];
-    let shift = (turn / brokers.len()).checked_rem(others.len()).unwrap_or(0);
+    let shift = (position / brokers.len()).checked_rem(others.len()).unwrap_or(0);
     others.rotate_left(shift);
     while replicas.len() < count && !others.is_empty() {
         let rack = |id: &i32| &image.brokers[id].rack;
@@ -98,24 +99,24 @@ fn stripe(image: &MetadataImage, brokers: &[i32], turn: usize, count: usize) -> 
 }
 
 /// Iterates over all `brokers`, starting at index `first` and wrapping around.
-pub(super) fn round(brokers: &[i32], first: usize) -> impl Iterator<Item = i32> {
+pub(super) fn rotated(brokers: &[i32], first: usize) -> impl Iterator<Item = i32> {
     (first..first + brokers.len()).map(|n| brokers[n % brokers.len()])
 }
 
 /// Returns the replication factor of an internal topic: the configured value, capped at the number of brokers.
-pub(crate) fn internal_factor(image: &MetadataImage, settings: &Settings, kind: Kind) -> usize {
+pub(crate) fn internal_replication_factor(image: &MetadataImage, settings: &Settings, kind: CoordinatorKind) -> usize {
     let name = match kind {
-        Kind::Group => "offsets.topic.replication.factor",
-        Kind::Transaction => "transaction.state.log.replication.factor",
-        Kind::Share => "share.coordinator.state.topic.replication.factor",
+        CoordinatorKind::Group => "offsets.topic.replication.factor",
+        CoordinatorKind::Transaction => "transaction.state.log.replication.factor",
+        CoordinatorKind::Share => "share.coordinator.state.topic.replication.factor",
     };
     (image.broker_values(settings).number(name) as usize).min(image.brokers.len()).max(1)
 }
 
-fn assigned(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Refusal> {
-    let must_be_unset = |what: &str| {
-        let why = format!("A manual partition assignment was specified, but {what} was not set to -1.");
-        Err(Refusal::new(ErrorCode::InvalidRequest, why))
+fn manual_assignment(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, ApiError> {
+    let must_be_unset = |field: &str| {
+        let reason = format!("A manual partition assignment was specified, but {field} was not set to -1.");
+        Err(ApiError::new(ErrorCode::InvalidRequest, reason))
     };
     if topic.replication_factor != -1 {
         return must_be_unset("replication factor");
@@ -123,7 +124,7 @@ fn assigned(context: &Context<'_>, topic: &NewTopic) -> Result<Vec<Vec<i32>>, Re
     if topic.partitions != -1 {
         return must_be_unset("numPartitions");
     }
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason));
     let mut assignments = topic.assignments.clone();
     assignments.sort_by_key(|(partition, _)| *partition);
     let mut replication_factor = None;
@@ -145,8 +146,8 @@ pub(super) fn check_assignment(
     context: &Context<'_>,
     replicas: &[i32],
     replication_factor: Option<usize>,
-) -> Result<(), Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
+) -> Result<(), ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason));
     if replicas.is_empty() {
         return invalid("The manual partition assignment includes an empty replica list.".to_owned());
     }

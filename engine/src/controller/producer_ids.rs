@@ -5,16 +5,16 @@
 use super::Context;
 use super::request::ProducerIds;
 use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of producer ids that one request can allocate.
 pub(crate) const MAX_BLOCK: i32 = 1_000_000;
 
-pub(super) fn allocate(context: &mut Context<'_>, count: i32) -> Result<ProducerIds, Refusal> {
+pub(super) fn allocate(context: &mut Context<'_>, count: i32) -> Result<ProducerIds, ApiError> {
     let count = count.clamp(1, MAX_BLOCK);
     let first = context.image.next_producer_id;
     let Some(next) = first.checked_add(i64::from(count)) else {
-        return Err(Refusal::new(ErrorCode::UnknownServerError, "The producer id space is exhausted."));
+        return Err(ApiError::new(ErrorCode::UnknownServerError, "The producer id space is exhausted."));
     };
     context.records.push(MetadataRecord::ProducerIds { next });
     Ok(ProducerIds { first, count })

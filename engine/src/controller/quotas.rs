@@ -11,7 +11,7 @@ use crate::metadata::quotas::{
     REQUEST_PERCENTAGE, address,
 };
 use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// A change of one entity's quotas.
 #[derive(Debug, Clone, PartialEq)]
@@ -27,14 +27,14 @@ pub(super) async fn alter(
     context: &mut Context<'_>,
     alterations: &[QuotaAlteration],
     validate_only: bool,
-) -> Vec<Result<(), Refusal>> {
+) -> Vec<Result<(), ApiError>> {
     let mut seen = BTreeSet::new();
     let mut results = Vec::with_capacity(alterations.len());
     for alteration in alterations {
-        context.pace.spend(1 + alteration.values.len()).await;
+        context.yield_budget.spend(1 + alteration.values.len()).await;
         let checked = check(alteration).and_then(|entity| match seen.insert(entity.clone()) {
             true => Ok(entity),
-            false => Err(Refusal::new(ErrorCode::InvalidRequest, "Each entity must appear at most once.")),
+            false => Err(ApiError::new(ErrorCode::InvalidRequest, "Each entity must appear at most once.")),
         });
         let result = checked.map(|entity| {
             let current = context.image.quotas.get(&entity);
@@ -54,8 +54,8 @@ pub(super) async fn alter(
     results
 }
 
-fn check(alteration: &QuotaAlteration) -> Result<Entity, Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+fn check(alteration: &QuotaAlteration) -> Result<Entity, ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     let mut entity = Entity::new();
     for (name, value) in &alteration.entity {
         let Some(kind) = EntityType::from_name(name) else {
@@ -73,8 +73,8 @@ fn check(alteration: &QuotaAlteration) -> Result<Entity, Refusal> {
     }
     if let Some(ip) = entity.get(&EntityType::Ip) {
         if entity.len() > 1 {
-            let why = "Invalid quota entity combination, IP entity should not be combined with User or ClientId";
-            return invalid(why.to_owned());
+            let reason = "Invalid quota entity combination, IP entity should not be combined with User or ClientId";
+            return invalid(reason.to_owned());
         }
         if let Some(ip) = ip.as_ref().filter(|ip| address(ip).is_none()) {
             return invalid(format!("{ip} is not a valid IP or resolvable host."));
@@ -90,10 +90,10 @@ fn check(alteration: &QuotaAlteration) -> Result<Entity, Refusal> {
     Ok(entity)
 }
 
-fn check_value(entity: &Entity, key: &str, value: Option<f64>) -> Result<(), Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+fn check_value(entity: &Entity, key: &str, value: Option<f64>) -> Result<(), ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     let is_ip = entity.contains_key(&EntityType::Ip);
-    let whole = match key {
+    let integer_type = match key {
         PRODUCER_BYTE_RATE | CONSUMER_BYTE_RATE if !is_ip => Some(("a LONG", i64::MAX as f64)),
         REQUEST_PERCENTAGE | CONTROLLER_MUTATION_RATE if !is_ip => None,
         CONNECTION_CREATION_RATE if is_ip => Some(("an INT", f64::from(i32::MAX))),
@@ -103,24 +103,24 @@ fn check_value(entity: &Entity, key: &str, value: Option<f64>) -> Result<(), Ref
     if value <= 0.0 {
         return invalid(format!("Quota {key} must be greater than 0"));
     }
-    match whole {
-        Some((kind, most)) if value > most => invalid(format!("Proposed value for {key} is too large for {kind}.")),
+    match integer_type {
+        Some((kind, max)) if value > max => invalid(format!("Proposed value for {key} is too large for {kind}.")),
         // Kafka accepts NaN, which no rate ever exceeds. Reject it instead.
         _ if !value.is_finite() => invalid(format!("Quota {key} must be a finite number")),
-        Some(_) if value.fract() > WHOLE_NUMBER_SLACK => invalid(format!("{key} cannot be a fractional value.")),
+        Some(_) if value.fract() > INTEGER_TOLERANCE => invalid(format!("{key} cannot be a fractional value.")),
         _ => Ok(()),
     }
 }
 
 /// The fractional part tolerated in an integer quota, because tools compute with doubles.
-const WHOLE_NUMBER_SLACK: f64 = 1e-6;
+const INTEGER_TOLERANCE: f64 = 1e-6;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_quotas_are_rejected() {
         let alteration = |entity: &[(&str, Option<&str>)], key: &str, value: f64| QuotaAlteration {
             entity: entity.iter().map(|(kind, name)| ((*kind).to_owned(), name.map(str::to_owned))).collect(),
             values: vec![(key.to_owned(), Some(value))],
@@ -143,8 +143,8 @@ mod tests {
             (&[("planet", None)], PRODUCER_BYTE_RATE, 1.0),
             (&[], PRODUCER_BYTE_RATE, 1.0),
         ] {
-            let refused = check(&alteration(entity, key, value)).expect_err("an invalid quota is rejected");
-            assert_eq!(refused.error, ErrorCode::InvalidRequest);
+            let rejected = check(&alteration(entity, key, value)).expect_err("an invalid quota is rejected");
+            assert_eq!(rejected.error, ErrorCode::InvalidRequest);
         }
         for key in [PRODUCER_BYTE_RATE, CONSUMER_BYTE_RATE, REQUEST_PERCENTAGE, CONTROLLER_MUTATION_RATE] {
             check(&alteration(user, key, 0.0)).expect_err("a quota of 0 is rejected");

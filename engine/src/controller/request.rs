@@ -9,7 +9,7 @@ use super::brokers::{Fencing, Registration};
 use super::describe::ConfigEntry;
 use super::elections::{ElectionType, Reassignment};
 use super::features::FeatureUpdate;
-use super::profiles::Introduction;
+use super::node_info::NodeAnnouncement;
 use super::quotas::QuotaAlteration;
 use super::scram::ScramAlteration;
 use super::voters::QuorumState;
@@ -19,7 +19,7 @@ use crate::metadata::brokers::{Broker, Voter};
 use crate::metadata::partitions::IsrChange;
 use crate::metadata::scram::Secret;
 use crate::metadata::tokens::DelegationToken;
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// A config name and value. The protocol allows a null value, which validation rejects.
 pub type Setting = (String, Option<String>);
@@ -82,15 +82,15 @@ pub enum ControllerRequest {
     /// Starts or cancels partition reassignments.
     Reassign {
         /// The target replicas of each partition.
-        wishes: Vec<Reassignment>,
+        reassignments: Vec<Reassignment>,
         /// Whether a reassignment may change the replication factor (KIP-860).
         may_change_factor: bool,
     },
     /// Moves leadership back to the preferred leaders.
-    Rebalance,
+    RebalanceLeaders,
     /// Runs automatic unclean elections and adds missing replicas to internal topics. Sent once the set of live brokers
     /// has been stable for a while.
-    Tend,
+    MaintainPartitions,
     /// Permanently removes the broker with this id.
     UnregisterBroker(i32),
     /// Adds the node with this id to the quorum's voters.
@@ -98,7 +98,7 @@ pub enum ControllerRequest {
     /// Removes the voter with this node id and directory id.
     RemoveVoter(i32, Uuid),
     /// Records a node's address and supported features.
-    Introduce(Introduction),
+    AnnounceNode(NodeAnnouncement),
     /// Reports how far each node has replicated the metadata log.
     DescribeQuorum,
     /// Creates ACLs.
@@ -115,7 +115,7 @@ pub enum ControllerRequest {
     /// Sets or deletes SCRAM credentials.
     AlterUserScramCredentials(Vec<ScramAlteration>),
     /// Stores the cluster's SCRAM secret and initial credentials, each only if missing.
-    BeginScram {
+    InitScram {
         /// The value for [`crate::metadata::image::MetadataImage::scram_secret`].
         secret: Secret,
         /// The credentials to create if the cluster has none.
@@ -124,7 +124,7 @@ pub enum ControllerRequest {
     /// Creates a delegation token with this id.
     CreateDelegationToken(String, Box<DelegationToken>),
     /// Renews or expires a delegation token.
-    EndDelegationToken {
+    SetDelegationTokenExpiry {
         /// The token id.
         id: String,
         /// The new expiry time. A time at or before `now_ms` deletes the token.
@@ -159,7 +159,7 @@ pub struct NewTopic {
 impl NewTopic {
     /// Returns the requested partition count, where `default` is the broker's `num.partitions`. The caller rejects
     /// values below one.
-    pub fn wanted_partitions(&self, default: i64) -> i64 {
+    pub fn requested_partitions(&self, default: i64) -> i64 {
         match i64::from(self.partitions) {
             _ if !self.assignments.is_empty() => self.assignments.len() as i64,
             -1 => default,
@@ -255,35 +255,35 @@ pub enum ControllerReply {
     /// One result for each topic.
     DeleteTopics(Vec<DeletedTopic>),
     /// (name, result) for each topic.
-    CreatePartitions(Vec<(String, Result<(), Refusal>)>),
+    CreatePartitions(Vec<(String, Result<(), ApiError>)>),
     /// (resource, result) for each resource of an IncrementalAlterConfigs or AlterConfigs.
-    AlterConfigs(Vec<(ConfigResource, Result<(), Refusal>)>),
+    AlterConfigs(Vec<(ConfigResource, Result<(), ApiError>)>),
     /// The block of ids, permanently reserved for the caller.
-    AllocateProducerIds(Result<ProducerIds, Refusal>),
+    AllocateProducerIds(Result<ProducerIds, ApiError>),
     /// The result of a single-node registration.
-    RegisterBroker(Result<(), Refusal>),
+    RegisterBroker(Result<(), ApiError>),
     /// The broker epoch assigned by the registration.
-    JoinCluster(Result<i64, Refusal>),
+    JoinCluster(Result<i64, ApiError>),
     /// The reply to fencing or unfencing: the fenced brokers that are still in an ISR together with an unfenced member.
-    Pending(Result<BTreeSet<i32>, Refusal>),
+    Pending(Result<BTreeSet<i32>, ApiError>),
     /// One result for each partition.
     AlterPartitions(Vec<Result<(), ErrorCode>>),
     /// One result for each partition of an election or a reassignment.
-    Partitions(Vec<Result<(), Refusal>>),
+    Partitions(Vec<Result<(), ApiError>>),
     /// The result of a request that has no per-item results.
-    Done(Result<(), Refusal>),
+    Done(Result<(), ApiError>),
     /// The state of the quorum, or `None` in single-node mode.
-    DescribeQuorum(Result<Option<QuorumState>, Refusal>),
+    DescribeQuorum(Result<Option<QuorumState>, ApiError>),
     /// One result for each ACL.
-    CreateAcls(Vec<Result<(), Refusal>>),
+    CreateAcls(Vec<Result<(), ApiError>>),
     /// For each filter the ACLs that it removed.
-    DeleteAcls(Vec<Result<Vec<AclBinding>, Refusal>>),
+    DeleteAcls(Vec<Result<Vec<AclBinding>, ApiError>>),
     /// One result for each entity.
-    AlterClientQuotas(Vec<Result<(), Refusal>>),
+    AlterClientQuotas(Vec<Result<(), ApiError>>),
     /// (user, result) for each user.
-    AlterUserScramCredentials(Vec<(String, Result<(), Refusal>)>),
+    AlterUserScramCredentials(Vec<(String, Result<(), ApiError>)>),
     /// One result for all features.
-    UpdateFeatures(Result<(), Refusal>),
+    UpdateFeatures(Result<(), ApiError>),
 }
 
 /// The result of creating one topic.
@@ -292,7 +292,7 @@ pub struct CreatedTopic {
     /// The topic name.
     pub name: String,
     /// The new topic's properties, or the reason why it was rejected.
-    pub result: Result<NewTopicState, Refusal>,
+    pub result: Result<NewTopicState, ApiError>,
 }
 
 /// The properties of a topic that was created, or would be without `validate_only`.
@@ -316,7 +316,7 @@ pub struct DeletedTopic {
     /// The topic id, or zero if unknown.
     pub id: Uuid,
     /// Success, or the reason why the topic was not deleted.
-    pub result: Result<(), Refusal>,
+    pub result: Result<(), ApiError>,
 }
 
 /// A block of producer ids.
@@ -344,73 +344,75 @@ impl ProducerIds {
 
 impl ControllerRequest {
     /// Returns the reply that fails every item of this request with `reason`.
-    pub fn refused(&self, why: &Refusal) -> ControllerReply {
-        let refuse = || Err(why.clone());
+    pub fn rejected(&self, reason: &ApiError) -> ControllerReply {
+        let reject = || Err(reason.clone());
         match self {
             ControllerRequest::CreateTopics { topics, .. } => {
-                let refused =
-                    topics.iter().map(|topic| CreatedTopic { name: topic.name.clone(), result: Err(why.clone()) });
-                ControllerReply::CreateTopics(refused.collect())
+                let rejected =
+                    topics.iter().map(|topic| CreatedTopic { name: topic.name.clone(), result: Err(reason.clone()) });
+                ControllerReply::CreateTopics(rejected.collect())
             }
             ControllerRequest::DeleteTopics(topics) => {
-                let refused = topics.iter().map(|topic| DeletedTopic {
+                let rejected = topics.iter().map(|topic| DeletedTopic {
                     name: topic.name.clone(),
                     id: topic.id,
-                    result: refuse(),
+                    result: reject(),
                 });
-                ControllerReply::DeleteTopics(refused.collect())
+                ControllerReply::DeleteTopics(rejected.collect())
             }
             ControllerRequest::CreatePartitions { topics, .. } => {
-                ControllerReply::CreatePartitions(topics.iter().map(|topic| (topic.name.clone(), refuse())).collect())
+                ControllerReply::CreatePartitions(topics.iter().map(|topic| (topic.name.clone(), reject())).collect())
             }
             ControllerRequest::IncrementalAlterConfigs { resources, .. } => ControllerReply::AlterConfigs(
-                resources.iter().map(|(resource, _)| (resource.clone(), refuse())).collect(),
+                resources.iter().map(|(resource, _)| (resource.clone(), reject())).collect(),
             ),
             ControllerRequest::AlterConfigs { resources, .. } => ControllerReply::AlterConfigs(
-                resources.iter().map(|(resource, _)| (resource.clone(), refuse())).collect(),
+                resources.iter().map(|(resource, _)| (resource.clone(), reject())).collect(),
             ),
-            ControllerRequest::AllocateProducerIds { .. } => ControllerReply::AllocateProducerIds(Err(why.clone())),
-            ControllerRequest::RegisterBroker(_) => ControllerReply::RegisterBroker(refuse()),
-            ControllerRequest::JoinCluster(_) => ControllerReply::JoinCluster(Err(why.clone())),
+            ControllerRequest::AllocateProducerIds { .. } => ControllerReply::AllocateProducerIds(Err(reason.clone())),
+            ControllerRequest::RegisterBroker(_) => ControllerReply::RegisterBroker(reject()),
+            ControllerRequest::JoinCluster(_) => ControllerReply::JoinCluster(Err(reason.clone())),
             ControllerRequest::FenceBrokers(_) | ControllerRequest::UnfenceBrokers(_) => {
-                ControllerReply::Pending(Err(why.clone()))
+                ControllerReply::Pending(Err(reason.clone()))
             }
             ControllerRequest::AlterPartitions(changes) => {
-                ControllerReply::AlterPartitions(vec![Err(why.error); changes.len()])
+                ControllerReply::AlterPartitions(vec![Err(reason.error); changes.len()])
             }
             ControllerRequest::ElectLeaders { partitions, .. } => {
-                ControllerReply::Partitions(vec![refuse(); partitions.len()])
+                ControllerReply::Partitions(vec![reject(); partitions.len()])
             }
-            ControllerRequest::Reassign { wishes, .. } => ControllerReply::Partitions(vec![refuse(); wishes.len()]),
-            ControllerRequest::Rebalance
-            | ControllerRequest::Tend
-            | ControllerRequest::BeginScram { .. }
+            ControllerRequest::Reassign { reassignments, .. } => {
+                ControllerReply::Partitions(vec![reject(); reassignments.len()])
+            }
+            ControllerRequest::RebalanceLeaders
+            | ControllerRequest::MaintainPartitions
+            | ControllerRequest::InitScram { .. }
             | ControllerRequest::CreateDelegationToken(..)
-            | ControllerRequest::EndDelegationToken { .. }
+            | ControllerRequest::SetDelegationTokenExpiry { .. }
             | ControllerRequest::UnregisterBroker(_)
-            | ControllerRequest::Introduce(_)
+            | ControllerRequest::AnnounceNode(_)
             | ControllerRequest::AddVoter(..)
-            | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(refuse()),
-            ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(why.clone())),
-            ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| refuse()).collect()),
+            | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(reject()),
+            ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(reason.clone())),
+            ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| reject()).collect()),
             ControllerRequest::DeleteAcls(filters) => {
-                ControllerReply::DeleteAcls(filters.iter().map(|_| Err(why.clone())).collect())
+                ControllerReply::DeleteAcls(filters.iter().map(|_| Err(reason.clone())).collect())
             }
             ControllerRequest::AlterClientQuotas { alterations, .. } => {
-                ControllerReply::AlterClientQuotas(alterations.iter().map(|_| refuse()).collect())
+                ControllerReply::AlterClientQuotas(alterations.iter().map(|_| reject()).collect())
             }
             ControllerRequest::AlterUserScramCredentials(alterations) => {
                 let users: BTreeSet<_> = alterations.iter().map(|alteration| alteration.user.clone()).collect();
-                ControllerReply::AlterUserScramCredentials(users.into_iter().map(|user| (user, refuse())).collect())
+                ControllerReply::AlterUserScramCredentials(users.into_iter().map(|user| (user, reject())).collect())
             }
-            ControllerRequest::UpdateFeatures { .. } => ControllerReply::UpdateFeatures(refuse()),
+            ControllerRequest::UpdateFeatures { .. } => ControllerReply::UpdateFeatures(reject()),
         }
     }
 }
 
 /// Truncates a name for an error message to the maximum topic name length. A name in a request can be 32 KiB long and
 /// be repeated in a million errors.
-pub(super) fn shown(name: &str) -> &str {
+pub(super) fn truncate_name(name: &str) -> &str {
     &name[..name.floor_char_boundary(super::topics::MAX_NAME_BYTES)]
 }
 

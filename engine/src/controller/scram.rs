@@ -8,7 +8,7 @@ use std::fmt;
 use super::Context;
 use crate::metadata::records::MetadataRecord;
 use crate::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// The lowest accepted SCRAM iteration count. The highest is [`MAX_ITERATIONS`].
 pub const MIN_ITERATIONS: i32 = 4096;
@@ -47,21 +47,21 @@ pub struct SaltedPassword {
     pub salted_password: Vec<u8>,
 }
 
-/// The yield budget cost of deriving one credential's keys (see [`crate::io::Pace`]).
+/// The yield budget cost of deriving one credential's keys (see [`crate::io::YieldBudget`]).
 const HASHES_COST: usize = 5;
 
 /// Alters credentials and returns one result per user. Each user's changes are atomic.
 pub(super) async fn alter(
     context: &mut Context<'_>,
     alterations: &[ScramAlteration],
-) -> Vec<(String, Result<(), Refusal>)> {
+) -> Vec<(String, Result<(), ApiError>)> {
     let mut by_user: BTreeMap<&str, Vec<&ScramAlteration>> = BTreeMap::new();
     for alteration in alterations {
         by_user.entry(&alteration.user).or_default().push(alteration);
     }
     let mut results = Vec::with_capacity(by_user.len());
     for (user, alterations) in by_user {
-        context.pace.spend(alterations.len() * HASHES_COST).await;
+        context.yield_budget.spend(alterations.len() * HASHES_COST).await;
         let records = records(&context.image.scram, user, &alterations);
         results.push((user.to_owned(), records.map(|records| context.records.extend(records))));
     }
@@ -70,11 +70,11 @@ pub(super) async fn alter(
 
 /// Stores the SCRAM secret and the initial credentials if they are missing; see
 /// [`super::ControllerRequest::InitScram`].
-pub(super) async fn begin(
+pub(super) async fn init(
     context: &mut Context<'_>,
     secret: &Secret,
     first: &[ScramAlteration],
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     if context.image.scram_secret.0.is_empty() {
         context.records.push(MetadataRecord::ScramSecret(secret.clone()));
     }
@@ -88,8 +88,8 @@ fn records(
     current: &Credentials,
     user: &str,
     alterations: &[&ScramAlteration],
-) -> Result<Vec<MetadataRecord>, Refusal> {
-    let unacceptable = |why: &str| Err(Refusal::new(ErrorCode::UnacceptableCredential, why));
+) -> Result<Vec<MetadataRecord>, ApiError> {
+    let unacceptable = |reason: &str| Err(ApiError::new(ErrorCode::UnacceptableCredential, reason));
     if user.is_empty() {
         return unacceptable("Username must not be empty");
     }
@@ -97,18 +97,18 @@ fn records(
     let mut seen = Vec::with_capacity(alterations.len());
     for alteration in alterations {
         let Some(mechanism) = ScramMechanism::from_code(alteration.mechanism) else {
-            return Err(Refusal::new(ErrorCode::UnsupportedSaslMechanism, "Unknown SCRAM mechanism"));
+            return Err(ApiError::new(ErrorCode::UnsupportedSaslMechanism, "Unknown SCRAM mechanism"));
         };
         if seen.contains(&mechanism) {
-            let why = "A user credential cannot be altered twice in the same request";
-            return Err(Refusal::new(ErrorCode::DuplicateResource, why));
+            let reason = "A user credential cannot be altered twice in the same request";
+            return Err(ApiError::new(ErrorCode::DuplicateResource, reason));
         }
         seen.push(mechanism);
         let credential = match &alteration.secret {
             None if current.get(user).is_some_and(|known| known.contains_key(&mechanism)) => None,
             None => {
-                let why = "Attempt to delete a user credential that does not exist";
-                return Err(Refusal::new(ErrorCode::ResourceNotFound, why));
+                let reason = "Attempt to delete a user credential that does not exist";
+                return Err(ApiError::new(ErrorCode::ResourceNotFound, reason));
             }
             Some(secret) => {
                 check(secret)?;
@@ -120,8 +120,8 @@ fn records(
     Ok(records)
 }
 
-fn check(secret: &SaltedPassword) -> Result<(), Refusal> {
-    let unacceptable = |why: &str| Err(Refusal::new(ErrorCode::UnacceptableCredential, why));
+fn check(secret: &SaltedPassword) -> Result<(), ApiError> {
+    let unacceptable = |reason: &str| Err(ApiError::new(ErrorCode::UnacceptableCredential, reason));
     match secret.iterations {
         ..MIN_ITERATIONS => return unacceptable("Too few iterations"),
         MIN_ITERATIONS..=MAX_ITERATIONS => {}
@@ -142,14 +142,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_users_changes_hold_together() {
+    fn changes_to_one_user_are_atomic() {
         let secret = |iterations| Some(SaltedPassword { iterations, salt: vec![1], salted_password: vec![2; 32] });
         let change = |mechanism, secret| ScramAlteration { user: "alice".to_owned(), mechanism, secret };
         let error = |alterations: &[ScramAlteration]| {
             let alterations: Vec<_> = alterations.iter().collect();
-            records(&Credentials::default(), "alice", &alterations).map_err(|refusal| refusal.error)
+            records(&Credentials::default(), "alice", &alterations).map_err(|api_error| api_error.error)
         };
-        assert_eq!(error(&[change(1, secret(4096)), change(2, secret(8192))]).expect("both credentials are valid").len(), 2);
+        assert_eq!(
+            error(&[change(1, secret(4096)), change(2, secret(8192))]).expect("both credentials are valid").len(),
+            2
+        );
         assert_eq!(error(&[change(1, secret(4095))]), Err(ErrorCode::UnacceptableCredential));
         assert_eq!(error(&[change(1, secret(16_385))]), Err(ErrorCode::UnacceptableCredential));
         assert_eq!(error(&[change(3, secret(4096))]), Err(ErrorCode::UnsupportedSaslMechanism));

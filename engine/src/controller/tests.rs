@@ -10,26 +10,26 @@ use crate::metadata::acls::{
     AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
 use crate::metadata::brokers::{Broker, Voter};
-use crate::metadata::configs::in_force::TopicConfig;
-use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, own_profile};
+use crate::metadata::configs::effective::TopicConfig;
+use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info};
 use crate::metadata::image::Topic;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::records;
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 mod min_isr;
 
 /// A controller whose records take effect at once.
 struct Cluster {
     controller: Controller,
-    chance: u64,
+    rng: u64,
 }
 
 impl Cluster {
     fn new(static_configs: &[(&str, &str)]) -> Cluster {
         let configs = static_configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let settings = Settings::new(1, configs.collect()).expect("valid settings");
-        let mut cluster = Cluster { controller: Controller::new(settings), chance: 0 };
+        let mut cluster = Cluster { controller: Controller::new(settings), rng: 0 };
         let broker = Broker { id: 1, shards: 1, ..Broker::default() };
         cluster.handle(ControllerRequest::RegisterBroker(broker));
         cluster
@@ -41,13 +41,13 @@ impl Cluster {
 
     /// Handles a request and applies its records. Returns the reply and the records.
     fn decide(&mut self, request: ControllerRequest) -> (ControllerReply, Vec<MetadataRecord>) {
-        let chance = &mut self.chance;
+        let rng = &mut self.rng;
         let mut random = || {
-            *chance = chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-            (*chance ^ (*chance >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9)
+            *rng = rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            (*rng ^ (*rng >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9)
         };
         let Decision { records, reply, after } =
-            block_on(self.controller.handle(&request, &mut random, &Pace::default()));
+            block_on(self.controller.handle(&request, &mut random, &YieldBudget::default()));
         let decoded = MetadataRecord::decode_all(records::encode_all(&records));
         assert_eq!(decoded.as_ref(), Ok(&records), "records survive an encoding round trip");
         let offset = self.controller.image().offset + records.len() as i64;
@@ -63,11 +63,11 @@ impl Cluster {
         }
     }
 
-    fn create_one(&mut self, topic: NewTopic) -> Result<NewTopicState, Refusal> {
+    fn create_one(&mut self, topic: NewTopic) -> Result<NewTopicState, ApiError> {
         self.create(vec![topic]).pop().expect("the reply has one result").result
     }
 
-    fn alter(&mut self, resource: ConfigResource, changes: &[(&str, i8, Option<&str>)]) -> Result<(), Refusal> {
+    fn alter(&mut self, resource: ConfigResource, changes: &[(&str, i8, Option<&str>)]) -> Result<(), ApiError> {
         let change = |(name, operation, value): &(&str, i8, Option<&str>)| ConfigChange {
             name: (*name).to_owned(),
             operation: *operation,
@@ -84,7 +84,7 @@ impl Cluster {
         self.controller.image().topic(name).expect("the topic exists").clone()
     }
 
-    fn in_force(&self, name: &str) -> TopicConfig {
+    fn effective(&self, name: &str) -> TopicConfig {
         TopicConfig::resolve(
             &self.topic(name).configs,
             &self.controller.image().broker_values(&self.controller.settings),
@@ -105,8 +105,8 @@ fn with_assignments(assignments: &[(i32, &[i32])]) -> NewTopic {
     NewTopic { assignments, ..topic("assigned", -1, -1) }
 }
 
-fn is(refusal: Option<Refusal>, error: ErrorCode, message: &str) {
-    assert_eq!(refusal, Some(Refusal::new(error, message)));
+fn assert_error(api_error: Option<ApiError>, error: ErrorCode, message: &str) {
+    assert_eq!(api_error, Some(ApiError::new(error, message)));
 }
 
 fn named(name: &str) -> ConfigResource {
@@ -123,18 +123,18 @@ const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 #[test]
-fn no_more_partitions_are_made_than_there_is_memory_for_but_internal_ones() {
+fn partition_limit_exempts_internal_topics() {
     let mut cluster = Cluster::new(&[]);
-    cluster.controller.bound(Bounds { partitions: INTERNAL_PARTITIONS + 10, setting_bytes: usize::MAX });
+    cluster.controller.set_limits(MetadataLimits { partitions: INTERNAL_PARTITIONS + 10, setting_bytes: usize::MAX });
     let topic = |name: &str, partitions| NewTopic {
         name: name.to_owned(),
         partitions,
         replication_factor: 1,
         ..NewTopic::default()
     };
-    let refused = cluster.create_one(topic("t", 11)).expect_err("the topic exceeds the partition limit");
-    assert_eq!(refused.error, ErrorCode::PolicyViolation);
-    assert!(refused.message.is_some_and(|why| why.contains("10 more") && why.contains("--memory")));
+    let rejected = cluster.create_one(topic("t", 11)).expect_err("the topic exceeds the partition limit");
+    assert_eq!(rejected.error, ErrorCode::PolicyViolation);
+    assert!(rejected.message.is_some_and(|reason| reason.contains("10 more") && reason.contains("--memory")));
     let made = cluster.create(vec![topic("t", 7), topic("u", 3), topic("v", 1)]);
     assert_eq!(made.iter().map(|made| made.result.is_ok()).collect::<Vec<_>>(), [true, true, false]);
     assert!(cluster.create_one(topic("__consumer_offsets", 50)).is_ok());
@@ -144,19 +144,20 @@ fn no_more_partitions_are_made_than_there_is_memory_for_but_internal_ones() {
 }
 
 #[test]
-fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
+fn settings_memory_limit_blocks_only_growth() {
     let mut cluster = Cluster::new(&[]);
     for name in ["t", "u"] {
         cluster.create_one(topic(name, 1, 1)).expect("the topic is created");
     }
     let before = cluster.controller.image().setting_bytes;
-    cluster.controller.bound(Bounds { partitions: usize::MAX, setting_bytes: (before + 2_500) / 3 * 4 });
+    cluster.controller.set_limits(MetadataLimits { partitions: usize::MAX, setting_bytes: (before + 2_500) / 3 * 4 });
     let long = "0:1,".repeat(400) + "0:1";
     let throttled = "leader.replication.throttled.replicas";
     assert_eq!(cluster.alter(named("t"), &[(throttled, SET, Some(&long))]), Ok(()));
-    let refused = cluster.alter(named("u"), &[(throttled, SET, Some(&long))]).expect_err("the config exceeds the memory limit");
-    assert_eq!(refused.error, ErrorCode::PolicyViolation);
-    assert!(refused.message.is_some_and(|why| why.contains("--memory")));
+    let rejected =
+        cluster.alter(named("u"), &[(throttled, SET, Some(&long))]).expect_err("the config exceeds the memory limit");
+    assert_eq!(rejected.error, ErrorCode::PolicyViolation);
+    assert!(rejected.message.is_some_and(|reason| reason.contains("--memory")));
     assert!(cluster.create_one(with_config("retention.ms", "1")).is_err());
     let denial = AclBinding {
         resource: ResourcePattern { kind: ResourceType::Topic, pattern: PatternType::Prefixed, name: "t".repeat(200) },
@@ -186,16 +187,16 @@ fn settings_are_taken_while_there_is_memory_for_them_and_removed_at_any_time() {
 
 /// A request over the partition limit fails as a whole (KAFKA-17870).
 #[test]
-fn of_a_request_for_too_many_partitions_nothing_is_made() {
+fn request_over_partition_limit_creates_nothing() {
     let mut cluster = Cluster::new(&[]);
     let made = cluster.create(vec![topic("a", 5000, 1), topic("b", 5000, 1), topic("c", 1, 1)]);
-    let errors: Vec<_> = made.into_iter().map(|made| made.result.err().map(|why| why.error)).collect();
+    let errors: Vec<_> = made.into_iter().map(|made| made.result.err().map(|reason| reason.error)).collect();
     assert_eq!(errors, [Some(ErrorCode::PolicyViolation); 3]);
     assert!(cluster.create(vec![topic("a", 5000, 1), topic("b", 5000, 1)]).iter().all(|made| made.result.is_ok()));
 }
 
 #[test]
-fn a_topic_is_what_was_asked_for() {
+fn created_topic_matches_request() {
     let mut cluster = Cluster::new(&[("num.partitions", "4")]);
     let state = cluster.create_one(topic("t1", -1, -1)).expect("the topic is created");
     assert_eq!((state.partitions, state.replication_factor), (4, 1));
@@ -213,41 +214,45 @@ fn a_topic_is_what_was_asked_for() {
 }
 
 #[test]
-fn topics_are_refused_in_kafkas_words() {
+fn create_topic_errors_match_kafka() {
     let mut cluster = Cluster::new(&[]);
     cluster.create_one(topic("t1", 4, 1)).expect("the topic is created");
     cluster.create_one(topic("a.b", 1, 1)).expect("the topic is created");
-    let mut refused = |topic| cluster.create_one(topic).err();
-    is(
-        refused(topic("rf3", 1, 3)),
+    let mut rejected = |topic| cluster.create_one(topic).err();
+    assert_error(
+        rejected(topic("rf3", 1, 3)),
         ErrorCode::InvalidReplicationFactor,
         "Unable to replicate the partition 3 time(s): The target replication factor of 3 cannot be reached because \
          only 1 broker(s) are registered.",
     );
-    is(
-        refused(topic("a b", 1, 1)),
+    assert_error(
+        rejected(topic("a b", 1, 1)),
         ErrorCode::InvalidTopicException,
         "Topic name is invalid: 'a b' contains one or more characters other than ASCII alphanumerics, '.', '_' and '-'",
     );
-    is(
-        refused(with_config("retention.ms", "-5")),
+    assert_error(
+        rejected(with_config("retention.ms", "-5")),
         ErrorCode::InvalidConfig,
         "Invalid value -5 for configuration retention.ms: Value must be at least -1",
     );
-    is(refused(with_config("nosuch", "1")), ErrorCode::InvalidConfig, "Unknown topic config name: nosuch");
-    is(refused(topic("t1", 1, 1)), ErrorCode::TopicAlreadyExists, "Topic 't1' already exists.");
-    is(refused(topic("a_b", 1, 1)), ErrorCode::InvalidTopicException, "Topic 'a_b' collides with existing topic: a.b");
-    is(
-        refused(topic("__consumer.offsets", 1, 1)),
+    assert_error(rejected(with_config("nosuch", "1")), ErrorCode::InvalidConfig, "Unknown topic config name: nosuch");
+    assert_error(rejected(topic("t1", 1, 1)), ErrorCode::TopicAlreadyExists, "Topic 't1' already exists.");
+    assert_error(
+        rejected(topic("a_b", 1, 1)),
+        ErrorCode::InvalidTopicException,
+        "Topic 'a_b' collides with existing topic: a.b",
+    );
+    assert_error(
+        rejected(topic("__consumer.offsets", 1, 1)),
         ErrorCode::InvalidTopicException,
         "Topic '__consumer.offsets' collides with existing topic: __consumer_offsets",
     );
-    is(
-        refused(with_assignments(&[(0, &[9])])),
+    assert_error(
+        rejected(with_assignments(&[(0, &[9])])),
         ErrorCode::InvalidReplicaAssignment,
         "The manual partition assignment includes broker 9, but no such broker is registered.",
     );
-    let mut error = |topic| cluster.create_one(topic).err().map(|refusal| refusal.error);
+    let mut error = |topic| cluster.create_one(topic).err().map(|api_error| api_error.error);
     assert_eq!(error(topic("none", 0, 1)), Some(ErrorCode::InvalidPartitions));
     assert_eq!(error(topic("none", 1, 0)), Some(ErrorCode::InvalidReplicationFactor));
     assert_eq!(error(topic("many", i32::MAX, 1)), Some(ErrorCode::PolicyViolation));
@@ -265,18 +270,18 @@ fn topics_are_refused_in_kafkas_words() {
 }
 
 #[test]
-fn topics_of_one_request_do_not_know_each_other() {
+fn topics_in_one_request_are_independent() {
     let mut cluster = Cluster::new(&[]);
     let topics = vec![topic("c.d", 1, 1), topic("twice", 1, 1), topic("c_d", 1, 1), topic("twice", 2, 1)];
     let created = cluster.create(topics);
     let names: Vec<_> = created.iter().map(|topic| (topic.name.as_str(), topic.result.is_ok())).collect();
     assert_eq!(names, [("c.d", true), ("twice", false), ("c_d", true)]);
-    is(created[1].result.clone().err(), ErrorCode::InvalidRequest, "Duplicate topic name.");
+    assert_error(created[1].result.clone().err(), ErrorCode::InvalidRequest, "Duplicate topic name.");
     assert_eq!(cluster.controller.image().topics.size(), 2);
 }
 
 #[test]
-fn a_check_changes_nothing() {
+fn validate_only_changes_nothing() {
     let mut cluster = Cluster::new(&[]);
     let before = cluster.controller.image().clone();
     let request = ControllerRequest::CreateTopics { topics: vec![topic("vo", 2, -1)], validate_only: true };
@@ -287,7 +292,7 @@ fn a_check_changes_nothing() {
 }
 
 #[test]
-fn a_deleted_topic_comes_back_as_another() {
+fn recreated_topic_gets_new_id() {
     let mut cluster = Cluster::new(&[]);
     let first = cluster.create_one(with_config("retention.ms", "7")).expect("the topic is created").id;
     let mut delete = |topics: Vec<TopicName>| match cluster.handle(ControllerRequest::DeleteTopics(topics)) {
@@ -296,7 +301,7 @@ fn a_deleted_topic_comes_back_as_another() {
     };
     let by_name = |name: &str| TopicName { name: Some(name.to_owned()), id: Uuid::ZERO };
     let by_id = |id| TopicName { name: None, id };
-    let error = |deleted: &DeletedTopic| deleted.result.as_ref().err().map(|refusal| refusal.error);
+    let error = |deleted: &DeletedTopic| deleted.result.as_ref().err().map(|api_error| api_error.error);
 
     let deleted = delete(vec![by_name("nope"), by_id(Uuid([9; 16])), by_id(Uuid::ZERO)]);
     let errors: Vec<_> = deleted.iter().map(error).collect();
@@ -314,12 +319,12 @@ fn a_deleted_topic_comes_back_as_another() {
 }
 
 #[test]
-fn topics_can_be_kept_from_deletion() {
+fn topic_deletion_can_be_disabled() {
     let mut cluster = Cluster::new(&[("delete.topic.enable", "false")]);
     let id = cluster.create_one(topic("t1", 1, 1)).expect("the topic is created").id;
     let request = ControllerRequest::DeleteTopics(vec![TopicName { name: None, id }]);
     let ControllerReply::DeleteTopics(deleted) = cluster.handle(request) else { panic!("unexpected reply type") };
-    assert_eq!(deleted[0].result, Err(Refusal::plain(ErrorCode::TopicDeletionDisabled)));
+    assert_eq!(deleted[0].result, Err(ApiError::plain(ErrorCode::TopicDeletionDisabled)));
     cluster.topic("t1");
 }
 
@@ -334,69 +339,73 @@ fn partitions_only_grow() {
             other => panic!("expected a CreatePartitions reply: {other:?}"),
         }
     };
-    is(
+    assert_error(
         grow("t1", 1, None),
         ErrorCode::InvalidPartitions,
         "The topic t1 currently has 4 partition(s); 1 would not be an increase.",
     );
-    is(grow("t1", 4, None), ErrorCode::InvalidPartitions, "Topic already has 4 partition(s).");
-    is(
+    assert_error(grow("t1", 4, None), ErrorCode::InvalidPartitions, "Topic already has 4 partition(s).");
+    assert_error(
         grow("t1", 6, Some(vec![vec![1]])),
         ErrorCode::InvalidReplicaAssignment,
         "Attempted to add 2 additional partition(s), but only 1 assignment(s) were specified.",
     );
-    assert_eq!(grow("nope", 5, None), Some(Refusal::plain(ErrorCode::UnknownTopicOrPartition)));
-    assert_eq!(grow("t1", i32::MAX, None).map(|refusal| refusal.error), Some(ErrorCode::PolicyViolation));
+    assert_eq!(grow("nope", 5, None), Some(ApiError::plain(ErrorCode::UnknownTopicOrPartition)));
+    assert_eq!(grow("t1", i32::MAX, None).map(|api_error| api_error.error), Some(ErrorCode::PolicyViolation));
     assert_eq!(grow("t1", 6, None), None);
     assert_eq!(grow("t1", 7, Some(vec![vec![1]])), None);
     assert_eq!(cluster.topic("t1").partitions.len(), 7);
 }
 
 #[test]
-fn topic_configs_change_one_by_one() {
+fn topic_configs_alter_incrementally() {
     let mut cluster = Cluster::new(&[]);
     cluster.create_one(topic("t1", 1, 1)).expect("the topic is created");
     let t1 = || named("t1");
-    is(
+    assert_error(
         cluster.alter(t1(), &[("segment.bytes", SET, Some("10"))]).err(),
         ErrorCode::InvalidConfig,
         "Invalid value 10 for configuration segment.bytes: Value must be at least 1048576",
     );
-    is(
+    assert_error(
         cluster.alter(t1(), &[("segment.bytes", APPEND, Some("10"))]).err(),
         ErrorCode::InvalidConfig,
         "Can't APPEND to key segment.bytes because its type is not LIST.",
     );
-    is(
+    assert_error(
         cluster.alter(named("nope"), &[("segment.bytes", SET, Some("10000000"))]).err(),
         ErrorCode::UnknownTopicOrPartition,
         "The topic 'nope' does not exist.",
     );
-    is(
+    assert_error(
         cluster.alter(t1(), &[("retention.ms", SET, Some("1")), ("retention.ms", SET, Some("2"))]).err(),
         ErrorCode::InvalidRequest,
         "Error due to duplicate config keys",
     );
-    is(
+    assert_error(
         cluster.alter(t1(), &[("retention.ms", SET, None)]).err(),
         ErrorCode::InvalidRequest,
         "Null value not supported for : retention.ms",
     );
     cluster.alter(t1(), &[("cleanup.policy", APPEND, Some("compact"))]).expect("the list edit succeeds");
     assert_eq!(cluster.topic("t1").configs["cleanup.policy"], "delete,compact");
-    assert!(cluster.in_force("t1").compact && cluster.in_force("t1").delete);
+    assert!(cluster.effective("t1").compact && cluster.effective("t1").delete);
     cluster.alter(t1(), &[("cleanup.policy", SUBTRACT, Some("delete"))]).expect("the list edit succeeds");
-    assert!(!cluster.in_force("t1").delete);
+    assert!(!cluster.effective("t1").delete);
     cluster.alter(t1(), &[("cleanup.policy", DELETE, None), ("retention.ms", SET, Some("9"))]).expect("valid changes");
     let t1 = cluster.topic("t1");
     assert_eq!(t1.configs, BTreeMap::from([("retention.ms".to_owned(), "9".to_owned())]));
-    let in_force = cluster.in_force("t1");
-    assert_eq!((in_force.compact, in_force.retention_ms), (false, 9));
+    let effective = cluster.effective("t1");
+    assert_eq!((effective.compact, effective.retention_ms), (false, 9));
 
     // One invalid change rejects all changes to its resource.
     let changes = [("retention.ms", SET, Some("8")), ("nosuch", SET, Some("1"))];
-    is(cluster.alter(named("t1"), &changes).err(), ErrorCode::InvalidConfig, "Unknown topic config name: nosuch");
-    assert_eq!(cluster.in_force("t1").retention_ms, 9);
+    assert_error(
+        cluster.alter(named("t1"), &changes).err(),
+        ErrorCode::InvalidConfig,
+        "Unknown topic config name: nosuch",
+    );
+    assert_eq!(cluster.effective("t1").retention_ms, 9);
 }
 
 #[test]
@@ -410,57 +419,63 @@ fn alter_configs_replaces_all() {
     assert_eq!(reply, ControllerReply::AlterConfigs(vec![(named("t1"), Ok(()))]));
     let t1 = cluster.topic("t1");
     assert_eq!(t1.configs, BTreeMap::from([("segment.ms".to_owned(), "70".to_owned())]));
-    let in_force = cluster.in_force("t1");
-    assert_eq!((in_force.segment_ms, in_force.retention_ms), (70, 604_800_000));
+    let effective = cluster.effective("t1");
+    assert_eq!((effective.segment_ms, effective.retention_ms), (70, 604_800_000));
 }
 
 #[test]
-fn broker_configs_reach_topics() {
+fn topics_inherit_broker_configs() {
     let mut cluster = Cluster::new(&[("log.retention.hours", "1")]);
     cluster.create_one(topic("t1", 1, 1)).expect("the topic is created");
-    assert_eq!(cluster.in_force("t1").retention_ms, 3_600_000);
-    is(
+    assert_eq!(cluster.effective("t1").retention_ms, 3_600_000);
+    assert_error(
         cluster.alter(broker("1"), &[("node.id", SET, Some("9"))]).err(),
         ErrorCode::InvalidRequest,
         "Cannot update these configs dynamically: Set(node.id)",
     );
-    is(
+    assert_error(
         cluster.alter(broker("2"), &[("log.retention.ms", SET, Some("9"))]).err(),
         ErrorCode::InvalidRequest,
         "Unexpected broker id, expected 1, but received 2",
     );
     for name in ["", "1"] {
-        let refused =
-            cluster.alter(broker(name), &[("log.retention.ms", SET, Some("0"))]).expect_err("a retention of 0 is rejected");
-        assert_eq!(refused.error, ErrorCode::InvalidRequest);
+        let rejected = cluster
+            .alter(broker(name), &[("log.retention.ms", SET, Some("0"))])
+            .expect_err("a retention of 0 is rejected");
+        assert_eq!(rejected.error, ErrorCode::InvalidRequest);
     }
-    cluster.alter(broker(""), &[("log.retention.ms", SET, Some("20"))]).expect("a dynamic broker config can be altered");
-    assert_eq!(cluster.in_force("t1").retention_ms, 20);
-    cluster.alter(broker("1"), &[("log.retention.ms", SET, Some("30"))]).expect("a dynamic broker config can be altered");
-    assert_eq!(cluster.in_force("t1").retention_ms, 30);
+    cluster
+        .alter(broker(""), &[("log.retention.ms", SET, Some("20"))])
+        .expect("a dynamic broker config can be altered");
+    assert_eq!(cluster.effective("t1").retention_ms, 20);
+    cluster
+        .alter(broker("1"), &[("log.retention.ms", SET, Some("30"))])
+        .expect("a dynamic broker config can be altered");
+    assert_eq!(cluster.effective("t1").retention_ms, 30);
     cluster.alter(named("t1"), &[("retention.ms", SET, Some("40"))]).expect("a topic config can be altered");
-    assert_eq!(cluster.in_force("t1").retention_ms, 40);
+    assert_eq!(cluster.effective("t1").retention_ms, 40);
     cluster.alter(named("t1"), &[("retention.ms", DELETE, None)]).expect("a topic config can be altered");
     cluster.alter(broker("1"), &[("log.retention.ms", DELETE, None)]).expect("a dynamic broker config can be altered");
     cluster.alter(broker(""), &[("log.retention.ms", DELETE, None)]).expect("a dynamic broker config can be altered");
-    assert_eq!(cluster.in_force("t1").retention_ms, 3_600_000);
+    assert_eq!(cluster.effective("t1").retention_ms, 3_600_000);
     assert_eq!(cluster.controller.image().broker_configs, BTreeMap::new());
 }
 
 #[test]
-fn configs_that_nobody_knows_are_kept_and_not_shown() {
+fn custom_configs_are_stored_as_sensitive() {
     let mut cluster = Cluster::new(&[]);
     for resource in ["", "1"] {
         cluster.alter(broker(resource), &[("plugin.secret", SET, Some("x"))]).expect("a custom config is accepted");
     }
     for name in ["listener.name.x.ssl.kind", "ssl.truststore.type", "security.inter.broker.protocol", "log.retenion.ms"]
     {
-        let why = format!("Cannot update these configs dynamically: Set({name})");
-        is(cluster.alter(broker("1"), &[(name, SET, Some("x"))]).err(), ErrorCode::InvalidRequest, &why);
+        let reason = format!("Cannot update these configs dynamically: Set({name})");
+        assert_error(cluster.alter(broker("1"), &[(name, SET, Some("x"))]).err(), ErrorCode::InvalidRequest, &reason);
     }
     let settings = Settings::new(1, BTreeMap::new()).expect("valid settings");
     for (resource, levels) in [("", 1), ("1", 2)] {
-        let entries = describe(cluster.controller.image(), &settings, &broker(resource)).expect("the broker can be described");
+        let entries =
+            describe(cluster.controller.image(), &settings, &broker(resource)).expect("the broker can be described");
         let shown = entries.iter().find(|entry| entry.name == "plugin.secret").expect("the custom config is listed");
         assert_eq!((shown.value.as_deref(), shown.is_sensitive, shown.synonyms.len()), (None, true, levels));
     }
@@ -469,7 +484,7 @@ fn configs_that_nobody_knows_are_kept_and_not_shown() {
 }
 
 #[test]
-fn producer_ids_are_given_once() {
+fn producer_id_blocks_do_not_overlap() {
     let mut cluster = Cluster::new(&[]);
     let mut next = 0;
     for count in [1000, 1, -3, i32::MAX] {
@@ -484,18 +499,20 @@ fn producer_ids_are_given_once() {
 }
 
 #[test]
-fn an_images_records_make_it_again() {
+fn image_round_trips_through_records() {
     let mut cluster = Cluster::new(&[("num.partitions", "3")]);
-    let founded = cluster.controller.found(|| Uuid([77; 16]));
-    cluster.controller.apply(&founded, 0).expect("the bootstrap records apply");
+    let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]));
+    cluster.controller.apply(&bootstrap, 0).expect("the bootstrap records apply");
     assert_eq!(cluster.controller.image().cluster_id.len(), 22);
-    assert_eq!(cluster.controller.found(|| Uuid([78; 16])), []);
+    assert_eq!(cluster.controller.bootstrap_records(|| Uuid([78; 16])), []);
     cluster.create(vec![topic("t1", -1, -1), topic("t2", 7, 1), with_config("durability", "relaxed")]);
-    cluster.alter(broker(""), &[("log.segment.bytes", SET, Some("2000000"))]).expect("a dynamic broker config can be altered");
+    cluster
+        .alter(broker(""), &[("log.segment.bytes", SET, Some("2000000"))])
+        .expect("a dynamic broker config can be altered");
     cluster.alter(broker("1"), &[("log.roll.ms", SET, Some("1234"))]).expect("a dynamic broker config can be altered");
     cluster.handle(ControllerRequest::AllocateProducerIds { count: 5 });
     let image = cluster.controller.image();
-    assert!(cluster.in_force("configured").durability_relaxed);
+    assert!(cluster.effective("configured").durability_relaxed);
 
     let mut again = Cluster::new(&[("num.partitions", "3")]);
     again.controller.apply(&image.to_records(), image.offset).expect("the image's snapshot records apply");
@@ -503,30 +520,30 @@ fn an_images_records_make_it_again() {
 }
 
 #[test]
-fn no_level_is_finalised_that_a_node_does_not_support() {
+fn feature_level_requires_support_of_all_nodes() {
     let (mut cluster, directory_id) = (Cluster::new(&[]), Uuid([2; 16]));
     let voters = [1, 2].map(|id| MetadataRecord::Voter {
         id,
         voter: Some(Voter { directory_id: Uuid([id as u8; 16]), address: "old:9093".to_owned() }),
     });
     cluster.controller.apply(&voters, 1).expect("the voter records apply");
-    let mut profile = own_profile(None);
-    profile.features.remove(SHARE_VERSION);
-    let introduction = profiles::Introduction { id: 2, directory_id, address: "new:9093".to_owned(), profile };
-    let of_stranger = profiles::Introduction { directory_id: Uuid([3; 16]), ..introduction.clone() };
-    assert_eq!(cluster.decide(ControllerRequest::Introduce(of_stranger)).1, []);
-    cluster.handle(ControllerRequest::Introduce(introduction.clone()));
+    let mut node_info = local_node_info(None);
+    node_info.features.remove(SHARE_VERSION);
+    let announcement = node_info::NodeAnnouncement { id: 2, directory_id, address: "new:9093".to_owned(), node_info };
+    let wrong_directory = node_info::NodeAnnouncement { directory_id: Uuid([3; 16]), ..announcement.clone() };
+    assert_eq!(cluster.decide(ControllerRequest::AnnounceNode(wrong_directory)).1, []);
+    cluster.handle(ControllerRequest::AnnounceNode(announcement.clone()));
     let image = cluster.controller.image().clone();
-    assert_eq!((&*image.voters[&2].address, introduction.news_to(&image)), ("new:9093", Vec::new()));
+    assert_eq!((&*image.voters[&2].address, announcement.records_to_update(&image)), ("new:9093", Vec::new()));
     let mut again = Cluster::new(&[]);
     again.controller.apply(&image.to_records(), image.offset).expect("the image's snapshot records apply");
     assert_eq!(again.controller.image(), &image);
 
     let updates = vec![FeatureUpdate { name: SHARE_VERSION.to_owned(), level: 1, upgrade_type: 1 }];
     let raise = ControllerRequest::UpdateFeatures { updates, validate_only: false };
-    let why = "Invalid update version 1 for feature share.version. Controller 2 does not support this feature.";
-    let refusal = Refusal::new(ErrorCode::InvalidUpdateVersion, why);
-    assert_eq!(cluster.handle(raise.clone()), ControllerReply::UpdateFeatures(Err(refusal)));
+    let reason = "Invalid update version 1 for feature share.version. Controller 2 does not support this feature.";
+    let api_error = ApiError::new(ErrorCode::InvalidUpdateVersion, reason);
+    assert_eq!(cluster.handle(raise.clone()), ControllerReply::UpdateFeatures(Err(api_error)));
     cluster.handle(ControllerRequest::RemoveVoter(2, directory_id));
     assert_eq!(cluster.handle(raise), ControllerReply::UpdateFeatures(Ok(())));
 }
@@ -559,14 +576,16 @@ fn many_topics_are_created_and_deleted_in_linear_time() {
         let request = ControllerRequest::CreateTopics { topics, validate_only: true };
         let ControllerReply::CreateTopics(results) = cluster.handle(request) else { panic!("unexpected reply type") };
         let collide = |created: &&CreatedTopic| {
-            created.result.as_ref().is_err_and(|refusal| refusal.error == ErrorCode::InvalidTopicException)
+            created.result.as_ref().is_err_and(|api_error| api_error.error == ErrorCode::InvalidTopicException)
         };
         assert_eq!((results.len(), results.iter().filter(collide).count()), (expected, made));
 
         let grow = |name: &String| NewPartitions { name: name.clone(), count: 2, assignments: None };
         let request =
             ControllerRequest::CreatePartitions { topics: names.iter().map(grow).collect(), validate_only: true };
-        let ControllerReply::CreatePartitions(results) = cluster.handle(request) else { panic!("unexpected reply type") };
+        let ControllerReply::CreatePartitions(results) = cluster.handle(request) else {
+            panic!("unexpected reply type")
+        };
         let grown = results.iter().filter(|(_, result)| result.is_ok()).count();
         assert_eq!((results.len(), grown), (distinct.len(), made));
 
@@ -574,16 +593,20 @@ fn many_topics_are_created_and_deleted_in_linear_time() {
         let request = ControllerRequest::DeleteTopics(names.iter().map(by_name).collect());
         let ControllerReply::DeleteTopics(results) = cluster.handle(request) else { panic!("unexpected reply type") };
         assert_eq!((results.len(), results.iter().filter(|deleted| deleted.result.is_ok()).count()), (MANY, made));
-        assert_eq!(cluster.controller.image().twin("many_names.0"), None, "a deleted topic causes no collision");
+        assert_eq!(
+            cluster.controller.image().colliding_topic("many_names.0"),
+            None,
+            "a deleted topic causes no collision"
+        );
     }
 }
 
 /// Uses 200,000 topics of five partitions each.
 #[test]
-fn a_million_partitions_cost_a_new_topic_nothing_and_survive_a_snapshot() {
+fn million_partition_image_updates_cheaply_and_round_trips() {
     const REQUESTS: usize = 100;
     const TOPICS: usize = 2_000;
-    let alone = Cluster::new(&[]).decide(one_more()).1.len();
+    let baseline = Cluster::new(&[]).decide(one_more()).1.len();
     let mut cluster = Cluster::new(&[]);
     for request in 0..REQUESTS {
         let made = cluster.create((0..TOPICS).map(|at| topic(&format!("many-{request}-{at}"), 5, 1)).collect());
@@ -591,12 +614,13 @@ fn a_million_partitions_cost_a_new_topic_nothing_and_survive_a_snapshot() {
     }
     let before = cluster.controller.image().clone();
     assert_eq!(before.partition_count, 1_000_000);
-    assert_eq!(cluster.decide(one_more()).1.len(), alone, "the record count does not depend on the cluster size");
+    assert_eq!(cluster.decide(one_more()).1.len(), baseline, "the record count does not depend on the cluster size");
     let image = cluster.controller.image();
     let is_shared = |(id, topic): (&Uuid, &Arc<Topic>)| Arc::ptr_eq(topic, &image.topics[id]);
     assert!(before.topics.iter().all(is_shared), "consecutive images share unchanged topics");
 
-    let records = MetadataRecord::decode_all(records::encode_all(&image.to_records())).expect("the snapshot records decode");
+    let records =
+        MetadataRecord::decode_all(records::encode_all(&image.to_records())).expect("the snapshot records decode");
     let mut again = Cluster::new(&[]);
     again.controller.apply(&records, image.offset).expect("the image's snapshot records apply");
     assert!(again.controller.image() == image);
@@ -625,14 +649,18 @@ fn many_resources_are_altered_in_linear_time() {
         let update = |name: &String| FeatureUpdate { name: name.clone(), level: 1, upgrade_type: 1 };
         let updates = names.iter().map(update).collect();
         let request = ControllerRequest::UpdateFeatures { updates, validate_only: false };
-        let ControllerReply::UpdateFeatures(refused) = cluster.handle(request) else { panic!("unexpected reply type") };
-        assert_eq!(refused.expect_err("an unknown feature is rejected").error, ErrorCode::InvalidUpdateVersion);
+        let ControllerReply::UpdateFeatures(rejected) = cluster.handle(request) else {
+            panic!("unexpected reply type")
+        };
+        assert_eq!(rejected.expect_err("an unknown feature is rejected").error, ErrorCode::InvalidUpdateVersion);
     }
     // Setting a feature to its current level is valid, but listing it twice is not.
     let same = FeatureUpdate { name: METADATA_VERSION.to_owned(), level: 27, upgrade_type: 1 };
     let request = ControllerRequest::UpdateFeatures { updates: vec![same; MANY], validate_only: false };
-    let ControllerReply::UpdateFeatures(refused) = Cluster::new(&[]).handle(request) else { panic!("unexpected reply type") };
-    assert_eq!(refused.expect_err("a duplicate feature is rejected").error, ErrorCode::InvalidRequest);
+    let ControllerReply::UpdateFeatures(rejected) = Cluster::new(&[]).handle(request) else {
+        panic!("unexpected reply type")
+    };
+    assert_eq!(rejected.expect_err("a duplicate feature is rejected").error, ErrorCode::InvalidRequest);
 }
 
 #[test]
@@ -643,11 +671,11 @@ fn long_lists_are_edited_in_linear_time() {
     let list = |range: std::ops::Range<usize>| range.map(|at| format!("{at}:1")).collect::<Vec<_>>().join(",");
     let (append, subtract) = (2, 3);
     // A stored value is limited to 32,767 bytes, but the list to subtract may be as long as the request.
-    let most = 4_000;
+    let count = 4_000;
     for (operation, range, expected) in [
-        (append, 0..most, list(0..most)),
-        (append, most / 2..most + 10, list(0..most + 10)),
-        (subtract, 10..most, format!("{},{}", list(0..10), list(most..most + 10))),
+        (append, 0..count, list(0..count)),
+        (append, count / 2..count + 10, list(0..count + 10)),
+        (subtract, 10..count, format!("{},{}", list(0..10), list(count..count + 10))),
         (subtract, 0..MANY, String::new()),
     ] {
         let change = [(LIST, operation, Some(&*list(range)))];
@@ -657,18 +685,22 @@ fn long_lists_are_edited_in_linear_time() {
 }
 
 #[test]
-fn how_many_replicas_must_be_in_sync_is_the_clusters_matter() {
+fn min_insync_replicas_is_cluster_wide_with_elr() {
     let mut cluster = Cluster::new(&[("min.insync.replicas", "2")]);
-    let founded = cluster.controller.found(|| Uuid([77; 16]));
-    cluster.controller.apply(&founded, 0).expect("the bootstrap records apply");
+    let bootstrap = cluster.controller.bootstrap_records(|| Uuid([77; 16]));
+    cluster.controller.apply(&bootstrap, 0).expect("the bootstrap records apply");
     let name = "min.insync.replicas";
     for (operation, value) in [(SET, Some("1")), (DELETE, None)] {
-        let refused = cluster.alter(broker("1"), &[(name, operation, value)]).expect_err("a per-broker value is rejected while ELR is enabled");
-        assert_eq!(refused.error, ErrorCode::InvalidConfig);
+        let rejected = cluster
+            .alter(broker("1"), &[(name, operation, value)])
+            .expect_err("a per-broker value is rejected while ELR is enabled");
+        assert_eq!(rejected.error, ErrorCode::InvalidConfig);
     }
     cluster.alter(broker(""), &[(name, SET, Some("3"))]).expect("the cluster default can be changed");
-    let refused = cluster.alter(broker(""), &[(name, DELETE, None)]).expect_err("the cluster default cannot be removed while ELR is enabled");
-    assert_eq!(refused.error, ErrorCode::InvalidConfig);
+    let rejected = cluster
+        .alter(broker(""), &[(name, DELETE, None)])
+        .expect_err("the cluster default cannot be removed while ELR is enabled");
+    assert_eq!(rejected.error, ErrorCode::InvalidConfig);
 
     let level = |level, upgrade_type| {
         let name = ELIGIBLE_LEADER_REPLICAS_VERSION.to_owned();
@@ -684,14 +716,16 @@ fn how_many_replicas_must_be_in_sync_is_the_clusters_matter() {
 }
 
 #[test]
-fn a_refusal_repeats_no_more_of_a_name_than_there_can_be() {
+fn error_messages_truncate_long_names() {
     let name = "ü".repeat(16_000);
     let update = FeatureUpdate { name: name.clone(), level: 1, upgrade_type: 1 };
     let request = ControllerRequest::UpdateFeatures { updates: vec![update], validate_only: false };
-    let ControllerReply::UpdateFeatures(refused) = Cluster::new(&[]).handle(request) else { panic!("unexpected reply type") };
+    let ControllerReply::UpdateFeatures(rejected) = Cluster::new(&[]).handle(request) else {
+        panic!("unexpected reply type")
+    };
     let image = MetadataImage::default();
-    let refusals = [
-        refused,
+    let errors = [
+        rejected,
         elections::elect(&image, elections::ElectionType::Preferred, &name, 0).map(drop),
         elections::reassign(
             &image,
@@ -700,14 +734,14 @@ fn a_refusal_repeats_no_more_of_a_name_than_there_can_be() {
         )
         .map(drop),
     ];
-    for refused in refusals {
-        let message = refused.expect_err("an unknown name is rejected").message.expect("the error has a message");
+    for rejected in errors {
+        let message = rejected.expect_err("an unknown name is rejected").message.expect("the error has a message");
         assert!(message.contains("üüü") && message.len() < 400, "{message}");
     }
 }
 
 /// Formats a record for the golden file, with topic names in place of ids.
-fn told(record: &MetadataRecord, name_of: impl Fn(&Uuid) -> String) -> String {
+fn format_record(record: &MetadataRecord, name_of: impl Fn(&Uuid) -> String) -> String {
     match record {
         MetadataRecord::Topic { name, .. } => format!("topic {name}"),
         MetadataRecord::Partition { topic_id, partition, state } => {
@@ -723,7 +757,7 @@ fn told(record: &MetadataRecord, name_of: impl Fn(&Uuid) -> String) -> String {
 }
 
 #[test]
-fn decisions_are_those_of_the_golden_text() {
+fn decisions_match_golden_file() {
     let mut cluster = Cluster::new(&[]);
     crate::golden::check(include_str!("golden.txt"), |line| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -748,7 +782,7 @@ fn decisions_are_those_of_the_golden_text() {
         };
         let before = cluster.controller.image().clone();
         let (reply, records) = cluster.decide(request);
-        let refused = match reply {
+        let rejected = match reply {
             ControllerReply::CreateTopics(created) => created[0].result.as_ref().err().cloned(),
             ControllerReply::DeleteTopics(deleted) => deleted[0].result.as_ref().err().cloned(),
             ControllerReply::CreatePartitions(grown) => grown[0].1.as_ref().err().cloned(),
@@ -759,11 +793,11 @@ fn decisions_are_those_of_the_golden_text() {
             let topic = after.topics.get(id).or_else(|| before.topics.get(id));
             topic.expect("records refer to existing topics").name.clone()
         };
-        let answer = refused.map_or_else(
+        let response = rejected.map_or_else(
             || "done".to_owned(),
-            |refusal| format!("{}: {}", refusal.error.name(), refusal.message.unwrap_or_default()),
+            |api_error| format!("{}: {}", api_error.error.name(), api_error.message.unwrap_or_default()),
         );
-        let records = records.iter().map(|record| format!("  {}", told(record, name_of)));
-        std::iter::once(format!("{line}: {answer}")).chain(records).collect()
+        let records = records.iter().map(|record| format!("  {}", format_record(record, name_of)));
+        std::iter::once(format!("{line}: {response}")).chain(records).collect()
     });
 }

@@ -5,29 +5,29 @@
 use super::Context;
 use crate::metadata::records::MetadataRecord;
 use crate::metadata::tokens::{DelegationToken, Tokens};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// All tokens together may use half of the settings memory, which they share with ACLs. The limit is needed because any
 /// authenticated user can request tokens.
-const PART_OF_SETTINGS: usize = 2;
+const TOKEN_MEMORY_DIVISOR: usize = 2;
 /// The tokens of one requester may use an eighth of the memory for tokens.
-const PART_OF_TOKENS: usize = 8;
+const REQUESTER_MEMORY_DIVISOR: usize = 8;
 
 /// Creates a token and deletes all expired ones. Cleaning up here is enough, because only creation adds tokens.
-pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &DelegationToken) -> Result<(), Refusal> {
-    let (mut of_requester, mut bytes) = (token.bytes(), token.bytes());
+pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &DelegationToken) -> Result<(), ApiError> {
+    let (mut requester_bytes, mut bytes) = (token.bytes(), token.bytes());
     for (id, old) in &context.image.tokens {
-        context.pace.spend(1).await;
+        context.yield_budget.spend(1).await;
         if old.expiry_ms <= token.issue_ms {
             context.records.push(MetadataRecord::DelegationToken { id: id.clone(), token: None });
         } else {
-            of_requester += if old.requester == token.requester { old.bytes() } else { 0 };
+            requester_bytes += if old.requester == token.requester { old.bytes() } else { 0 };
             bytes += old.bytes();
         }
     }
-    let most = context.most.setting_bytes / PART_OF_SETTINGS;
-    if of_requester > most / PART_OF_TOKENS || bytes > most {
-        return Err(Refusal::new(ErrorCode::PolicyViolation, "There are too many delegation tokens."));
+    let max_bytes = context.limits.setting_bytes / TOKEN_MEMORY_DIVISOR;
+    if requester_bytes > max_bytes / REQUESTER_MEMORY_DIVISOR || bytes > max_bytes {
+        return Err(ApiError::new(ErrorCode::PolicyViolation, "There are too many delegation tokens."));
     }
     context.records.push(MetadataRecord::DelegationToken { id: id.to_owned(), token: Some(token.clone().into()) });
     Ok(())
@@ -35,11 +35,11 @@ pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &Delegati
 
 /// Returns the record that changes a token's expiry or deletes it; see
 /// [`super::ControllerRequest::SetDelegationTokenExpiry`].
-pub(super) fn end(tokens: &Tokens, id: &str, expiry_ms: i64, now_ms: i64) -> Result<MetadataRecord, Refusal> {
-    let token = tokens.get(id).ok_or(Refusal::plain(ErrorCode::DelegationTokenNotFound))?;
+pub(super) fn set_expiry(tokens: &Tokens, id: &str, expiry_ms: i64, now_ms: i64) -> Result<MetadataRecord, ApiError> {
+    let token = tokens.get(id).ok_or(ApiError::plain(ErrorCode::DelegationTokenNotFound))?;
     let token = match expiry_ms.min(token.max_ms) {
         _ if expiry_ms <= now_ms => None,
-        _ if token.expiry_ms <= now_ms => return Err(Refusal::plain(ErrorCode::DelegationTokenExpired)),
+        _ if token.expiry_ms <= now_ms => return Err(ApiError::plain(ErrorCode::DelegationTokenExpired)),
         expiry_ms => Some(DelegationToken { expiry_ms, ..token.clone() }.into()),
     };
     Ok(MetadataRecord::DelegationToken { id: id.to_owned(), token })
@@ -50,9 +50,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_renewed_while_it_lives_and_up_to_its_greatest_age() {
-        let tokens = Tokens::default().insert("a".to_owned(), DelegationToken::ending_at(50));
-        let ends = |id, expiry_ms, now_ms| match end(&tokens, id, expiry_ms, now_ms) {
+    fn unexpired_token_renews_up_to_max_lifetime() {
+        let tokens = Tokens::default().insert("a".to_owned(), DelegationToken::expiring_at(50));
+        let ends = |id, expiry_ms, now_ms| match set_expiry(&tokens, id, expiry_ms, now_ms) {
             Ok(MetadataRecord::DelegationToken { token, .. }) => Ok(token.map(|token| token.expiry_ms)),
             other => Err(other.expect_err("a successful result is a token record").error),
         };

@@ -9,7 +9,7 @@ use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
 use super::{Context, describe, placement};
-use crate::coordinator::Kind;
+use crate::coordinator::CoordinatorKind;
 use crate::limits::INTERNAL_PARTITIONS;
 use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
 use crate::metadata::configs::topic_configs;
@@ -17,14 +17,14 @@ use crate::metadata::image::Topic;
 use crate::metadata::min_isr::default_min_isr;
 use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataRecord, is_internal, random_id};
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// Maximum length of a topic name, as in Kafka's `Topic.java`. The name must fit in a directory name.
 pub const MAX_NAME_BYTES: usize = 249;
 /// Maximum number of partitions that one request may create (Kafka's
 /// `ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
-/// The yield budget cost of describing one topic's configs (see [`crate::io::Pace`]).
+/// The yield budget cost of describing one topic's configs (see [`crate::io::YieldBudget`]).
 const DESCRIBE_COST: usize = 50;
 /// The name of Kafka's metadata log, which clients cannot use as a topic name.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
@@ -33,9 +33,9 @@ const CLUSTER_METADATA: &str = "__cluster_metadata";
 ///
 /// # Errors
 /// INVALID_TOPIC_EXCEPTION, with the reason.
-pub fn check_name(name: &str) -> Result<(), Refusal> {
+pub fn check_name(name: &str) -> Result<(), ApiError> {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    let why = if name.is_empty() {
+    let reason = if name.is_empty() {
         "the empty string is not allowed".to_owned()
     } else if matches!(name, "." | "..") {
         format!("'{name}' is not allowed")
@@ -46,39 +46,39 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     } else {
         return Ok(());
     };
-    Err(Refusal::new(ErrorCode::InvalidTopicException, format!("Topic name is invalid: {why}")))
+    Err(ApiError::new(ErrorCode::InvalidTopicException, format!("Topic name is invalid: {reason}")))
 }
 
 /// The number of partitions that a request may still create, under the per-request limit and the memory limit.
-struct Room {
+struct PartitionBudget {
     in_request: usize,
     in_memory: usize,
     /// The node whose memory sets the limit, as named in the error message.
-    of: String,
+    node: String,
 }
 
-impl Room {
-    fn new(context: &Context<'_>) -> Room {
-        let in_memory = context.most.partitions.saturating_sub(context.image.partition_count);
-        let of = match context.image.voters.is_empty() {
+impl PartitionBudget {
+    fn new(context: &Context<'_>) -> PartitionBudget {
+        let in_memory = context.limits.partitions.saturating_sub(context.image.partition_count);
+        let node = match context.image.voters.is_empty() {
             true => "The broker".to_owned(),
             false => format!("The active controller, node {},", context.settings.node_id),
         };
-        Room { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, of }
+        PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, node }
     }
 
     /// Reserves `partitions` partitions for `topic`, or fails with POLICY_VIOLATION.
-    fn take(&mut self, topic: &str, partitions: usize) -> Result<(), Refusal> {
-        let refused = |why: String| Err(Refusal::new(ErrorCode::PolicyViolation, why));
+    fn reserve(&mut self, topic: &str, partitions: usize) -> Result<(), ApiError> {
+        let rejected = |reason: String| Err(ApiError::new(ErrorCode::PolicyViolation, reason));
         if partitions > self.in_request {
-            return Err(too_many());
+            return Err(too_many_partitions());
         }
-        let kept = if is_internal(topic) { 0 } else { INTERNAL_PARTITIONS };
-        let in_memory = self.in_memory.saturating_sub(kept);
+        let reserved = if is_internal(topic) { 0 } else { INTERNAL_PARTITIONS };
+        let in_memory = self.in_memory.saturating_sub(reserved);
         if partitions > in_memory {
-            return refused(format!(
+            return rejected(format!(
                 "{} has memory for {in_memory} more partitions. Increase --memory to create more.",
-                self.of
+                self.node
             ));
         }
         self.in_request -= partitions;
@@ -87,37 +87,37 @@ impl Room {
     }
 }
 
-fn too_many() -> Refusal {
-    Refusal::new(ErrorCode::PolicyViolation, "Excessively large number of partitions per request.")
+fn too_many_partitions() -> ApiError {
+    ApiError::new(ErrorCode::PolicyViolation, "Excessively large number of partitions per request.")
 }
 
 /// Returns the total number of partitions requested. If it exceeds the per-request limit, no topic is created
 /// (KAFKA-17870).
-fn wanted_partitions<'t>(context: &Context<'_>, topics: impl Iterator<Item = &'t NewTopic>) -> i64 {
+fn total_requested_partitions<'t>(context: &Context<'_>, topics: impl Iterator<Item = &'t NewTopic>) -> i64 {
     let default = context.image.broker_values(context.settings).number("num.partitions");
-    topics.map(|topic| topic.wanted_partitions(default).max(0)).sum()
+    topics.map(|topic| topic.requested_partitions(default).max(0)).sum()
 }
 
 pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], validate_only: bool) -> Vec<CreatedTopic> {
     let counts = occurrences(topics.iter().map(|topic| topic.name.as_str()));
     let each_once = topics.iter().filter(|topic| counts[topic.name.as_str()] == 1);
-    if wanted_partitions(context, each_once) > MAX_PARTITIONS_PER_REQUEST as i64 {
-        let refused = |name: &&str| CreatedTopic { name: (*name).to_owned(), result: Err(too_many()) };
-        return counts.keys().map(refused).collect();
+    if total_requested_partitions(context, each_once) > MAX_PARTITIONS_PER_REQUEST as i64 {
+        let rejected = |name: &&str| CreatedTopic { name: (*name).to_owned(), result: Err(too_many_partitions()) };
+        return counts.keys().map(rejected).collect();
     }
-    let mut room = Room::new(context);
+    let mut budget = PartitionBudget::new(context);
     let mut results = Vec::with_capacity(counts.len());
-    let mut answered = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for topic in topics {
-        context.pace.spend(1).await;
+        context.yield_budget.spend(1).await;
         let result = match counts[topic.name.as_str()] {
-            1 => create_one(context, topic, validate_only, &mut room),
+            1 => create_one(context, topic, validate_only, &mut budget),
             // Duplicates of a name share one result.
-            _ if !answered.insert(&topic.name) => continue,
-            _ => Err(Refusal::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
+            _ if !reported.insert(&topic.name) => continue,
+            _ => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
         };
         if result.is_ok() {
-            context.pace.spend(DESCRIBE_COST).await;
+            context.yield_budget.spend(DESCRIBE_COST).await;
         }
         results.push(CreatedTopic { name: topic.name.clone(), result });
     }
@@ -128,13 +128,13 @@ fn create_one(
     context: &mut Context<'_>,
     topic: &NewTopic,
     validate_only: bool,
-    room: &mut Room,
-) -> Result<NewTopicState, Refusal> {
+    budget: &mut PartitionBudget,
+) -> Result<NewTopicState, ApiError> {
     check_name_is_free(context, &topic.name)?;
     let mut settings = settings(&topic.configs)?;
-    let replicas = placement::of_new_topic(context, topic)?;
+    let replicas = placement::place_new_topic(context, topic)?;
     let replication_factor = replicas[0].len();
-    room.take(&topic.name, replicas.len())?;
+    budget.reserve(&topic.name, replicas.len())?;
     let default_min = default_min_isr(replication_factor);
     // During a rolling upgrade, an override is the only way to make older nodes apply the default.
     if context.image.has_legacy_min_isr()
@@ -147,7 +147,8 @@ fn create_one(
     let state = NewTopicState {
         id,
         partitions: i32::try_from(replicas.len()).expect("the partition count is within the per-request limit"),
-        replication_factor: i16::try_from(replication_factor).expect("the replication factor is at most the broker count"),
+        replication_factor: i16::try_from(replication_factor)
+            .expect("the replication factor is at most the broker count"),
         configs,
     };
     if !validate_only {
@@ -156,29 +157,31 @@ fn create_one(
     Ok(state)
 }
 
-fn check_name_is_free(context: &Context<'_>, name: &str) -> Result<(), Refusal> {
+fn check_name_is_free(context: &Context<'_>, name: &str) -> Result<(), ApiError> {
     check_name(name)?;
     if name == CLUSTER_METADATA {
-        let why = format!("Creation of internal topic {name} is prohibited.");
-        return Err(Refusal::new(ErrorCode::InvalidRequest, why));
+        let reason = format!("Creation of internal topic {name} is prohibited.");
+        return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     }
     if context.image.names.contains_key(name) {
-        return Err(Refusal::new(ErrorCode::TopicAlreadyExists, format!("Topic '{name}' already exists.")));
+        return Err(ApiError::new(ErrorCode::TopicAlreadyExists, format!("Topic '{name}' already exists.")));
     }
     // Also reject names that collide with an internal topic, which could otherwise never be created.
-    let of_coordinators =
-        Kind::ALL.map(Kind::topic).into_iter().find(|own| *own != name && *own == name.replace('.', "_"));
-    match context.image.twin(name).or(of_coordinators) {
-        Some(twin) => Err(Refusal::new(
+    let internal = CoordinatorKind::ALL
+        .map(CoordinatorKind::topic)
+        .into_iter()
+        .find(|own| *own != name && *own == name.replace('.', "_"));
+    match context.image.colliding_topic(name).or(internal) {
+        Some(colliding) => Err(ApiError::new(
             ErrorCode::InvalidTopicException,
-            format!("Topic '{name}' collides with existing topic: {twin}"),
+            format!("Topic '{name}' collides with existing topic: {colliding}"),
         )),
         None => Ok(()),
     }
 }
 
-fn settings(configs: &[Setting]) -> Result<BTreeMap<String, String>, Refusal> {
-    let invalid = |why: String| Refusal::new(ErrorCode::InvalidConfig, why);
+fn settings(configs: &[Setting]) -> Result<BTreeMap<String, String>, ApiError> {
+    let invalid = |reason: String| ApiError::new(ErrorCode::InvalidConfig, reason);
     let nulls: Vec<_> = configs.iter().filter(|(_, value)| value.is_none()).map(|(name, _)| name.as_str()).collect();
     if !nulls.is_empty() {
         return Err(invalid(format!("Null value not supported for topic configs: {}", nulls.join(","))));
@@ -230,18 +233,18 @@ pub(super) async fn delete(context: &mut Context<'_>, topics: &[TopicName]) -> V
     let enabled = context.image.broker_values(context.settings).boolean("delete.topic.enable");
     let mut results = Vec::with_capacity(topics.len());
     for topic in topics {
-        context.pace.spend(1).await;
+        context.yield_budget.spend(1).await;
         let found = find(context, topic);
         let is_repeated = topic.name.as_deref().is_some_and(|name| names[name] > 1)
             || found.as_ref().is_ok_and(|(id, _)| ids[id] > 1);
         let result = match found {
-            _ if !enabled => Err(Refusal::plain(ErrorCode::TopicDeletionDisabled)),
-            _ if is_repeated => Err(Refusal::new(ErrorCode::InvalidRequest, "Duplicate topic name or id.")),
+            _ if !enabled => Err(ApiError::plain(ErrorCode::TopicDeletionDisabled)),
+            _ if is_repeated => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name or id.")),
             Ok((id, _)) => {
                 context.records.push(MetadataRecord::RemoveTopic { id });
                 Ok(())
             }
-            Err(ref refusal) => Err(refusal.clone()),
+            Err(ref api_error) => Err(api_error.clone()),
         };
         let (id, name) = found.map_or((topic.id, topic.name.clone()), |(id, name)| (id, Some(name)));
         results.push(DeletedTopic { name, id, result });
@@ -249,17 +252,17 @@ pub(super) async fn delete(context: &mut Context<'_>, topics: &[TopicName]) -> V
     results
 }
 
-fn find(context: &Context<'_>, topic: &TopicName) -> Result<(Uuid, String), Refusal> {
-    let invalid = |why: &str| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+fn find(context: &Context<'_>, topic: &TopicName) -> Result<(Uuid, String), ApiError> {
+    let invalid = |reason: &str| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     match (&topic.name, topic.id.is_zero()) {
         (None, true) => invalid("Neither topic name nor id were specified."),
         (Some(_), false) => invalid("You may not specify both topic name and topic id."),
         (Some(name), true) => {
-            let id = context.image.names.get(name).ok_or(Refusal::plain(ErrorCode::UnknownTopicOrPartition))?;
+            let id = context.image.names.get(name).ok_or(ApiError::plain(ErrorCode::UnknownTopicOrPartition))?;
             Ok((*id, name.clone()))
         }
         (None, false) => {
-            let known = context.image.topics.get(&topic.id).ok_or(Refusal::plain(ErrorCode::UnknownTopicId))?;
+            let known = context.image.topics.get(&topic.id).ok_or(ApiError::plain(ErrorCode::UnknownTopicId))?;
             Ok((topic.id, known.name.clone()))
         }
     }
@@ -269,44 +272,52 @@ pub(super) async fn create_partitions(
     context: &mut Context<'_>,
     topics: &[NewPartitions],
     validate_only: bool,
-) -> Vec<(String, Result<(), Refusal>)> {
+) -> Vec<(String, Result<(), ApiError>)> {
     let counts = occurrences(topics.iter().map(|topic| topic.name.as_str()));
-    let mut room = Room::new(context);
-    let mut results: Vec<(String, Result<(), Refusal>)> = Vec::with_capacity(counts.len());
-    let mut answered = BTreeSet::new();
+    let mut budget = PartitionBudget::new(context);
+    let mut results: Vec<(String, Result<(), ApiError>)> = Vec::with_capacity(counts.len());
+    let mut reported = BTreeSet::new();
     for topic in topics {
-        context.pace.spend(1).await;
+        context.yield_budget.spend(1).await;
         let result = match counts[topic.name.as_str()] {
-            1 => grow(context, topic, validate_only, &mut room),
-            _ if !answered.insert(&topic.name) => continue,
-            _ => Err(Refusal::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
+            1 => grow(context, topic, validate_only, &mut budget),
+            _ if !reported.insert(&topic.name) => continue,
+            _ => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name.")),
         };
         results.push((topic.name.clone(), result));
     }
     results
 }
 
-fn grow(context: &mut Context<'_>, new: &NewPartitions, validate_only: bool, room: &mut Room) -> Result<(), Refusal> {
-    let unknown = || Refusal::plain(ErrorCode::UnknownTopicOrPartition);
+fn grow(
+    context: &mut Context<'_>,
+    new: &NewPartitions,
+    validate_only: bool,
+    budget: &mut PartitionBudget,
+) -> Result<(), ApiError> {
+    let unknown = || ApiError::plain(ErrorCode::UnknownTopicOrPartition);
     let id = *context.image.names.get(&new.name).ok_or_else(unknown)?;
-    if Kind::ALL.iter().any(|kind| kind.topic() == new.name) {
+    if CoordinatorKind::ALL.iter().any(|kind| kind.topic() == new.name) {
         // Existing keys would map to different partitions, and their state would not be found.
-        let why = format!("Cannot add partitions to internal topic {}, because the partition count determines where each key \
-             is stored.", new.name);
-        return Err(Refusal::new(ErrorCode::InvalidPartitions, why));
+        let reason = format!(
+            "Cannot add partitions to internal topic {}, because the partition count determines where each key \
+             is stored.",
+            new.name
+        );
+        return Err(ApiError::new(ErrorCode::InvalidPartitions, reason));
     }
     let topic = context.image.topics[&id].clone();
     let additional = additional_partitions(&topic, new)?;
-    room.take(&new.name, additional)?;
+    budget.reserve(&new.name, additional)?;
     let replication_factor = topic.partitions[0].replicas.len();
     let replicas = match &new.assignments {
         Some(assignments) => {
             if assignments.len() != additional {
-                let why = format!(
+                let reason = format!(
                     "Attempted to add {additional} additional partition(s), but only {} assignment(s) were specified.",
                     assignments.len()
                 );
-                return Err(Refusal::new(ErrorCode::InvalidReplicaAssignment, why));
+                return Err(ApiError::new(ErrorCode::InvalidReplicaAssignment, reason));
             }
             for replicas in assignments {
                 placement::check_assignment(context, replicas, Some(replication_factor))?;
@@ -321,17 +332,17 @@ fn grow(context: &mut Context<'_>, new: &NewPartitions, validate_only: bool, roo
     Ok(())
 }
 
-fn additional_partitions(topic: &Topic, new: &NewPartitions) -> Result<usize, Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidPartitions, why));
+fn additional_partitions(topic: &Topic, new: &NewPartitions) -> Result<usize, ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidPartitions, reason));
     let current = topic.partitions.len();
     let count = usize::try_from(new.count).unwrap_or(0);
     if count == current {
         return invalid(format!("Topic already has {current} partition(s)."));
     }
     if count < current {
-        let (name, asked) = (&new.name, new.count);
+        let (name, requested) = (&new.name, new.count);
         return invalid(format!(
-            "The topic {name} currently has {current} partition(s); {asked} would not be an increase."
+            "The topic {name} currently has {current} partition(s); {requested} would not be an increase."
         ));
     }
     Ok(count - current)

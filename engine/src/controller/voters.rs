@@ -5,7 +5,7 @@
 use super::Context;
 use crate::metadata::MetadataRecord;
 use crate::metadata::brokers::Voter;
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The state of the metadata quorum as seen by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,40 +32,40 @@ pub struct NodeState {
     /// The offset of the last entry that the node applied, or −1 if unknown.
     pub applied: i64,
     /// When the leader last heard from the node, in milliseconds since the Unix epoch; −1 if never.
-    pub heard_ms: i64,
+    pub last_contact_ms: i64,
     /// When the node last had all committed entries, in milliseconds since the Unix epoch; −1 if never.
     pub caught_up_ms: i64,
 }
 
-pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(), Refusal> {
+pub(super) fn add(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(), ApiError> {
     let voters = &context.image.voters;
     if voters.contains_key(&id) || voters.is_empty() && id == context.settings.node_id {
-        let why = format!("The voter id {id} is already part of the set of voters.");
-        return Err(Refusal::new(ErrorCode::DuplicateVoter, why));
+        let reason = format!("The voter id {id} is already part of the set of voters.");
+        return Err(ApiError::new(ErrorCode::DuplicateVoter, reason));
     }
     if voters.is_empty() {
-        let why = "This broker runs in single-node mode. Restart it with --controllers before adding voters.";
-        return Err(Refusal::new(ErrorCode::InvalidRequest, why));
+        let reason = "This broker runs in single-node mode. Restart it with --controllers before adding voters.";
+        return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     }
     // Default to the cluster address in the broker's registration.
-    let of_broker = || context.image.brokers.get(&id)?.cluster_address();
-    let address = Some(voter.address.clone()).filter(|address| !address.is_empty()).or_else(of_broker);
+    let registered_address = || context.image.brokers.get(&id)?.cluster_address();
+    let address = Some(voter.address.clone()).filter(|address| !address.is_empty()).or_else(registered_address);
     let voter = &Voter { address: address.unwrap_or_default(), ..voter.clone() };
     if voter.address.is_empty() || voter.directory_id.is_zero() {
-        return Err(Refusal::new(ErrorCode::InvalidRequest, "A voter needs an endpoint and a directory id."));
+        return Err(ApiError::new(ErrorCode::InvalidRequest, "A voter needs an endpoint and a directory id."));
     }
     context.records.push(MetadataRecord::Voter { id, voter: Some(voter.clone()) });
     Ok(())
 }
 
-pub(super) fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), Refusal> {
+pub(super) fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> Result<(), ApiError> {
     let voters = &context.image.voters;
     // The last voter cannot be removed either. Kafka uses the same error for that.
     if voters.len() < 2 || voters.get(&id).is_none_or(|voter| voter.directory_id != directory_id) {
         let ids: Vec<i32> =
             if voters.is_empty() { vec![context.settings.node_id] } else { voters.keys().copied().collect() };
-        let why = format!("Cannot remove voter {id} from the set of voters {ids:?}.");
-        return Err(Refusal::new(ErrorCode::VoterNotFound, why));
+        let reason = format!("Cannot remove voter {id} from the set of voters {ids:?}.");
+        return Err(ApiError::new(ErrorCode::VoterNotFound, reason));
     }
     context.records.push(MetadataRecord::Voter { id, voter: None });
     Ok(())

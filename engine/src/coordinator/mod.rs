@@ -12,9 +12,9 @@
 
 pub mod group;
 pub(crate) mod offsets;
-mod passes;
 pub mod pattern;
 pub mod share_state;
+mod snapshots;
 pub mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use crate::protocol::{DecodeError, ErrorCode, Uuid};
 use group::config::GroupConfig;
-use group::consumer::expressions::{LookUp, LookedUp, Wait};
+use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
 use group::{GroupCoordinator, GroupReply, GroupRequest};
 use share_state::{ShareAction, ShareConfig, ShareCoordinator, ShareReply, ShareRequest};
 use transaction::{TransactionConfig, TransactionCoordinator, TransactionReply, TransactionRequest};
@@ -39,14 +39,14 @@ pub const TRANSACTION_TOPIC: &str = "__transaction_state";
 pub(crate) const SHARE_TOPIC: &str = "__share_group_state";
 
 /// Maximum bytes of a client's name used as the prefix of a member id. Protocol strings are limited to 32,767 bytes.
-const LONGEST_NAME: usize = 32_000;
+const MAX_MEMBER_ID_PREFIX_BYTES: usize = 32_000;
 
 /// Identifies a pending request. The driver gives each request a unique ticket, and each ticket gets exactly one reply.
 pub(crate) type Ticket = u64;
 
 /// The type of a coordinator. Each type has its own internal topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum CoordinatorKind {
     /// The group coordinator, which manages groups and committed offsets.
     Group,
     /// The transaction coordinator, which manages transactional ids.
@@ -55,16 +55,17 @@ pub enum Kind {
     Share,
 }
 
-impl Kind {
+impl CoordinatorKind {
     /// All coordinator types.
-    pub const ALL: [Kind; 3] = [Kind::Group, Kind::Transaction, Kind::Share];
+    pub const ALL: [CoordinatorKind; 3] =
+        [CoordinatorKind::Group, CoordinatorKind::Transaction, CoordinatorKind::Share];
 
     /// Returns the name of the internal topic that stores this coordinator's state.
     pub fn topic(self) -> &'static str {
         match self {
-            Kind::Group => GROUP_TOPIC,
-            Kind::Transaction => TRANSACTION_TOPIC,
-            Kind::Share => SHARE_TOPIC,
+            CoordinatorKind::Group => GROUP_TOPIC,
+            CoordinatorKind::Transaction => TRANSACTION_TOPIC,
+            CoordinatorKind::Share => SHARE_TOPIC,
         }
     }
 }
@@ -85,33 +86,33 @@ pub(crate) struct Context<'a> {
     /// Milliseconds since the Unix epoch, used for timestamps in records.
     pub wall_clock_ms: i64,
     /// True if the wall clock jumped recently. Age-based expiration is suspended while this is set.
-    pub clock_is_doubtful: bool,
+    pub clock_is_suspect: bool,
     /// The topics that currently exist.
     pub topics: &'a Topics,
     /// Whether there is disk space to append records. If not, operations that need to write are rejected or postponed.
-    pub has_room: bool,
+    pub has_space: bool,
     /// Maximum size of a record's key plus value, in bytes. An operation that needs a larger record is rejected.
-    pub largest_record: usize,
+    pub max_record_bytes: usize,
     /// Bytes by which the coordinator's in-memory state may still grow. A request that needs more is rejected with
     /// COORDINATOR_LOAD_IN_PROGRESS, which clients retry.
     pub memory_left: usize,
     /// The part of `memory_left` reserved for existing clients, so that they keep working however many new clients
     /// arrive.
-    pub kept_for_known: usize,
+    pub reserved_memory: usize,
     /// Returns 64 random bits per call.
     pub random: &'a mut dyn FnMut() -> u64,
 }
 
 impl Context<'_> {
     /// Subtracts the reserve for existing clients from `memory_left`. Called for a request from a new client.
-    fn leave_memory_to_known(&mut self) {
-        self.memory_left = self.memory_left.saturating_sub(self.kept_for_known);
+    fn exclude_reserved_memory(&mut self) {
+        self.memory_left = self.memory_left.saturating_sub(self.reserved_memory);
     }
 
     /// Generates a member id of the form `name-UUID`. A very long name is truncated so that the id fits in a protocol
     /// string.
     pub(crate) fn member_id(&mut self, name: &str) -> String {
-        format!("{}-{}", &name[..name.floor_char_boundary(LONGEST_NAME)], self.random_id())
+        format!("{}-{}", &name[..name.floor_char_boundary(MAX_MEMBER_ID_PREFIX_BYTES)], self.random_id())
     }
 
     /// Returns a random id in the format of Java's `UUID.randomUUID`.
@@ -128,7 +129,7 @@ impl Context<'_> {
 pub(crate) struct Topics {
     by_name: BTreeMap<String, TopicInfo>,
     names: BTreeMap<Uuid, String>,
-    changes: u64,
+    change_count: u64,
     group_settings: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -159,7 +160,7 @@ impl Topics {
     }
 
     /// Returns the numeric config override `name` of `group`, or `None` if it is unset or does not parse.
-    pub(crate) fn group_number<T: std::str::FromStr>(&self, group: &str, name: &str) -> Option<T> {
+    pub(crate) fn numeric_group_config<T: std::str::FromStr>(&self, group: &str, name: &str) -> Option<T> {
         self.group_settings.get(group)?.get(name)?.trim().parse().ok()
     }
 
@@ -170,7 +171,7 @@ impl Topics {
 
     /// Adds a topic, replacing any topic of the same name.
     pub(crate) fn insert(&mut self, name: &str, topic: TopicInfo) {
-        self.changes += 1;
+        self.change_count += 1;
         if let Some(before) = self.by_name.insert(name.to_owned(), topic) {
             self.names.remove(&before.id);
         }
@@ -180,7 +181,7 @@ impl Topics {
     /// Removes the topic with this id. Returns its name, or `None` if the id is unknown or the name now belongs to
     /// another topic.
     pub(crate) fn remove(&mut self, id: Uuid) -> Option<String> {
-        self.changes += 1;
+        self.change_count += 1;
         let name = self.names.remove(&id)?;
         match self.by_name.get(&name) {
             Some(topic) if topic.id == id => {
@@ -202,8 +203,8 @@ impl Topics {
     }
 
     /// Returns a counter that increases whenever a topic is created, is deleted or gains partitions.
-    pub(crate) fn changes(&self) -> u64 {
-        self.changes
+    pub(crate) fn change_count(&self) -> u64 {
+        self.change_count
     }
 }
 
@@ -268,12 +269,12 @@ pub(crate) struct Step {
     pub markers: Vec<Markers>,
     /// The first offset needed to reload the state. The log before it may be deleted once this step's records and all
     /// earlier records are durable.
-    pub first_needed: Option<i64>,
+    pub first_needed_offset: Option<i64>,
 }
 
 impl Step {
     /// Returns a step that only rejects the request with `error`.
-    pub(crate) fn refused(ticket: Ticket, error: ErrorCode) -> Step {
+    pub(crate) fn rejected(ticket: Ticket, error: ErrorCode) -> Step {
         let mut step = Step::default();
         step.reply(ticket, error);
         step
@@ -298,18 +299,18 @@ pub enum Request {
 
 impl Request {
     /// Returns true if the request normally writes no records, and so need not wait until the log accepts appends.
-    pub(crate) fn is_urgent(&self) -> bool {
+    pub(crate) fn bypasses_backpressure(&self) -> bool {
         match self {
-            Request::Group(request) => request.is_urgent(),
-            Request::Transaction(request) => request.is_urgent(),
+            Request::Group(request) => request.bypasses_backpressure(),
+            Request::Transaction(request) => request.bypasses_backpressure(),
             Request::Share(request) => matches!(request.action, ShareAction::Summarize),
         }
     }
 
     /// Attaches the result of the lookup returned by [`StateMachine::regex_lookup`] to the request.
-    pub(crate) fn take_looked_up(&mut self, it: LookedUp) {
-        if let Request::Group(GroupRequest::ConsumerHeartbeat { looked_up, .. }) = self {
-            *looked_up = Some(Box::new(it));
+    pub(crate) fn attach_resolved_regex(&mut self, result: ResolvedRegex) {
+        if let Request::Group(GroupRequest::ConsumerHeartbeat { resolved_regex, .. }) = self {
+            *resolved_regex = Some(Box::new(result));
         }
     }
 }
@@ -325,12 +326,12 @@ pub enum Reply {
     Share(ShareReply),
     /// The whole request failed: the coordinator is loading, is on another broker or could not write, or the request is
     /// invalid. The caller builds the API-specific error response.
-    Refused(ErrorCode),
+    Rejected(ErrorCode),
 }
 
 impl Reply {
     /// Returns the bytes of member subscriptions and assignments in the reply. Each can be as large as a megabyte.
-    pub(crate) fn bytes_of_members(&self) -> usize {
+    pub(crate) fn member_data_bytes(&self) -> usize {
         match self {
             Reply::Group(GroupReply::Join(joined)) => joined.members.iter().map(|member| member.metadata.len()).sum(),
             Reply::Group(GroupReply::Sync(synced)) => synced.assignment.len(),
@@ -347,7 +348,7 @@ impl From<GroupReply> for Reply {
 
 impl From<ErrorCode> for Reply {
     fn from(error: ErrorCode) -> Reply {
-        Reply::Refused(error)
+        Reply::Rejected(error)
     }
 }
 
@@ -365,7 +366,7 @@ pub(crate) struct Config {
 }
 
 /// The coordinator state machine for one partition of an internal topic.
-pub(crate) enum Machine {
+pub(crate) enum StateMachine {
     /// Manages groups and committed offsets.
     Group(Box<GroupCoordinator>),
     /// Manages transactional ids.
@@ -374,18 +375,18 @@ pub(crate) enum Machine {
     Share(Box<ShareCoordinator>),
 }
 
-impl Machine {
+impl StateMachine {
     /// Creates an empty state machine, ready for log replay.
-    pub(crate) fn new(kind: Kind, config: &Config) -> Machine {
+    pub(crate) fn new(kind: CoordinatorKind, config: &Config) -> StateMachine {
         match kind {
-            Kind::Group => {
-                Machine::Group(Box::new(GroupCoordinator::new(config.group.clone(), config.snapshot_after_bytes)))
+            CoordinatorKind::Group => {
+                StateMachine::Group(Box::new(GroupCoordinator::new(config.group.clone(), config.snapshot_after_bytes)))
             }
-            Kind::Transaction => {
+            CoordinatorKind::Transaction => {
                 let (config, after_bytes) = (config.transaction.clone(), config.snapshot_after_bytes);
-                Machine::Transaction(Box::new(TransactionCoordinator::new(config, after_bytes)))
+                StateMachine::Transaction(Box::new(TransactionCoordinator::new(config, after_bytes)))
             }
-            Kind::Share => Machine::Share(Box::new(ShareCoordinator::new(config.share.clone()))),
+            CoordinatorKind::Share => StateMachine::Share(Box::new(ShareCoordinator::new(config.share.clone()))),
         }
     }
 
@@ -401,129 +402,129 @@ impl Machine {
         value: Option<&[u8]>,
     ) -> Result<(), DecodeError> {
         match self {
-            Machine::Group(groups) => groups.replay(offset, producer, key, value),
-            Machine::Transaction(transactions) => transactions.replay(offset, key, value),
-            Machine::Share(shares) => shares.replay(offset, key, value),
+            StateMachine::Group(groups) => groups.replay(offset, producer, key, value),
+            StateMachine::Transaction(transactions) => transactions.replay(offset, key, value),
+            StateMachine::Share(shares) => shares.replay(offset, key, value),
         }
     }
 
     /// Reports that the records of the last step were appended at consecutive offsets, starting at `first_offset`.
-    pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
+    pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         match self {
-            Machine::Group(groups) => groups.appended(first_offset, records),
-            Machine::Transaction(transactions) => transactions.appended(first_offset, records),
-            Machine::Share(shares) => shares.appended(first_offset, records),
+            StateMachine::Group(groups) => groups.on_appended(first_offset, records),
+            StateMachine::Transaction(transactions) => transactions.on_appended(first_offset, records),
+            StateMachine::Share(shares) => shares.on_appended(first_offset, records),
         }
     }
 
     /// Applies a commit or abort marker of `producer_id`. Called both during replay and for markers appended later.
-    pub(crate) fn transaction_ended(&mut self, producer_id: i64, committed: bool) {
+    pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, committed: bool) {
         match self {
-            Machine::Group(groups) => groups.transaction_ended(producer_id, committed),
+            StateMachine::Group(groups) => groups.on_transaction_ended(producer_id, committed),
             // These logs contain no transactional records.
-            Machine::Transaction(_) | Machine::Share(_) => {}
+            StateMachine::Transaction(_) | StateMachine::Share(_) => {}
         }
     }
 
     /// Reports that records are missing from the log at the current replay position.
     pub(crate) fn replay_loss(&mut self) {
         match self {
-            Machine::Transaction(transactions) => transactions.replay_loss(),
+            StateMachine::Transaction(transactions) => transactions.replay_loss(),
             // Falling back to older offsets or share state only makes clients read records again.
-            Machine::Group(_) | Machine::Share(_) => {}
+            StateMachine::Group(_) | StateMachine::Share(_) => {}
         }
     }
 
     /// Reports that the transaction markers requested by an earlier step are durable on all their partitions.
-    pub(crate) fn markers_written(&mut self, context: &mut Context<'_>, markers: &Markers) -> Step {
+    pub(crate) fn on_markers_written(&mut self, context: &mut Context<'_>, markers: &Markers) -> Step {
         match self {
-            Machine::Group(_) | Machine::Share(_) => Step::default(),
-            Machine::Transaction(transactions) => transactions.markers_written(context, markers),
+            StateMachine::Group(_) | StateMachine::Share(_) => Step::default(),
+            StateMachine::Transaction(transactions) => transactions.on_markers_written(context, markers),
         }
     }
 
     /// Reports that log replay is complete, and starts the timers that the loaded state needs.
-    pub(crate) fn loaded(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn on_loaded(&mut self, context: &mut Context<'_>) {
         match self {
-            Machine::Group(groups) => groups.loaded(context),
-            Machine::Transaction(transactions) => transactions.loaded(context),
-            Machine::Share(shares) => shares.loaded(context),
+            StateMachine::Group(groups) => groups.on_loaded(context),
+            StateMachine::Transaction(transactions) => transactions.on_loaded(context),
+            StateMachine::Share(shares) => shares.on_loaded(context),
         }
     }
 
     /// Returns the subscription regex lookup that the request needs, if any. The lookup either runs first and is
     /// [attached to the request](Request::attach_resolved_regex), or runs in the background and is [stored
     /// later](StateMachine::store_resolved_regex).
-    pub(crate) fn look_up(&mut self, now_ms: u64, request: &Request) -> Option<(LookUp, Wait)> {
+    pub(crate) fn regex_lookup(&mut self, now_ms: u64, request: &Request) -> Option<(RegexLookup, LookupMode)> {
         match (self, request) {
-            (Machine::Group(groups), Request::Group(request)) => groups.look_up(now_ms, request),
+            (StateMachine::Group(groups), Request::Group(request)) => groups.regex_lookup(now_ms, request),
             _ => None,
         }
     }
 
     /// Stores the result of a background lookup returned by [`StateMachine::regex_lookup`].
-    pub(crate) fn note_looked_up(&mut self, looked_up: LookedUp) {
-        if let Machine::Group(groups) = self {
-            groups.note_looked_up(looked_up);
+    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
+        if let StateMachine::Group(groups) = self {
+            groups.store_resolved_regex(resolved_regex);
         }
     }
 
     /// Handles a request. The reply to `ticket` is in the returned step or in a later one.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: Request) -> Step {
         match (self, request) {
-            (Machine::Group(groups), Request::Group(request)) => groups.handle(context, ticket, request),
-            (Machine::Transaction(transactions), Request::Transaction(request)) => {
+            (StateMachine::Group(groups), Request::Group(request)) => groups.handle(context, ticket, request),
+            (StateMachine::Transaction(transactions), Request::Transaction(request)) => {
                 transactions.handle(context, ticket, request)
             }
-            (Machine::Share(shares), Request::Share(request)) => shares.handle(context, ticket, request),
-            (Machine::Group(_) | Machine::Transaction(_) | Machine::Share(_), _) => {
-                Step::refused(ticket, ErrorCode::NotCoordinator)
+            (StateMachine::Share(shares), Request::Share(request)) => shares.handle(context, ticket, request),
+            (StateMachine::Group(_) | StateMachine::Transaction(_) | StateMachine::Share(_), _) => {
+                Step::rejected(ticket, ErrorCode::NotCoordinator)
             }
         }
     }
 
     /// Handles a change to `context.topics`. `removed` lists the deleted topics by name and id; `None` means that any
     /// topic may have been deleted.
-    pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, gone: Option<&[(String, Uuid)]>) -> Step {
+    pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, removed: Option<&[(String, Uuid)]>) -> Step {
         match self {
-            Machine::Group(groups) => groups.topics_changed(context, gone),
-            Machine::Transaction(_) => Step::default(),
-            Machine::Share(shares) => shares.topics_changed(context),
+            StateMachine::Group(groups) => groups.topics_changed(context, removed),
+            StateMachine::Transaction(_) => Step::default(),
+            StateMachine::Share(shares) => shares.topics_changed(context),
         }
     }
 
     /// Returns true if exactly these transaction markers still have to be written.
-    pub(crate) fn wants(&self, markers: &Markers) -> bool {
+    pub(crate) fn needs_markers(&self, markers: &Markers) -> bool {
         match self {
-            Machine::Transaction(transactions) => transactions.wants(markers),
-            Machine::Group(_) | Machine::Share(_) => false,
+            StateMachine::Transaction(transactions) => transactions.needs_markers(markers),
+            StateMachine::Group(_) | StateMachine::Share(_) => false,
         }
     }
 
     /// Processes expired timers. Calling this before the next deadline is harmless.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         match self {
-            Machine::Group(groups) => groups.tick(context),
-            Machine::Transaction(transactions) => transactions.tick(context),
-            Machine::Share(shares) => shares.tick(context),
+            StateMachine::Group(groups) => groups.tick(context),
+            StateMachine::Transaction(transactions) => transactions.tick(context),
+            StateMachine::Share(shares) => shares.tick(context),
         }
     }
 
     /// Returns the estimated size of the in-memory state, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         match self {
-            Machine::Group(groups) => groups.memory_bytes(),
-            Machine::Transaction(transactions) => transactions.memory_bytes(),
-            Machine::Share(shares) => shares.memory_bytes(),
+            StateMachine::Group(groups) => groups.memory_bytes(),
+            StateMachine::Transaction(transactions) => transactions.memory_bytes(),
+            StateMachine::Share(shares) => shares.memory_bytes(),
         }
     }
 
     /// Returns when [`StateMachine::tick`] should next be called, on the clock of [`Context::now_ms`].
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         match self {
-            Machine::Group(groups) => groups.next_deadline(),
-            Machine::Transaction(transactions) => transactions.next_deadline(),
-            Machine::Share(shares) => shares.next_deadline(),
+            StateMachine::Group(groups) => groups.next_deadline(),
+            StateMachine::Transaction(transactions) => transactions.next_deadline(),
+            StateMachine::Share(shares) => shares.next_deadline(),
         }
     }
 }
@@ -533,7 +534,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_go_to_the_partitions_that_java_puts_them() {
+    fn partition_of_matches_java_hash_code() {
         // "polygenelubricants" hashes to `i32::MIN`.
         for (key, partition) in [("", 0), ("a", 47), ("abc", 4), ("hello", 22), ("polygenelubricants", 0)] {
             assert_eq!(partition_of(key, 50), partition, "{key}");
@@ -542,7 +543,7 @@ mod tests {
     }
 
     #[test]
-    fn random_ids_have_the_form_of_version_4() {
+    fn random_id_is_uuid_v4() {
         let mut bits = u64::MAX;
         let mut random = || {
             bits = !bits;
@@ -552,12 +553,12 @@ mod tests {
         let mut context = Context {
             now_ms: 0,
             wall_clock_ms: 0,
-            clock_is_doubtful: false,
+            clock_is_suspect: false,
             topics: &topics,
-            has_room: true,
-            largest_record: 1 << 20,
+            has_space: true,
+            max_record_bytes: 1 << 20,
             memory_left: usize::MAX,
-            kept_for_known: 0,
+            reserved_memory: 0,
             random: &mut random,
         };
         assert_eq!(context.random_id(), "00000000-0000-4000-bfff-ffffffffffff");

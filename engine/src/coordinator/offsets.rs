@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use super::passes::{Piece, Progress};
+use super::snapshots::{SnapshotChunk, SnapshotProgress};
 use super::{Producer, Record, Step};
 use crate::limits::GROUP_TOPIC_BYTES;
 use crate::protocol::data::{LegacyOffsetCommitKey, OffsetCommitKey, OffsetCommitValue};
@@ -62,28 +62,28 @@ const RECORD_BYTES: u64 = 62;
 
 /// A committed offset, with a sequence number that reflects the order of records in the log.
 #[derive(Debug, Clone)]
-struct Kept {
+struct StoredOffset {
     committed: CommittedOffset,
     sequence: u64,
 }
 
-impl Kept {
+impl StoredOffset {
     /// Returns the offset's estimated memory use while its transaction is open, in bytes.
     fn pending_bytes(&self, group: &str, topic: &str) -> u64 {
         2 * self.committed.size_bytes(group, topic) + GROUP_TOPIC_BYTES as u64
     }
 }
 
-type Partitions = BTreeMap<i32, Kept>;
+type Partitions = BTreeMap<i32, StoredOffset>;
 type ByTopic = BTreeMap<String, Partitions>;
 
 /// The result of looking up a group's offset for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Fetched<'a> {
+pub(crate) enum FetchedOffset<'a> {
     /// The committed offset.
     Committed(&'a CommittedOffset),
     /// No offset is committed.
-    Nothing,
+    Absent,
     /// An open transaction has a pending offset for the partition (UNSTABLE_OFFSET_COMMIT).
     Unstable,
 }
@@ -105,7 +105,7 @@ pub(crate) struct Offsets {
     pending_bytes: u64,
     /// The number of (group, topic) pairs that have committed offsets.
     pairs: usize,
-    pass: Option<Pass>,
+    snapshot: Option<OffsetSnapshot>,
 }
 
 /// The progress of a snapshot through the committed offsets (see [`super::snapshots`]).
@@ -115,20 +115,20 @@ pub(crate) struct Offsets {
 /// whose record precedes the snapshot is rewritten once its transaction commits. The snapshot is complete when no
 /// committed or pending offset depends on a record from before its start.
 #[derive(Debug)]
-struct Pass {
+struct OffsetSnapshot {
     /// The last sequence number before the snapshot started. Later offsets need no rewrite.
-    before: u64,
+    start_sequence: u64,
     /// The last key scanned.
-    place: Option<Place>,
+    cursor: Option<OffsetKey>,
     /// Whether the scan has reached the last offset.
-    is_through: bool,
+    is_scan_done: bool,
     /// Offsets to write after the scan: those skipped because of an open transaction, and those committed by a
     /// transaction that predates the snapshot.
-    left: BTreeSet<Place>,
+    deferred: BTreeSet<OffsetKey>,
 }
 
 /// The key of a committed offset: group id, topic name and partition.
-type Place = (String, String, i32);
+type OffsetKey = (String, String, i32);
 
 impl Offsets {
     /// Stores an offset and adds its record to `step`. With a `producer`, the offset is pending until the transaction
@@ -155,27 +155,27 @@ impl Offsets {
         producer: Option<Producer>,
     ) {
         self.sequence += 1;
-        let kept = Kept { committed, sequence: self.sequence };
+        let stored = StoredOffset { committed, sequence: self.sequence };
         match producer {
-            None => self.keep(group, topic, partition, kept),
+            None => self.store(group, topic, partition, stored),
             Some(producer) => {
                 entry(&mut self.open, group).insert(producer.id);
                 let by_topic = entry(self.pending.entry(producer.id).or_default(), group);
-                self.pending_bytes += kept.pending_bytes(group, topic);
-                let before = entry(by_topic, topic).insert(partition, kept);
+                self.pending_bytes += stored.pending_bytes(group, topic);
+                let before = entry(by_topic, topic).insert(partition, stored);
                 self.pending_bytes -= before.map_or(0, |before| before.pending_bytes(group, topic));
             }
         }
     }
 
-    fn keep(&mut self, group: &str, topic: &str, partition: i32, kept: Kept) {
-        self.bytes += kept.committed.size_bytes(group, topic);
+    fn store(&mut self, group: &str, topic: &str, partition: i32, stored: StoredOffset) {
+        self.bytes += stored.committed.size_bytes(group, topic);
         let partitions = entry(entry(&mut self.groups, group), topic);
         if partitions.is_empty() {
             entry(&mut self.by_topic, topic).insert(group.to_owned());
             self.pairs += 1;
         }
-        let before = partitions.insert(partition, kept);
+        let before = partitions.insert(partition, stored);
         self.bytes -= before.map_or(0, |before| before.committed.size_bytes(group, topic));
     }
 
@@ -201,8 +201,8 @@ impl Offsets {
         in_transaction: bool,
     ) -> usize {
         let topic_of_group = self.groups.get(group).and_then(|topics| topics.get(topic));
-        let may_be_twice = !in_transaction || self.pending_bytes <= 2 * self.bytes;
-        let known = topic_of_group.and_then(|partitions| partitions.get(&partition)).filter(|_| may_be_twice);
+        let allows_second_copy = !in_transaction || self.pending_bytes <= 2 * self.bytes;
+        let known = topic_of_group.and_then(|partitions| partitions.get(&partition)).filter(|_| allows_second_copy);
         match known {
             Some(known) => 2 * metadata.saturating_sub(known.committed.metadata.len()),
             None => 2 * (group.len() + topic.len() + metadata + RECORD_BYTES as usize) + GROUP_TOPIC_BYTES,
@@ -211,12 +211,12 @@ impl Offsets {
 
     /// Looks up a partition's committed offset. With `stable`, returns `Unstable` if an open transaction may still
     /// change it.
-    pub(crate) fn fetch(&self, group: &str, topic: &str, partition: i32, stable: bool) -> Fetched<'_> {
+    pub(crate) fn fetch(&self, group: &str, topic: &str, partition: i32, stable: bool) -> FetchedOffset<'_> {
         if stable && self.is_pending(group, topic, partition) {
-            return Fetched::Unstable;
+            return FetchedOffset::Unstable;
         }
-        let kept = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
-        kept.map_or(Fetched::Nothing, |kept| Fetched::Committed(&kept.committed))
+        let stored = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
+        stored.map_or(FetchedOffset::Absent, |stored| FetchedOffset::Committed(&stored.committed))
     }
 
     /// Returns the topics and partitions for which the group has committed offsets.
@@ -236,20 +236,20 @@ impl Offsets {
 
     /// Deletes a partition's committed and pending offsets, and writes a tombstone if there were any.
     pub(crate) fn remove(&mut self, group: &str, topic: &str, partition: i32, step: &mut Step) {
-        if self.forget(group, topic, partition) {
+        if self.remove_from_memory(group, topic, partition) {
             step.records.push(Record { key: key(group, topic, partition), value: None });
         }
     }
 
     /// Removes all offsets of a group.
     pub(crate) fn remove_group(&mut self, group: &str, step: &mut Step) {
-        let mut doomed = BTreeSet::new();
-        doom(&mut doomed, group, self.groups.get(group).into_iter().flatten());
+        let mut to_delete = BTreeSet::new();
+        collect_keys(&mut to_delete, group, self.groups.get(group).into_iter().flatten());
         for producer in self.open.get(group).into_iter().flatten() {
             let topics = self.pending.get(producer).and_then(|groups| groups.get(group));
-            doom(&mut doomed, group, topics.into_iter().flatten());
+            collect_keys(&mut to_delete, group, topics.into_iter().flatten());
         }
-        doomed.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
+        to_delete.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
     /// Returns all topics that have committed or pending offsets.
@@ -259,39 +259,40 @@ impl Offsets {
     }
 
     /// Deletes the offsets stored under the name `topic` whose topic id satisfies `is_removed`.
-    pub(crate) fn remove_topic(&mut self, topic: &str, is_gone: impl Fn(Option<Uuid>) -> bool, step: &mut Step) {
-        let mut doomed = BTreeSet::new();
-        let mut doom_gone = |group: &String, topics: &ByTopic| {
-            let kept = topics.get(topic).into_iter().flatten().filter(|(_, kept)| is_gone(kept.committed.topic_id));
-            doomed.extend(kept.map(|(partition, _)| (group.clone(), topic.to_owned(), *partition)));
+    pub(crate) fn remove_topic(&mut self, topic: &str, is_removed: impl Fn(Option<Uuid>) -> bool, step: &mut Step) {
+        let mut to_delete = BTreeSet::new();
+        let mut collect_removed = |group: &String, topics: &ByTopic| {
+            let stored =
+                topics.get(topic).into_iter().flatten().filter(|(_, stored)| is_removed(stored.committed.topic_id));
+            to_delete.extend(stored.map(|(partition, _)| (group.clone(), topic.to_owned(), *partition)));
         };
         for group in self.by_topic.get(topic).into_iter().flatten() {
-            doom_gone(group, &self.groups[group]);
+            collect_removed(group, &self.groups[group]);
         }
         for (group, topics) in self.pending.values().flatten() {
-            doom_gone(group, topics);
+            collect_removed(group, topics);
         }
-        doomed.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
+        to_delete.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
     /// Deletes the offsets for which `is_expired(group, topic, offset)` is true, except those with a pending
     /// transactional update.
     pub(crate) fn expire(&mut self, is_expired: impl Fn(&str, &str, &CommittedOffset) -> bool, step: &mut Step) {
-        let mut doomed = Vec::new();
+        let mut to_delete = Vec::new();
         for (group, topics) in &self.groups {
             for (topic, partitions) in topics {
-                for (partition, kept) in partitions {
-                    if is_expired(group, topic, &kept.committed) && !self.is_pending(group, topic, *partition) {
-                        doomed.push((group.clone(), topic.clone(), *partition));
+                for (partition, stored) in partitions {
+                    if is_expired(group, topic, &stored.committed) && !self.is_pending(group, topic, *partition) {
+                        to_delete.push((group.clone(), topic.clone(), *partition));
                     }
                 }
             }
         }
-        doomed.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
+        to_delete.iter().for_each(|(group, topic, partition)| self.remove(group, topic, *partition, step));
     }
 
     /// Removes a partition's committed and pending offsets from memory. Returns true if there were any.
-    fn forget(&mut self, group: &str, topic: &str, partition: i32) -> bool {
+    fn remove_from_memory(&mut self, group: &str, topic: &str, partition: i32) -> bool {
         let taken = take(&mut self.groups, group, topic, partition);
         self.bytes -= taken.as_ref().map_or(0, |taken| taken.committed.size_bytes(group, topic));
         if taken.is_some() && self.groups.get(group).is_none_or(|topics| !topics.contains_key(topic)) {
@@ -313,7 +314,7 @@ impl Offsets {
     }
 
     /// Applies the producer's pending offsets on commit, or discards them on abort.
-    pub(crate) fn transaction_ended(&mut self, producer_id: i64, committed: bool) {
+    pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, committed: bool) {
         let Some(groups) = self.pending.remove(&producer_id) else { return };
         self.open.retain(|_, producers| {
             producers.remove(&producer_id);
@@ -321,10 +322,10 @@ impl Offsets {
         });
         for (group, topics) in groups {
             for (topic, partitions) in topics {
-                for (partition, kept) in partitions {
-                    self.pending_bytes -= kept.pending_bytes(&group, &topic);
+                for (partition, stored) in partitions {
+                    self.pending_bytes -= stored.pending_bytes(&group, &topic);
                     if committed {
-                        self.settle(&group, &topic, partition, kept);
+                        self.apply_transactional(&group, &topic, partition, stored);
                     }
                 }
             }
@@ -332,46 +333,51 @@ impl Offsets {
     }
 
     /// Applies an offset of a committed transaction, unless a later commit has superseded it.
-    fn settle(&mut self, group: &str, topic: &str, partition: i32, kept: Kept) {
+    fn apply_transactional(&mut self, group: &str, topic: &str, partition: i32, stored: StoredOffset) {
         let present = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
-        if present.is_some_and(|present| present.sequence > kept.sequence) {
+        if present.is_some_and(|present| present.sequence > stored.sequence) {
             return;
         }
-        if let Some(pass) = self.pass.as_mut().filter(|pass| kept.sequence <= pass.before) {
-            pass.left.insert((group.to_owned(), topic.to_owned(), partition));
+        if let Some(snapshot) = self.snapshot.as_mut().filter(|snapshot| stored.sequence <= snapshot.start_sequence) {
+            snapshot.deferred.insert((group.to_owned(), topic.to_owned(), partition));
         }
-        self.keep(group, topic, partition, kept);
+        self.store(group, topic, partition, stored);
     }
 
     /// Starts a snapshot of the committed offsets.
-    pub(super) fn begin_pass(&mut self) {
-        self.pass = Some(Pass { before: self.sequence, place: None, is_through: false, left: BTreeSet::new() });
+    pub(super) fn begin_snapshot(&mut self) {
+        self.snapshot = Some(OffsetSnapshot {
+            start_sequence: self.sequence,
+            cursor: None,
+            is_scan_done: false,
+            deferred: BTreeSet::new(),
+        });
     }
 
     /// Rewrites the next chunk of offsets whose records predate the snapshot.
-    pub(super) fn write_anew(&mut self, piece: &mut Piece, step: &mut Step) -> Progress {
-        let mut pass = self.pass.take().expect("a snapshot is in progress");
-        if !pass.is_through {
-            self.go_through(&mut pass, piece, step);
+    pub(super) fn continue_snapshot(&mut self, chunk: &mut SnapshotChunk, step: &mut Step) -> SnapshotProgress {
+        let mut snapshot = self.snapshot.take().expect("a snapshot is in progress");
+        if !snapshot.is_scan_done {
+            self.scan(&mut snapshot, chunk, step);
         }
-        if pass.is_through && !piece.is_full() {
-            self.write_left(&mut pass, piece, step);
+        if snapshot.is_scan_done && !chunk.is_full() {
+            self.write_deferred(&mut snapshot, chunk, step);
         }
         let mut progress = match () {
-            () if !pass.is_through || piece.is_full() => Progress::More,
-            () if !pass.left.is_empty() || self.has_pending_before(&pass) => Progress::Waits,
-            () => Progress::Whole,
+            () if !snapshot.is_scan_done || chunk.is_full() => SnapshotProgress::More,
+            () if !snapshot.deferred.is_empty() || self.has_pending_before(&snapshot) => SnapshotProgress::Blocked,
+            () => SnapshotProgress::Complete,
         };
-        if planted!(SnapshotLeavesOutPending) && progress == Progress::Waits {
-            progress = Progress::Whole;
+        if planted!(SnapshotLeavesOutPending) && progress == SnapshotProgress::Blocked {
+            progress = SnapshotProgress::Complete;
         }
-        self.pass = (progress != Progress::Whole).then_some(pass);
+        self.snapshot = (progress != SnapshotProgress::Complete).then_some(snapshot);
         progress
     }
 
-    fn go_through(&mut self, pass: &mut Pass, piece: &mut Piece, step: &mut Step) {
+    fn scan(&mut self, snapshot: &mut OffsetSnapshot, chunk: &mut SnapshotChunk, step: &mut Step) {
         let Offsets { groups, pending, open, sequence, .. } = self;
-        let from = pass.place.clone();
+        let from = snapshot.cursor.clone();
         let first = from.as_ref().map_or(Bound::Unbounded, |(group, ..)| Bound::Included(group.as_str()));
         let mut last: Option<(&String, &String, i32)> = None;
         for (group, topics) in groups.range_mut::<str, _>((first, Bound::Unbounded)) {
@@ -380,52 +386,52 @@ impl Offsets {
             for (topic, partitions) in topics.range_mut::<str, _>((first, Bound::Unbounded)) {
                 let from = from.filter(|(_, of, _)| of == topic);
                 let first = from.map_or(Bound::Unbounded, |(_, _, partition)| Bound::Excluded(*partition));
-                for (partition, kept) in partitions.range_mut((first, Bound::Unbounded)) {
-                    if piece.is_full() {
+                for (partition, stored) in partitions.range_mut((first, Bound::Unbounded)) {
+                    if chunk.is_full() {
                         let last = last.map(|(group, topic, partition)| (group.clone(), topic.clone(), partition));
-                        pass.place = last.or(pass.place.take());
+                        snapshot.cursor = last.or(snapshot.cursor.take());
                         return;
                     }
-                    piece.look();
+                    chunk.count_visit();
                     last = Some((group, topic, *partition));
-                    if kept.sequence > pass.before {
+                    if stored.sequence > snapshot.start_sequence {
                         continue;
                     }
                     if is_pending(open, pending, group, topic, *partition) {
-                        pass.left.insert((group.clone(), topic.clone(), *partition));
+                        snapshot.deferred.insert((group.clone(), topic.clone(), *partition));
                         continue;
                     }
                     *sequence += 1;
-                    kept.sequence = *sequence;
-                    piece.push(step, kept.committed.record(group, topic, *partition));
+                    stored.sequence = *sequence;
+                    chunk.push(step, stored.committed.record(group, topic, *partition));
                 }
             }
         }
-        pass.is_through = true;
+        snapshot.is_scan_done = true;
     }
 
-    fn write_left(&mut self, pass: &mut Pass, piece: &mut Piece, step: &mut Step) {
+    fn write_deferred(&mut self, snapshot: &mut OffsetSnapshot, chunk: &mut SnapshotChunk, step: &mut Step) {
         let Offsets { groups, pending, open, sequence, .. } = self;
-        pass.left.retain(|(group, topic, partition)| {
-            if piece.is_full() {
+        snapshot.deferred.retain(|(group, topic, partition)| {
+            if chunk.is_full() {
                 return true;
             }
-            piece.look();
-            let kept = groups.get_mut(group).and_then(|topics| topics.get_mut(topic)?.get_mut(partition));
-            let Some(kept) = kept.filter(|kept| kept.sequence <= pass.before) else { return false };
+            chunk.count_visit();
+            let stored = groups.get_mut(group).and_then(|topics| topics.get_mut(topic)?.get_mut(partition));
+            let Some(stored) = stored.filter(|stored| stored.sequence <= snapshot.start_sequence) else { return false };
             if is_pending(open, pending, group, topic, *partition) {
                 return true;
             }
             *sequence += 1;
-            kept.sequence = *sequence;
-            piece.push(step, kept.committed.record(group, topic, *partition));
+            stored.sequence = *sequence;
+            chunk.push(step, stored.committed.record(group, topic, *partition));
             false
         });
     }
 
-    fn has_pending_before(&self, pass: &Pass) -> bool {
+    fn has_pending_before(&self, snapshot: &OffsetSnapshot) -> bool {
         let topics = self.pending.values().flat_map(|groups| groups.values().flat_map(BTreeMap::values));
-        topics.flat_map(BTreeMap::values).any(|kept| kept.sequence <= pass.before)
+        topics.flat_map(BTreeMap::values).any(|stored| stored.sequence <= snapshot.start_sequence)
     }
 
     /// Applies an offset record from the log. Returns the group id, or `None` for a tombstone.
@@ -447,7 +453,7 @@ impl Offsets {
             (key.group.into_owned(), key.topic.into_owned(), key.partition)
         };
         let Some(value) = value else {
-            self.forget(&group, &topic, partition);
+            self.remove_from_memory(&group, &topic, partition);
             return Ok(None);
         };
         let value: OffsetCommitValue<'_> = decode_value(value)?;
@@ -470,9 +476,13 @@ fn key(group: &str, topic: &str, partition: i32) -> bytes::Bytes {
 }
 
 /// Adds the keys of the group's offsets in `topics` to `to_delete`.
-fn doom<'o>(doomed: &mut BTreeSet<Place>, group: &str, topics: impl IntoIterator<Item = (&'o String, &'o Partitions)>) {
+fn collect_keys<'o>(
+    to_delete: &mut BTreeSet<OffsetKey>,
+    group: &str,
+    topics: impl IntoIterator<Item = (&'o String, &'o Partitions)>,
+) {
     for (topic, partitions) in topics {
-        doomed.extend(partitions.keys().map(|partition| (group.to_owned(), topic.clone(), *partition)));
+        to_delete.extend(partitions.keys().map(|partition| (group.to_owned(), topic.clone(), *partition)));
     }
 }
 
@@ -499,7 +509,7 @@ fn entry<'m, V: Default>(map: &'m mut BTreeMap<String, V>, name: &str) -> &'m mu
 }
 
 /// Removes and returns an offset, dropping any maps that become empty.
-fn take(groups: &mut BTreeMap<String, ByTopic>, group: &str, topic: &str, partition: i32) -> Option<Kept> {
+fn take(groups: &mut BTreeMap<String, ByTopic>, group: &str, topic: &str, partition: i32) -> Option<StoredOffset> {
     let topics = groups.get_mut(group)?;
     let partitions = topics.get_mut(topic)?;
     let taken = partitions.remove(&partition);
@@ -532,20 +542,22 @@ mod tests {
     fn replayed(records: &[(Option<Producer>, Record)]) -> Offsets {
         let mut offsets = Offsets::default();
         for (producer, record) in records {
-            offsets.replay(1, *producer, &record.key, record.value.as_deref()).expect("the offset store can replay its own records");
+            offsets
+                .replay(1, *producer, &record.key, record.value.as_deref())
+                .expect("the offset store can replay its own records");
         }
         offsets
     }
 
     fn at(offsets: &Offsets, partition: i32) -> Option<i64> {
         match offsets.fetch("g", "t", partition, false) {
-            Fetched::Committed(committed) => Some(committed.offset),
+            FetchedOffset::Committed(committed) => Some(committed.offset),
             _ => None,
         }
     }
 
     #[test]
-    fn a_transaction_counts_when_it_is_committed_and_a_later_commit_wins() {
+    fn transactional_offset_applies_on_commit_unless_superseded() {
         let producer = Some(Producer { id: 7, epoch: 0 });
         let mut offsets = Offsets::default();
         let mut step = Step::default();
@@ -553,20 +565,20 @@ mod tests {
         offsets.commit("g", "t", 0, offset(2), producer, &mut step);
         offsets.commit("g", "t", 1, offset(3), producer, &mut step);
         assert_eq!((at(&offsets, 0), at(&offsets, 1)), (Some(1), None));
-        assert_eq!(offsets.fetch("g", "t", 1, true), Fetched::Unstable);
+        assert_eq!(offsets.fetch("g", "t", 1, true), FetchedOffset::Unstable);
         offsets.commit("g", "t", 1, offset(4), None, &mut step);
-        offsets.transaction_ended(7, true);
+        offsets.on_transaction_ended(7, true);
         assert_eq!((at(&offsets, 0), at(&offsets, 1)), (Some(2), Some(4)));
-        assert!(matches!(offsets.fetch("g", "t", 1, true), Fetched::Committed(_)));
+        assert!(matches!(offsets.fetch("g", "t", 1, true), FetchedOffset::Committed(_)));
 
         let mut step = Step::default();
         offsets.commit("g", "t", 2, offset(9), producer, &mut step);
-        offsets.transaction_ended(7, false);
+        offsets.on_transaction_ended(7, false);
         assert_eq!(at(&offsets, 2), None);
     }
 
     #[test]
-    fn a_replay_gives_the_same_state() {
+    fn replay_restores_state() {
         let producer = Producer { id: 7, epoch: 0 };
         let (mut offsets, mut log) = (Offsets::default(), Vec::new());
         let mut step = Step::default();
@@ -581,16 +593,18 @@ mod tests {
         log.extend(step.records.drain(..).map(|record| (None, record)));
         let mut again = replayed(&log);
         for offsets in [&mut offsets, &mut again] {
-            offsets.transaction_ended(7, true);
-            assert!(matches!(offsets.fetch("g", "u", 3, true), Fetched::Committed(_)));
-            assert_eq!(offsets.fetch("g", "t", 0, true), Fetched::Nothing);
-            let Fetched::Committed(kept) = offsets.fetch("h", "t", 0, false) else { panic!("expected a committed offset") };
-            assert_eq!((kept.offset, kept.expire_timestamp), (1, Some(8)));
+            offsets.on_transaction_ended(7, true);
+            assert!(matches!(offsets.fetch("g", "u", 3, true), FetchedOffset::Committed(_)));
+            assert_eq!(offsets.fetch("g", "t", 0, true), FetchedOffset::Absent);
+            let FetchedOffset::Committed(stored) = offsets.fetch("h", "t", 0, false) else {
+                panic!("expected a committed offset")
+            };
+            assert_eq!((stored.offset, stored.expire_timestamp), (1, Some(8)));
         }
     }
 
     #[test]
-    fn a_removed_group_is_gone_with_its_open_transactions() {
+    fn remove_group_drops_pending_offsets() {
         let mut offsets = Offsets::default();
         let mut step = Step::default();
         offsets.commit("g", "t", 0, offset(1), None, &mut step);
@@ -599,7 +613,7 @@ mod tests {
         let mut step = Step::default();
         offsets.remove_group("g", &mut step);
         assert_eq!(step.records.len(), 1);
-        offsets.transaction_ended(7, true);
+        offsets.on_transaction_ended(7, true);
         assert!(!offsets.has_any("g") && offsets.has_any("h"));
         offsets.expire(|_, _, committed| committed.offset == 3, &mut step);
         assert!(!offsets.has_any("h"));
@@ -607,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn a_topic_takes_its_offsets_with_it_and_no_others() {
+    fn remove_topic_deletes_only_its_offsets() {
         let mut offsets = Offsets::default();
         let mut step = Step::default();
         for (group, topic, producer) in [("g", "t", None), ("g", "u", None), ("h", "t", None), ("i", "t", Some(7))] {
@@ -623,7 +637,7 @@ mod tests {
         assert_eq!(offsets.topics(), ["u".to_owned()].into());
         offsets.remove_topic("t", |_| true, &mut step);
         assert_eq!(step.records.len(), 6);
-        offsets.transaction_ended(7, true);
+        offsets.on_transaction_ended(7, true);
         assert!(offsets.has_any("g") && !offsets.has_any("h") && !offsets.has_any("i"));
     }
 }

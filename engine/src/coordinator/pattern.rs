@@ -48,23 +48,23 @@ const NESTED_REPETITION: &str = "invalid nested repetition operator";
 const INVALID_COUNT: &str = "invalid repeat count";
 
 /// The largest count allowed in a `{n,m}` repetition.
-const MOST_REPEATED: u32 = 1000;
+const MAX_REPEAT_COUNT: u32 = 1000;
 
 /// How far to search for the closing brace of a repetition count. Longer than any valid count.
-const LONGEST_COUNT: usize = 24;
+const MAX_COUNT_BYTES: usize = 24;
 
 /// Maximum length of a POSIX class name, including its brackets.
-const LONGEST_CLASS: usize = 12;
+const MAX_CLASS_NAME_BYTES: usize = 12;
 
 /// Limit on the total cost of building a pattern's character classes, in units of about 100 µs. The regex library
 /// builds them before it checks its own size limit.
-const MOST_COST: usize = 512;
+const MAX_CLASS_COST: usize = 512;
 
 /// The cost of building one Unicode class.
-const COST_OF_TABLE: usize = 1;
+const UNICODE_CLASS_COST: usize = 1;
 
 /// The cost of case-folding a wide character class, which visits every character in it.
-const COST_OF_FOLDING: usize = 50;
+const CASE_FOLDING_COST: usize = 50;
 
 /// A range of more characters than this makes a class wide, and so expensive to case-fold.
 const NARROW_RANGE: u32 = 256;
@@ -80,8 +80,8 @@ struct Flags {
 
 /// A `{min,max}` repetition count. `max` is `None` if unlimited.
 struct Count {
-    least: u32,
-    most: Option<u32>,
+    min: u32,
+    max: Option<u32>,
 }
 
 struct Translator<'p> {
@@ -120,12 +120,12 @@ impl<'p> Translator<'p> {
     fn translate(mut self) -> Parsed<String> {
         self.translated.push_str("\\A(?:");
         while let Some(next) = self.rest.chars().next() {
-            self.is_repeated = self.piece(next)?;
+            self.is_repeated = self.element(next)?;
         }
         if !self.open.is_empty() {
             return Err(MISSING_PAREN);
         }
-        if self.cost > MOST_COST {
+        if self.cost > MAX_CLASS_COST {
             return Err("the pattern has too many large character classes");
         }
         self.translated.push_str(")\\z");
@@ -133,7 +133,7 @@ impl<'p> Translator<'p> {
     }
 
     /// Translates the element that starts with `next`. Returns true if it is a repetition operator.
-    fn piece(&mut self, next: char) -> Parsed<bool> {
+    fn element(&mut self, next: char) -> Parsed<bool> {
         match next {
             '*' | '+' | '?' => {
                 self.skip(1);
@@ -142,8 +142,8 @@ impl<'p> Translator<'p> {
             }
             '{' => {
                 match self.count()? {
-                    Some(Count { least, most: None }) => self.repeat(&format!("{{{least},}}"))?,
-                    Some(Count { least, most: Some(most) }) => self.repeat(&format!("{{{least},{most}}}"))?,
+                    Some(Count { min, max: None }) => self.repeat(&format!("{{{min},}}"))?,
+                    Some(Count { min, max: Some(max) }) => self.repeat(&format!("{{{min},{max}}}"))?,
                     None => self.next_literal(),
                 }
                 // As in RE2/J, even a literal brace counts as a repetition.
@@ -226,24 +226,24 @@ impl<'p> Translator<'p> {
 
     /// Parses a `{n,m}` count. Returns `None` if the brace is a literal.
     fn count(&mut self) -> Parsed<Option<Count>> {
-        let Some(end) = self.rest.bytes().take(LONGEST_COUNT).position(|byte| byte == b'}') else { return Ok(None) };
+        let Some(end) = self.rest.bytes().take(MAX_COUNT_BYTES).position(|byte| byte == b'}') else { return Ok(None) };
         let inside = &self.rest[1..end];
-        let (least, most) = match inside.split_once(',') {
+        let (min, max) = match inside.split_once(',') {
             None => (number(inside), Some(inside)),
-            Some((least, "")) => (number(least), None),
-            Some((least, most)) => (number(least), Some(most)),
+            Some((min, "")) => (number(min), None),
+            Some((min, max)) => (number(min), Some(max)),
         };
-        let (Some(least), most) = (least, most.map(number)) else { return Ok(None) };
-        let most = match most {
+        let (Some(min), max) = (min, max.map(number)) else { return Ok(None) };
+        let max = match max {
             Some(None) => return Ok(None),
-            Some(Some(most)) => Some(most),
+            Some(Some(max)) => Some(max),
             None => None,
         };
-        if least > MOST_REPEATED || most.is_some_and(|most| most > MOST_REPEATED || most < least) {
+        if min > MAX_REPEAT_COUNT || max.is_some_and(|max| max > MAX_REPEAT_COUNT || max < min) {
             return Err(INVALID_COUNT);
         }
         self.skip(end + 1);
-        Ok(Some(Count { least, most }))
+        Ok(Some(Count { min, max }))
     }
 
     fn open_group(&mut self) {
@@ -335,7 +335,7 @@ impl<'p> Translator<'p> {
     }
 
     fn charge_folding(&mut self) {
-        self.cost += if self.flags.ignores_case { COST_OF_FOLDING } else { 0 };
+        self.cost += if self.flags.ignores_case { CASE_FOLDING_COST } else { 0 };
     }
 
     /// Translates a bracketed character class.
@@ -386,7 +386,7 @@ impl<'p> Translator<'p> {
             return Ok(None);
         }
         let name = self.rest.as_bytes();
-        let end = name.windows(2).take(LONGEST_CLASS).position(|end| end == b":]").ok_or(INVALID_RANGE)?;
+        let end = name.windows(2).take(MAX_CLASS_NAME_BYTES).position(|end| end == b":]").ok_or(INVALID_RANGE)?;
         let class = &self.rest[..end + 2];
         let name = class.get(2..end).unwrap_or_default();
         if !POSIX_CLASSES.contains(&name.strip_prefix('^').unwrap_or(name)) {
@@ -405,8 +405,8 @@ impl<'p> Translator<'p> {
 
     /// Parses a class escape such as `\d` or `\p`, and returns its translation for use inside brackets.
     fn class_escape(&mut self) -> Parsed<Option<String>> {
-        let mut behind = self.rest.chars().skip(1);
-        let kind = behind.next().filter(|_| self.rest.starts_with('\\'));
+        let mut following = self.rest.chars().skip(1);
+        let kind = following.next().filter(|_| self.rest.starts_with('\\'));
         let digits = "0-9";
         let spaces = "\\t\\n\\x{C}\\r\\x{20}";
         let words = "0-9A-Za-z_";
@@ -446,7 +446,7 @@ impl<'p> Translator<'p> {
             Some(name) => (!is_negated, name),
             None => (is_negated, name),
         };
-        self.cost += COST_OF_TABLE;
+        self.cost += UNICODE_CLASS_COST;
         let class = match name {
             "Any" => ANY.to_owned(),
             // Surrogate code points cannot occur in a name.
@@ -652,17 +652,19 @@ mod tests {
     }
 
     #[test]
-    fn patterns_mean_what_they_mean_to_re2j() {
+    fn patterns_match_like_re2j() {
         let mut lines = include_str!("pattern/re2j.txt").lines().filter(|line| !line.starts_with("//"));
-        let texts: Vec<_> = lines.next().expect("the first line lists the test texts").split('\t').skip(1).map(unescaped).collect();
+        let texts: Vec<_> =
+            lines.next().expect("the first line lists the test texts").split('\t').skip(1).map(unescaped).collect();
         let mut differing = Vec::new();
         for line in lines {
             let mut fields = line.split('\t').map(unescaped);
-            let (pattern, verdict) = (fields.next().expect("the line has a pattern"), fields.next().expect("the line has a verdict"));
+            let (pattern, verdict) =
+                (fields.next().expect("the line has a pattern"), fields.next().expect("the line has a verdict"));
             let matched: Vec<_> = fields.collect();
             let here = match Pattern::compile(&pattern) {
                 Ok(compiled) => Ok(texts.iter().filter(|text| compiled.is_match(text)).cloned().collect::<Vec<_>>()),
-                Err(why) => Err(why),
+                Err(reason) => Err(reason),
             };
             let agrees = match (&here, &*verdict) {
                 (Ok(here), "matches") => *here == matched,
@@ -677,12 +679,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_long_but_sane_is_taken_and_what_explodes_is_not() {
+    fn long_patterns_compile_and_expensive_ones_are_rejected() {
         let names: Vec<_> = (0..1_150).map(|number| format!("team-{number:04}.orders.events-v1")).collect();
         let long = names.join("|");
         assert!(long.len() > 30_000, "the pattern is close to the protocol's length limit");
         for pattern in [long.clone(), format!("(?i){long}"), format!("({long})\\.(dead-letters|retries)?")] {
-            let compiled = Pattern::compile(&pattern).unwrap_or_else(|why| panic!("{why}"));
+            let compiled = Pattern::compile(&pattern).unwrap_or_else(|reason| panic!("{reason}"));
             assert_eq!(compiled.is_match("team-0999.orders.events-v1"), !pattern.contains("dead"));
             assert!(!compiled.is_match("team-1150.orders.events-v1"));
         }
@@ -694,7 +696,10 @@ mod tests {
         for class in ["[ -\u{10ffff}]", r"\pL", r"[\Wa]", "[a[:^digit:]]", r"\x{D800}"] {
             assert!(Pattern::compile(&format!("(?i){class}{class}")).is_ok());
             let many = Pattern::compile(&format!("(?i){}", class.repeat(20)));
-            assert_eq!(many.expect_err("a pattern that would stall a core is rejected"), "the pattern has too many large character classes");
+            assert_eq!(
+                many.expect_err("a pattern that would stall a core is rejected"),
+                "the pattern has too many large character classes"
+            );
         }
         assert!(Pattern::compile(&r"\pL{0}".repeat(1000)).is_err());
         assert!(Pattern::compile(&"(".repeat(30_000)).is_err());

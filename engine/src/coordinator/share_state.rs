@@ -10,21 +10,21 @@
 //! Invariant: a state's batches are sorted, do not overlap and lie at or after its start offset. Adjacent batches
 //! differ in delivery state or count.
 
+pub(crate) mod pruning;
 pub(crate) mod state;
 mod states;
-pub(crate) mod upkeep;
 
 use std::sync::Arc;
 
 use super::{Context, Record, Reply, Step, Ticket};
-use crate::limits::{LARGEST_SHARE_STATE_BYTES, SHARE_STATE_BATCHES};
+use crate::limits::{MAX_SHARE_STATE_BYTES, SHARE_STATE_BATCHES};
 use crate::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 use crate::protocol::value::{decode_key, decode_value, record_type};
 use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
+use pruning::LogPruner;
 use state::{Batch, ShareState, combine, snapshot_record, tombstone, update_record};
-use states::States;
-use upkeep::Upkeep;
+use states::ShareStateMap;
 
 /// The epoch or offset value that means "unknown" or "unchanged".
 pub(crate) const UNKNOWN: i32 = -1;
@@ -106,17 +106,17 @@ pub enum ShareAction {
 
 /// The Kafka error code and message with which the share coordinator rejects a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShareRefusal(pub ErrorCode, pub &'static str);
+pub struct ShareStateError(pub ErrorCode, pub &'static str);
 
 /// The share coordinator's reply about one share partition.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShareReply {
     /// The result of `Initialize`, `Write` or `Delete`.
-    Done(Result<(), ShareRefusal>),
+    Done(Result<(), ShareStateError>),
     /// The result of `Read`.
-    Read(Result<ShareRead, ShareRefusal>),
+    Read(Result<ShareRead, ShareStateError>),
     /// The result of `Summarize`.
-    Summary(Result<ShareSummary, ShareRefusal>),
+    Summary(Result<ShareSummary, ShareStateError>),
 }
 
 /// A share partition's durable state, as returned to the partition leader.
@@ -172,51 +172,51 @@ impl Default for ShareConfig {
     }
 }
 
-const NEGATIVE_PARTITION: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "The partition id cannot be a negative number.");
-const UNKNOWN_PARTITION: ShareRefusal =
-    ShareRefusal(ErrorCode::UnknownTopicOrPartition, "This server does not host this topic-partition.");
-const READ_UNINITIALIZED: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "Read operation on uninitialized share partition not allowed.");
-const WRITE_UNINITIALIZED: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "Write operation on uninitialized share partition not allowed.");
-const FENCED_LEADER: ShareRefusal = ShareRefusal(
+const NEGATIVE_PARTITION: ShareStateError =
+    ShareStateError(ErrorCode::InvalidRequest, "The partition id cannot be a negative number.");
+const UNKNOWN_PARTITION: ShareStateError =
+    ShareStateError(ErrorCode::UnknownTopicOrPartition, "This server does not host this topic-partition.");
+const READ_UNINITIALIZED: ShareStateError =
+    ShareStateError(ErrorCode::InvalidRequest, "Read operation on uninitialized share partition not allowed.");
+const WRITE_UNINITIALIZED: ShareStateError =
+    ShareStateError(ErrorCode::InvalidRequest, "Write operation on uninitialized share partition not allowed.");
+const FENCED_LEADER: ShareStateError = ShareStateError(
     ErrorCode::FencedLeaderEpoch,
     "The leader epoch in the request is older than the epoch on the broker.",
 );
-const FENCED_STATE: ShareRefusal = ShareRefusal(
+const FENCED_STATE: ShareStateError = ShareStateError(
     ErrorCode::FencedStateEpoch,
     "The share coordinator rejected the request because the share-group state epoch did not match.",
 );
 
-const NO_RANGE: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "A state batch has an invalid offset range.");
-const TOO_MANY_BATCHES: ShareRefusal =
-    ShareRefusal(ErrorCode::InvalidRequest, "The share partition would exceed the maximum number of state batches.");
+const INVALID_BATCH_RANGE: ShareStateError =
+    ShareStateError(ErrorCode::InvalidRequest, "A state batch has an invalid offset range.");
+const TOO_MANY_BATCHES: ShareStateError =
+    ShareStateError(ErrorCode::InvalidRequest, "The share partition would exceed the maximum number of state batches.");
 
 /// The share coordinator for one `__share_group_state` partition.
 pub(crate) struct ShareCoordinator {
     config: ShareConfig,
-    states: States,
-    upkeep: Upkeep,
+    states: ShareStateMap,
+    pruner: LogPruner,
 }
 
 impl ShareCoordinator {
     /// Creates an empty coordinator.
     pub(crate) fn new(config: ShareConfig) -> ShareCoordinator {
-        ShareCoordinator { config, states: States::default(), upkeep: Upkeep::default() }
+        ShareCoordinator { config, states: ShareStateMap::default(), pruner: LogPruner::default() }
     }
 
     /// Handles a request, or rejects it if it needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: ShareRequest) -> Step {
-        if context.has_room && context.memory_left > LARGEST_SHARE_STATE_BYTES {
-            return self.decide(context, ticket, request);
+        if context.has_space && context.memory_left > MAX_SHARE_STATE_BYTES {
+            return self.dispatch(context, ticket, request);
         }
         let key = request.key.clone();
         let (before, bytes_before) = (self.states.get(&key).cloned(), self.memory_bytes());
-        let step = self.decide(context, ticket, request);
+        let step = self.dispatch(context, ticket, request);
         let fits = self.memory_bytes() <= bytes_before.saturating_add(context.memory_left);
-        if step.records.is_empty() || (context.has_room && fits) {
+        if step.records.is_empty() || (context.has_space && fits) {
             return step;
         }
         // The change does not fit on disk or in memory, so roll it back.
@@ -226,8 +226,8 @@ impl ShareCoordinator {
                 self.states.remove(&key);
             }
         }
-        let lack = if fits { ErrorCode::CoordinatorNotAvailable } else { ErrorCode::CoordinatorLoadInProgress };
-        Step::refused(ticket, lack)
+        let error = if fits { ErrorCode::CoordinatorNotAvailable } else { ErrorCode::CoordinatorLoadInProgress };
+        Step::rejected(ticket, error)
     }
 
     /// Returns the estimated size of the in-memory state, in bytes.
@@ -235,7 +235,7 @@ impl ShareCoordinator {
         self.states.bytes()
     }
 
-    fn decide(&mut self, context: &mut Context<'_>, ticket: Ticket, request: ShareRequest) -> Step {
+    fn dispatch(&mut self, context: &mut Context<'_>, ticket: Ticket, request: ShareRequest) -> Step {
         let mut step = Step::default();
         let ShareRequest { key, action } = request;
         let reply = match action {
@@ -245,7 +245,7 @@ impl ShareCoordinator {
             ShareAction::Read { leader_epoch } => ShareReply::Read(self.read(context, &mut step, &key, leader_epoch)),
             ShareAction::Write { state_epoch, leader_epoch, start_offset, batches } => {
                 let batches = batches.iter().map(Batch::from).collect();
-                let change = Change { state_epoch, leader_epoch, start_offset, batches };
+                let change = StateUpdate { state_epoch, leader_epoch, start_offset, batches };
                 ShareReply::Done(self.write(context, &mut step, &key, change))
             }
             ShareAction::Delete { newest_epoch } => {
@@ -264,21 +264,21 @@ impl ShareCoordinator {
         key: &SharePartitionKey,
         state_epoch: i32,
         start_offset: i64,
-    ) -> Result<(), ShareRefusal> {
+    ) -> Result<(), ShareStateError> {
         check_index(key)?;
-        let known = self.states.get(key);
-        if state_epoch != UNKNOWN && known.is_some_and(|known| known.state_epoch > state_epoch) {
+        let existing = self.states.get(key);
+        if state_epoch != UNKNOWN && existing.is_some_and(|existing| existing.state_epoch > state_epoch) {
             return Err(FENCED_STATE);
         }
         check_exists(context, key)?;
         // A retried or delayed initialization may arrive after members have started consuming, and must not reset their
         // progress.
-        if known.is_some() && start_offset == i64::from(UNKNOWN) {
+        if existing.is_some() && start_offset == i64::from(UNKNOWN) {
             return Ok(());
         }
         let now_ms = context.wall_clock_ms;
         let state = ShareState {
-            snapshot_epoch: known.map_or(0, |known| known.snapshot_epoch + 1),
+            snapshot_epoch: existing.map_or(0, |existing| existing.snapshot_epoch + 1),
             state_epoch,
             leader_epoch: 0,
             start_offset,
@@ -297,23 +297,23 @@ impl ShareCoordinator {
         step: &mut Step,
         key: &SharePartitionKey,
         leader_epoch: i32,
-    ) -> Result<ShareRead, ShareRefusal> {
+    ) -> Result<ShareRead, ShareStateError> {
         check_index(key)?;
-        let known = self.states.get(key).ok_or(READ_UNINITIALIZED)?;
-        if known.leader_epoch > leader_epoch {
+        let existing = self.states.get(key).ok_or(READ_UNINITIALIZED)?;
+        if existing.leader_epoch > leader_epoch {
             return Err(FENCED_LEADER);
         }
         check_exists(context, key)?;
         let read = ShareRead {
-            state_epoch: known.state_epoch,
-            start_offset: known.start_offset,
-            batches: known.batches.iter().map(Into::into).collect(),
+            state_epoch: existing.state_epoch,
+            start_offset: existing.start_offset,
+            batches: existing.batches.iter().map(Into::into).collect(),
         };
-        if leader_epoch != UNKNOWN && known.leader_epoch != leader_epoch {
-            let change = Change {
-                state_epoch: known.state_epoch,
+        if leader_epoch != UNKNOWN && existing.leader_epoch != leader_epoch {
+            let change = StateUpdate {
+                state_epoch: existing.state_epoch,
                 leader_epoch,
-                start_offset: known.start_offset,
+                start_offset: existing.start_offset,
                 batches: Vec::new(),
             };
             self.change(context, step, key, change);
@@ -326,31 +326,31 @@ impl ShareCoordinator {
         context: &mut Context<'_>,
         step: &mut Step,
         key: &SharePartitionKey,
-        mut change: Change,
-    ) -> Result<(), ShareRefusal> {
+        mut change: StateUpdate,
+    ) -> Result<(), ShareStateError> {
         check_index(key)?;
-        let known = self.states.get(key).ok_or(WRITE_UNINITIALIZED)?;
-        if change.leader_epoch != UNKNOWN && known.leader_epoch > change.leader_epoch {
+        let existing = self.states.get(key).ok_or(WRITE_UNINITIALIZED)?;
+        if change.leader_epoch != UNKNOWN && existing.leader_epoch > change.leader_epoch {
             return Err(FENCED_LEADER);
         }
-        if change.state_epoch != UNKNOWN && known.state_epoch > change.state_epoch {
+        if change.state_epoch != UNKNOWN && existing.state_epoch > change.state_epoch {
             return Err(FENCED_STATE);
         }
         check_exists(context, key)?;
-        if change.batches.iter().any(|batch| !batch.is_range()) {
-            return Err(NO_RANGE);
+        if change.batches.iter().any(|batch| !batch.is_valid_range()) {
+            return Err(INVALID_BATCH_RANGE);
         }
         // A retried write can arrive after later ones. State below their start offset is already discarded, so the
         // start offset must not move back.
-        if change.state_epoch <= known.state_epoch {
-            change.start_offset = change.start_offset.max(known.start_offset);
+        if change.state_epoch <= existing.state_epoch {
+            change.start_offset = change.start_offset.max(existing.start_offset);
         }
         // Each new batch adds at most two batches. Compute the exact count only if that estimate exceeds the limit.
-        let is_large = |known: &[Batch]| {
-            known.len() + 2 * change.batches.len() > SHARE_STATE_BATCHES
-                && combine(known, &change.batches, change.start_offset).len() > SHARE_STATE_BATCHES
+        let is_large = |existing: &[Batch]| {
+            existing.len() + 2 * change.batches.len() > SHARE_STATE_BATCHES
+                && combine(existing, &change.batches, change.start_offset).len() > SHARE_STATE_BATCHES
         };
-        if is_large(&known.batches) || is_large(&[]) {
+        if is_large(&existing.batches) || is_large(&[]) {
             return Err(TOO_MANY_BATCHES);
         }
         self.change(context, step, key, change);
@@ -363,35 +363,35 @@ impl ShareCoordinator {
         step: &mut Step,
         key: &SharePartitionKey,
         newest_epoch: i32,
-    ) -> Result<(), ShareRefusal> {
+    ) -> Result<(), ShareStateError> {
         check_index(key)?;
         check_exists(context, key)?;
-        if self.states.get(key).is_some_and(|known| known.state_epoch > newest_epoch) {
+        if self.states.get(key).is_some_and(|existing| existing.state_epoch > newest_epoch) {
             return Err(FENCED_STATE);
         }
-        self.forget(step, key);
+        self.remove_state(step, key);
         Ok(())
     }
 
-    fn summarize(&self, context: &Context<'_>, key: &SharePartitionKey) -> Result<ShareSummary, ShareRefusal> {
+    fn summarize(&self, context: &Context<'_>, key: &SharePartitionKey) -> Result<ShareSummary, ShareStateError> {
         check_index(key)?;
         check_exists(context, key)?;
         Ok(match self.states.get(key) {
-            Some(known) => ShareSummary {
-                state_epoch: known.state_epoch,
-                leader_epoch: known.leader_epoch,
-                start_offset: known.start_offset,
+            Some(existing) => ShareSummary {
+                state_epoch: existing.state_epoch,
+                leader_epoch: existing.leader_epoch,
+                start_offset: existing.start_offset,
             },
             None => ShareSummary { state_epoch: 0, leader_epoch: 0, start_offset: i64::from(UNKNOWN) },
         })
     }
 
     /// Applies a change to an existing state and writes an update record, or a snapshot if one is due.
-    fn change(&mut self, context: &Context<'_>, step: &mut Step, key: &SharePartitionKey, change: Change) {
-        let known = self.states.get(key).expect("the share partition is initialized");
-        if known.updates >= self.config.updates_per_snapshot || change.state_epoch > known.state_epoch {
-            let mut state = known.clone();
-            state.take(change.leader_epoch, change.start_offset, &change.batches);
+    fn change(&mut self, context: &Context<'_>, step: &mut Step, key: &SharePartitionKey, change: StateUpdate) {
+        let existing = self.states.get(key).expect("the share partition is initialized");
+        if existing.updates >= self.config.updates_per_snapshot || change.state_epoch > existing.state_epoch {
+            let mut state = existing.clone();
+            state.apply(change.leader_epoch, change.start_offset, &change.batches);
             state.snapshot_epoch += 1;
             state.state_epoch = if change.state_epoch == UNKNOWN { state.state_epoch } else { change.state_epoch };
             (state.created_ms, state.written_ms) = (context.wall_clock_ms, context.wall_clock_ms);
@@ -399,10 +399,16 @@ impl ShareCoordinator {
             return;
         }
         let batches = combine(&[], &change.batches, change.start_offset);
-        step.records.push(update_record(key, known.snapshot_epoch, change.leader_epoch, change.start_offset, &batches));
-        self.states.update(key, |known| {
-            known.take(change.leader_epoch, change.start_offset, &batches);
-            known.updates += 1;
+        step.records.push(update_record(
+            key,
+            existing.snapshot_epoch,
+            change.leader_epoch,
+            change.start_offset,
+            &batches,
+        ));
+        self.states.update(key, |existing| {
+            existing.apply(change.leader_epoch, change.start_offset, &batches);
+            existing.updates += 1;
         });
     }
 
@@ -412,7 +418,7 @@ impl ShareCoordinator {
         self.states.insert(key.clone(), state);
     }
 
-    fn forget(&mut self, step: &mut Step, key: &SharePartitionKey) {
+    fn remove_state(&mut self, step: &mut Step, key: &SharePartitionKey) {
         if self.states.remove(key) {
             step.records.push(tombstone(key));
         }
@@ -421,26 +427,26 @@ impl ShareCoordinator {
     /// Deletes the state of share partitions whose topic no longer exists.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
-        let is_gone = |key: &SharePartitionKey| context.topics.name(key.topic_id).is_none();
-        let gone: Vec<SharePartitionKey> = self.states.keys().filter(|key| is_gone(key)).cloned().collect();
-        gone.iter().for_each(|key| self.forget(&mut step, key));
+        let is_removed = |key: &SharePartitionKey| context.topics.name(key.topic_id).is_none();
+        let removed: Vec<SharePartitionKey> = self.states.keys().filter(|key| is_removed(key)).cloned().collect();
+        removed.iter().for_each(|key| self.remove_state(&mut step, key));
         step
     }
 
     /// Starts the snapshot and pruning timers after log replay.
-    pub(crate) fn loaded(&mut self, context: &Context<'_>) {
-        self.upkeep.begin(&self.config, context.now_ms);
+    pub(crate) fn on_loaded(&mut self, context: &Context<'_>) {
+        self.pruner.start_timers(&self.config, context.now_ms);
     }
 
     /// Returns when [`ShareCoordinator::tick`] should next be called.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
-        self.upkeep.next_deadline()
+        self.pruner.next_deadline()
     }
 
     /// Reports that a step's records were appended, starting at `first_offset`.
-    pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
+    pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
-            self.upkeep.note(offset, &record.key, record.value.is_some());
+            self.pruner.track_record(offset, &record.key, record.value.is_some());
         }
     }
 
@@ -449,7 +455,7 @@ impl ShareCoordinator {
     /// # Errors
     /// Fails if the record is malformed or of an unknown type.
     pub(crate) fn replay(&mut self, offset: i64, key: &[u8], value: Option<&[u8]>) -> Result<(), DecodeError> {
-        self.upkeep.note(offset, key, value.is_some());
+        self.pruner.track_record(offset, key, value.is_some());
         match record_type(key)? {
             ShareSnapshotKey::RECORD_TYPE => {
                 let key = SharePartitionKey::from(decode_key::<ShareSnapshotKey<'_>>(key)?);
@@ -470,14 +476,11 @@ impl ShareCoordinator {
                 // An update without a preceding snapshot is obsolete and has no effect.
                 if let Some(value) = value {
                     let update = decode_value(value)?;
-                    self.states.update(&key, |state| state.take_update(update));
+                    self.states.update(&key, |state| state.apply_update_record(update));
                 }
             }
             kind => {
-                return Err(DecodeError::UnsupportedVersion {
-                    name: "share state record type",
-                    version: kind,
-                });
+                return Err(DecodeError::UnsupportedVersion { name: "share state record type", version: kind });
             }
         }
         Ok(())
@@ -485,18 +488,18 @@ impl ShareCoordinator {
 }
 
 /// An update to a share partition's state.
-struct Change {
+struct StateUpdate {
     state_epoch: i32,
     leader_epoch: i32,
     start_offset: i64,
     batches: Vec<Batch>,
 }
 
-fn check_index(key: &SharePartitionKey) -> Result<(), ShareRefusal> {
+fn check_index(key: &SharePartitionKey) -> Result<(), ShareStateError> {
     if key.partition < 0 { Err(NEGATIVE_PARTITION) } else { Ok(()) }
 }
 
-fn check_exists(context: &Context<'_>, key: &SharePartitionKey) -> Result<(), ShareRefusal> {
+fn check_exists(context: &Context<'_>, key: &SharePartitionKey) -> Result<(), ShareStateError> {
     let topic = context.topics.name(key.topic_id).and_then(|name| context.topics.get(name));
     topic.filter(|topic| key.partition < topic.partitions).map(drop).ok_or(UNKNOWN_PARTITION)
 }

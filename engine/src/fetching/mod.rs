@@ -18,9 +18,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::accounts::{Accounts, Class, Reservation};
 use crate::io::Instant;
 use crate::limits::FETCH_SESSION_PARTITION_BYTES;
+use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::{ErrorCode, Uuid};
 
 /// The session id that means "no session". It tells the client to keep sending full requests.
@@ -62,7 +62,7 @@ impl PartitionKey {
 
 /// A client's fetch parameters for one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Wanted {
+pub struct FetchParams {
     /// The offset to fetch from.
     pub offset: i64,
     /// Maximum bytes to return for this partition.
@@ -75,7 +75,7 @@ pub struct Wanted {
 
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opening {
+pub struct FetchSessionRequest {
     /// The client's principal. A session is visible only to the principal that created it, because it would reveal
     /// topic names.
     pub principal: Rc<str>,
@@ -86,7 +86,7 @@ pub struct Opening {
     /// Whether topics are named by id (v13 and later).
     pub by_id: bool,
     /// All partitions for a full request; only added or changed ones for an incremental request.
-    pub wanted: Vec<(PartitionKey, Wanted)>,
+    pub requested: Vec<(PartitionKey, FetchParams)>,
     /// The partitions to remove from the session.
     pub forgotten: Vec<PartitionKey>,
 }
@@ -95,7 +95,7 @@ pub struct Opening {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
     /// All partitions to read, in serving order.
-    pub wanted: Vec<(PartitionKey, Wanted)>,
+    pub requested: Vec<(PartitionKey, FetchParams)>,
     kind: Kind,
 }
 
@@ -108,7 +108,7 @@ enum Kind {
 
 /// A summary of one partition's fetch result, used to decide whether an incremental response includes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shown {
+pub struct FetchResultSummary {
     /// The partition's error.
     pub error: ErrorCode,
     /// The partition's high watermark.
@@ -119,12 +119,12 @@ pub struct Shown {
     pub bytes: usize,
     /// Whether the partition must be included even if unchanged: the client's log diverges, or another read replica is
     /// preferred.
-    pub urgent: bool,
+    pub must_include: bool,
 }
 
 /// The session id and the set of partitions to put in a Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
+pub struct FetchSessionResponse {
     /// The session id for the client's next request, or [`NO_SESSION`].
     pub session_id: i32,
     /// For each entry of [`Fetch::requested`], whether the response includes that partition.
@@ -134,7 +134,7 @@ pub struct Answer {
 /// One core's cache of fetch sessions, limited in count and memory.
 pub struct FetchSessions {
     slots: usize,
-    accounts: Accounts,
+    memory: MemoryBudget,
     /// A session idle for this long can be evicted by any new session. One older than this can be evicted by a larger
     /// session.
     eviction: Duration,
@@ -143,30 +143,30 @@ pub struct FetchSessions {
 
 struct Session {
     /// The memory reserved for the session's partitions.
-    held: Reservation,
+    reservation: Reservation,
     principal: Rc<str>,
     by_id: bool,
     next_epoch: i32,
     created: Instant,
     last_used: Instant,
     /// The partitions by serving position, lowest first.
-    turns: BTreeMap<u64, (PartitionKey, Cached)>,
-    places: BTreeMap<PartitionKey, u64>,
-    next_turn: u64,
+    by_position: BTreeMap<u64, (PartitionKey, CachedPartition)>,
+    positions: BTreeMap<PartitionKey, u64>,
+    next_position: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Cached {
-    wanted: Wanted,
-    told_high_watermark: i64,
-    told_log_start_offset: i64,
+struct CachedPartition {
+    requested: FetchParams,
+    sent_high_watermark: i64,
+    sent_log_start_offset: i64,
 }
 
 impl FetchSessions {
     /// Creates a cache of up to `slots` sessions (`max.incremental.fetch.session.cache.slots`), also limited by the
     /// core's memory budget.
-    pub fn new(slots: usize, eviction: Duration, accounts: Accounts) -> FetchSessions {
-        FetchSessions { slots, accounts, eviction, sessions: BTreeMap::new() }
+    pub fn new(slots: usize, eviction: Duration, memory: MemoryBudget) -> FetchSessions {
+        FetchSessions { slots, memory, eviction, sessions: BTreeMap::new() }
     }
 
     /// How many sessions are open.
@@ -178,7 +178,7 @@ impl FetchSessions {
     /// Returns the bytes reserved by a session, or 0 if it does not exist. This exceeds the size of its partition
     /// entries in a response.
     pub fn bytes_of(&self, id: i32) -> usize {
-        self.sessions.get(&id).map_or(0, |session| session.held.bytes())
+        self.sessions.get(&id).map_or(0, |session| session.reservation.bytes())
     }
 
     /// Applies a Fetch request to its session and returns the partitions to read.
@@ -186,43 +186,43 @@ impl FetchSessions {
     /// # Errors
     /// Returns the top-level error of the response: FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH or
     /// FETCH_SESSION_TOPIC_ID_ERROR.
-    pub fn begin(&mut self, now: Instant, opening: Opening) -> Result<Fetch, ErrorCode> {
-        let id = opening.session_id;
-        let own = self.sessions.get_mut(&id).filter(|session| session.principal == opening.principal);
-        if opening.epoch == FIRST_EPOCH || opening.epoch == LAST_EPOCH {
+    pub fn begin(&mut self, now: Instant, request: FetchSessionRequest) -> Result<Fetch, ErrorCode> {
+        let id = request.session_id;
+        let own = self.sessions.get_mut(&id).filter(|session| session.principal == request.principal);
+        if request.epoch == FIRST_EPOCH || request.epoch == LAST_EPOCH {
             if own.is_some() {
                 self.sessions.remove(&id);
             }
-            let full = opening.epoch == FIRST_EPOCH;
+            let full = request.epoch == FIRST_EPOCH;
             let kind = if full {
-                Kind::Full { principal: opening.principal, by_id: opening.by_id }
+                Kind::Full { principal: request.principal, by_id: request.by_id }
             } else {
                 Kind::Sessionless
             };
-            return Ok(Fetch { wanted: opening.wanted, kind });
+            return Ok(Fetch { requested: request.requested, kind });
         }
         let session = own.ok_or(ErrorCode::FetchSessionIdNotFound)?;
-        if session.next_epoch != opening.epoch {
+        if session.next_epoch != request.epoch {
             return Err(ErrorCode::InvalidFetchSessionEpoch);
         }
-        if session.by_id != opening.by_id {
+        if session.by_id != request.by_id {
             return Err(ErrorCode::FetchSessionTopicIdError);
         }
-        let changes = !opening.wanted.is_empty() || !opening.forgotten.is_empty();
-        session.take_in(opening.wanted, &opening.forgotten);
-        if changes && !session.has_memory(&self.accounts) {
+        let changes = !request.requested.is_empty() || !request.forgotten.is_empty();
+        session.apply_request(request.requested, &request.forgotten);
+        if changes && !session.try_resize_reservation(&self.memory) {
             // Drop the session. The client falls back to full requests.
             self.sessions.remove(&id);
             return Err(ErrorCode::FetchSessionIdNotFound);
         }
         session.next_epoch = next_epoch(session.next_epoch);
         session.last_used = now;
-        if session.turns.is_empty() {
+        if session.by_position.is_empty() {
             self.sessions.remove(&id);
-            return Ok(Fetch { wanted: Vec::new(), kind: Kind::Sessionless });
+            return Ok(Fetch { requested: Vec::new(), kind: Kind::Sessionless });
         }
-        let wanted = session.turns.values().map(|(key, cached)| (key.clone(), cached.wanted)).collect();
-        Ok(Fetch { wanted, kind: Kind::Incremental { session_id: id } })
+        let requested = session.by_position.values().map(|(key, cached)| (key.clone(), cached.requested)).collect();
+        Ok(Fetch { requested, kind: Kind::Incremental { session_id: id } })
     }
 
     /// Creates or updates the session from `results`, one per partition of `fetch`, and selects the partitions for the
@@ -230,20 +230,26 @@ impl FetchSessions {
     ///
     /// # Panics
     /// If `results` does not have one entry per partition.
-    pub fn finish(&mut self, now: Instant, fetch: &Fetch, shown: &[Shown], random: impl FnMut() -> u64) -> Answer {
-        assert_eq!(fetch.wanted.len(), shown.len(), "a fetch has one result per partition");
+    pub fn finish(
+        &mut self,
+        now: Instant,
+        fetch: &Fetch,
+        results: &[FetchResultSummary],
+        random: impl FnMut() -> u64,
+    ) -> FetchSessionResponse {
+        assert_eq!(fetch.requested.len(), results.len(), "a fetch has one result per partition");
         match fetch.kind {
-            Kind::Sessionless => Answer { session_id: NO_SESSION, included: vec![true; shown.len()] },
+            Kind::Sessionless => FetchSessionResponse { session_id: NO_SESSION, included: vec![true; results.len()] },
             Kind::Full { ref principal, by_id } => {
-                let session_id = self.open(now, principal, by_id, fetch, shown, random);
-                Answer { session_id, included: vec![true; shown.len()] }
+                let session_id = self.open(now, principal, by_id, fetch, results, random);
+                FetchSessionResponse { session_id, included: vec![true; results.len()] }
             }
             Kind::Incremental { session_id } => {
-                let tell = |session: &mut Session| session.tell_changes(&fetch.wanted, shown);
+                let update = |session: &mut Session| session.select_changed(&fetch.requested, results);
                 // The session may have been evicted while the fetch waited. The response then includes all partitions,
                 // and the client's next request fails with FETCH_SESSION_ID_NOT_FOUND.
-                let included = self.sessions.get_mut(&session_id).map(tell);
-                Answer { session_id, included: included.unwrap_or_else(|| vec![true; shown.len()]) }
+                let included = self.sessions.get_mut(&session_id).map(update);
+                FetchSessionResponse { session_id, included: included.unwrap_or_else(|| vec![true; results.len()]) }
             }
         }
     }
@@ -254,17 +260,17 @@ impl FetchSessions {
         principal: &Rc<str>,
         by_id: bool,
         fetch: &Fetch,
-        shown: &[Shown],
+        results: &[FetchResultSummary],
         random: impl FnMut() -> u64,
     ) -> i32 {
-        if fetch.wanted.is_empty() || !self.make_room(now, fetch.wanted.len()) {
+        if fetch.requested.is_empty() || !self.ensure_slot(now, fetch.requested.len()) {
             return NO_SESSION;
         }
-        let bytes = fetch.wanted.iter().map(|(key, _)| key.bytes()).sum();
-        let Some(held) = self.reserve(now, bytes) else { return NO_SESSION };
-        let mut session = Session::new(now, principal.clone(), by_id, held);
-        for ((key, wanted), shown) in fetch.wanted.iter().zip(shown) {
-            session.add(key.clone(), Cached::told(*wanted, shown));
+        let bytes = fetch.requested.iter().map(|(key, _)| key.bytes()).sum();
+        let Some(reservation) = self.reserve(now, bytes) else { return NO_SESSION };
+        let mut session = Session::new(now, principal.clone(), by_id, reservation);
+        for ((key, requested), results) in fetch.requested.iter().zip(results) {
+            session.add(key.clone(), CachedPartition::from_result(*requested, results));
         }
         let id = self.free_id(random);
         self.sessions.insert(id, session);
@@ -273,16 +279,16 @@ impl FetchSessions {
 
     /// Reserves memory for a new session, evicting idle sessions if necessary.
     fn reserve(&mut self, now: Instant, bytes: usize) -> Option<Reservation> {
-        if self.accounts.left(Class::FetchSessions) < bytes {
+        if self.memory.available(Class::FetchSessions) < bytes {
             self.sessions.retain(|_, session| now.since(session.last_used) <= self.eviction);
         }
         if planted!(SessionsWithoutBound) {
-            let mut held = self.accounts.nothing(Class::FetchSessions);
-            held.hold(bytes);
-            return Some(held);
+            let mut reservation = self.memory.empty_reservation(Class::FetchSessions);
+            reservation.force_resize(bytes);
+            return Some(reservation);
         }
-        let has_room = self.accounts.left(Class::FetchSessions) >= bytes;
-        has_room.then(|| self.accounts.try_reserve(Class::FetchSessions, bytes)).flatten()
+        let fits = self.memory.available(Class::FetchSessions) >= bytes;
+        fits.then(|| self.memory.try_reserve(Class::FetchSessions, bytes)).flatten()
     }
 
     fn free_id(&self, mut random: impl FnMut() -> u64) -> i32 {
@@ -296,7 +302,7 @@ impl FetchSessions {
 
     /// Returns true if a slot is available for a session of `size` partitions. Evicts at most one session: an idle one,
     /// or else the smallest one older than `eviction` if it is smaller than the new session.
-    fn make_room(&mut self, now: Instant, size: usize) -> bool {
+    fn ensure_slot(&mut self, now: Instant, size: usize) -> bool {
         if self.sessions.len() < self.slots {
             return true;
         }
@@ -304,8 +310,8 @@ impl FetchSessions {
         let idle = by_use.filter(|(_, session)| now.since(session.last_used) > self.eviction);
         let old = || {
             let old = self.sessions.iter().filter(|(_, session)| now.since(session.created) > self.eviction);
-            old.min_by_key(|(id, session)| (session.turns.len(), **id))
-                .filter(|(_, session)| session.turns.len() < size)
+            old.min_by_key(|(id, session)| (session.by_position.len(), **id))
+                .filter(|(_, session)| session.by_position.len() < size)
         };
         let Some(id) = idle.or_else(old).map(|(id, _)| *id) else { return false };
         self.sessions.remove(&id);
@@ -314,53 +320,55 @@ impl FetchSessions {
 }
 
 impl Session {
-    fn new(now: Instant, principal: Rc<str>, by_id: bool, held: Reservation) -> Session {
-        let (turns, places) = (BTreeMap::new(), BTreeMap::new());
+    fn new(now: Instant, principal: Rc<str>, by_id: bool, reservation: Reservation) -> Session {
+        let (by_position, positions) = (BTreeMap::new(), BTreeMap::new());
         Session {
-            held,
+            reservation,
             principal,
             by_id,
             next_epoch: next_epoch(FIRST_EPOCH),
             created: now,
             last_used: now,
-            turns,
-            places,
-            next_turn: 0,
+            by_position,
+            positions,
+            next_position: 0,
         }
     }
 
-    fn add(&mut self, key: PartitionKey, cached: Cached) {
-        if let Some(turn) = self.places.get(&key) {
-            self.turns.insert(*turn, (key, cached));
+    fn add(&mut self, key: PartitionKey, cached: CachedPartition) {
+        if let Some(position) = self.positions.get(&key) {
+            self.by_position.insert(*position, (key, cached));
             return;
         }
-        self.places.insert(key.clone(), self.next_turn);
-        self.turns.insert(self.next_turn, (key, cached));
-        self.next_turn += 1;
+        self.positions.insert(key.clone(), self.next_position);
+        self.by_position.insert(self.next_position, (key, cached));
+        self.next_position += 1;
     }
 
     /// Resizes the reservation to the session's current partitions. Returns false if memory is exhausted.
-    fn has_memory(&mut self, accounts: &Accounts) -> bool {
-        let bytes: usize = self.places.keys().map(PartitionKey::bytes).sum();
-        let more = bytes.saturating_sub(self.held.bytes());
+    fn try_resize_reservation(&mut self, memory: &MemoryBudget) -> bool {
+        let bytes: usize = self.positions.keys().map(PartitionKey::bytes).sum();
+        let more = bytes.saturating_sub(self.reservation.bytes());
         if more > 0 {
-            return accounts.left(Class::FetchSessions) >= more && self.held.try_grow(more);
+            return memory.available(Class::FetchSessions) >= more && self.reservation.try_grow(more);
         }
-        self.held.shrink_to(bytes);
+        self.reservation.shrink_to(bytes);
         true
     }
 
-    fn remove(&mut self, key: &PartitionKey) -> Option<Cached> {
-        let turn = self.places.remove(key)?;
-        self.turns.remove(&turn).map(|(_, cached)| cached)
+    fn remove(&mut self, key: &PartitionKey) -> Option<CachedPartition> {
+        let position = self.positions.remove(key)?;
+        self.by_position.remove(&position).map(|(_, cached)| cached)
     }
 
-    fn take_in(&mut self, wanted: Vec<(PartitionKey, Wanted)>, forgotten: &[PartitionKey]) {
-        for (key, wanted) in wanted {
-            let known = self.places.get(&key).and_then(|turn| self.turns.get_mut(turn));
+    fn apply_request(&mut self, requested: Vec<(PartitionKey, FetchParams)>, forgotten: &[PartitionKey]) {
+        for (key, requested) in requested {
+            let known = self.positions.get(&key).and_then(|position| self.by_position.get_mut(position));
             match known {
-                Some((_, cached)) => cached.wanted = wanted,
-                None => self.add(key, Cached { wanted, told_high_watermark: -1, told_log_start_offset: -1 }),
+                Some((_, cached)) => cached.requested = requested,
+                None => {
+                    self.add(key, CachedPartition { requested, sent_high_watermark: -1, sent_log_start_offset: -1 })
+                }
             }
         }
         for key in forgotten {
@@ -370,12 +378,20 @@ impl Session {
 
     /// Returns, per partition, whether the response must include it. Partitions that return records move to the end of
     /// the serving order.
-    fn tell_changes(&mut self, wanted: &[(PartitionKey, Wanted)], shown: &[Shown]) -> Vec<bool> {
-        let mut included = Vec::with_capacity(shown.len());
-        for ((key, _), shown) in wanted.iter().zip(shown) {
-            let cached = self.places.get(key).and_then(|turn| self.turns.get_mut(turn)).map(|(_, cached)| cached);
-            included.push(cached.is_none_or(|cached| cached.tell(shown)));
-            if shown.bytes > 0
+    fn select_changed(
+        &mut self,
+        requested: &[(PartitionKey, FetchParams)],
+        results: &[FetchResultSummary],
+    ) -> Vec<bool> {
+        let mut included = Vec::with_capacity(results.len());
+        for ((key, _), results) in requested.iter().zip(results) {
+            let cached = self
+                .positions
+                .get(key)
+                .and_then(|position| self.by_position.get_mut(position))
+                .map(|(_, cached)| cached);
+            included.push(cached.is_none_or(|cached| cached.update(results)));
+            if results.bytes > 0
                 && let Some(cached) = self.remove(key)
             {
                 self.add(key.clone(), cached);
@@ -385,22 +401,22 @@ impl Session {
     }
 }
 
-impl Cached {
-    fn told(wanted: Wanted, shown: &Shown) -> Cached {
-        let mut cached = Cached { wanted, told_high_watermark: -1, told_log_start_offset: -1 };
-        cached.tell(shown);
+impl CachedPartition {
+    fn from_result(requested: FetchParams, result: &FetchResultSummary) -> CachedPartition {
+        let mut cached = CachedPartition { requested, sent_high_watermark: -1, sent_log_start_offset: -1 };
+        cached.update(result);
         cached
     }
 
     /// Stores `result` as sent to the client. Returns true if the response must include the partition.
-    fn tell(&mut self, shown: &Shown) -> bool {
+    fn update(&mut self, result: &FetchResultSummary) -> bool {
         let moved =
-            self.told_high_watermark != shown.high_watermark || self.told_log_start_offset != shown.log_start_offset;
-        let failed = shown.error != ErrorCode::None;
-        self.told_log_start_offset = shown.log_start_offset;
+            self.sent_high_watermark != result.high_watermark || self.sent_log_start_offset != result.log_start_offset;
+        let failed = result.error != ErrorCode::None;
+        self.sent_log_start_offset = result.log_start_offset;
         // After an error, include the partition once more when the error clears.
-        self.told_high_watermark = if failed { -1 } else { shown.high_watermark };
-        moved || failed || shown.bytes > 0 || shown.urgent
+        self.sent_high_watermark = if failed { -1 } else { result.high_watermark };
+        moved || failed || result.bytes > 0 || result.must_include
     }
 }
 

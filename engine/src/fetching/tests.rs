@@ -5,7 +5,7 @@
 //! 10 and no records.
 
 use super::*;
-use crate::limits::LEAST_MEMORY_PER_CORE;
+use crate::limits::MIN_MEMORY_PER_CORE;
 
 struct Client {
     sessions: FetchSessions,
@@ -15,8 +15,8 @@ struct Client {
 
 impl Client {
     fn new(slots: usize) -> Client {
-        let accounts = Accounts::new(LEAST_MEMORY_PER_CORE);
-        Client { sessions: FetchSessions::new(slots, Duration::from_secs(120), accounts), by_id: true, drawn: 0 }
+        let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+        Client { sessions: FetchSessions::new(slots, Duration::from_secs(120), memory), by_id: true, drawn: 0 }
     }
 
     fn key(&self, partition: &str) -> PartitionKey {
@@ -27,42 +27,44 @@ impl Client {
 
     /// Runs one script line. Returns `SESSION: INCLUDED_PARTITIONS`, or the error name.
     fn line(&mut self, line: &str) -> String {
-        let (request, shows) = line.split_once(" :").unwrap_or((line, ""));
+        let (request, results) = line.split_once(" :").unwrap_or((line, ""));
         let words: Vec<&str> = request.split_whitespace().collect();
         let now = Instant(words[1].parse::<u64>().expect("the time is a number") * 1_000_000_000);
-        let (session_id, epoch) = (words[3].parse().expect("the session id is a number"), words[4].parse().expect("the epoch is a number"));
-        let mut opening = Opening {
+        let (session_id, epoch) =
+            (words[3].parse().expect("the session id is a number"), words[4].parse().expect("the epoch is a number"));
+        let mut session_request = FetchSessionRequest {
             principal: "User:a".into(),
             session_id,
             epoch,
             by_id: self.by_id,
-            wanted: vec![],
+            requested: vec![],
             forgotten: vec![],
         };
         for word in &words[5..] {
             if let Some(added) = word.strip_prefix('+') {
                 let (partition, offset) = added.split_once('@').expect("an added partition has an offset");
                 let offset = offset.parse().expect("the offset is a number");
-                let wanted = Wanted { offset, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 };
-                opening.wanted.push((self.key(partition), wanted));
+                let wanted = FetchParams { offset, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 };
+                session_request.requested.push((self.key(partition), wanted));
             } else {
-                opening.forgotten.push(self.key(&word[1..]));
+                session_request.forgotten.push(self.key(&word[1..]));
             }
         }
-        let fetch = match self.sessions.begin(now, opening) {
+        let fetch = match self.sessions.begin(now, session_request) {
             Ok(fetch) => fetch,
             Err(error) => return format!("{error:?}"),
         };
-        let shown: Vec<Shown> = fetch.wanted.iter().map(|(key, _)| shown(key.partition, shows)).collect();
+        let summary: Vec<FetchResultSummary> =
+            fetch.requested.iter().map(|(key, _)| summary(key.partition, results)).collect();
         let drawn = &mut self.drawn;
         let random = || {
             *drawn += 1;
             *drawn
         };
-        let answer = self.sessions.finish(now, &fetch, &shown, random);
-        let told = fetch.wanted.iter().zip(&answer.included).filter(|(_, included)| **included);
-        let told: Vec<String> = told.map(|((key, wanted), _)| format!("{}@{}", key.partition, wanted.offset)).collect();
-        format!("{}: {}", answer.session_id, told.join(" "))
+        let response = self.sessions.finish(now, &fetch, &summary, random);
+        let sent = fetch.requested.iter().zip(&response.included).filter(|(_, included)| **included);
+        let sent: Vec<String> = sent.map(|((key, wanted), _)| format!("{}@{}", key.partition, wanted.offset)).collect();
+        format!("{}: {}", response.session_id, sent.join(" "))
     }
 
     fn play(&mut self, script: &[(&str, &str)]) {
@@ -72,28 +74,39 @@ impl Client {
     }
 }
 
-fn shown(partition: i32, shows: &str) -> Shown {
-    let mut shown = Shown { error: ErrorCode::None, high_watermark: 10, log_start_offset: 0, bytes: 0, urgent: false };
-    for show in shows.split_whitespace() {
-        let (of, what) = show.split_once('=').expect("a result names its partition");
+fn summary(partition: i32, results: &str) -> FetchResultSummary {
+    let mut summary = FetchResultSummary {
+        error: ErrorCode::None,
+        high_watermark: 10,
+        log_start_offset: 0,
+        bytes: 0,
+        must_include: false,
+    };
+    for entry in results.split_whitespace() {
+        let (of, value) = entry.split_once('=').expect("a result names its partition");
         if of.parse() != Ok(partition) {
             continue;
         }
-        match what.split_once('/') {
+        match value.split_once('/') {
             Some((high_watermark, bytes)) => {
-                shown.high_watermark = high_watermark.parse().expect("the high watermark is a number");
-                shown.bytes = bytes.parse().expect("the byte count is a number");
+                summary.high_watermark = high_watermark.parse().expect("the high watermark is a number");
+                summary.bytes = bytes.parse().expect("the byte count is a number");
             }
             None => {
-                shown = Shown { error: ErrorCode::OffsetOutOfRange, high_watermark: -1, log_start_offset: -1, ..shown }
+                summary = FetchResultSummary {
+                    error: ErrorCode::OffsetOutOfRange,
+                    high_watermark: -1,
+                    log_start_offset: -1,
+                    ..summary
+                }
             }
         }
     }
-    shown
+    summary
 }
 
 #[test]
-fn only_news_is_told_and_who_gave_records_goes_last() {
+fn incremental_fetch_omits_unchanged_and_rotates_partitions() {
     Client::new(10).play(&[
         ("at 0 fetch 0 0 +0@0 +1@0 +2@0", "1: 0@0 1@0 2@0"),
         ("at 0 fetch 1 1", "1: "),
@@ -110,7 +123,7 @@ fn only_news_is_told_and_who_gave_records_goes_last() {
 }
 
 #[test]
-fn wrong_epochs_and_ids_are_refused_and_leave_the_session_alone() {
+fn invalid_epoch_or_id_leaves_session_intact() {
     let mut client = Client::new(10);
     client.play(&[
         ("at 0 fetch 0 0 +0@0", "1: 0@0"),
@@ -125,7 +138,7 @@ fn wrong_epochs_and_ids_are_refused_and_leave_the_session_alone() {
 }
 
 #[test]
-fn sessions_end_by_epoch_by_forgetting_all_and_by_starting_anew() {
+fn session_closes_on_final_epoch_empty_set_or_full_request() {
     let mut client = Client::new(10);
     client.play(&[
         ("at 0 fetch 0 -1 +0@0", "0: 0@0"),
@@ -143,7 +156,7 @@ fn sessions_end_by_epoch_by_forgetting_all_and_by_starting_anew() {
 }
 
 #[test]
-fn a_full_house_evicts_the_idle_and_the_smaller_alone() {
+fn full_cache_evicts_only_idle_or_smaller_sessions() {
     Client::new(2).play(&[
         ("at 0 fetch 0 0 +0@0 +1@0", "1: 0@0 1@0"),
         ("at 0 fetch 0 0 +0@0", "2: 0@0"),
@@ -168,70 +181,76 @@ fn epochs_wrap_to_one() {
 }
 
 #[test]
-fn sessions_keep_to_their_memory_and_idle_ones_make_room() {
-    let accounts = Accounts::new(LEAST_MEMORY_PER_CORE);
-    let mut sessions = FetchSessions::new(1000, Duration::from_secs(120), accounts.clone());
-    let most = accounts.limit(Class::FetchSessions) / FETCH_SESSION_PARTITION_BYTES;
+fn memory_limit_evicts_idle_sessions() {
+    let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+    let mut sessions = FetchSessions::new(1000, Duration::from_secs(120), memory.clone());
+    let capacity = memory.limit(Class::FetchSessions) / FETCH_SESSION_PARTITION_BYTES;
     let at = |seconds: u64| Instant(seconds * 1_000_000_000);
     let wanted = |partitions: std::ops::Range<usize>| -> Vec<_> {
-        let want = Wanted { offset: 0, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 };
+        let want = FetchParams { offset: 0, max_bytes: 1, current_leader_epoch: -1, last_fetched_epoch: -1 };
         let key = |partition| PartitionKey { topic: TopicKey::Id(Uuid([7; 16])), partition: partition as i32 };
         partitions.map(|partition| (key(partition), want)).collect()
     };
-    let shown = Shown { error: ErrorCode::None, high_watermark: 0, log_start_offset: 0, bytes: 0, urgent: false };
+    let summary = FetchResultSummary {
+        error: ErrorCode::None,
+        high_watermark: 0,
+        log_start_offset: 0,
+        bytes: 0,
+        must_include: false,
+    };
     let mut drawn = 0;
     let mut open = |sessions: &mut FetchSessions, now, partitions| {
-        let opening = Opening {
+        let session_request = FetchSessionRequest {
             principal: "User:a".into(),
             session_id: 0,
             epoch: 0,
             by_id: true,
-            wanted: wanted(0..partitions),
+            requested: wanted(0..partitions),
             forgotten: vec![],
         };
-        let fetch = sessions.begin(now, opening).expect("a full request always succeeds");
-        let shown = vec![shown; partitions];
+        let fetch = sessions.begin(now, session_request).expect("a full request always succeeds");
+        let summary = vec![summary; partitions];
         let draw = || {
             drawn += 1;
             drawn
         };
-        sessions.finish(now, &fetch, &shown, draw).session_id
+        sessions.finish(now, &fetch, &summary, draw).session_id
     };
-    assert_eq!(open(&mut sessions, at(0), most + 1), NO_SESSION, "a session larger than the budget is not created");
-    let first = open(&mut sessions, at(0), most / 2);
+    assert_eq!(open(&mut sessions, at(0), capacity + 1), NO_SESSION, "a session larger than the budget is not created");
+    let first = open(&mut sessions, at(0), capacity / 2);
     assert_ne!(first, NO_SESSION);
-    assert_eq!(open(&mut sessions, at(60), most), NO_SESSION, "no session is idle enough to evict");
-    let second = open(&mut sessions, at(60), most / 4);
+    assert_eq!(open(&mut sessions, at(60), capacity), NO_SESSION, "no session is idle enough to evict");
+    let second = open(&mut sessions, at(60), capacity / 4);
     // The first session can grow into the remaining memory, and is closed when it exceeds it.
     let mut grow = |epoch, partitions: std::ops::Range<usize>| {
         let wanted = wanted(partitions);
         sessions
             .begin(
                 at(61),
-                Opening {
+                FetchSessionRequest {
                     principal: "User:a".into(),
                     session_id: first,
                     epoch,
                     by_id: true,
-                    wanted,
+                    requested: wanted,
                     forgotten: vec![],
                 },
             )
             .err()
     };
-    assert_eq!(grow(1, most / 2..3 * most / 4), None);
-    assert_eq!(grow(2, most..most + most / 4 + 8), Some(ErrorCode::FetchSessionIdNotFound));
-    assert!(accounts.used(Class::FetchSessions) <= most / 4 * FETCH_SESSION_PARTITION_BYTES);
-    assert_ne!(open(&mut sessions, at(181), most), NO_SESSION, "the idle second session is evicted");
-    let gone = Opening {
+    assert_eq!(grow(1, capacity / 2..3 * capacity / 4), None);
+    assert_eq!(grow(2, capacity..capacity + capacity / 4 + 8), Some(ErrorCode::FetchSessionIdNotFound));
+    assert!(memory.used(Class::FetchSessions) <= capacity / 4 * FETCH_SESSION_PARTITION_BYTES);
+    assert_ne!(open(&mut sessions, at(181), capacity), NO_SESSION, "the idle second session is evicted");
+    let evicted = FetchSessionRequest {
         principal: "User:a".into(),
         session_id: second,
         epoch: 1,
         by_id: true,
-        wanted: vec![],
+        requested: vec![],
         forgotten: vec![],
     };
-    assert_eq!(sessions.begin(at(182), gone).err(), Some(ErrorCode::FetchSessionIdNotFound));
+    assert_eq!(sessions.begin(at(182), evicted).err(), Some(ErrorCode::FetchSessionIdNotFound));
     drop(sessions);
-    assert_eq!(accounts.used(Class::FetchSessions), 0);
+    assert_eq!(memory.used(Class::FetchSessions), 0);
 }

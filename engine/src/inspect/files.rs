@@ -5,13 +5,13 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::{Line, Show, Value, invalid};
+use super::{LineSink, ReportLine, Value, invalid};
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{File, Io, OpenMode};
-use crate::log::journal::commit_group::{EntryKind, FILE_GROUPS_START, FileHeader, Group};
+use crate::log::journal::commit_group::{CommitGroup, EntryKind, FILE_GROUPS_START, FileHeader};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::changes::ProducerChanges;
-use crate::log::segment::offset_index::{self, Run};
+use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{SegmentName, transaction_index};
 use crate::metadata::MetadataRecord;
 use crate::quorum::storage::metadata_log::MetadataLog;
@@ -20,33 +20,35 @@ use crate::record::control::parse_marker;
 use crate::record::{Scratch, TimestampType};
 
 /// Bytes read from a segment at a time, unless a batch is larger.
-const PART_BYTES: usize = 4 << 20;
+const READ_CHUNK_BYTES: usize = 4 << 20;
 /// Maximum size of a batch that can be dumped, both as stored and after decompression.
-const MOST_BYTES: usize = 1 << 30;
+const MAX_BATCH_BYTES: usize = 1 << 30;
 
 /// Reports the contents of a segment, offset index, transaction index, producer snapshot, journal file or metadata log.
 /// For a segment, `with_records` adds each batch's records.
 ///
 /// # Errors
 /// If the file cannot be read or is none of these types.
-pub async fn dump(io: &Io, path: &Path, with_records: bool, show: Show<'_>) -> io::Result<()> {
+pub async fn dump(io: &Io, path: &Path, with_records: bool, emit: LineSink<'_>) -> io::Result<()> {
     let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     match name.rsplit('.').next() {
-        Some("log") => dump_batches(io, path, with_records, show).await,
-        Some("index") => dump_runs(&read(io, path).await?, show),
-        Some("txnindex") => dump_aborted(&read(io, path).await?, show),
-        Some("producers") => dump_producers(&read(io, path).await?, show),
-        Some("journal") => dump_groups(&read(io, path).await?, show),
-        _ if name.starts_with("log-") => dump_metadata(io, path, show).await,
-        _ => Err(invalid("unrecognized file name; expected *.log, *.index, *.txnindex, *.producers, *.journal, or a metadata \
-             log file (log-a, log-b)")),
+        Some("log") => dump_batches(io, path, with_records, emit).await,
+        Some("index") => dump_ranges(&read(io, path).await?, emit),
+        Some("txnindex") => dump_aborted(&read(io, path).await?, emit),
+        Some("producers") => dump_producers(&read(io, path).await?, emit),
+        Some("journal") => dump_groups(&read(io, path).await?, emit),
+        _ if name.starts_with("log-") => dump_metadata(io, path, emit).await,
+        _ => Err(invalid(
+            "unrecognized file name; expected *.log, *.index, *.txnindex, *.producers, *.journal, or a metadata \
+             log file (log-a, log-b)",
+        )),
     }
 }
 
 /// Parses the base offset from the name of a segment's `.log` file. Returns `None` for other files.
 pub fn base_offset(path: &Path) -> Option<i64> {
-    let (segment, ending) = SegmentName::of(path.file_name()?.to_str()?)?;
-    (ending == "log").then_some(segment.base_offset)
+    let (segment, extension) = SegmentName::parse(path.file_name()?.to_str()?)?;
+    (extension == "log").then_some(segment.base_offset)
 }
 
 async fn read(io: &Io, path: &Path) -> io::Result<Bytes> {
@@ -57,19 +59,19 @@ async fn read(io: &Io, path: &Path) -> io::Result<Bytes> {
 }
 
 /// Reports a segment's batches with the field names of `kafka-dump-log`.
-async fn dump_batches(io: &Io, path: &Path, with_records: bool, show: Show<'_>) -> io::Result<()> {
+async fn dump_batches(io: &Io, path: &Path, with_records: bool, emit: LineSink<'_>) -> io::Result<()> {
     let file = io.open(path, OpenMode::Read).await?;
-    let (mut position, mut wanted) = (0, PART_BYTES);
+    let (mut position, mut wanted) = (0, READ_CHUNK_BYTES);
     let mut scratch = Scratch::new();
     loop {
-        let bytes = part(&file, position, wanted).await?;
+        let bytes = read_chunk(&file, position, wanted).await?;
         let (mut taken, mut needed) = (0, 0);
         for batch in batches(&bytes) {
             match batch {
                 Ok(batch) => {
-                    show(of_batch(&batch, position + taken));
+                    emit(batch_line(&batch, position + taken));
                     if with_records {
-                        dump_records(&batch, &mut scratch, show);
+                        dump_records(&batch, &mut scratch, emit);
                     }
                     taken += batch.total_size() as u64;
                 }
@@ -80,34 +82,38 @@ async fn dump_batches(io: &Io, path: &Path, with_records: bool, show: Show<'_>) 
                 // The rest is preallocated space.
                 Err(_) if bytes[taken as usize..].iter().all(|byte| *byte == 0) => return Ok(()),
                 Err(error) => {
-                    show(Line::new().with("position", position + taken).with("error", error.to_string()));
+                    emit(ReportLine::new().with("position", position + taken).with("error", error.to_string()));
                     return Ok(());
                 }
             }
         }
         position += taken;
         let is_end = position >= file.len().await?;
-        if is_end || (taken == 0 && (needed <= wanted || needed > MOST_BYTES)) {
+        if is_end || (taken == 0 && (needed <= wanted || needed > MAX_BATCH_BYTES)) {
             if !is_end {
-                show(Line::new().with("position", position).with("error", "the batch at this position is incomplete"));
+                emit(
+                    ReportLine::new()
+                        .with("position", position)
+                        .with("error", "the batch at this position is incomplete"),
+                );
             }
             return Ok(());
         }
-        wanted = needed.max(PART_BYTES);
+        wanted = needed.max(READ_CHUNK_BYTES);
     }
 }
 
 /// Reads `wanted` bytes from `position`, extended to a block boundary, or fewer at the end of the file.
-async fn part(file: &File, position: u64, wanted: usize) -> io::Result<Bytes> {
+async fn read_chunk(file: &File, position: u64, wanted: usize) -> io::Result<Bytes> {
     let start = position - position % BLOCK as u64;
     let before = (position - start) as usize;
     let bytes = file.read_at(start, round_up(before + wanted)).await?.freeze();
     Ok(bytes.slice(before.min(bytes.len())..))
 }
 
-fn of_batch(batch: &BatchView<'_>, position: u64) -> Line {
+fn batch_line(batch: &BatchView<'_>, position: u64) -> ReportLine {
     let attributes = batch.attributes();
-    Line::new()
+    ReportLine::new()
         .with("baseOffset", batch.base_offset())
         .with("lastOffset", batch.last_offset())
         .with("count", batch.record_count())
@@ -135,11 +141,11 @@ fn time(kind: TimestampType) -> &'static str {
     }
 }
 
-fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, show: Show<'_>) {
+fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, emit: LineSink<'_>) {
     let mut plain = Vec::new();
-    let records = match batch.records(scratch, &mut plain, MOST_BYTES) {
+    let records = match batch.records(scratch, &mut plain, MAX_BATCH_BYTES) {
         Ok(records) => records,
-        Err(error) => return show(Line::part().with("error", error.to_string())),
+        Err(error) => return emit(ReportLine::nested().with("error", error.to_string())),
     };
     let size = |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| bytes.len() as i64);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -148,7 +154,7 @@ fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, show: Show<'_>) {
     for record in records {
         let record = match record {
             Ok(record) => record,
-            Err(error) => return show(Line::part().with("error", error.to_string())),
+            Err(error) => return emit(ReportLine::nested().with("error", error.to_string())),
         };
         let timestamp = match timestamp_type {
             TimestampType::LogAppendTime => batch.max_timestamp(),
@@ -158,7 +164,7 @@ fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, show: Show<'_>) {
             -1 => -1,
             base => base.wrapping_add(record.offset_delta) & i32::MAX,
         };
-        let line = Line::part()
+        let line = ReportLine::nested()
             .with("offset", batch.base_offset() + i64::from(record.offset_delta))
             .with(time(timestamp_type), timestamp)
             .with("keySize", size(record.key))
@@ -166,7 +172,7 @@ fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, show: Show<'_>) {
             .with("sequence", sequence)
             .with("headerKeys", Value::List(record.headers().map(|(key, _)| text(key)).collect()));
         if is_control {
-            show(match parse_marker(batch) {
+            emit(match parse_marker(batch) {
                 Ok(Some(marker)) => line
                     .with("endTxnMarker", if marker.committed { "COMMIT" } else { "ABORT" })
                     .with("coordinatorEpoch", marker.coordinator_epoch),
@@ -178,24 +184,24 @@ fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, show: Show<'_>) {
             Some(key) => line.with("key", text(key)),
             None => line,
         };
-        show(match record.value {
+        emit(match record.value {
             Some(value) => line.with("payload", text(value)),
             None => line,
         });
     }
 }
 
-fn dump_runs(bytes: &[u8], show: Show<'_>) -> io::Result<()> {
+fn dump_ranges(bytes: &[u8], emit: LineSink<'_>) -> io::Result<()> {
     for (index, entry) in bytes.chunks(offset_index::ENTRY_BYTES).enumerate() {
-        let line = Line::new().with("entry", index);
-        show(match Run::decode(entry) {
-            Some(run) => line
-                .with("baseOffset", run.base_offset)
-                .with("endOffset", run.end_offset)
-                .with("position", run.position)
-                .with("size", run.length)
-                .with("crc", run.crc)
-                .with("maxTimestamp", run.max_timestamp),
+        let line = ReportLine::new().with("entry", index);
+        emit(match ChecksumRange::decode(entry) {
+            Some(range) => line
+                .with("baseOffset", range.base_offset)
+                .with("endOffset", range.end_offset)
+                .with("position", range.position)
+                .with("size", range.length)
+                .with("crc", range.crc)
+                .with("maxTimestamp", range.max_timestamp),
             // Zero padding to the end of the block.
             None if entry.iter().all(|byte| *byte == 0) => break,
             None => line.with("isvalid", false),
@@ -204,14 +210,14 @@ fn dump_runs(bytes: &[u8], show: Show<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn dump_aborted(mut bytes: &[u8], show: Show<'_>) -> io::Result<()> {
+fn dump_aborted(mut bytes: &[u8], emit: LineSink<'_>) -> io::Result<()> {
     while bytes.len() >= transaction_index::ENTRY_BYTES {
         let Some(entry) = AbortedTransaction::decode(&mut bytes) else { break };
         if entry.last_offset == 0 {
             break;
         }
-        show(
-            Line::new()
+        emit(
+            ReportLine::new()
                 .with("version", 0)
                 .with("producerId", entry.producer_id)
                 .with("firstOffset", entry.first_offset)
@@ -222,11 +228,11 @@ fn dump_aborted(mut bytes: &[u8], show: Show<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn dump_producers(mut bytes: &[u8], show: Show<'_>) -> io::Result<()> {
+fn dump_producers(mut bytes: &[u8], emit: LineSink<'_>) -> io::Result<()> {
     let known = ProducerChanges::decode(&mut bytes).ok_or_else(|| invalid("the producer snapshot is corrupt"))?;
-    for producer in known.told() {
-        show(
-            Line::new()
+    for producer in known.describe() {
+        emit(
+            ReportLine::new()
                 .with("producerId", producer.producer_id)
                 .with("producerEpoch", producer.epoch)
                 .with("coordinatorEpoch", producer.coordinator_epoch)
@@ -238,32 +244,34 @@ fn dump_producers(mut bytes: &[u8], show: Show<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
+fn dump_groups(bytes: &Bytes, emit: LineSink<'_>) -> io::Result<()> {
     match FileHeader::parse(bytes) {
-        Some(header) => show(
-            Line::new()
+        Some(header) => emit(
+            ReportLine::new()
                 .with("fileSequence", header.lineage.file_sequence)
                 .with("afterCommitGroup", header.last_sequence)
                 .with("syncedUpTo", header.synced_up_to)
-                .with("hasNextFile", header.span.is_followed),
+                .with("hasNextFile", header.span.has_next_file),
         ),
-        None => show(Line::new().with("error", "the journal file's header is corrupt, or the file has never been used")),
+        None => emit(
+            ReportLine::new().with("error", "the journal file's header is corrupt, or the file has never been used"),
+        ),
     }
     let lineage = FileHeader::parse(bytes).map(|header| header.lineage);
     let mut position = FILE_GROUPS_START as usize;
     while position < bytes.len() {
         // Commit groups of another lineage are left over from an earlier use of the file.
-        let found = Group::parse_any(&bytes.slice(position..)).ok();
-        let Some(group) = found.filter(|group| lineage.is_none_or(|own| own == group.place.lineage)) else {
+        let found = CommitGroup::parse_any(&bytes.slice(position..)).ok();
+        let Some(group) = found.filter(|group| lineage.is_none_or(|own| own == group.position.lineage)) else {
             position += BLOCK;
             continue;
         };
-        show(
-            Line::new()
-                .with("commitGroup", group.place.sequence)
+        emit(
+            ReportLine::new()
+                .with("commitGroup", group.position.sequence)
                 .with("position", position)
                 .with("size", group.bytes.len())
-                .with("syncedUpTo", group.place.synced_up_to)
+                .with("syncedUpTo", group.position.synced_up_to)
                 .with("entries", group.entries.len()),
         );
         for entry in &group.entries {
@@ -271,14 +279,14 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
                 EntryKind::Append => "append",
                 EntryKind::LogStart => "logStart",
                 EntryKind::Extent => "extent",
-                EntryKind::Cut => "truncation",
+                EntryKind::Truncate => "truncation",
             };
-            show(
-                Line::part()
+            emit(
+                ReportLine::nested()
                     .with("kind", kind)
                     .with("partition", entry.id.to_string())
-                    .with("ownerEpoch", entry.ownership)
-                    .with("truncations", entry.cut)
+                    .with("ownerEpoch", entry.owner_epoch)
+                    .with("truncations", entry.truncations)
                     .with("baseOffset", entry.base_offset)
                     .with("endOffset", entry.end_offset)
                     .with("size", entry.length),
@@ -289,15 +297,15 @@ fn dump_groups(bytes: &Bytes, show: Show<'_>) -> io::Result<()> {
     Ok(())
 }
 
-async fn dump_metadata(io: &Io, path: &Path, show: Show<'_>) -> io::Result<()> {
+async fn dump_metadata(io: &Io, path: &Path, emit: LineSink<'_>) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     for ((index, term), records) in
-        crate::quorum::committed_records(MetadataLog::look(io, directory).await.map_err(invalid)?.0)?
+        crate::quorum::committed_records(MetadataLog::inspect(io, directory).await.map_err(invalid)?.0)?
     {
         let records = MetadataRecord::decode_all(records).map_err(invalid)?;
-        show(Line::new().with("index", index).with("term", term).with("count", records.len() as u32));
+        emit(ReportLine::new().with("index", index).with("term", term).with("count", records.len() as u32));
         for record in records {
-            show(Line::part().with("record", record.shown()));
+            emit(ReportLine::nested().with("record", record.to_redacted_string()));
         }
     }
     Ok(())

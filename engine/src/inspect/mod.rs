@@ -17,8 +17,8 @@ pub use verify::{Progress, verify};
 use crate::io::Io;
 use crate::log::PartitionId;
 use crate::log::recovery;
-use crate::log::recovery::checkpoint::{self, Contents};
-use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::log::recovery::checkpoint::{self, CheckpointContents};
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::storage::metadata_log::MetadataLog;
@@ -83,31 +83,31 @@ impl From<String> for Value {
 
 /// One line of inspection output, such as a batch, a record or a finding.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Line {
+pub struct ReportLine {
     /// True if the line is nested under a preceding line, as a record is under its batch.
-    pub is_part: bool,
+    pub is_nested: bool,
     /// The field names and values, in output order.
     pub fields: Vec<(&'static str, Value)>,
 }
 
-impl Line {
-    fn new() -> Line {
-        Line::default()
+impl ReportLine {
+    fn new() -> ReportLine {
+        ReportLine::default()
     }
 
-    fn part() -> Line {
-        Line { is_part: true, fields: Vec::new() }
+    fn nested() -> ReportLine {
+        ReportLine { is_nested: true, fields: Vec::new() }
     }
 
-    fn with(mut self, name: &'static str, value: impl Into<Value>) -> Line {
+    fn with(mut self, name: &'static str, value: impl Into<Value>) -> ReportLine {
         self.fields.push((name, value.into()));
         self
     }
 }
 
-impl fmt::Display for Line {
+impl fmt::Display for ReportLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.is_part { "| " } else { "" })?;
+        f.write_str(if self.is_nested { "| " } else { "" })?;
         for (index, (name, value)) in self.fields.iter().enumerate() {
             write!(f, "{}{name}: {value}", if index > 0 { " " } else { "" })?;
         }
@@ -116,10 +116,10 @@ impl fmt::Display for Line {
 }
 
 /// A callback that receives each line of inspection output.
-pub type Show<'a> = &'a mut dyn FnMut(Line);
+pub type LineSink<'a> = &'a mut dyn FnMut(ReportLine);
 
-fn invalid(why: impl fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+fn invalid(reason: impl fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
 /// Builds the metadata image from the metadata log. Also returns the paths of mirrors that need repair.
@@ -127,21 +127,21 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     let mut directory = None;
     for data_dir in data_dirs {
         let metadata = data_dir.join(METADATA_DIRECTORY);
-        if directory.is_none() && MetadataLog::is_in(io, &metadata).await.unwrap_or(false) {
+        if directory.is_none() && MetadataLog::exists_in(io, &metadata).await.unwrap_or(false) {
             directory = Some(metadata);
         }
     }
     let Some(directory) = directory else {
         return Err(invalid("no metadata log found; specify all of the broker's data directories"));
     };
-    let (batches, harmed) = MetadataLog::look(io, &directory).await.map_err(invalid)?;
+    let (batches, corrupt_mirrors) = MetadataLog::inspect(io, &directory).await.map_err(invalid)?;
     let mut image = MetadataImage::default();
     for (_, records) in crate::quorum::committed_records(batches)? {
         for record in MetadataRecord::decode_all(records).map_err(invalid)? {
             image.apply(&record).map_err(invalid)?;
         }
     }
-    Ok((image, harmed.into_iter().map(|name| directory.join(name)).collect()))
+    Ok((image, corrupt_mirrors.into_iter().map(|name| directory.join(name)).collect()))
 }
 
 /// Lists all journals as pairs of their parent directory and their number.
@@ -167,12 +167,12 @@ fn name_of(image: &MetadataImage, id: PartitionId) -> String {
 }
 
 /// Returns each partition's newest checkpointed state across all journals.
-async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<PartitionId, LogRecord>> {
-    let mut found: BTreeMap<PartitionId, LogRecord> = BTreeMap::new();
+async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<PartitionId, LogCheckpoint>> {
+    let mut found: BTreeMap<PartitionId, LogCheckpoint> = BTreeMap::new();
     for (root, number) in journals(io, data_dirs).await? {
         let (contents, _) = checkpoint::load(io, &root.join(number.to_string())).await?;
         for record in contents.iter().flat_map(|contents| contents.logs.values()) {
-            if found.get(&record.id).is_none_or(|known| known.ownership < record.ownership) {
+            if found.get(&record.id).is_none_or(|known| known.owner_epoch < record.owner_epoch) {
                 found.insert(record.id, record.clone());
             }
         }
@@ -184,13 +184,13 @@ async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Partitio
 ///
 /// # Errors
 /// If the directories hold no broker data or cannot be read.
-pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::Result<()> {
+pub async fn partitions(io: &Io, data_dirs: &[PathBuf], emit: LineSink<'_>) -> io::Result<()> {
     let (image, _) = image(io, data_dirs).await?;
     for (id, record) in records(io, data_dirs).await? {
         let bytes: u64 = record.segments.iter().map(|segment| segment.size).sum();
-        let damaged = record.damaged.iter().map(|(from, to)| format!("{from}..{to}")).collect();
-        show(
-            Line::new()
+        let corrupt = record.corrupt_ranges.iter().map(|(from, to)| format!("{from}..{to}")).collect();
+        emit(
+            ReportLine::new()
                 .with("partition", name_of(&image, id))
                 .with("topicId", id.topic_id.to_string())
                 .with("startOffset", record.log_start_offset)
@@ -199,10 +199,10 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::R
                 .with("size", bytes)
                 .with("cleanOffset", record.bounds.clean)
                 .with("holesBelow", record.bounds.holes)
-                .with("tombstonesRemovedBelow", record.bounds.gone)
-                .with("truncations", record.cut)
+                .with("tombstonesRemovedBelow", record.bounds.tombstones_removed)
+                .with("truncations", record.truncations)
                 .with("isSuspended", record.suspended)
-                .with("corruptOffsets", Value::List(damaged)),
+                .with("corruptOffsets", Value::List(corrupt)),
         );
     }
     Ok(())
@@ -212,12 +212,12 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::R
 ///
 /// # Errors
 /// If a journal directory or its checkpoint cannot be read.
-pub async fn checkpoints(io: &Io, data_dirs: &[PathBuf], show: Show<'_>) -> io::Result<()> {
+pub async fn checkpoints(io: &Io, data_dirs: &[PathBuf], emit: LineSink<'_>) -> io::Result<()> {
     for (root, number) in journals(io, data_dirs).await? {
         let (contents, _) = checkpoint::load(io, &root.join(number.to_string())).await?;
-        for Contents { generation, start, logs } in contents {
-            show(
-                Line::new()
+        for CheckpointContents { generation, start, logs } in contents {
+            emit(
+                ReportLine::new()
                     .with("journal", number)
                     .with("generation", generation)
                     .with("partitions", logs.len())

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Line, Show, image, journals, name_of, records};
+use super::{LineSink, ReportLine, image, journals, name_of, records};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
-use crate::log::partition::directory::{Contents, Label, other_name};
-use crate::log::partition::reader::check_runs;
-use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::log::partition::directory::{DirContents, PartitionMetadataFile, fallback_name};
+use crate::log::partition::reader::verify_ranges;
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::recovery::{self, checkpoint};
 use crate::log::segment::{self, SavedProducers, Segment, producer_snapshot, transaction_index};
 use crate::metadata::MetadataImage;
@@ -31,54 +31,63 @@ pub async fn verify(
     data_dirs: &[PathBuf],
     is_in_use: bool,
     progress: Progress<'_>,
-    show: Show<'_>,
+    emit: LineSink<'_>,
 ) -> io::Result<u64> {
     let mut found = 0;
-    let mut tell = |line: Line| {
+    let mut report = |line: ReportLine| {
         found += 1;
-        show(line);
+        emit(line);
     };
-    let (image, harmed) = image(io, data_dirs).await?;
-    for path in harmed {
-        tell(of_file(&path, "this copy of the metadata log is corrupt; the next startup rebuilds it from its mirror"));
+    let (image, corrupt_mirrors) = image(io, data_dirs).await?;
+    for path in corrupt_mirrors {
+        report(file_finding(
+            &path,
+            "this copy of the metadata log is corrupt; the next startup rebuilds it from its mirror",
+        ));
     }
     // A broker that is not a quorum voter stores no metadata. Its partitions are identified by their directories, and
     // the outcome of its startup cannot be predicted.
     let has_metadata = !image.cluster_id.is_empty();
     let labelled = if has_metadata { BTreeMap::new() } else { labelled_directories(io, data_dirs).await? };
     if !is_in_use && has_metadata {
-        verify_start(io, data_dirs, &image, &mut tell).await?;
+        verify_startup(io, data_dirs, &image, &mut report).await?;
     }
     let records = records(io, data_dirs).await?;
     let all = records.values().flat_map(|record| &record.segments).map(|segment| segment.size).sum();
     let mut read = 0;
     for (id, record) in &records {
-        let name = match labelled.get(&id.topic_id).into_iter().flatten().find(|(_, label)| label.is_of(*id)) {
+        let name = match labelled.get(&id.topic_id).into_iter().flatten().find(|(_, label)| label.belongs_to(*id)) {
             Some((name, _)) => name.clone(),
             None if image.has_partition(id.topic_id, id.partition) => name_of(&image, *id),
             None => continue,
         };
         let dir = directory_of(io, data_dirs, *id, &name).await;
-        let label = Label::of(io, &dir).await.unwrap_or_default();
-        if !record.segments.is_empty() && label.is_of_another(*id) {
-            tell(of_file(&dir, "the directory's partition.metadata names another partition; replace it with the correct directory"));
+        let label = PartitionMetadataFile::read(io, &dir).await.unwrap_or_default();
+        if !record.segments.is_empty() && label.belongs_to_other(*id) {
+            report(file_finding(
+                &dir,
+                "the directory's partition.metadata names another partition; replace it with the correct directory",
+            ));
             continue;
         }
-        if !record.segments.is_empty() && !label.is_of(*id) && !is_in_use {
-            tell(of_file(&dir, "the directory's partition.metadata is corrupt or missing; no records are affected"));
+        if !record.segments.is_empty() && !label.belongs_to(*id) && !is_in_use {
+            report(file_finding(
+                &dir,
+                "the directory's partition.metadata is corrupt or missing; no records are affected",
+            ));
         }
-        for (from, to) in record.damaged.iter().filter(|(_, to)| *to > record.log_start_offset) {
-            tell(of_offsets(&name, *from, *to, "these records were lost to journal corruption"));
+        for (from, to) in record.corrupt_ranges.iter().filter(|(_, to)| *to > record.log_start_offset) {
+            report(offsets_finding(&name, *from, *to, "these records were lost to journal corruption"));
         }
         for index in 0..record.segments.len() {
-            let mut of_segment = Vec::new();
-            verify_segment(io, &dir, &name, record, index, &mut of_segment).await?;
+            let mut segment_findings = Vec::new();
+            verify_segment(io, &dir, &name, record, index, &mut segment_findings).await?;
             // A running broker may have deleted the segment or moved it to another disk in the meantime.
-            if !of_segment.is_empty()
-                && is_still_there(io, data_dirs, *id, &record.segments[index]).await
+            if !segment_findings.is_empty()
+                && is_still_checkpointed(io, data_dirs, *id, &record.segments[index]).await
                 && directory_of(io, data_dirs, *id, &name).await == dir
             {
-                of_segment.into_iter().for_each(&mut tell);
+                segment_findings.into_iter().for_each(&mut report);
             }
             read += record.segments[index].size;
             progress(read, all);
@@ -88,11 +97,14 @@ pub async fn verify(
 }
 
 /// Lists the partition directories by topic id, each with its name and its `partition.metadata`.
-async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Uuid, Vec<(String, Label)>>> {
+async fn labelled_directories(
+    io: &Io,
+    data_dirs: &[PathBuf],
+) -> io::Result<BTreeMap<Uuid, Vec<(String, PartitionMetadataFile)>>> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
     for data_dir in data_dirs {
         for entry in io.read_dir(data_dir).await?.into_iter().filter(|entry| entry.is_dir) {
-            let label = Label::of(io, &data_dir.join(&entry.name)).await.unwrap_or_default();
+            let label = PartitionMetadataFile::read(io, &data_dir.join(&entry.name)).await.unwrap_or_default();
             if let Some(topic_id) = label.topic_id {
                 all.entry(topic_id).or_default().push((entry.name, label));
             }
@@ -102,41 +114,51 @@ async fn labelled_directories(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTre
 }
 
 /// Reads the checkpoints and journals as recovery would, and reports the problems that the next startup would find.
-async fn verify_start(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, tell: Show<'_>) -> io::Result<()> {
-    let mut readings = Vec::new();
+async fn verify_startup(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, report: LineSink<'_>) -> io::Result<()> {
+    let mut scans = Vec::new();
     for (root, number) in journals(io, data_dirs).await? {
         let dir = root.join(number.to_string());
-        for path in checkpoint::damaged_copies(io, &dir).await? {
-            tell(of_file(&path, "this copy of the checkpoint is corrupt; the next startup rebuilds it from the other copy"));
+        for path in checkpoint::corrupt_mirrors(io, &dir).await? {
+            report(file_finding(
+                &path,
+                "this copy of the checkpoint is corrupt; the next startup rebuilds it from the other copy",
+            ));
         }
-        let reading = recovery::read_journal(io, &root, number, None).await?;
-        let corrupt = reading.corrupt_groups();
+        let scan = recovery::read_journal(io, &root, number, None).await?;
+        let corrupt = scan.corrupt_groups();
         if corrupt > 0 {
-            tell(of_file(&dir, "journal data that had been flushed to disk is corrupt or missing").with("commitGroups", corrupt));
+            report(
+                file_finding(&dir, "journal data that had been flushed to disk is corrupt or missing")
+                    .with("commitGroups", corrupt),
+            );
         }
-        readings.push(reading);
+        scans.push(scan);
     }
-    for sentence in losses::foresee(io, data_dirs, &recovery::combine(readings), image).await? {
-        tell(Line::new().with("finding", sentence));
+    for message in losses::dry_run_startup_checks(io, data_dirs, &recovery::combine(scans), image).await? {
+        report(ReportLine::new().with("finding", message));
     }
     Ok(())
 }
 
-fn of_file(path: &Path, what: &str) -> Line {
-    Line::new().with("file", path.display().to_string()).with("finding", what)
+fn file_finding(path: &Path, finding: &str) -> ReportLine {
+    ReportLine::new().with("file", path.display().to_string()).with("finding", finding)
 }
 
-fn of_offsets(partition: &str, from: i64, to: i64, what: &str) -> Line {
-    Line::new().with("partition", partition).with("fromOffset", from).with("toOffset", to).with("finding", what)
+fn offsets_finding(partition: &str, from: i64, to: i64, finding: &str) -> ReportLine {
+    ReportLine::new()
+        .with("partition", partition)
+        .with("fromOffset", from)
+        .with("toOffset", to)
+        .with("finding", finding)
 }
 
 /// Returns a partition's current directory. A move interrupted by a crash may have left an older one as well.
 async fn directory_of(io: &Io, data_dirs: &[PathBuf], id: PartitionId, name: &str) -> PathBuf {
     let mut newest = None;
-    for (is_other, name) in [(true, other_name(id)), (false, name.to_owned())] {
+    for (is_fallback, name) in [(true, fallback_name(id)), (false, name.to_owned())] {
         for dir in data_dirs.iter().map(|data_dir| data_dir.join(&name)) {
-            let Ok(Contents { label, .. }) = Contents::of(io, &dir).await else { continue };
-            let key = (!label.is_of_another(id), is_other, label.moves);
+            let Ok(DirContents { metadata: label, .. }) = DirContents::read(io, &dir).await else { continue };
+            let key = (!label.belongs_to_other(id), is_fallback, label.moves);
             if newest.as_ref().is_none_or(|(known, _)| *known < key) {
                 newest = Some((key, dir));
             }
@@ -145,7 +167,7 @@ async fn directory_of(io: &Io, data_dirs: &[PathBuf], id: PartitionId, name: &st
     newest.map_or_else(|| data_dirs[0].join(name), |(_, dir)| dir)
 }
 
-async fn is_still_there(io: &Io, data_dirs: &[PathBuf], id: PartitionId, segment: &Segment) -> bool {
+async fn is_still_checkpointed(io: &Io, data_dirs: &[PathBuf], id: PartitionId, segment: &Segment) -> bool {
     let newest = records(io, data_dirs).await.unwrap_or_default();
     let record = newest.get(&id).filter(|record| segment.end_offset > record.log_start_offset);
     record.is_some_and(|record| record.segments.iter().any(|known| known.name() == segment.name()))
@@ -155,56 +177,74 @@ async fn verify_segment(
     io: &Io,
     dir: &Path,
     name: &str,
-    record: &LogRecord,
+    record: &LogCheckpoint,
     index: usize,
-    found: &mut Vec<Line>,
+    found: &mut Vec<ReportLine>,
 ) -> io::Result<()> {
     let segment = &record.segments[index];
     let path = segment.log_path(dir);
     let file = match io.open(&path, OpenMode::Read).await {
-        Err(error) if DiskFault::is_of_file(&error) => {
-            let what = format!("{} cannot be read: {error}", path.display());
-            found.push(of_offsets(name, segment.base_offset, segment.end_offset, &what));
+        Err(error) if DiskFault::is_file_error(&error) => {
+            let finding = format!("{} cannot be read: {error}", path.display());
+            found.push(offsets_finding(name, segment.base_offset, segment.end_offset, &finding));
             return Ok(());
         }
         file => file?,
     };
-    if !segment::is_index_whole(io, dir, segment).await? {
-        found.push(of_file(&segment.index_path(dir), "the offset index is corrupt; reads rebuild it from the segment's batches"));
+    if !segment::is_index_intact(io, dir, segment).await? {
+        found.push(file_finding(
+            &segment.index_path(dir),
+            "the offset index is corrupt; reads rebuild it from the segment's batches",
+        ));
     }
-    let mut runs = segment::load_index(io, dir, segment).await?;
-    runs.extend(segment.open_run);
+    let mut ranges = segment::load_index(io, dir, segment).await?;
+    ranges.extend(segment.open_range);
     let (mut at, mut next) = (0, segment.base_offset);
-    while at < runs.len() {
-        let fits = |run: &&crate::log::segment::offset_index::Run| {
-            run.end_position() - runs[at].position <= DISK_READ_BYTES as u64
+    while at < ranges.len() {
+        let fits = |range: &&crate::log::segment::offset_index::ChecksumRange| {
+            range.end_position() - ranges[at].position <= DISK_READ_BYTES as u64
         };
-        let count = runs[at..].iter().take_while(fits).count().max(1);
-        let whole = check_runs(io, &file, &runs[at..at + count]).await?;
-        for (run, is_whole) in runs[at..at + count].iter().zip(whole) {
-            if run.base_offset > next {
-                found.push(of_offsets(name, next, run.base_offset, "the segment has no readable records at these offsets"));
+        let count = ranges[at..].iter().take_while(fits).count().max(1);
+        let intact = verify_ranges(io, &file, &ranges[at..at + count]).await?;
+        for (range, is_intact) in ranges[at..at + count].iter().zip(intact) {
+            if range.base_offset > next {
+                found.push(offsets_finding(
+                    name,
+                    next,
+                    range.base_offset,
+                    "the segment has no readable records at these offsets",
+                ));
             }
-            if !is_whole && run.end_offset > record.log_start_offset {
-                found.push(of_offsets(name, run.base_offset, run.end_offset, "these records are corrupt (checksum mismatch)"));
+            if !is_intact && range.end_offset > record.log_start_offset {
+                found.push(offsets_finding(
+                    name,
+                    range.base_offset,
+                    range.end_offset,
+                    "these records are corrupt (checksum mismatch)",
+                ));
             }
-            next = run.end_offset;
+            next = range.end_offset;
         }
         at += count;
     }
     if next < segment.end_offset {
-        found.push(of_offsets(name, next, segment.end_offset, "the segment has no readable records at these offsets"));
+        found.push(offsets_finding(
+            name,
+            next,
+            segment.end_offset,
+            "the segment has no readable records at these offsets",
+        ));
     }
     if matches!(segment.producers, SavedProducers::InFile(_))
         && producer_snapshot::load(io, dir, segment).await?.is_none()
     {
-        let what = "the producer snapshot is corrupt; truncating the log in this segment will require scanning earlier \
+        let finding = "the producer snapshot is corrupt; truncating the log in this segment will require scanning earlier \
              segments";
-        found.push(of_file(&segment.producers_path(dir), what));
+        found.push(file_finding(&segment.producers_path(dir), finding));
     }
-    if !transaction_index::is_whole(io, dir, segment).await? {
+    if !transaction_index::is_intact(io, dir, segment).await? {
         let path = segment.transaction_index_path(dir);
-        found.push(of_file(&path, "the transaction index is corrupt; reads rebuild it from the log's batches"));
+        found.push(file_finding(&path, "the transaction index is corrupt; reads rebuild it from the log's batches"));
     }
     Ok(())
 }

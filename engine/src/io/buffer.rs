@@ -15,7 +15,7 @@ use std::ptr::NonNull;
 
 use bytes::Bytes;
 
-mod space;
+mod allocator;
 
 /// The direct I/O block size in bytes. File positions, lengths and memory addresses are multiples of it.
 pub const BLOCK: usize = 4096;
@@ -74,7 +74,7 @@ impl Buffer {
 
     fn allocate(capacity: usize) -> Buffer {
         if class_of(capacity).is_some() {
-            return Buffer { memory: space::take(capacity), len: 0, capacity };
+            return Buffer { memory: allocator::allocate(capacity), len: 0, capacity };
         }
         let layout = layout(capacity);
         // SAFETY: the layout's size is at least one block, never zero.
@@ -155,9 +155,9 @@ impl std::fmt::Debug for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         match class_of(self.capacity) {
-            Some(_) if give_to_pool(self) => {}
+            Some(_) if return_to_pool(self) => {}
             // SAFETY: the memory was allocated with this capacity and has no other owner.
-            Some(_) => unsafe { space::give_back(self.memory, self.capacity) },
+            Some(_) => unsafe { allocator::release(self.memory, self.capacity) },
             // SAFETY: the memory came from the global allocator with this very layout.
             None => unsafe { dealloc(self.memory.as_ptr(), layout(self.capacity)) },
         }
@@ -182,9 +182,9 @@ fn class_capacity(capacity: usize) -> usize {
 struct Pool {
     free: [Vec<NonNull<u8>>; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
     bytes: usize,
-    most_bytes: usize,
+    max_bytes: usize,
     /// The minimum size of the pool since the last [`trim_pool`], in bytes.
-    least_bytes: usize,
+    min_bytes: usize,
 }
 
 impl Pool {
@@ -196,26 +196,26 @@ impl Pool {
                 let capacity = 1 << (class + SMALLEST_CLASS);
                 self.bytes -= capacity;
                 // SAFETY: pooled memory was taken for its class's capacity and has no other owner.
-                unsafe { space::give_back(memory, capacity) }
+                unsafe { allocator::release(memory, capacity) }
             }
         }
-        self.least_bytes = self.least_bytes.min(self.bytes);
+        self.min_bytes = self.min_bytes.min(self.bytes);
     }
 }
 
 /// Limits this core's pool to `bytes`, releasing any excess.
-pub(crate) fn bound_pool(bytes: usize) {
+pub(crate) fn set_pool_limit(bytes: usize) {
     POOL.with_borrow_mut(|pool| {
-        pool.most_bytes = bytes.min(POOL_BYTES);
-        pool.shrink_to(pool.most_bytes);
+        pool.max_bytes = bytes.min(POOL_BYTES);
+        pool.shrink_to(pool.max_bytes);
     });
 }
 
 /// Releases the memory in this core's pool that has gone unused since the previous call.
 pub(crate) fn trim_pool() {
     POOL.with_borrow_mut(|pool| {
-        pool.shrink_to(pool.bytes - pool.least_bytes);
-        pool.least_bytes = pool.bytes;
+        pool.shrink_to(pool.bytes - pool.min_bytes);
+        pool.min_bytes = pool.bytes;
     });
 }
 
@@ -232,7 +232,7 @@ impl Drop for Pool {
 }
 
 thread_local! {
-    static POOL: RefCell<Pool> = const { RefCell::new(Pool { free: [const { Vec::new() }; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1], bytes: 0, most_bytes: POOL_BYTES, least_bytes: 0 }) };
+    static POOL: RefCell<Pool> = const { RefCell::new(Pool { free: [const { Vec::new() }; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1], bytes: 0, max_bytes: POOL_BYTES, min_bytes: 0 }) };
 }
 
 fn class_of(capacity: usize) -> Option<usize> {
@@ -245,17 +245,17 @@ fn take_pooled(capacity: usize) -> Option<Buffer> {
     POOL.with_borrow_mut(|pool| {
         let memory = pool.free[class].pop()?;
         pool.bytes -= capacity;
-        pool.least_bytes = pool.least_bytes.min(pool.bytes);
+        pool.min_bytes = pool.min_bytes.min(pool.bytes);
         Some(Buffer { memory, len: 0, capacity })
     })
 }
 
 /// Returns the buffer's memory to the pool. Returns false if the pool is full or already destroyed.
-fn give_to_pool(buffer: &mut Buffer) -> bool {
+fn return_to_pool(buffer: &mut Buffer) -> bool {
     let Some(class) = class_of(buffer.capacity) else { return false };
     let kept = POOL.try_with(|pool| {
         let mut pool = pool.borrow_mut();
-        let fits = pool.bytes + buffer.capacity <= pool.most_bytes;
+        let fits = pool.bytes + buffer.capacity <= pool.max_bytes;
         if fits {
             pool.bytes += buffer.capacity;
             pool.free[class].push(buffer.memory);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroed_hides_what_the_pool_held() {
+    fn zeroed_clears_reused_memory() {
         let mut dirty = Buffer::zeroed(8192);
         dirty.fill(7);
         drop(dirty);
@@ -298,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn the_pool_gives_back_what_nobody_used_for_a_while() {
-        bound_pool(POOL_BYTES);
+    fn trim_releases_unused_memory() {
+        set_pool_limit(POOL_BYTES);
         drop((0..8).map(|_| Buffer::zeroed(1 << 20)).collect::<Vec<_>>());
         trim_pool();
         let in_use = Buffer::zeroed(1 << 20);
@@ -312,7 +312,7 @@ mod tests {
         drop(taken);
         trim_pool();
         assert_eq!(pooled_bytes(), 1 << 20, "a recently used buffer must stay in the pool");
-        bound_pool(BLOCK);
+        set_pool_limit(BLOCK);
         assert!(pooled_bytes() <= BLOCK);
     }
 

@@ -13,15 +13,15 @@ use std::time::Duration;
 use super::Io;
 
 /// Delay before retrying an operation that failed from resource exhaustion.
-const LACK_PAUSE: Duration = Duration::from_millis(100);
+const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Number of retries per logged warning while a resource stays exhausted: one warning a minute.
-const TRIES_PER_LINE: u64 = 600;
+const RETRIES_PER_WARNING: u64 = 600;
 
 /// The kind of a disk error, which determines how the error is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskFault {
     /// A resource is temporarily exhausted. No data is affected.
-    Lack(Lack),
+    Exhausted(Exhausted),
     /// A flush failed, so the preceding writes must be considered lost.
     Flush,
     /// The file is missing, shorter than it was, or cannot be read or written.
@@ -30,7 +30,7 @@ pub(crate) enum DiskFault {
 
 /// An operating system resource that has run out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lack {
+pub(crate) enum Exhausted {
     /// Disk space or quota (ENOSPC, EDQUOT).
     Space,
     /// File descriptors (EMFILE, ENFILE).
@@ -39,12 +39,12 @@ pub(crate) enum Lack {
     Memory,
 }
 
-impl fmt::Display for Lack {
+impl fmt::Display for Exhausted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Lack::Space => "disk space",
-            Lack::Descriptors => "file descriptors",
-            Lack::Memory => "memory",
+            Exhausted::Space => "disk space",
+            Exhausted::Descriptors => "file descriptors",
+            Exhausted::Memory => "memory",
         })
     }
 }
@@ -55,33 +55,33 @@ impl fmt::Display for Lack {
 struct FlushFailed(io::Error);
 
 /// Marks `error` as a flush failure, regardless of its error code (even ENOSPC).
-pub(crate) fn of_flush(error: io::Error) -> io::Error {
+pub(crate) fn flush_error(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), FlushFailed(error))
 }
 
 /// Marks the error of an RWF_DSYNC write as a flush failure. Resource exhaustion is exempt, because it occurs before
 /// anything is written.
-pub(super) fn of_durable_write(error: io::Error) -> io::Error {
-    match DiskFault::of(&error) {
-        DiskFault::Lack(_) => error,
-        _ => of_flush(error),
+pub(super) fn durable_write_error(error: io::Error) -> io::Error {
+    match DiskFault::classify(&error) {
+        DiskFault::Exhausted(_) => error,
+        _ => flush_error(error),
     }
 }
 
 /// Retries `work` for as long as it fails from resource exhaustion. For idempotent operations that the broker cannot
 /// proceed without. `operation` describes the work in log messages.
-pub(crate) async fn despite_lacks<T>(
+pub(crate) async fn retry_on_exhaustion<T>(
     io: &Io,
-    what: &str,
+    operation: &str,
     mut work: impl AsyncFnMut() -> io::Result<T>,
 ) -> io::Result<T> {
     for tries in 0u64.. {
         match work().await {
-            Err(error) if DiskFault::lack(&error).is_some() => {
-                if tries.is_multiple_of(TRIES_PER_LINE) {
-                    tracing::warn!("{what} failed because a resource is exhausted, and will be retried: {error}");
+            Err(error) if DiskFault::exhausted(&error).is_some() => {
+                if tries.is_multiple_of(RETRIES_PER_WARNING) {
+                    tracing::warn!("{operation} failed because a resource is exhausted, and will be retried: {error}");
                 }
-                io.sleep(LACK_PAUSE).await;
+                io.sleep(EXHAUSTION_RETRY_DELAY).await;
             }
             result => return result,
         }
@@ -91,31 +91,31 @@ pub(crate) async fn despite_lacks<T>(
 
 impl DiskFault {
     /// Classifies `error`.
-    pub(crate) fn of(error: &io::Error) -> DiskFault {
+    pub(crate) fn classify(error: &io::Error) -> DiskFault {
         let is_flush = error.get_ref().is_some_and(|inner| inner.is::<FlushFailed>());
         if is_flush {
             return DiskFault::Flush;
         }
         if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
-            return DiskFault::Lack(Lack::Space);
+            return DiskFault::Exhausted(Exhausted::Space);
         }
         match error.raw_os_error() {
-            Some(libc::EMFILE | libc::ENFILE) => DiskFault::Lack(Lack::Descriptors),
-            Some(libc::ENOMEM | libc::ENOBUFS) => DiskFault::Lack(Lack::Memory),
-            _ if error.kind() == io::ErrorKind::OutOfMemory => DiskFault::Lack(Lack::Memory),
+            Some(libc::EMFILE | libc::ENFILE) => DiskFault::Exhausted(Exhausted::Descriptors),
+            Some(libc::ENOMEM | libc::ENOBUFS) => DiskFault::Exhausted(Exhausted::Memory),
+            _ if error.kind() == io::ErrorKind::OutOfMemory => DiskFault::Exhausted(Exhausted::Memory),
             _ => DiskFault::File,
         }
     }
 
     /// Returns true if `error` affects only the file that was accessed.
-    pub(crate) fn is_of_file(error: &io::Error) -> bool {
-        DiskFault::of(error) == DiskFault::File
+    pub(crate) fn is_file_error(error: &io::Error) -> bool {
+        DiskFault::classify(error) == DiskFault::File
     }
 
     /// Returns the exhausted resource, or `None` if `error` has another cause.
-    pub(crate) fn lack(error: &io::Error) -> Option<Lack> {
-        match DiskFault::of(error) {
-            DiskFault::Lack(lack) => Some(lack),
+    pub(crate) fn exhausted(error: &io::Error) -> Option<Exhausted> {
+        match DiskFault::classify(error) {
+            DiskFault::Exhausted(exhausted) => Some(exhausted),
             _ => None,
         }
     }
@@ -130,7 +130,7 @@ mod tests {
     use crate::io::sim::{Faults, World};
 
     #[test]
-    fn what_is_interrupted_is_done_again_and_no_fault_of_anything() {
+    fn interrupted_operations_are_retried() {
         let world = World::new(1, Faults { transient: 0.5, ..Faults::none() });
         let node = world.add_node();
         let done = world.block_on(node, |io| async move {
@@ -154,20 +154,20 @@ mod tests {
     }
 
     #[test]
-    fn a_lack_is_no_broken_disk_and_a_flush_is_a_flush_whatever_its_code() {
-        let of = |code| DiskFault::of(&io::Error::from_raw_os_error(code));
-        assert_eq!(of(libc::ENOSPC), DiskFault::Lack(Lack::Space));
-        assert_eq!(of(libc::EDQUOT), DiskFault::Lack(Lack::Space));
-        assert_eq!(of(libc::EMFILE), DiskFault::Lack(Lack::Descriptors));
-        assert_eq!(of(libc::ENFILE), DiskFault::Lack(Lack::Descriptors));
-        assert_eq!(of(libc::ENOMEM), DiskFault::Lack(Lack::Memory));
-        assert_eq!(of(libc::EIO), DiskFault::File);
-        assert_eq!(of(libc::ENOENT), DiskFault::File);
-        let flush = |code| DiskFault::of(&of_flush(io::Error::from_raw_os_error(code)));
+    fn classifies_exhaustion_flush_and_file_errors() {
+        let classify = |code| DiskFault::classify(&io::Error::from_raw_os_error(code));
+        assert_eq!(classify(libc::ENOSPC), DiskFault::Exhausted(Exhausted::Space));
+        assert_eq!(classify(libc::EDQUOT), DiskFault::Exhausted(Exhausted::Space));
+        assert_eq!(classify(libc::EMFILE), DiskFault::Exhausted(Exhausted::Descriptors));
+        assert_eq!(classify(libc::ENFILE), DiskFault::Exhausted(Exhausted::Descriptors));
+        assert_eq!(classify(libc::ENOMEM), DiskFault::Exhausted(Exhausted::Memory));
+        assert_eq!(classify(libc::EIO), DiskFault::File);
+        assert_eq!(classify(libc::ENOENT), DiskFault::File);
+        let flush = |code| DiskFault::classify(&flush_error(io::Error::from_raw_os_error(code)));
         assert_eq!(flush(libc::EIO), DiskFault::Flush);
         assert_eq!(flush(libc::ENOSPC), DiskFault::Flush);
-        let durable = |code| DiskFault::of(&of_durable_write(io::Error::from_raw_os_error(code)));
-        assert_eq!(durable(libc::ENOSPC), DiskFault::Lack(Lack::Space));
+        let durable = |code| DiskFault::classify(&durable_write_error(io::Error::from_raw_os_error(code)));
+        assert_eq!(durable(libc::ENOSPC), DiskFault::Exhausted(Exhausted::Space));
         assert_eq!(durable(libc::EIO), DiskFault::Flush);
     }
 }

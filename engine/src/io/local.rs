@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 struct Slot<T> {
     value: Option<T>,
     waker: Option<Waker>,
-    sender_gone: bool,
+    sender_dropped: bool,
 }
 
 /// The sending half of a one-shot channel.
@@ -24,7 +24,7 @@ pub struct Receiver<T>(Rc<RefCell<Slot<T>>>);
 
 /// Creates a channel that carries one value between two tasks on the same core.
 pub fn oneshot<T>() -> (Sender<T>, Receiver<T>) {
-    let slot = Rc::new(RefCell::new(Slot { value: None, waker: None, sender_gone: false }));
+    let slot = Rc::new(RefCell::new(Slot { value: None, waker: None, sender_dropped: false }));
     (Sender(slot.clone()), Receiver(slot))
 }
 
@@ -39,7 +39,7 @@ impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         let waker = {
             let mut slot = self.0.borrow_mut();
-            slot.sender_gone = true;
+            slot.sender_dropped = true;
             slot.waker.take()
         };
         if let Some(waker) = waker {
@@ -50,9 +50,9 @@ impl<T> Drop for Sender<T> {
 
 impl<T> Receiver<T> {
     /// Modifies the value in place if it has been sent but not yet received.
-    pub fn change(&mut self, change: impl FnOnce(&mut T)) {
+    pub fn modify(&mut self, modify: impl FnOnce(&mut T)) {
         if let Some(value) = &mut self.0.borrow_mut().value {
-            change(value);
+            modify(value);
         }
     }
 }
@@ -64,7 +64,7 @@ impl<T> Future for Receiver<T> {
         if let Some(value) = slot.value.take() {
             return Poll::Ready(Some(value));
         }
-        if slot.sender_gone {
+        if slot.sender_dropped {
             return Poll::Ready(None);
         }
         slot.waker = Some(cx.waker().clone());
@@ -74,82 +74,82 @@ impl<T> Future for Receiver<T> {
 
 /// A lock that admits tasks one at a time, in arrival order.
 #[derive(Default)]
-pub struct Line(RefCell<Option<Receiver<()>>>);
+pub struct FifoLock(RefCell<Option<Receiver<()>>>);
 
-impl Line {
+impl FifoLock {
     /// Waits for the previous holder and returns a guard that releases the lock when dropped. Cancelling the wait
     /// admits the next task early, so use this lock only to limit concurrency, never to protect state.
-    pub async fn turn(&self) -> Sender<()> {
-        let (turn, ended) = oneshot();
-        if let Some(before) = self.0.replace(Some(ended)) {
-            before.await;
+    pub async fn lock(&self) -> Sender<()> {
+        let (lock, released) = oneshot();
+        if let Some(previous) = self.0.replace(Some(released)) {
+            previous.await;
         }
-        turn
+        lock
     }
 }
 
 #[derive(Default)]
-struct BellState {
-    rings: u64,
+struct NotifyState {
+    generation: u64,
     /// Wakers of the waiting tasks, keyed by arrival order.
     waiting: BTreeMap<u64, Waker>,
-    came: u64,
+    next_waiter_id: u64,
 }
 
 /// A notification that any number of tasks on one core can wait for. To avoid missing a notification, read
 /// [`Notify::generation`] before checking the associated state.
 #[derive(Clone, Default)]
-pub struct Bell(Rc<RefCell<BellState>>);
+pub struct Notify(Rc<RefCell<NotifyState>>);
 
 /// A future that waits for a notification. It stays in the waiter list until it is notified or dropped.
-struct Rung<'a> {
-    bell: &'a Bell,
+struct Notified<'a> {
+    notify: &'a Notify,
     seen: u64,
-    place: Option<u64>,
+    waiter_id: Option<u64>,
 }
 
-impl Future for Rung<'_> {
+impl Future for Notified<'_> {
     type Output = ();
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.bell.0.borrow_mut();
-        if state.rings > self.seen {
+        let mut state = self.notify.0.borrow_mut();
+        if state.generation > self.seen {
             return Poll::Ready(());
         }
-        let place = self.place.unwrap_or(state.came);
-        if self.place.is_none() {
-            state.came += 1;
+        let waiter_id = self.waiter_id.unwrap_or(state.next_waiter_id);
+        if self.waiter_id.is_none() {
+            state.next_waiter_id += 1;
         }
         state
             .waiting
-            .entry(place)
+            .entry(waiter_id)
             .and_modify(|waker| waker.clone_from(cx.waker()))
             .or_insert_with(|| cx.waker().clone());
         drop(state);
-        self.place = Some(place);
+        self.waiter_id = Some(waiter_id);
         Poll::Pending
     }
 }
 
-impl Drop for Rung<'_> {
+impl Drop for Notified<'_> {
     fn drop(&mut self) {
-        if let Some(place) = self.place {
-            let waker = self.bell.0.borrow_mut().waiting.remove(&place);
+        if let Some(waiter_id) = self.waiter_id {
+            let waker = self.notify.0.borrow_mut().waiting.remove(&waiter_id);
             drop(waker);
         }
     }
 }
 
-impl Bell {
+impl Notify {
     /// Returns the number of notifications so far.
-    pub fn rings(&self) -> u64 {
-        self.0.borrow().rings
+    pub fn generation(&self) -> u64 {
+        self.0.borrow().generation
     }
 
     /// Wakes all waiting tasks.
-    pub fn ring(&self) {
+    pub fn notify(&self) {
         let waiting = {
             let mut state = self.0.borrow_mut();
-            state.rings += 1;
+            state.generation += 1;
             std::mem::take(&mut state.waiting)
         };
         for waker in waiting.into_values() {
@@ -158,18 +158,18 @@ impl Bell {
     }
 
     /// Waits until the number of notifications exceeds `seen`.
-    pub async fn rung_since(&self, seen: u64) {
-        Rung { bell: self, seen, place: None }.await
+    pub async fn notified_since(&self, seen: u64) {
+        Notified { notify: self, seen, waiter_id: None }.await
     }
 
     /// Waits until `condition` returns `Some`, re-evaluating it after each notification.
-    pub async fn until<T>(&self, mut condition: impl FnMut() -> Option<T>) -> T {
+    pub async fn wait_until<T>(&self, mut condition: impl FnMut() -> Option<T>) -> T {
         loop {
-            let seen = self.rings();
+            let seen = self.generation();
             if let Some(value) = condition() {
                 return value;
             }
-            self.rung_since(seen).await;
+            self.notified_since(seen).await;
         }
     }
 }
@@ -180,14 +180,14 @@ mod tests {
     use futures_lite::future::{block_on, poll_once};
 
     #[test]
-    fn who_gives_up_a_wait_stands_in_no_list() {
-        let bell = Bell::default();
-        let mut waits: Vec<_> = (0..3).map(|_| Box::pin(bell.rung_since(0))).collect();
+    fn dropped_waiter_is_removed() {
+        let notify = Notify::default();
+        let mut waits: Vec<_> = (0..3).map(|_| Box::pin(notify.notified_since(0))).collect();
         waits.iter_mut().for_each(|wait| assert!(block_on(poll_once(wait)).is_none()));
         waits.truncate(1);
-        assert_eq!(bell.0.borrow().waiting.len(), 1);
-        bell.ring();
+        assert_eq!(notify.0.borrow().waiting.len(), 1);
+        notify.notify();
         assert!(block_on(poll_once(&mut waits[0])).is_some());
-        assert_eq!(bell.0.borrow().waiting.len(), 0);
+        assert_eq!(notify.0.borrow().waiting.len(), 0);
     }
 }

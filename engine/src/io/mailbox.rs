@@ -14,27 +14,27 @@ use std::task::{Poll, Waker};
 use super::Io;
 
 /// A type-erased inbox through which the backend delivers staged messages.
-pub(crate) trait Letterbox: Send + Sync {
+pub(crate) trait AnyInbox: Send + Sync {
     /// Makes the oldest message staged by core `from` available to the receiver. Returns the receiver's waker if it is
     /// waiting. Must be called once per message.
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 
-struct State<M> {
+struct InboxState<M> {
     staged: Vec<VecDeque<M>>,
     ready: VecDeque<M>,
     waker: Option<Waker>,
 }
 
-struct Inbox<M>(Mutex<State<M>>);
+struct Inbox<M>(Mutex<InboxState<M>>);
 
 impl<M> Inbox<M> {
-    fn lock(&self) -> MutexGuard<'_, State<M>> {
+    fn lock(&self) -> MutexGuard<'_, InboxState<M>> {
         self.0.lock().expect("the inbox mutex must not be poisoned")
     }
 }
 
-impl<M: Send> Letterbox for Inbox<M> {
+impl<M: Send> AnyInbox for Inbox<M> {
     fn deliver_from(&self, from: usize) -> Option<Waker> {
         let mut state = self.lock();
         let message = state.staged[from].pop_front().expect("every delivery must have a staged message");
@@ -53,7 +53,7 @@ pub struct Mailbox<M> {
 pub fn mailboxes<M: Send + 'static>(cores: usize) -> Vec<Mailbox<M>> {
     let inbox = |_| {
         let staged = (0..cores).map(|_| VecDeque::new()).collect();
-        Arc::new(Inbox(Mutex::new(State { staged, ready: VecDeque::new(), waker: None })))
+        Arc::new(Inbox(Mutex::new(InboxState { staged, ready: VecDeque::new(), waker: None })))
     };
     let inboxes: Vec<_> = (0..cores).map(inbox).collect();
     (0..cores).map(|core| Mailbox { core, inboxes: inboxes.clone() }).collect()

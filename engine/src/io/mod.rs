@@ -12,13 +12,13 @@ pub mod buffer;
 pub(crate) mod fault;
 pub mod local;
 pub mod mailbox;
-mod pace;
 mod rate_limiter;
 mod ring;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod tls;
 pub mod uring;
+mod yield_budget;
 
 use std::future::Future;
 use std::io;
@@ -35,8 +35,8 @@ use rustls::pki_types::CertificateDer;
 use crate::stats::CoreStats;
 use buffer::{BLOCK, Buffer};
 
-pub use pace::{BYTES_COPIED_PER_COST, BYTES_PER_COST, MeasuredPace, Pace, Ration, TURN};
 pub(crate) use rate_limiter::RateLimiter;
+pub use yield_budget::{BYTES_COPIED_PER_COST, BYTES_PER_COST, CpuBudget, TIME_SLICE, TimedYieldBudget, YieldBudget};
 
 /// A boxed future that stays on the core that created it.
 ///
@@ -45,9 +45,9 @@ pub(crate) use rate_limiter::RateLimiter;
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// Converts a Unix time in milliseconds to seconds, rounding up. The result is at least 1.
-pub(crate) fn seconds(wall_clock_ms: i64) -> u32 {
-    let seconds = wall_clock_ms.saturating_add(999) / 1000;
-    u32::try_from(seconds.max(1)).unwrap_or(u32::MAX)
+pub(crate) fn ceil_seconds(wall_clock_ms: i64) -> u32 {
+    let ceil_seconds = wall_clock_ms.saturating_add(999) / 1000;
+    u32::try_from(ceil_seconds.max(1)).unwrap_or(u32::MAX)
 }
 
 /// A reading of the monotonic clock, in nanoseconds since a backend-specific origin.
@@ -67,7 +67,7 @@ impl Instant {
 
     /// Returns the time in milliseconds, rounded up. Use this for the start of an interval, so that timeouts never fire
     /// early.
-    pub(crate) fn next_ms(self) -> u64 {
+    pub(crate) fn ceil_ms(self) -> u64 {
         self.0.div_ceil(1_000_000)
     }
 }
@@ -91,7 +91,7 @@ pub enum Class {
     /// Journal draining, checkpoints and retention. Producers are blocked if this work falls behind.
     Background,
     /// Log compaction and scrubbing, which no request waits for.
-    Upkeep,
+    Maintenance,
 }
 
 /// How a file is opened. All files are opened for direct I/O.
@@ -189,7 +189,7 @@ impl Io {
 
     /// Returns [`Io::wall_clock_ms`] rounded up to seconds. The result is at least 1.
     pub(crate) fn wall_clock_s(&self) -> u32 {
-        seconds(self.wall_clock_ms())
+        ceil_seconds(self.wall_clock_ms())
     }
 
     /// Returns 64 random bits: unpredictable in production, derived from the seed in simulation.
@@ -225,11 +225,11 @@ impl Io {
     }
 
     /// Reports to the simulator the cost of work done in the current time slice; see [`YieldBudget`].
-    fn note_work(&self, cost: usize) {
+    fn record_work(&self, cost: usize) {
         match &self.0 {
             Backend::Uring(_) => _ = cost,
             #[cfg(feature = "sim")]
-            Backend::Sim(io) => io.note_work(cost),
+            Backend::Sim(io) => io.record_work(cost),
         }
     }
 
@@ -246,34 +246,34 @@ impl Io {
             #[cfg(feature = "sim")]
             Backend::Sim(io) => io.open(path, mode).await.map(FileBackend::Sim),
         };
-        uninterrupted(open).await.map(File)
+        retry_transient(open).await.map(File)
     }
 
     /// Creates a directory with mode 0700. Fails with `AlreadyExists` if it exists.
     pub async fn create_dir(&self, path: &Path) -> io::Result<()> {
-        uninterrupted(async || backend!(self, Backend, io => io.create_dir(path).await)).await
+        retry_transient(async || backend!(self, Backend, io => io.create_dir(path).await)).await
     }
 
     /// The directory's entries, sorted by name.
     pub async fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        let mut entries = uninterrupted(async || backend!(self, Backend, io => io.read_dir(path).await)).await?;
+        let mut entries = retry_transient(async || backend!(self, Backend, io => io.read_dir(path).await)).await?;
         entries.sort();
         Ok(entries)
     }
 
     /// Renames a file or directory; an existing file at `to` is replaced. Durable after [`Io::sync_dir`].
     pub async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        uninterrupted(async || backend!(self, Backend, io => io.rename(from, to).await)).await
+        retry_transient(async || backend!(self, Backend, io => io.rename(from, to).await)).await
     }
 
     /// Removes a file. Durable after [`Io::sync_dir`].
     pub async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        uninterrupted(async || backend!(self, Backend, io => io.remove_file(path).await)).await
+        retry_transient(async || backend!(self, Backend, io => io.remove_file(path).await)).await
     }
 
     /// Removes an empty directory. Durable after [`Io::sync_dir`] of its parent.
     pub async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        uninterrupted(async || backend!(self, Backend, io => io.remove_dir(path).await)).await
+        retry_transient(async || backend!(self, Backend, io => io.remove_dir(path).await)).await
     }
 
     /// Makes the directory's entries durable.
@@ -337,17 +337,17 @@ impl Io {
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub async fn beside<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    pub async fn spawn_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
         match &self.0 {
-            Backend::Uring(_) => uring::beside(self, work).await,
+            Backend::Uring(_) => uring::spawn_blocking(self, work).await,
             #[cfg(feature = "sim")]
             Backend::Sim(_) => Ok(work()),
         }
     }
 
     /// Delivers to core `to` the message that this core has staged in `inbox`.
-    fn deliver(&self, to: usize, letterbox: std::sync::Arc<dyn mailbox::Letterbox>) {
-        backend!(self, Backend, io => io.deliver(to, letterbox))
+    fn deliver(&self, to: usize, inbox: std::sync::Arc<dyn mailbox::AnyInbox>) {
+        backend!(self, Backend, io => io.deliver(to, inbox))
     }
 }
 
@@ -372,7 +372,7 @@ fn is_transient(error: &io::Error) -> bool {
 }
 
 /// Runs `work`, retrying for as long as it fails with EINTR or EAGAIN. Such failures have no side effects.
-async fn uninterrupted<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+async fn retry_transient<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match work().await {
             Err(error) if is_transient(&error) => {}
@@ -383,13 +383,17 @@ async fn uninterrupted<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result<T
 
 /// Larger reads are first clamped to the file's length. The requested length may have been read from another file, and
 /// determines how much memory is allocated.
-const BELIEVED_READ_BYTES: usize = 8 << 20;
+const MAX_UNCHECKED_READ_BYTES: usize = 8 << 20;
 
 impl File {
     /// Reads `len` bytes at `position`; both must be block-aligned. Returns fewer bytes only at the end of the file.
     pub async fn read_at(&self, position: u64, len: usize) -> io::Result<Buffer> {
         assert_aligned(position, len);
-        let len = if len > BELIEVED_READ_BYTES { len.min(self.blocks_from(position).await?.max(BLOCK)) } else { len };
+        let len = if len > MAX_UNCHECKED_READ_BYTES {
+            len.min(self.aligned_len_from(position).await?.max(BLOCK))
+        } else {
+            len
+        };
         let mut whole = self.read_blocks(position, len).await?;
         while whole.len() < len {
             // A short read may end inside a block. Direct I/O must resume at the start of that block.
@@ -410,7 +414,7 @@ impl File {
 
     /// Like [`File::read_at`], but fills unreadable blocks with zeros and also returns their positions. Errors can be
     /// temporary, so a block counts as unreadable only after several attempts.
-    pub(crate) async fn read_around_faults(
+    pub(crate) async fn read_skipping_bad_blocks(
         &self,
         io: &Io,
         position: u64,
@@ -418,15 +422,15 @@ impl File {
     ) -> io::Result<(Buffer, Vec<u64>)> {
         let mut unreadable = Vec::new();
         match self.read_at(position, len).await {
-            Err(error) if fault::DiskFault::is_of_file(&error) => {}
+            Err(error) if fault::DiskFault::is_file_error(&error) => {}
             result => return result.map(|whole| (whole, unreadable)),
         }
-        let len = len.min(self.blocks_from(position).await?);
+        let len = len.min(self.aligned_len_from(position).await?);
         let mut whole = Buffer::with_capacity(len);
         for block in (position..position + len as u64).step_by(BLOCK) {
-            match self.read_patiently(io, block).await {
+            match self.read_block_with_retries(io, block).await {
                 Ok(bytes) => whole.extend_from_slice(&bytes),
-                Err(error) if fault::DiskFault::is_of_file(&error) => {
+                Err(error) if fault::DiskFault::is_file_error(&error) => {
                     tracing::error!(block, "cannot read a disk block despite retries: {error}");
                     unreadable.push(block);
                     whole.extend_from_slice(&[0; BLOCK]);
@@ -438,14 +442,14 @@ impl File {
     }
 
     /// Returns the number of bytes from `position` to the end of the file, rounded up to whole blocks.
-    async fn blocks_from(&self, position: u64) -> io::Result<usize> {
+    async fn aligned_len_from(&self, position: u64) -> io::Result<usize> {
         Ok(buffer::round_up(self.len().await?.saturating_sub(position) as usize))
     }
 
-    async fn read_patiently(&self, io: &Io, block: u64) -> io::Result<Buffer> {
+    async fn read_block_with_retries(&self, io: &Io, block: u64) -> io::Result<Buffer> {
         let mut result = self.read_at(block, BLOCK).await;
         for _ in 0..READ_RETRIES {
-            if !result.as_ref().is_err_and(fault::DiskFault::is_of_file) {
+            if !result.as_ref().is_err_and(fault::DiskFault::is_file_error) {
                 break;
             }
             io.sleep(READ_RETRY_PAUSE).await;
@@ -478,13 +482,14 @@ impl File {
 
     /// Like [`File::write_at`], but completes only when the data is on stable storage (RWF_DSYNC).
     pub async fn write_durable_at(&self, position: u64, bytes: Bytes) -> io::Result<()> {
-        self.write_all(position, bytes, true).await.map_err(fault::of_durable_write)
+        self.write_all(position, bytes, true).await.map_err(fault::durable_write_error)
     }
 
     /// Like [`File::write_durable_at`], but retries the whole write and flush for as long as it fails from resource
     /// exhaustion. For writes that the broker cannot proceed without; nothing is acknowledged in the meantime.
-    pub(crate) async fn write_durable_despite_lacks(&self, io: &Io, position: u64, bytes: Bytes) -> io::Result<()> {
-        fault::despite_lacks(io, "a durable write", async || self.write_durable_at(position, bytes.clone()).await).await
+    pub(crate) async fn write_durable_retrying(&self, io: &Io, position: u64, bytes: Bytes) -> io::Result<()> {
+        fault::retry_on_exhaustion(io, "a durable write", async || self.write_durable_at(position, bytes.clone()).await)
+            .await
     }
 
     async fn write_all(&self, mut position: u64, mut bytes: Bytes, durable: bool) -> io::Result<()> {
@@ -510,17 +515,17 @@ impl File {
     /// Makes all completed writes to the file durable (fdatasync). After an error those writes must be considered lost:
     /// the caller must not retry and trust a later success.
     pub async fn sync(&self) -> io::Result<()> {
-        backend!(self, FileBackend, file => file.sync().await).map_err(fault::of_flush)
+        backend!(self, FileBackend, file => file.sync().await).map_err(fault::flush_error)
     }
 
     /// Reserves space for `[position, position + len)`; the file grows to cover it.
     pub async fn allocate(&self, position: u64, len: u64) -> io::Result<()> {
-        uninterrupted(async || backend!(self, FileBackend, file => file.allocate(position, len).await)).await
+        retry_transient(async || backend!(self, FileBackend, file => file.allocate(position, len).await)).await
     }
 
     /// Truncates or extends the file to exactly `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        uninterrupted(async || backend!(self, FileBackend, file => file.truncate(len).await)).await
+        retry_transient(async || backend!(self, FileBackend, file => file.truncate(len).await)).await
     }
 
     /// The file's length in bytes.
@@ -530,12 +535,12 @@ impl File {
 
     /// Returns the file's modification time, in seconds since the Unix epoch.
     pub(crate) async fn modified_s(&self) -> io::Result<u32> {
-        backend!(self, FileBackend, file => file.modified_ms().await).map(seconds)
+        backend!(self, FileBackend, file => file.modified_ms().await).map(ceil_seconds)
     }
 
     /// Returns false if the file has been unlinked. Returns true if the check itself fails.
-    pub fn has_name(&self) -> bool {
-        backend!(self, FileBackend, file => file.has_name())
+    pub fn is_linked(&self) -> bool {
+        backend!(self, FileBackend, file => file.is_linked())
     }
 
     /// Tries to take an exclusive lock (flock), which is held until the file is closed. Returns false if the file is
@@ -617,9 +622,9 @@ impl Stream {
     ///
     /// # Panics
     /// Panics if TLS is already enabled.
-    pub fn with_tls(self, end: impl Into<rustls::Connection>) -> Stream {
+    pub fn with_tls(self, connection: impl Into<rustls::Connection>) -> Stream {
         assert!(self.tls.is_none(), "TLS is already enabled on this connection");
-        Stream { tls: Some(Rc::new(tls::Session::new(end.into()))), ..self }
+        Stream { tls: Some(Rc::new(tls::Session::new(connection.into()))), ..self }
     }
 
     /// Returns true if the connection uses TLS.
@@ -641,9 +646,9 @@ impl Stream {
     ///
     /// # Errors
     /// Same as [`Stream::handshake`].
-    pub async fn handshake_by(&self, ration: &Ration) -> io::Result<()> {
+    pub async fn handshake_with_budget(&self, cpu_budget: &CpuBudget) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
-        Box::pin(tls.handshake(&self.socket, Some(ration))).await
+        Box::pin(tls.handshake(&self.socket, Some(cpu_budget))).await
     }
 
     /// Returns the certificate chain that the peer presented. The handshake proved that the peer holds the key of the
@@ -665,12 +670,15 @@ impl Stream {
     ///
     /// # Panics
     /// Panics if the buffer has no spare capacity or `max` is 0.
-    pub async fn read_up_to(&self, mut buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
-        assert!(buffer.capacity() > buffer.len() && most > 0, "a read requires spare buffer capacity and a nonzero limit");
+    pub async fn read_up_to(&self, mut buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
+        assert!(
+            buffer.capacity() > buffer.len() && max > 0,
+            "a read requires spare buffer capacity and a nonzero limit"
+        );
         match &self.tls {
-            None => self.socket.read_up_to(buffer, most).await,
+            None => self.socket.read_up_to(buffer, max).await,
             // Boxed, so that plaintext connections do not pay for the size of the TLS future.
-            Some(tls) => (Box::pin(tls.read(&self.socket, &mut buffer, most)).await, buffer),
+            Some(tls) => (Box::pin(tls.read(&self.socket, &mut buffer, max)).await, buffer),
         }
     }
 
@@ -683,9 +691,9 @@ impl Stream {
     }
 
     /// Sends the TLS `close_notify` alert. Does nothing on a plaintext connection.
-    pub async fn say_goodbye(&self) -> io::Result<()> {
+    pub async fn send_close_notify(&self) -> io::Result<()> {
         let Some(tls) = &self.tls else { return Ok(()) };
-        Box::pin(tls.say_goodbye(&self.socket)).await
+        Box::pin(tls.send_close_notify(&self.socket)).await
     }
 
     /// Shuts down both directions of the connection, which makes pending reads and writes complete.
@@ -696,14 +704,14 @@ impl Stream {
 
     /// Returns true if the peer has closed or reset the connection, even if received data is still unread. Costs a
     /// system call.
-    pub fn peer_has_ended(&self) -> bool {
-        self.socket.peer_has_ended()
+    pub fn is_peer_closed(&self) -> bool {
+        self.socket.is_peer_closed()
     }
 
     /// Returns the number of bytes received but not yet read. With TLS this is an upper bound.
     pub fn unread_bytes(&self) -> usize {
-        let (socket, of_session) = (&self.socket, self.tls.as_ref().map_or(0, |tls| tls.unread_bytes()));
-        backend!(socket, StreamBackend, stream => stream.unread_bytes()) + of_session
+        let (socket, session_bytes) = (&self.socket, self.tls.as_ref().map_or(0, |tls| tls.unread_bytes()));
+        backend!(socket, StreamBackend, stream => stream.unread_bytes()) + session_bytes
     }
 
     /// Detaches the connection so that another core can adopt it. Returns `None` if other clones exist.
@@ -713,20 +721,22 @@ impl Stream {
             #[cfg(feature = "sim")]
             StreamBackend::Sim(stream) => DetachedBackend::Sim(stream.detach()?),
         };
-        let session = self.tls.map(|tls| Rc::into_inner(tls).expect("the sole owner of a socket must also be the sole owner of its TLS session"));
+        let session = self.tls.map(|tls| {
+            Rc::into_inner(tls).expect("the sole owner of a socket must also be the sole owner of its TLS session")
+        });
         Some(DetachedStream(socket, session.map(|session| Box::new(session.into_parts()))))
     }
 }
 
 impl Socket {
-    fn peer_has_ended(&self) -> bool {
-        backend!(self, StreamBackend, stream => stream.peer_has_ended())
+    fn is_peer_closed(&self) -> bool {
+        backend!(self, StreamBackend, stream => stream.is_peer_closed())
     }
 
-    async fn read_up_to(&self, mut buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
+    async fn read_up_to(&self, mut buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
         loop {
             let result;
-            (result, buffer) = backend!(self, StreamBackend, stream => stream.read_once(buffer, most).await);
+            (result, buffer) = backend!(self, StreamBackend, stream => stream.read_once(buffer, max).await);
             match result {
                 Err(error) if is_transient(&error) => {}
                 result => return (result, buffer),
@@ -736,9 +746,9 @@ impl Socket {
 
     /// Writes as much as possible without blocking and returns the byte count. Errors are left for the next write to
     /// report.
-    fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
+    fn try_write(&self, slices: &[io::IoSlice<'_>]) -> usize {
         match &self.0 {
-            StreamBackend::Uring(stream) => stream.write_at_once(slices),
+            StreamBackend::Uring(stream) => stream.try_write(slices),
             #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => 0,
         }

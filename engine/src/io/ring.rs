@@ -37,9 +37,9 @@ const IGNORED: u64 = u64::MAX;
 const TIMER: u64 = u64::MAX - 1;
 /// Completion queue entries reserved for cancellations and the timer, so that pending network operations cannot block
 /// their own cancellation.
-const CONTROL_PLACES: usize = 64;
+const RESERVED_CONTROL_ENTRIES: usize = 64;
 /// Maximum number of kernel worker threads per ring, for bounded and for unbounded work.
-const WORKERS: [u32; 2] = [8, 16];
+const MAX_KERNEL_WORKERS: [u32; 2] = [8, 16];
 
 enum Slot {
     Free,
@@ -58,11 +58,11 @@ enum Slot {
 
 struct Inner {
     ring: IoUring,
-    truncates: bool,
+    supports_truncate: bool,
     slots: Vec<Slot>,
     free: Vec<usize>,
     /// Backlog and in-flight count for each [`Kind`] of operation.
-    kinds: [OfKind; 3],
+    kinds: [KindQueue; 3],
     control: VecDeque<squeue::Entry>,
     /// Submissions handed to the queue and not yet completed.
     in_flight: usize,
@@ -75,30 +75,30 @@ struct Inner {
     faults: faults::Faults,
     /// Completions delayed by fault injection, as (due time, slot, result).
     #[cfg(feature = "faults")]
-    held: Vec<(u64, usize, i32)>,
+    delayed: Vec<(u64, usize, i32)>,
 }
 
 /// The backlog and in-flight limit for one kind of operation.
-struct OfKind {
+struct KindQueue {
     /// Submissions that are waiting for ring capacity, oldest first.
     backlog: VecDeque<squeue::Entry>,
     in_flight: usize,
-    most: usize,
+    limit: usize,
 }
 
 /// Returns the in-flight limit for `kind`, given a completion queue with `completions` entries.
-fn most_in_flight(kind: Kind, completions: usize) -> usize {
-    let places = completions.saturating_sub(CONTROL_PLACES);
+fn max_in_flight(kind: Kind, completions: usize) -> usize {
+    let entries = completions.saturating_sub(RESERVED_CONTROL_ENTRIES);
     match kind {
-        Kind::Other => places,
-        Kind::Send => places / 4,
-        Kind::Receive => places / 8 * 5,
+        Kind::Other => entries,
+        Kind::Send => entries / 4,
+        Kind::Receive => entries / 8 * 5,
     }
 }
 
 /// The result of one [`Ring::drive`] call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Turn {
+pub(super) struct DriveOutcome {
     /// Number of submissions that the kernel accepted.
     pub(super) submitted: usize,
     /// Number of completions reaped.
@@ -127,21 +127,21 @@ impl Ring {
             .dontfork()
             .build(entries)?;
         let submitter = ring.submitter();
-        submitter.register_iowq_max_workers(&mut WORKERS.clone())?;
+        submitter.register_iowq_max_workers(&mut MAX_KERNEL_WORKERS.clone())?;
         if let Some(cpu) = cpu {
             submitter.register_iowq_aff(&system::cpu_set(cpu))?;
         }
         let mut probe = Probe::new();
         submitter.register_probe(&mut probe)?;
         let completions = ring.params().cq_entries() as usize;
-        let kinds = [Kind::Other, Kind::Send, Kind::Receive].map(|kind| OfKind {
+        let kinds = [Kind::Other, Kind::Send, Kind::Receive].map(|kind| KindQueue {
             backlog: VecDeque::new(),
             in_flight: 0,
-            most: most_in_flight(kind, completions),
+            limit: max_in_flight(kind, completions),
         });
         Ok(Ring(Rc::new(RefCell::new(Some(Inner {
             ring,
-            truncates: probe.is_supported(opcode::Ftruncate::CODE),
+            supports_truncate: probe.is_supported(opcode::Ftruncate::CODE),
             kinds,
             slots: Vec::new(),
             free: Vec::new(),
@@ -153,13 +153,13 @@ impl Ring {
             #[cfg(feature = "faults")]
             faults: faults::Faults::from_environment(),
             #[cfg(feature = "faults")]
-            held: Vec::new(),
+            delayed: Vec::new(),
         })))))
     }
 
     /// Returns true if the kernel supports [`Op::Truncate`] (Linux 6.9 or later).
-    pub(super) fn truncates(&self) -> bool {
-        self.0.borrow().as_ref().is_some_and(|inner| inner.truncates)
+    pub(super) fn supports_truncate(&self) -> bool {
+        self.0.borrow().as_ref().is_some_and(|inner| inner.supports_truncate)
     }
 
     /// Queues `op` for submission by the next `drive` call. The returned future yields the kernel's result together
@@ -168,25 +168,25 @@ impl Ring {
         let mut inner = self.0.borrow_mut();
         let state = match inner.as_mut() {
             Some(inner) => Progress::Queued(inner.start(op)),
-            None => Progress::Refused(op),
+            None => Progress::Rejected(op),
         };
         Operation { ring: self.clone(), state }
     }
 
     /// Submits queued operations, reaps completions and wakes the waiting tasks. Enters the kernel only if there is
     /// work to do or `enter` is set.
-    pub(super) fn turn(&self, enter: bool) -> Turn {
-        let (turn, mut woken) = {
+    pub(super) fn drive(&self, enter: bool) -> DriveOutcome {
+        let (drive, mut woken) = {
             let mut inner = self.0.borrow_mut();
-            let Some(inner) = inner.as_mut() else { return Turn::default() };
-            (inner.turn(enter), std::mem::take(&mut inner.woken))
+            let Some(inner) = inner.as_mut() else { return DriveOutcome::default() };
+            (inner.drive(enter), std::mem::take(&mut inner.woken))
         };
         // Wake outside the borrow, because a waker may drop a task and with it that task's operations.
         woken.drain(..).for_each(Waker::wake);
         if let Some(inner) = self.0.borrow_mut().as_mut() {
             inner.woken = woken;
         }
-        turn
+        drive
     }
 
     /// Blocks the thread until a completion arrives. At least one operation must be in flight.
@@ -209,8 +209,8 @@ impl Ring {
     ///
     /// # Panics
     /// Panics if an operation is still in flight after `timeout_ns`, because its memory cannot be freed.
-    pub(super) fn close(&self, patience_ns: u64) {
-        let deadline = system::monotonic_ns() + patience_ns;
+    pub(super) fn close(&self, timeout_ns: u64) {
+        let deadline = system::monotonic_ns() + timeout_ns;
         loop {
             {
                 let mut inner = self.0.borrow_mut();
@@ -223,9 +223,12 @@ impl Ring {
                 }
                 inner.cancel_waiting();
             }
-            self.turn(true);
+            self.drive(true);
             self.wait_briefly();
-            assert!(system::monotonic_ns() < deadline, "an io_uring operation did not complete during shutdown, so its memory cannot be freed");
+            assert!(
+                system::monotonic_ns() < deadline,
+                "an io_uring operation did not complete during shutdown, so its memory cannot be freed"
+            );
         }
         let closed = self.0.borrow_mut().take();
         drop(closed);
@@ -255,7 +258,9 @@ impl Ring {
                 Poll::Pending
             }
             Slot::Done { .. } => {
-                let Slot::Done { op, result } = inner.take(index) else { unreachable!("the slot was just matched as Done") };
+                let Slot::Done { op, result } = inner.take(index) else {
+                    unreachable!("the slot was just matched as Done")
+                };
                 inner.free.push(index);
                 Poll::Ready((result, op))
             }
@@ -283,11 +288,11 @@ impl Inner {
         self.slots[index] = Slot::Waiting { op, waker: None };
         let Slot::Waiting { op, .. } = &mut self.slots[index] else { unreachable!("the slot was just set to Waiting") };
         #[cfg(feature = "faults")]
-        self.faults.begin(op);
+        self.faults.on_submit(op);
         let (kind, entry) = (op.kind() as usize, op.entry().user_data(index as u64));
         // Do not overtake a queued cancellation: it may target the previous operation in this slot.
         let overtakes = !self.control.is_empty() || !self.kinds[kind].backlog.is_empty();
-        if overtakes || !self.push_of(kind, &entry) {
+        if overtakes || !self.push_limited(kind, &entry) {
             self.kinds[kind].backlog.push_back(entry);
         }
         index
@@ -312,8 +317,8 @@ impl Inner {
     }
 
     /// Like [`Inner::push`], but also enforces the in-flight limit of `kind`.
-    fn push_of(&mut self, kind: usize, entry: &squeue::Entry) -> bool {
-        let pushed = self.kinds[kind].in_flight < self.kinds[kind].most && self.push(entry, CONTROL_PLACES);
+    fn push_limited(&mut self, kind: usize, entry: &squeue::Entry) -> bool {
+        let pushed = self.kinds[kind].in_flight < self.kinds[kind].limit && self.push(entry, RESERVED_CONTROL_ENTRIES);
         self.kinds[kind].in_flight += usize::from(pushed);
         pushed
     }
@@ -327,7 +332,7 @@ impl Inner {
         }
         for kind in 0..self.kinds.len() {
             while let Some(entry) = self.kinds[kind].backlog.front().cloned()
-                && self.push_of(kind, &entry)
+                && self.push_limited(kind, &entry)
             {
                 self.kinds[kind].backlog.pop_front();
             }
@@ -340,33 +345,33 @@ impl Inner {
         }
     }
 
-    fn turn(&mut self, mut enter: bool) -> Turn {
-        let mut turn = Turn::default();
+    fn drive(&mut self, mut enter: bool) -> DriveOutcome {
+        let mut drive = DriveOutcome::default();
         #[cfg(feature = "faults")]
-        self.release_held();
+        self.release_delayed();
         loop {
             self.fill();
-            let (submitted, refused) = self.enter(enter);
+            let (submitted, rejected) = self.enter(enter);
             enter = false;
             let reaped = self.reap();
-            turn.submitted += submitted;
-            turn.completed += reaped;
+            drive.submitted += submitted;
+            drive.completed += reaped;
             // Keep going if reaping let the kernel accept more, or if submitting freed queue entries for the backlog.
-            let more = self.room_for_more() || self.kernel_has_completions();
-            if (submitted == 0 && reaped == 0) || !more || (refused && reaped == 0) {
+            let more = self.can_submit_backlog() || self.kernel_has_completions();
+            if (submitted == 0 && reaped == 0) || !more || (rejected && reaped == 0) {
                 break;
             }
         }
-        turn.unsubmitted = !self.ring.submission().is_empty() || self.room_for_more();
-        turn
+        drive.unsubmitted = !self.ring.submission().is_empty() || self.can_submit_backlog();
+        drive
     }
 
     /// Returns true if the ring now has capacity for a backlogged submission.
-    fn room_for_more(&mut self) -> bool {
+    fn can_submit_backlog(&mut self) -> bool {
         let entries = self.ring.params().cq_entries() as usize;
         let control = !self.control.is_empty() && self.in_flight < entries;
-        let waits = |kind: &OfKind| !kind.backlog.is_empty() && kind.in_flight < kind.most;
-        control || self.in_flight + CONTROL_PLACES < entries && self.kinds.iter().any(waits)
+        let waits = |kind: &KindQueue| !kind.backlog.is_empty() && kind.in_flight < kind.limit;
+        control || self.in_flight + RESERVED_CONTROL_ENTRIES < entries && self.kinds.iter().any(waits)
     }
 
     fn kernel_has_completions(&mut self) -> bool {
@@ -406,9 +411,9 @@ impl Inner {
             unsafe { self.ring.submitter().enter::<libc::sigset_t>(queued, 1, EnterFlags::GETEVENTS.bits(), None) };
         // The next `drive` call handles any temporary error.
         if let Err(error) = result {
-            let passes = [libc::EINTR, libc::EBUSY, libc::EAGAIN, libc::ENOMEM];
+            let transient_codes = [libc::EINTR, libc::EBUSY, libc::EAGAIN, libc::ENOMEM];
             assert!(
-                error.raw_os_error().is_some_and(|code| passes.contains(&code)),
+                error.raw_os_error().is_some_and(|code| transient_codes.contains(&code)),
                 "io_uring_enter failed unexpectedly while waiting for completions: {error}"
             );
         }
@@ -439,7 +444,7 @@ impl Inner {
             self.kinds[op.kind() as usize].in_flight -= 1;
         }
         #[cfg(feature = "faults")]
-        let Some(result) = self.strike(index, result) else { return };
+        let Some(result) = self.inject_fault(index, result) else { return };
         self.finish(index, result);
     }
 
@@ -459,13 +464,13 @@ impl Inner {
 
     /// Applies fault injection to a completion. Returns the result to report, or `None` if the completion is delayed.
     #[cfg(feature = "faults")]
-    fn strike(&mut self, index: usize, result: i32) -> Option<i32> {
+    fn inject_fault(&mut self, index: usize, result: i32) -> Option<i32> {
         let (Slot::Waiting { op, .. } | Slot::Abandoned(op)) = &self.slots[index] else { return Some(result) };
-        match self.faults.strike(op, result) {
-            faults::Verdict::Report(result) => Some(result),
-            faults::Verdict::Delay(delay_ns) => {
+        match self.faults.on_complete(op, result) {
+            faults::FaultAction::Report(result) => Some(result),
+            faults::FaultAction::Delay(delay_ns) => {
                 let due = system::monotonic_ns() + delay_ns;
-                self.held.push((due, index, result));
+                self.delayed.push((due, index, result));
                 // Count the operation as in flight, so that the ring is not freed before it is reported.
                 self.in_flight += 1;
                 self.arm_timer(due);
@@ -476,14 +481,14 @@ impl Inner {
 
     /// Reports the delayed completions that are due, and arms the timer for the rest.
     #[cfg(feature = "faults")]
-    fn release_held(&mut self) {
+    fn release_delayed(&mut self) {
         let now = system::monotonic_ns();
-        while let Some(place) = self.held.iter().position(|(due, ..)| *due <= now) {
-            let (_, index, result) = self.held.swap_remove(place);
+        while let Some(position) = self.delayed.iter().position(|(due, ..)| *due <= now) {
+            let (_, index, result) = self.delayed.swap_remove(position);
             self.in_flight -= 1;
             self.finish(index, result);
         }
-        if let Some(due) = self.held.iter().map(|(due, ..)| *due).min() {
+        if let Some(due) = self.delayed.iter().map(|(due, ..)| *due).min() {
             self.arm_timer(due);
         }
     }
@@ -558,7 +563,7 @@ impl Drop for Inner {
 
 enum Progress {
     Queued(usize),
-    Refused(Op),
+    Rejected(Op),
     Taken,
 }
 
@@ -574,7 +579,7 @@ impl Future for Operation {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let (result, op) = match std::mem::replace(&mut self.state, Progress::Taken) {
-            Progress::Refused(op) => (-libc::ECANCELED, op),
+            Progress::Rejected(op) => (-libc::ECANCELED, op),
             Progress::Taken => unreachable!("an operation was polled after it completed"),
             Progress::Queued(index) => match self.ring.poll_slot(index, cx) {
                 Poll::Ready(done) => done,
@@ -608,10 +613,9 @@ mod tests {
     use crate::limits::CONNECTIONS_PER_CORE;
 
     #[test]
-    fn what_waits_for_peers_leaves_places_for_the_disk() {
+    fn network_limits_leave_capacity_for_disk_io() {
         // The default completion queue size; see `CoreSpec`.
-        let [other, send, receive] =
-            [Kind::Other, Kind::Send, Kind::Receive].map(|kind| most_in_flight(kind, 32 << 10));
+        let [other, send, receive] = [Kind::Other, Kind::Send, Kind::Receive].map(|kind| max_in_flight(kind, 32 << 10));
         assert!(send + receive + 4_000 < other, "{send} {receive} {other}");
         assert!(CONNECTIONS_PER_CORE + 100 < receive, "every connection must be able to have a read in flight");
     }

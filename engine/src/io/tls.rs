@@ -14,8 +14,8 @@ use std::io::{self, BufRead, IoSlice, Write};
 use bytes::{Buf, Bytes, BytesMut};
 use rustls::Connection;
 
-use super::local::Bell;
-use super::{Ration, Socket, advance};
+use super::local::Notify;
+use super::{CpuBudget, Socket, advance};
 
 /// Maximum plaintext size of a TLS record, in bytes (RFC 8446, section 5.1).
 const RECORD_BYTES: usize = 16 << 10;
@@ -24,31 +24,31 @@ const RECORD_OVERHEAD: usize = 29;
 /// Minimum and maximum size of a ciphertext read from the socket.
 const READ_BYTES: std::ops::RangeInclusive<usize> = 2 << 10..=256 << 10;
 /// Maximum number of bytes encrypted and written between two yields.
-const SEALED_BYTES: usize = 256 << 10;
+const MAX_ENCRYPT_BYTES: usize = 256 << 10;
 /// Maximum ciphertext accepted after the handshake without yielding any plaintext: enough for one record plus session
 /// tickets. rustls itself would buffer up to 64 KiB of a message.
-const FRUITLESS_BYTES: usize = RECORD_BYTES + (8 << 10);
+const MAX_BYTES_WITHOUT_PLAINTEXT: usize = RECORD_BYTES + (8 << 10);
 /// Maximum number of chunks passed to rustls in one call. A response has two chunks per partition.
-const SLICES: usize = 1024;
+const MAX_SLICES: usize = 1024;
 
 /// The TLS state of one end of a connection.
 pub(super) struct Session {
     tls: RefCell<Connection>,
     /// Received ciphertext that has not been passed to rustls yet.
-    arrived: RefCell<BytesMut>,
+    ciphertext: RefCell<BytesMut>,
     /// Ciphertext bytes passed to rustls since it last produced plaintext.
-    fruitless: Cell<usize>,
+    bytes_without_plaintext: Cell<usize>,
     is_writing: Cell<bool>,
-    written: Bell,
+    written: Notify,
 }
 
 /// Grants exclusive write access to the socket until it is dropped.
-struct Turn<'s>(&'s Session);
+struct WriteGuard<'s>(&'s Session);
 
-impl Drop for Turn<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         self.0.is_writing.set(false);
-        self.0.written.ring();
+        self.0.written.notify();
     }
 }
 
@@ -56,30 +56,30 @@ impl Session {
     pub(super) fn new(mut tls: Connection) -> Session {
         // `encrypt` enforces its own limit.
         tls.set_buffer_limit(None);
-        let (arrived, fruitless, is_writing, written) = Default::default();
-        Session { tls: tls.into(), arrived, fruitless, is_writing, written }
+        let (ciphertext, bytes_without_plaintext, is_writing, written) = Default::default();
+        Session { tls: tls.into(), ciphertext, bytes_without_plaintext, is_writing, written }
     }
 
     /// Splits an idle session into its rustls state and buffered ciphertext, for moving to another core.
     pub(super) fn into_parts(self) -> (Connection, BytesMut) {
-        (self.tls.into_inner(), self.arrived.into_inner())
+        (self.tls.into_inner(), self.ciphertext.into_inner())
     }
 
-    pub(super) fn from_parts((tls, arrived): (Connection, BytesMut)) -> Session {
-        Session { arrived: arrived.into(), ..Session::new(tls) }
+    pub(super) fn from_parts((tls, ciphertext): (Connection, BytesMut)) -> Session {
+        Session { ciphertext: ciphertext.into(), ..Session::new(tls) }
     }
 
-    pub(super) fn with<T>(&self, look: impl FnOnce(&Connection) -> T) -> T {
-        look(&self.tls.borrow())
+    pub(super) fn with<T>(&self, inspect: impl FnOnce(&Connection) -> T) -> T {
+        inspect(&self.tls.borrow())
     }
 
     /// Returns an upper bound on the unread bytes in the session. It allows for one decrypted and one partial record
     /// inside rustls.
     pub(super) fn unread_bytes(&self) -> usize {
-        self.arrived.borrow().len() + 2 * RECORD_BYTES
+        self.ciphertext.borrow().len() + 2 * RECORD_BYTES
     }
 
-    pub(super) async fn handshake(&self, socket: &Socket, ration: Option<&Ration>) -> io::Result<()> {
+    pub(super) async fn handshake(&self, socket: &Socket, cpu_budget: Option<&CpuBudget>) -> io::Result<()> {
         let mut fed = Ok(());
         loop {
             // After a failure, this sends the alert to the peer.
@@ -88,16 +88,16 @@ impl Session {
             if !self.tls.borrow().is_handshaking() {
                 return Ok(());
             }
-            if self.arrived.borrow().is_empty() && self.receive(socket, 0).await? == 0 {
+            if self.ciphertext.borrow().is_empty() && self.receive(socket, 0).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             // This also covers a second `ClientHello` and the key exchange message of TLS 1.2.
             let is_hello = self.tls.borrow().negotiated_key_exchange_group().is_none();
             // During a connection flood, most peers disconnect or are evicted while they wait for the CPU budget.
-            let feed_if_there =
-                || if socket.peer_has_ended() { Err(io::ErrorKind::UnexpectedEof.into()) } else { self.feed() };
-            fed = match ration.filter(|_| is_hello) {
-                Some(ration) => ration.spend(feed_if_there).await.map(drop),
+            let feed_if_connected =
+                || if socket.is_peer_closed() { Err(io::ErrorKind::UnexpectedEof.into()) } else { self.feed() };
+            fed = match cpu_budget.filter(|_| is_hello) {
+                Some(cpu_budget) => cpu_budget.spend(feed_if_connected).await.map(drop),
                 None => self.feed().map(drop),
             };
         }
@@ -105,16 +105,16 @@ impl Session {
 
     /// See [`super::Stream::read_up_to`]. EOF without `close_notify` counts as a normal close, because both the Kafka
     /// and the inter-node protocol have their own framing.
-    pub(super) async fn read(&self, socket: &Socket, buffer: &mut BytesMut, most: usize) -> io::Result<usize> {
-        let room = most.min(buffer.capacity() - buffer.len());
+    pub(super) async fn read(&self, socket: &Socket, buffer: &mut BytesMut, max: usize) -> io::Result<usize> {
+        let capacity = max.min(buffer.capacity() - buffer.len());
         loop {
-            let opened = self.open(buffer, room);
+            let decrypted = self.decrypt(buffer, capacity);
             let flushed = self.flush(socket).await;
-            if let Some(read) = opened? {
+            if let Some(read) = decrypted? {
                 return Ok(read);
             }
             flushed?;
-            if self.receive(socket, room).await? == 0 {
+            if self.receive(socket, capacity).await? == 0 {
                 return Ok(0);
             }
         }
@@ -122,12 +122,12 @@ impl Session {
 
     pub(super) async fn write(&self, socket: &Socket, mut chunks: Vec<Bytes>) -> io::Result<()> {
         chunks.retain(|chunk| !chunk.is_empty());
-        let _turn = self.written.until(|| self.turn()).await;
+        let _guard = self.written.wait_until(|| self.try_lock_write()).await;
         while !chunks.is_empty() {
             // An io_uring send needs a copy of the records, and a direct send does not. For small writes, the copy is
             // cheaper than the system call.
-            if self.seal(&mut chunks)? > RECORD_BYTES {
-                self.tls.borrow_mut().write_tls(&mut AtOnce(socket))?;
+            if self.encrypt(&mut chunks)? > RECORD_BYTES {
+                self.tls.borrow_mut().write_tls(&mut NonBlockingWriter(socket))?;
             }
             match self.take_records()? {
                 rest if rest.is_empty() => socket.yield_now().await,
@@ -137,13 +137,13 @@ impl Session {
         Ok(())
     }
 
-    pub(super) async fn say_goodbye(&self, socket: &Socket) -> io::Result<()> {
+    pub(super) async fn send_close_notify(&self, socket: &Socket) -> io::Result<()> {
         self.tls.borrow_mut().send_close_notify();
         self.flush(socket).await
     }
 
-    fn turn(&self) -> Option<Turn<'_>> {
-        (!self.is_writing.replace(true)).then(|| Turn(self))
+    fn try_lock_write(&self) -> Option<WriteGuard<'_>> {
+        (!self.is_writing.replace(true)).then(|| WriteGuard(self))
     }
 
     /// Sends pending TLS protocol messages. If another task is writing, they are sent with the next write instead.
@@ -151,67 +151,72 @@ impl Session {
         if !self.tls.borrow().wants_write() {
             return Ok(());
         }
-        let Some(_turn) = self.turn() else { return Ok(()) };
+        let Some(_guard) = self.try_lock_write() else { return Ok(()) };
         socket.write(vec![self.take_records()?]).await
     }
 
     /// Reads ciphertext from the socket, into a buffer sized for `capacity` bytes of plaintext.
-    async fn receive(&self, socket: &Socket, room: usize) -> io::Result<usize> {
-        assert!(self.arrived.take().is_empty(), "buffered ciphertext must be consumed before more is read");
-        let size = sealed_size(room).clamp(*READ_BYTES.start(), *READ_BYTES.end());
-        let (read, arrived) = socket.read_up_to(BytesMut::with_capacity(size), size).await;
-        self.arrived.replace(arrived);
+    async fn receive(&self, socket: &Socket, capacity: usize) -> io::Result<usize> {
+        assert!(self.ciphertext.take().is_empty(), "buffered ciphertext must be consumed before more is read");
+        let size = ciphertext_size(capacity).clamp(*READ_BYTES.start(), *READ_BYTES.end());
+        let (read, ciphertext) = socket.read_up_to(BytesMut::with_capacity(size), size).await;
+        self.ciphertext.replace(ciphertext);
         read
     }
 
     /// Passes buffered ciphertext to rustls and returns the number of bytes consumed.
     fn feed(&self) -> io::Result<usize> {
-        let (mut tls, mut arrived) = (self.tls.borrow_mut(), self.arrived.borrow_mut());
-        let taken = tls.read_tls(&mut &arrived[..])?;
+        let (mut tls, mut ciphertext) = (self.tls.borrow_mut(), self.ciphertext.borrow_mut());
+        let taken = tls.read_tls(&mut &ciphertext[..])?;
         if taken == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        arrived.advance(taken);
-        if arrived.is_empty() {
-            *arrived = BytesMut::new();
+        ciphertext.advance(taken);
+        if ciphertext.is_empty() {
+            *ciphertext = BytesMut::new();
         }
         tls.process_new_packets().map(|_| taken).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// Appends up to `capacity` bytes of plaintext to `buffer` and returns the count. Returns `None` if more ciphertext
     /// is needed, and 0 after `close_notify`.
-    fn open(&self, buffer: &mut BytesMut, room: usize) -> io::Result<Option<usize>> {
-        let mut opened = 0;
-        while opened < room {
+    fn decrypt(&self, buffer: &mut BytesMut, capacity: usize) -> io::Result<Option<usize>> {
+        let mut decrypted = 0;
+        while decrypted < capacity {
             let mut tls = self.tls.borrow_mut();
             let mut reader = tls.reader();
             match reader.fill_buf() {
                 Ok([]) => break,
                 Ok(plain) => {
-                    let taken = plain.len().min(room - opened);
+                    let taken = plain.len().min(capacity - decrypted);
                     buffer.extend_from_slice(&plain[..taken]);
                     reader.consume(taken);
-                    opened += taken;
-                    self.fruitless.set(0);
+                    decrypted += taken;
+                    self.bytes_without_plaintext.set(0);
                 }
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
-                Err(_) if self.arrived.borrow().is_empty() => return Ok(Some(opened).filter(|opened| *opened > 0)),
-                Err(_) if self.fruitless.get() > FRUITLESS_BYTES => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent too many TLS records without application data"));
+                Err(_) if self.ciphertext.borrow().is_empty() => {
+                    return Ok(Some(decrypted).filter(|decrypted| *decrypted > 0));
+                }
+                Err(_) if self.bytes_without_plaintext.get() > MAX_BYTES_WITHOUT_PLAINTEXT => {
+                    return Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "the peer sent too many TLS records without application data",
+                    ));
                 }
                 Err(_) => {
                     drop(tls);
-                    self.fruitless.set(self.fruitless.get() + self.feed()?);
+                    self.bytes_without_plaintext.set(self.bytes_without_plaintext.get() + self.feed()?);
                 }
             }
         }
-        Ok(Some(opened))
+        Ok(Some(decrypted))
     }
 
     /// Encrypts a prefix of `chunks` into TLS records and removes it from `chunks`. Returns its length in bytes.
-    fn seal(&self, chunks: &mut Vec<Bytes>) -> io::Result<usize> {
+    fn encrypt(&self, chunks: &mut Vec<Bytes>) -> io::Result<usize> {
         let mut tls = self.tls.borrow_mut();
-        let taken = tls.writer().write_vectored(&front(chunks, SEALED_BYTES))?;
+        let taken = tls.writer().write_vectored(&front(chunks, MAX_ENCRYPT_BYTES))?;
         if taken == 0 && !tls.wants_write() {
             return Err(io::ErrorKind::WriteZero.into());
         }
@@ -230,15 +235,15 @@ impl Session {
 }
 
 /// A `Write` adapter that writes to a socket without blocking, and so may write nothing.
-struct AtOnce<'s>(&'s Socket);
+struct NonBlockingWriter<'s>(&'s Socket);
 
-impl Write for AtOnce<'_> {
+impl Write for NonBlockingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_vectored(&[IoSlice::new(bytes)])
     }
 
     fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        Ok(self.0.write_at_once(slices))
+        Ok(self.0.try_write(slices))
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -248,7 +253,7 @@ impl Write for AtOnce<'_> {
 
 /// Returns slices that cover at most the first `bytes` bytes of `chunks`.
 fn front(chunks: &[Bytes], mut bytes: usize) -> Vec<IoSlice<'_>> {
-    let slices = chunks.iter().take(SLICES).map_while(|chunk| {
+    let slices = chunks.iter().take(MAX_SLICES).map_while(|chunk| {
         let taken = chunk.len().min(bytes);
         bytes -= taken;
         (taken > 0).then(|| IoSlice::new(&chunk[..taken]))
@@ -256,6 +261,6 @@ fn front(chunks: &[Bytes], mut bytes: usize) -> Vec<IoSlice<'_>> {
     slices.collect()
 }
 
-fn sealed_size(bytes: usize) -> usize {
+fn ciphertext_size(bytes: usize) -> usize {
     bytes + (bytes / RECORD_BYTES + 1) * RECORD_OVERHEAD
 }

@@ -6,11 +6,11 @@
 //! Invariant: the reactor keeps running while any task is runnable. Otherwise the core sleeps in its ring until a
 //! completion, a timer or another core wakes it.
 
-mod beside;
-mod doorbell;
+mod blocking;
 mod file;
 mod net;
-mod pump;
+mod reactor;
+mod remote_waker;
 mod start;
 mod timers;
 
@@ -27,18 +27,18 @@ use std::time::Duration;
 
 use glommio::{Task, TaskQueueHandle};
 
-use super::mailbox::Letterbox;
+use super::mailbox::AnyInbox;
 use super::ring::op::{self, Op};
 use super::ring::{Operation, Ring, system};
 use super::{Class, DirEntry, DiskSpace, Instant, OpenMode};
-use doorbell::Doorbell;
+use remote_waker::RemoteWaker;
 use timers::Timers;
 
-pub use super::ring::system::{most_address_space, raise_descriptor_limit};
-pub(super) use beside::{beside, resolve};
+pub use super::ring::system::{max_address_space, raise_descriptor_limit};
+pub(super) use blocking::{resolve, spawn_blocking};
 pub use file::UringFile;
 pub use net::{DetachedUringStream, UringListener, UringStream};
-pub use start::{CoreSpec, StartError, run, spawn_beside};
+pub use start::{CoreSpec, StartError, run, spawn_background_thread};
 
 /// Reads the clock of [`super::Io::now`], for threads that are not cores.
 pub fn now() -> Instant {
@@ -58,7 +58,7 @@ pub fn wall_clock_ms() -> i64 {
 struct Core {
     index: usize,
     ring: Ring,
-    doorbells: Arc<[Doorbell]>,
+    remote_wakers: Arc<[RemoteWaker]>,
     queues: Queues,
     timers: Timers,
     /// How long the reactor busy-polls for events before it sleeps.
@@ -78,7 +78,7 @@ struct Queues {
     replication: TaskQueueHandle,
     catch_up: TaskQueueHandle,
     background: TaskQueueHandle,
-    upkeep: TaskQueueHandle,
+    maintenance: TaskQueueHandle,
 }
 
 impl Queues {
@@ -88,7 +88,7 @@ impl Queues {
             Class::Replication => self.replication,
             Class::CatchUp => self.catch_up,
             Class::Background => self.background,
-            Class::Upkeep => self.upkeep,
+            Class::Maintenance => self.maintenance,
         }
     }
 }
@@ -111,7 +111,7 @@ impl RandomNumbers {
 #[derive(Default)]
 struct Tasks {
     /// Task handles by slot. A slot is `None` while its task is being spawned and after the task has finished.
-    places: RefCell<Vec<Option<Task<()>>>>,
+    slots: RefCell<Vec<Option<Task<()>>>>,
     free: RefCell<Vec<usize>>,
     /// Number of task futures that have not been dropped yet.
     alive: Cell<usize>,
@@ -120,30 +120,30 @@ struct Tasks {
 impl Tasks {
     fn reserve(&self) -> usize {
         self.free.borrow_mut().pop().unwrap_or_else(|| {
-            self.places.borrow_mut().push(None);
-            self.places.borrow().len() - 1
+            self.slots.borrow_mut().push(None);
+            self.slots.borrow().len() - 1
         })
     }
 
     /// Cancels all tasks. Their futures are dropped when the executor next runs them.
     fn cancel_all(&self) {
-        let tasks: Vec<_> = self.places.borrow_mut().iter_mut().filter_map(Option::take).collect();
+        let tasks: Vec<_> = self.slots.borrow_mut().iter_mut().filter_map(Option::take).collect();
         drop(tasks);
     }
 }
 
 /// Counts a task's future as alive, and frees the task's slot when dropped.
-struct Alive {
+struct TaskGuard {
     core: Rc<Core>,
-    place: usize,
+    slot: usize,
 }
 
-impl Drop for Alive {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         let tasks = &self.core.tasks;
         tasks.alive.set(tasks.alive.get() - 1);
-        let ended = tasks.places.borrow_mut()[self.place].take();
-        tasks.free.borrow_mut().push(self.place);
+        let ended = tasks.slots.borrow_mut()[self.slot].take();
+        tasks.free.borrow_mut().push(self.slot);
         // Detach the handle, because dropping it would cancel the task that is running this code.
         if let Some(task) = ended {
             task.detach();
@@ -153,26 +153,27 @@ impl Drop for Alive {
 
 /// Wraps a task's future to count its polls. The future is boxed because each enclosing async block would double its
 /// size.
-struct Counted {
+struct CountedTask {
     core: Rc<Core>,
     /// The wrapped future, or `None` once it has completed.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
     /// Must be dropped after the future and during the final poll; otherwise glommio does not free the task.
-    alive: Option<Alive>,
+    alive: Option<TaskGuard>,
 }
 
-impl Counted {
-    fn new(core: &Rc<Core>, future: impl Future<Output = ()> + 'static, alive: Option<Alive>) -> Counted {
-        Counted { core: core.clone(), future: Some(Box::pin(future)), alive }
+impl CountedTask {
+    fn new(core: &Rc<Core>, future: impl Future<Output = ()> + 'static, alive: Option<TaskGuard>) -> CountedTask {
+        CountedTask { core: core.clone(), future: Some(Box::pin(future)), alive }
     }
 }
 
-impl Future for Counted {
+impl Future for CountedTask {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         self.core.polls.set(self.core.polls.get() + 1);
-        let polled = self.future.as_mut().expect("a task must not be polled after it has completed").as_mut().poll(context);
+        let polled =
+            self.future.as_mut().expect("a task must not be polled after it has completed").as_mut().poll(context);
         if polled.is_ready() {
             self.future = None;
             self.alive = None;
@@ -191,12 +192,13 @@ impl Core {
         if self.stopping.get() {
             return;
         }
-        let place = self.tasks.reserve();
+        let slot = self.tasks.reserve();
         self.tasks.alive.set(self.tasks.alive.get() + 1);
-        let alive = Alive { core: self.clone(), place };
-        let task = Counted::new(self, future, Some(alive));
-        let task = glommio::spawn_local_into(task, self.queues.of(class)).expect("task queues must exist as long as their core");
-        self.tasks.places.borrow_mut()[place] = Some(task);
+        let alive = TaskGuard { core: self.clone(), slot };
+        let task = CountedTask::new(self, future, Some(alive));
+        let task = glommio::spawn_local_into(task, self.queues.of(class))
+            .expect("task queues must exist as long as their core");
+        self.tasks.slots.borrow_mut()[slot] = Some(task);
     }
 }
 
@@ -259,7 +261,7 @@ impl UringIo {
     /// See [`super::Io::create_dir`].
     pub(crate) async fn create_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
-        self.done(Op::MakeDir { path }).await
+        self.execute(Op::MakeDir { path }).await
     }
 
     /// See [`super::Io::read_dir`]. This blocks the core, but directories are read only at startup and by background
@@ -278,19 +280,19 @@ impl UringIo {
     /// See [`super::Io::rename`].
     pub(crate) async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let (from, to) = (system::path(from)?, system::path(to)?);
-        self.done(Op::Rename { from, to }).await
+        self.execute(Op::Rename { from, to }).await
     }
 
     /// See [`super::Io::remove_file`].
     pub(crate) async fn remove_file(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
-        self.done(Op::Remove { path, dir: false }).await
+        self.execute(Op::Remove { path, dir: false }).await
     }
 
     /// See [`super::Io::remove_dir`].
     pub(crate) async fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
-        self.done(Op::Remove { path, dir: true }).await
+        self.execute(Op::Remove { path, dir: true }).await
     }
 
     /// See [`super::Io::sync_dir`].
@@ -298,7 +300,7 @@ impl UringIo {
         let path = system::path(path)?;
         let (result, _) = self.0.start(Op::Open { path, flags: libc::O_RDONLY | libc::O_DIRECTORY }).await;
         let file = Rc::new(op::opened(result?));
-        self.done(Op::Sync { file, metadata: true }).await.map_err(super::fault::of_flush)
+        self.execute(Op::Sync { file, metadata: true }).await.map_err(super::fault::flush_error)
     }
 
     /// See [`super::Io::disk_space`].
@@ -322,16 +324,16 @@ impl UringIo {
     }
 
     /// Delivers the message staged in `inbox` and wakes its receiver on core `to`.
-    pub(super) fn deliver(&self, to: usize, letterbox: Arc<dyn Letterbox>) {
-        let Some(waker) = letterbox.deliver_from(self.0.index) else { return };
+    pub(super) fn deliver(&self, to: usize, inbox: Arc<dyn AnyInbox>) {
+        let Some(waker) = inbox.deliver_from(self.0.index) else { return };
         if to == self.0.index {
             waker.wake();
         } else {
-            self.0.doorbells[to].ring(waker);
+            self.0.remote_wakers[to].wake(waker);
         }
     }
 
-    async fn done(&self, op: Op) -> io::Result<()> {
+    async fn execute(&self, op: Op) -> io::Result<()> {
         self.0.start(op).await.0.map(|_| ())
     }
 }

@@ -15,33 +15,33 @@ use futures_lite::future::or;
 use super::field::{Field, fields, variants};
 use super::frame::{self, HEADER_BYTES, Header, Sender};
 use super::trust::{self, Trust};
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::io::{Io, Stream};
 
 /// Maximum frame body size from a node of the same cluster. Any client request must fit.
-pub const FRAME_BYTES: usize = i32::MAX as usize;
+pub const MAX_FRAME_BYTES: usize = i32::MAX as usize;
 /// Maximum frame body size from a node that has not yet joined a cluster or identified itself as a member.
-pub const BLANK_FRAME_BYTES: usize = 16 << 10;
+pub const MAX_NON_MEMBER_FRAME_BYTES: usize = 16 << 10;
 /// Delay between connection attempts.
-pub const CONNECT_PAUSE: Duration = Duration::from_millis(100);
+pub const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// A connection is closed if it receives no data for this long.
-pub const SILENCE: Duration = Duration::from_secs(3);
+pub const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Idle time after which an empty frame is sent as a keep-alive.
-const IDLE: Duration = Duration::from_millis(500);
-const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of bytes allocated for a frame body before any of it has arrived.
-const TRUSTED_BYTES: usize = 2 << 20;
+const MAX_PREALLOCATED_BYTES: usize = 2 << 20;
 
 /// The first message of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Opening {
+pub struct Preamble {
     /// The id of the intended node. The receiver checks it, because the address may now belong to another node.
     pub to: i32,
     /// The kind of traffic that the connection carries.
     pub channel: Channel,
 }
-fields!(Opening { to, channel });
+fields!(Preamble { to, channel });
 
 /// The kind of traffic that an inter-node connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,20 +71,22 @@ fields!(Route { from, from_shards, to, to_shards });
 ///
 /// # Errors
 /// Returns `ConnectionRefused` only if every resolved address refused the connection.
-pub async fn open(io: &Io, trust: &Trust, address: &str, own: Sender, opening: Opening) -> io::Result<Stream> {
+pub async fn open(io: &Io, trust: &Trust, address: &str, local: Sender, preamble: Preamble) -> io::Result<Stream> {
     let mut errors = Vec::new();
-    for address in within(io, SILENCE, io.resolve(address)).await? {
-        match within(io, CONNECT_PATIENCE, io.connect(address)).await {
+    for address in with_timeout(io, LINK_TIMEOUT, io.resolve(address)).await? {
+        match with_timeout(io, CONNECT_TIMEOUT, io.connect(address)).await {
             Ok(stream) => {
                 let stream = trust.as_client(stream)?;
-                within(io, SILENCE, trust::meet(&stream)).await?;
-                return within(io, SILENCE, stream.write(frame::encode(&own, &opening))).await.map(|()| stream);
+                with_timeout(io, LINK_TIMEOUT, trust::authenticate(&stream)).await?;
+                return with_timeout(io, LINK_TIMEOUT, stream.write(frame::encode(&local, &preamble)))
+                    .await
+                    .map(|()| stream);
             }
             Err(error) => errors.push(error),
         }
     }
-    let telling = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-    Err(telling.unwrap_or_else(|| io::Error::other("the host name did not resolve to any address")))
+    let most_relevant = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+    Err(most_relevant.unwrap_or_else(|| io::Error::other("the host name did not resolve to any address")))
 }
 
 /// Reads the next message, skipping keep-alives, and returns it with its sender and frame size. `max_bytes` returns the
@@ -95,15 +97,17 @@ pub async fn open(io: &Io, trust: &Trust, address: &str, own: Sender, opening: O
 pub async fn read<M: Field>(
     io: &Io,
     stream: &Stream,
-    most_bytes: impl Fn(Sender) -> Option<usize>,
+    max_bytes: impl Fn(Sender) -> Option<usize>,
 ) -> io::Result<(Sender, M, usize)> {
     loop {
         let header = read_exactly(io, stream, HEADER_BYTES).await?;
-        let header = Header::parse(header.first_chunk().expect("a full frame header was just read"), FRAME_BYTES);
+        let header = Header::parse(header.first_chunk().expect("a full frame header was just read"), MAX_FRAME_BYTES);
         let header = header.map_err(io::Error::other)?;
         let Sender { node_id, cluster_id, .. } = header.sender;
-        if most_bytes(header.sender).is_none_or(|most| header.body_bytes > most) {
-            return Err(io::Error::other(format!("rejected a frame from node {node_id} of cluster {cluster_id}: unexpected sender or oversized frame")));
+        if max_bytes(header.sender).is_none_or(|max| header.body_bytes > max) {
+            return Err(io::Error::other(format!(
+                "rejected a frame from node {node_id} of cluster {cluster_id}: unexpected sender or oversized frame"
+            )));
         }
         if header.body_bytes > 0 {
             let body = read_exactly(io, stream, header.body_bytes).await?;
@@ -118,10 +122,10 @@ async fn read_exactly(io: &Io, stream: &Stream, bytes: usize) -> io::Result<Byte
     while buffer.len() < bytes {
         let missing = bytes - buffer.len();
         if buffer.len() == buffer.capacity() {
-            buffer.reserve(missing.min(buffer.len().max(TRUSTED_BYTES)));
+            buffer.reserve(missing.min(buffer.len().max(MAX_PREALLOCATED_BYTES)));
         }
         let read;
-        (read, buffer) = within(io, SILENCE, async { Ok(stream.read_up_to(buffer, missing).await) }).await?;
+        (read, buffer) = with_timeout(io, LINK_TIMEOUT, async { Ok(stream.read_up_to(buffer, missing).await) }).await?;
         if read? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -133,9 +137,9 @@ async fn read_exactly(io: &Io, stream: &Stream, bytes: usize) -> io::Result<Byte
 ///
 /// # Errors
 /// Returns `TimedOut` if `timeout` elapses first, or else the error from `work`.
-pub async fn within<T>(io: &Io, most: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+pub async fn with_timeout<T>(io: &Io, timeout: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let deadline = async {
-        io.sleep(most).await;
+        io.sleep(timeout).await;
         Err(io::ErrorKind::TimedOut.into())
     };
     or(work, deadline).await
@@ -147,17 +151,17 @@ pub struct Outbox {
     chunks: RefCell<Vec<Bytes>>,
     /// Total queued bytes, including those currently being written.
     bytes: Cell<usize>,
-    filled: Bell,
-    written: Bell,
+    filled: Notify,
+    written: Notify,
 }
 
 impl Outbox {
     /// Encodes `message` as a frame and queues it.
-    pub fn push(&self, own: Sender, message: &impl Field) {
-        let chunks = frame::encode(&own, message);
+    pub fn push(&self, local: Sender, message: &impl Field) {
+        let chunks = frame::encode(&local, message);
         self.bytes.update(|bytes| bytes + chunks.iter().map(Bytes::len).sum::<usize>());
         self.chunks.borrow_mut().extend(chunks);
-        self.filled.ring();
+        self.filled.notify();
     }
 
     /// Returns the number of queued bytes that the kernel has not yet accepted.
@@ -166,8 +170,8 @@ impl Outbox {
     }
 
     /// Waits until fewer than `bytes` bytes are queued.
-    pub async fn below(&self, bytes: usize) {
-        self.written.until(|| (self.bytes() < bytes).then_some(())).await;
+    pub async fn wait_until_below(&self, bytes: usize) {
+        self.written.wait_until(|| (self.bytes() < bytes).then_some(())).await;
     }
 
     /// Discards all queued frames. Called after the connection has closed.
@@ -180,26 +184,27 @@ impl Outbox {
     ///
     /// # Errors
     /// Returns the error of the failed write.
-    pub async fn write_to(&self, io: &Io, stream: &Stream, own: impl Fn() -> Sender) -> io::Result<()> {
+    pub async fn write_to(&self, io: &Io, stream: &Stream, local: impl Fn() -> Sender) -> io::Result<()> {
         let has_written = Cell::new(false);
         let write = async {
             loop {
-                let chunks = self.filled.until(|| Some(self.chunks.take()).filter(|chunks| !chunks.is_empty())).await;
+                let chunks =
+                    self.filled.wait_until(|| Some(self.chunks.take()).filter(|chunks| !chunks.is_empty())).await;
                 let bytes: usize = chunks.iter().map(Bytes::len).sum();
                 stream.write(chunks).await?;
                 self.bytes.update(|all| all - bytes);
                 has_written.set(true);
-                self.written.ring();
+                self.written.notify();
             }
         };
-        let stay_alive = async {
+        let keep_alive = async {
             loop {
-                io.sleep(IDLE).await;
+                io.sleep(KEEP_ALIVE_INTERVAL).await;
                 if !has_written.take() && self.bytes() == 0 {
-                    self.push(own(), &());
+                    self.push(local(), &());
                 }
             }
         };
-        or(write, stay_alive).await
+        or(write, keep_alive).await
     }
 }

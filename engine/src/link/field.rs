@@ -12,7 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
-use crate::protocol::{ErrorCode, Refusal, Uuid};
+use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// A value that can be encoded in an inter-node message.
 pub trait Field: Sized {
@@ -138,7 +138,7 @@ sent_as!(Duration: u64, |duration| duration.as_nanos() as u64, |nanos| Some(Dura
 // An `Instant` is meaningful only when it is echoed back to the node that sent it.
 sent_as!(Instant: u64, |instant| instant.0, |nanos| Some(Instant(nanos)));
 sent_as!(ErrorCode: i16, |error| error.code(), ErrorCode::from_code);
-fields!(Refusal { error, message });
+fields!(ApiError { error, message });
 
 impl Field for () {
     fn put(&self, _: &mut Encoder) {}

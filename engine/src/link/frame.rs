@@ -46,20 +46,20 @@ fields!(Sender { cluster_id, cluster_epoch, node_id, incarnation });
 pub enum FrameError {
     /// The magic number is wrong, so the peer uses a different protocol.
     #[error("the peer is not a Corelog node; Kafka clients must connect to a client listener, not the inter-node port")]
-    Foreign,
+    BadMagic,
     /// The frame version is unsupported, probably because the peer runs a newer release.
     #[error("the peer uses frame version {0}, but this version of Corelog supports only {VERSION}")]
     Version(u16),
     /// A checksum does not match: the frame was corrupted in transit or in memory.
     #[error("checksum mismatch in an inter-node frame")]
-    Damaged,
+    Corrupt,
     /// The frame body exceeds the receiver's size limit.
-    #[error("an inter-node frame of {bytes} bytes exceeds the limit of {most_bytes} bytes")]
+    #[error("an inter-node frame of {bytes} bytes exceeds the limit of {max_bytes} bytes")]
     TooLarge {
         /// Size of the frame body in bytes.
         bytes: usize,
         /// The receiver's size limit in bytes.
-        most_bytes: usize,
+        max_bytes: usize,
     },
     /// The checksum is valid, but the body cannot be decoded.
     #[error("an inter-node frame contains a message that this version of Corelog cannot decode")]
@@ -71,7 +71,8 @@ pub fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
     let mut body = Encoder::default();
     message.put(&mut body);
     let mut chunks = body.finish();
-    let length = u32::try_from(chunks.iter().map(Bytes::len).sum::<usize>()).expect("the length of a message must fit in 32 bits");
+    let length = u32::try_from(chunks.iter().map(Bytes::len).sum::<usize>())
+        .expect("the length of a message must fit in 32 bits");
     let crc = chunks.iter().fold(0, |crc, chunk| crc32c::crc32c_append(crc, chunk));
     let mut header = Encoder::default();
     ((MAGIC, VERSION), ((length, crc), *sender)).put(&mut header);
@@ -97,17 +98,17 @@ impl Header {
     ///
     /// # Errors
     /// Fails if the magic number, version or checksum is wrong, or if the body exceeds `max_bytes`.
-    pub fn parse(bytes: &[u8; HEADER_BYTES], most_bytes: usize) -> Result<Header, FrameError> {
+    pub fn parse(bytes: &[u8; HEADER_BYTES], max_bytes: usize) -> Result<Header, FrameError> {
         let (checked, mut crc) = bytes.split_at(HEADER_BYTES - size_of::<u32>());
         let fields = Field::get(&mut Bytes::copy_from_slice(checked));
         let ((magic, version), ((length, body_crc), sender)): ((u32, u16), ((u32, u32), Sender)) =
             fields.expect("fixed-size header fields always decode");
         let body_bytes = length as usize;
         match () {
-            () if magic != MAGIC => Err(FrameError::Foreign),
+            () if magic != MAGIC => Err(FrameError::BadMagic),
             () if version != VERSION => Err(FrameError::Version(version)),
-            () if crc32c::crc32c(checked) != crc.get_u32_le() => Err(FrameError::Damaged),
-            () if body_bytes > most_bytes => Err(FrameError::TooLarge { bytes: body_bytes, most_bytes }),
+            () if crc32c::crc32c(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
+            () if body_bytes > max_bytes => Err(FrameError::TooLarge { bytes: body_bytes, max_bytes }),
             () => Ok(Header { sender, body_bytes, body_crc }),
         }
     }
@@ -119,7 +120,7 @@ impl Header {
     pub fn message<M: Field>(&self, mut body: Bytes) -> Result<M, FrameError> {
         assert_eq!(body.len(), self.body_bytes, "the body length must match the frame header");
         if crc32c::crc32c(&body) != self.body_crc {
-            return Err(FrameError::Damaged);
+            return Err(FrameError::Corrupt);
         }
         M::get(&mut body).filter(|_| body.is_empty()).ok_or(FrameError::Malformed)
     }
@@ -134,42 +135,42 @@ mod tests {
     const SENDER: Sender =
         Sender { cluster_id: Uuid([1; 16]), cluster_epoch: 2, node_id: 3, incarnation: Uuid([4; 16]) };
 
-    fn decode<M: Field>(frame: &[u8], most_bytes: usize) -> Result<(Sender, M), FrameError> {
+    fn decode<M: Field>(frame: &[u8], max_bytes: usize) -> Result<(Sender, M), FrameError> {
         let (header, body) = frame.split_first_chunk().expect("the frame must contain a header");
-        let header = Header::parse(header, most_bytes)?;
+        let header = Header::parse(header, max_bytes)?;
         Ok((header.sender, header.message(Bytes::copy_from_slice(body))?))
     }
 
     #[test]
-    fn a_message_comes_back_and_its_large_bytes_are_not_copied() {
+    fn round_trip_does_not_copy_large_byte_fields() {
         let message: Message = (vec![Some(-1), None], vec![7; 100_000].into());
         let chunks = encode(&SENDER, &message);
         assert!(chunks.iter().any(|chunk| chunk.as_ptr() == message.1.as_ptr()));
         assert_eq!(decode(&chunks.concat(), 1 << 20), Ok((SENDER, message)));
-        let too_large = FrameError::TooLarge { bytes: 100_018, most_bytes: 1_000 };
+        let too_large = FrameError::TooLarge { bytes: 100_018, max_bytes: 1_000 };
         assert_eq!(decode::<Message>(&chunks.concat(), 1_000), Err(too_large));
     }
 
     #[test]
-    fn every_flipped_bit_is_seen() {
+    fn every_bit_flip_is_detected() {
         let frame = encode(&SENDER, &(vec![Some(5i64)], Bytes::from_static(b"abc"))).concat();
         for bit in 0..frame.len() * 8 {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             let error = decode::<Message>(&flipped, 1 << 20).expect_err("a flipped bit must be detected");
             match bit / 8 {
-                0..4 => assert_eq!(error, FrameError::Foreign),
+                0..4 => assert_eq!(error, FrameError::BadMagic),
                 4..6 => assert!(matches!(error, FrameError::Version(_))),
-                _ => assert_eq!(error, FrameError::Damaged),
+                _ => assert_eq!(error, FrameError::Corrupt),
             }
         }
     }
 
     #[test]
-    fn a_body_is_one_message_and_no_more_than_it_holds() {
-        let announces_all = encode(&SENDER, &u32::MAX).concat();
-        assert_eq!(decode::<Vec<u64>>(&announces_all, 1_000), Err(FrameError::Malformed));
-        assert_eq!(decode::<Bytes>(&announces_all, 1_000), Err(FrameError::Malformed));
-        assert_eq!(decode::<u16>(&announces_all, 1_000), Err(FrameError::Malformed), "trailing bytes must be rejected");
+    fn rejects_bad_lengths_and_trailing_bytes() {
+        let huge_length = encode(&SENDER, &u32::MAX).concat();
+        assert_eq!(decode::<Vec<u64>>(&huge_length, 1_000), Err(FrameError::Malformed));
+        assert_eq!(decode::<Bytes>(&huge_length, 1_000), Err(FrameError::Malformed));
+        assert_eq!(decode::<u16>(&huge_length, 1_000), Err(FrameError::Malformed), "trailing bytes must be rejected");
     }
 }

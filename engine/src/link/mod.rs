@@ -4,7 +4,7 @@
 //! The message types are defined by the replication and quorum modules.
 
 pub mod connection;
-pub mod crowd;
+pub mod eviction;
 pub mod field;
 pub mod frame;
 pub mod peers;

@@ -17,25 +17,25 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::connection::{
-    self, BLANK_FRAME_BYTES, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route, SILENCE,
+    self, Channel, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route,
 };
-use super::crowd::who_gives_way;
+use super::eviction::select_eviction_victim;
 use super::field::Field;
 use super::frame::Sender;
 use super::trust::{self, Trust};
 use crate::io::{Class, Instant, Io, Listener, Stream};
 
 /// Size limit of a connection's send queue. Messages are dropped while the queue is full.
-const QUEUED_BYTES: usize = 8 << 20;
+const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// Maximum number of inbound connections per node. The oldest is closed when the limit is exceeded.
-const CONNECTIONS_OF_PEER: usize = 2;
+const MAX_CONNECTIONS_PER_PEER: usize = 2;
 /// Delay between the two refused connection attempts that establish that a peer's process is dead.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Interval at which the accept loop checks whether evicted connections have closed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 /// Minimum interval between warnings about peers that belong to another cluster or fail authentication.
-const WARNING_PAUSE: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An event from the inter-node connections.
 pub enum Event<M> {
@@ -55,25 +55,25 @@ pub type AddressBook = BTreeMap<i32, Vec<String>>;
 pub struct Peers<M> {
     io: Io,
     trust: Trust,
-    own: Cell<Sender>,
-    book: RefCell<BTreeMap<i32, Rc<Peer>>>,
+    identity: Cell<Sender>,
+    outbound: RefCell<BTreeMap<i32, Rc<Peer>>>,
     /// Inbound connections, keyed by the order in which they were accepted.
-    accepted: RefCell<BTreeMap<u64, Rc<Accepted>>>,
+    accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
     deliver: Box<dyn Fn(Event<M>)>,
     next_warning: Cell<Instant>,
     /// See [`Peers::last_inbound_peer`].
-    claimant: Cell<Option<Sender>>,
+    last_inbound_peer: Cell<Option<Sender>>,
 }
 
 #[derive(Default)]
 struct Peer {
     /// The peer's addresses. Empty once the peer has been removed from the address book.
     addresses: RefCell<Vec<String>>,
-    is_reached: Cell<bool>,
+    is_connected: Cell<bool>,
     outbox: Outbox,
 }
 
-struct Accepted {
+struct InboundConnection {
     stream: Stream,
     address: IpAddr,
     /// The sender named in the most recent frame, if any.
@@ -87,52 +87,52 @@ impl<M: Field + 'static> Peers<M> {
     pub fn start(
         io: &Io,
         trust: Trust,
-        own: Sender,
+        identity: Sender,
         listener: Listener,
-        most_strangers: usize,
+        max_unidentified: usize,
         deliver: impl Fn(Event<M>) + 'static,
     ) -> Rc<Peers<M>> {
-        let (book, accepted, next_warning, claimant) = Default::default();
+        let (outbound, accepted, next_warning, last_inbound_peer) = Default::default();
         let peers = Rc::new(Peers {
             io: io.clone(),
             trust,
-            own: Cell::new(own),
-            book,
+            identity: Cell::new(identity),
+            outbound,
             accepted,
             deliver: Box::new(deliver),
             next_warning,
-            claimant,
+            last_inbound_peer,
         });
-        io.spawn(Class::Foreground, peers.clone().accept(listener, most_strangers));
+        io.spawn(Class::Foreground, peers.clone().accept(listener, max_unidentified));
         peers
     }
 
     /// Returns the identity that this node puts in outgoing frames.
-    pub fn own(&self) -> Sender {
-        self.own.get()
+    pub fn identity(&self) -> Sender {
+        self.identity.get()
     }
 
     /// Sets the identity that this node puts in outgoing frames.
-    pub fn set_own(&self, own: Sender) {
-        self.own.set(own);
+    pub fn set_identity(&self, identity: Sender) {
+        self.identity.set(identity);
     }
 
     /// Returns the most recent member of any cluster that opened a metadata connection addressed to this node's id.
-    pub fn claimant(&self) -> Option<Sender> {
-        self.claimant.get()
+    pub fn last_inbound_peer(&self) -> Option<Sender> {
+        self.last_inbound_peer.get()
     }
 
     /// Replaces the address book. A connection is maintained to every listed node other than this one.
-    pub fn set_book(self: &Rc<Self>, mut wanted: AddressBook) {
-        wanted.remove(&self.own().node_id);
-        let mut book = self.book.borrow_mut();
-        book.retain(|id, peer| {
+    pub fn set_address_book(self: &Rc<Self>, mut wanted: AddressBook) {
+        wanted.remove(&self.identity().node_id);
+        let mut outbound = self.outbound.borrow_mut();
+        outbound.retain(|id, peer| {
             peer.addresses.replace(wanted.remove(id).unwrap_or_default());
             !peer.addresses.borrow().is_empty()
         });
         for (id, addresses) in wanted {
             let peer = Rc::new(Peer { addresses: addresses.into(), ..Peer::default() });
-            book.insert(id, peer.clone());
+            outbound.insert(id, peer.clone());
             self.io.spawn(Class::Foreground, self.clone().keep_connected(id, peer));
         }
     }
@@ -140,10 +140,10 @@ impl<M: Field + 'static> Peers<M> {
     /// Sends `message` to node `to`, which may be this node. If there is no outbound connection, uses an inbound one,
     /// since the node's address may have changed.
     pub fn send(&self, to: i32, message: M) {
-        if to == self.own().node_id {
-            return (self.deliver)(Event::Message(self.own(), message, 0));
+        if to == self.identity().node_id {
+            return (self.deliver)(Event::Message(self.identity(), message, 0));
         }
-        if let Some(peer) = self.book.borrow().get(&to).filter(|peer| peer.is_reached.get()) {
+        if let Some(peer) = self.outbound.borrow().get(&to).filter(|peer| peer.is_connected.get()) {
             return self.queue(&peer.outbox, &message);
         }
         let accepted = self.accepted.borrow();
@@ -157,39 +157,40 @@ impl<M: Field + 'static> Peers<M> {
 
     /// Sends `message` to the specific process `to` over the connection that it opened, so its address need not be
     /// known.
-    pub fn answer(&self, to: Sender, message: M) {
-        if to.incarnation == self.own().incarnation {
-            return (self.deliver)(Event::Message(self.own(), message, 0));
+    pub fn reply(&self, to: Sender, message: M) {
+        if to.incarnation == self.identity().incarnation {
+            return (self.deliver)(Event::Message(self.identity(), message, 0));
         }
         let accepted = self.accepted.borrow();
-        let is_its = |it: &&Rc<Accepted>| it.from.get().is_some_and(|from| from.incarnation == to.incarnation);
+        let is_recipient =
+            |it: &&Rc<InboundConnection>| it.from.get().is_some_and(|from| from.incarnation == to.incarnation);
         // Queue only one message at a time for peers outside the cluster.
-        let may_be_told = |it: &&Rc<Accepted>| self.node_of(it).is_some() || it.outbox.bytes() == 0;
+        let can_queue = |it: &&Rc<InboundConnection>| self.node_of(it).is_some() || it.outbox.bytes() == 0;
         accepted
             .values()
             .rev()
-            .find(is_its)
-            .filter(may_be_told)
+            .find(is_recipient)
+            .filter(can_queue)
             .into_iter()
             .for_each(|it| self.queue(&it.outbox, &message));
     }
 
     fn queue(&self, outbox: &Outbox, message: &M) {
-        if outbox.bytes() < QUEUED_BYTES {
-            outbox.push(self.own(), message);
+        if outbox.bytes() < MAX_QUEUED_BYTES {
+            outbox.push(self.identity(), message);
         }
     }
 
     async fn keep_connected(self: Rc<Self>, id: i32, peer: Rc<Peer>) {
-        let mut refusals = 0u32;
+        let mut refused_attempts = 0u32;
         while !peer.addresses.borrow().is_empty() {
             let (addresses, mut have_all_refused) = (peer.addresses.borrow().clone(), true);
-            let mut began = self.io.now();
+            let mut started = self.io.now();
             for address in addresses {
-                let opening = Opening { to: id, channel: Channel::Metadata };
-                let opened = connection::open(&self.io, &self.trust, &address, self.own(), opening).await;
-                self.warn_of_mistrust(&address, &opened);
-                began = self.io.now();
+                let preamble = Preamble { to: id, channel: Channel::Metadata };
+                let opened = connection::open(&self.io, &self.trust, &address, self.identity(), preamble).await;
+                self.warn_on_auth_failure(&address, &opened);
+                started = self.io.now();
                 have_all_refused &=
                     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
                 // Queued messages are stale, and were addressed to a process that may have exited.
@@ -197,66 +198,67 @@ impl<M: Field + 'static> Peers<M> {
                 let Ok(stream) = opened else { continue };
                 let is_wanted = || peer.addresses.borrow().contains(&address);
                 let read = self.read(&stream, |from| from.node_id == id && is_wanted());
-                peer.is_reached.set(true);
-                let ended = or(peer.outbox.write_to(&self.io, &stream, || self.own()), read).await;
-                peer.is_reached.set(false);
+                peer.is_connected.set(true);
+                let ended = or(peer.outbox.write_to(&self.io, &stream, || self.identity()), read).await;
+                peer.is_connected.set(false);
                 tracing::debug!(peer = id, ?ended, "outbound connection to another node closed");
                 stream.shutdown();
             }
-            refusals = if have_all_refused { refusals.saturating_add(1) } else { 0 };
-            if refusals >= 2 {
+            refused_attempts = if have_all_refused { refused_attempts.saturating_add(1) } else { 0 };
+            if refused_attempts >= 2 {
                 (self.deliver)(Event::Refused(id));
             }
-            self.io.sleep_until(began + if refusals == 1 { PROBE_PAUSE } else { CONNECT_PAUSE }).await;
+            self.io.sleep_until(started + if refused_attempts == 1 { PROBE_PAUSE } else { RECONNECT_DELAY }).await;
         }
     }
 
-    async fn accept(self: Rc<Self>, listener: Listener, most_strangers: usize) {
+    async fn accept(self: Rc<Self>, listener: Listener, max_unidentified: usize) {
         for number in 0.. {
             match listener.accept().await.and_then(|(stream, from)| Ok((self.trust.as_server(stream)?, from))) {
                 Ok((stream, from)) => {
-                    let accepted = Rc::new(Accepted {
+                    let accepted = Rc::new(InboundConnection {
                         stream,
                         address: from.ip(),
                         from: Cell::new(None),
                         outbox: Outbox::default(),
                     });
                     self.accepted.borrow_mut().insert(number, accepted.clone());
-                    self.keep_newest(None, most_strangers);
+                    self.evict_excess(None, max_unidentified);
                     self.io.spawn(Class::Foreground, self.clone().serve(number, accepted, from));
                     // Evicted connections hold their file descriptors until their tasks exit.
                     while self.accepted.borrow().values().filter(|it| self.node_of(it).is_none()).count()
-                        > most_strangers
+                        > max_unidentified
                     {
                         self.io.sleep(ACCEPT_PAUSE).await;
                     }
                 }
-                Err(_) => self.io.sleep(CONNECT_PAUSE).await,
+                Err(_) => self.io.sleep(RECONNECT_DELAY).await,
             }
         }
     }
 
     /// Returns the node id of an inbound connection's peer, or `None` if the peer is not known to be a cluster member.
-    fn node_of(&self, accepted: &Accepted) -> Option<i32> {
-        accepted.from.get().filter(|from| self.is_of_cluster(*from)).map(|from| from.node_id)
+    fn node_of(&self, accepted: &InboundConnection) -> Option<i32> {
+        accepted.from.get().filter(|from| self.is_cluster_member(*from)).map(|from| from.node_id)
     }
 
     /// Closes inbound connections from `node` (or from unidentified peers, if `None`) until at most `max` remain.
-    fn keep_newest(&self, of: Option<i32>, most: usize) {
+    fn evict_excess(&self, node: Option<i32>, max: usize) {
         let accepted = self.accepted.borrow();
-        let mut kept: Vec<_> = accepted.values().filter(|it| self.node_of(it) == of).collect();
-        while kept.len() > most {
+        let mut kept: Vec<_> = accepted.values().filter(|it| self.node_of(it) == node).collect();
+        while kept.len() > max {
             // For a known node, always keep the newest connections, because its address may have changed.
-            let oldest = if of.is_none() { who_gives_way(kept.iter().map(|it| it.address)) } else { None };
+            let oldest = if node.is_none() { select_eviction_victim(kept.iter().map(|it| it.address)) } else { None };
             kept.remove(oldest.unwrap_or(0)).stream.shutdown();
         }
     }
 
-    async fn serve(self: Rc<Self>, number: u64, accepted: Rc<Accepted>, address: SocketAddr) {
+    async fn serve(self: Rc<Self>, number: u64, accepted: Rc<InboundConnection>, address: SocketAddr) {
         let served = self.serve_opened(&accepted, address).await;
-        self.warn_of_mistrust(&address, &served);
+        self.warn_on_auth_failure(&address, &served);
         self.accepted.borrow_mut().remove(&number);
-        let Accepted { stream, .. } = Rc::into_inner(accepted).expect("a deregistered connection must have no other references");
+        let InboundConnection { stream, .. } =
+            Rc::into_inner(accepted).expect("a deregistered connection must have no other references");
         match served {
             Ok((from, route)) => (self.deliver)(Event::Stream(from, route, stream)),
             Err(error) => {
@@ -268,44 +270,53 @@ impl<M: Field + 'static> Peers<M> {
 
     /// Authenticates an inbound connection and serves it until it fails. Returns `Ok` early if the connection is
     /// destined for a shard.
-    async fn serve_opened(&self, accepted: &Accepted, address: SocketAddr) -> io::Result<(Sender, Route)> {
+    async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<(Sender, Route)> {
         let (io, stream) = (&self.io, &accepted.stream);
-        connection::within(io, SILENCE, trust::meet(stream))
+        connection::with_timeout(io, LINK_TIMEOUT, trust::authenticate(stream))
             .await
-            .inspect_err(|error| self.trust.tell(address, error))?;
-        let opening = connection::read(io, stream, |from| self.most_bytes(from).map(|_| BLANK_FRAME_BYTES));
-        let (from, Opening { to, channel }, _) = connection::within(io, SILENCE, opening).await?;
+            .inspect_err(|error| self.trust.report_failure(address, error))?;
+        let preamble = connection::read(io, stream, |from| self.max_bytes(from).map(|_| MAX_NON_MEMBER_FRAME_BYTES));
+        let (from, Preamble { to, channel }, _) = connection::with_timeout(io, LINK_TIMEOUT, preamble).await?;
         match channel {
-            _ if to != self.own().node_id => return Err(io::Error::other(format!("the connection is addressed to node {to}, which is not this node"))),
-            Channel::Shards(route) if self.is_of_cluster(from) => return Ok((from, route)),
-            Channel::Shards(_) => return Err(io::Error::other("rejected a shard connection because one of the two nodes has not joined a cluster yet")),
+            _ if to != self.identity().node_id => {
+                return Err(io::Error::other(format!(
+                    "the connection is addressed to node {to}, which is not this node"
+                )));
+            }
+            Channel::Shards(route) if self.is_cluster_member(from) => return Ok((from, route)),
+            Channel::Shards(_) => {
+                return Err(io::Error::other(
+                    "rejected a shard connection because one of the two nodes has not joined a cluster yet",
+                ));
+            }
             Channel::Metadata if from.cluster_id.is_zero() => {}
-            Channel::Metadata => self.claimant.set(Some(from)),
+            Channel::Metadata => self.last_inbound_peer.set(Some(from)),
         }
-        let note = |from: Sender| {
+        let record_sender = |from: Sender| {
             let before = self.node_of(accepted);
             accepted.from.set(Some(from));
             if before != self.node_of(accepted) {
-                self.keep_newest(Some(from.node_id), CONNECTIONS_OF_PEER);
+                self.evict_excess(Some(from.node_id), MAX_CONNECTIONS_PER_PEER);
             }
             true
         };
-        let ended = or(accepted.outbox.write_to(io, stream, || self.own()), self.read(stream, note)).await;
+        let ended =
+            or(accepted.outbox.write_to(io, stream, || self.identity()), self.read(stream, record_sender)).await;
         Err(ended.expect_err("the read and write loops end only with an error"))
     }
 
     /// Reads and delivers messages until the connection fails or `is_allowed` rejects a sender.
-    async fn read(&self, stream: &Stream, is_welcome: impl Fn(Sender) -> bool) -> io::Result<()> {
+    async fn read(&self, stream: &Stream, is_allowed: impl Fn(Sender) -> bool) -> io::Result<()> {
         loop {
-            let most_bytes = |from| self.most_bytes(from).filter(|_| is_welcome(from));
-            let (from, message, bytes) = connection::read(&self.io, stream, most_bytes).await?;
+            let max_bytes = |from| self.max_bytes(from).filter(|_| is_allowed(from));
+            let (from, message, bytes) = connection::read(&self.io, stream, max_bytes).await?;
             (self.deliver)(Event::Message(from, message, bytes));
         }
     }
 
-    fn warn_of_mistrust<T>(&self, peer: &dyn std::fmt::Display, met: &io::Result<T>) {
+    fn warn_on_auth_failure<T>(&self, peer: &dyn std::fmt::Display, result: &io::Result<T>) {
         if let Some(error) =
-            met.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData && self.may_warn())
+            result.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData && self.may_warn())
         {
             tracing::warn!(
                 "inter-node authentication with {peer} failed ({error}); all nodes need the same \
@@ -317,24 +328,28 @@ impl<M: Field + 'static> Peers<M> {
     fn may_warn(&self) -> bool {
         let may = self.io.now() >= self.next_warning.get();
         if may {
-            self.next_warning.set(self.io.now() + WARNING_PAUSE);
+            self.next_warning.set(self.io.now() + WARNING_INTERVAL);
         }
         may
     }
 
-    fn is_of_cluster(&self, sender: Sender) -> bool {
-        sender.cluster_id == self.own().cluster_id && !sender.cluster_id.is_zero()
+    fn is_cluster_member(&self, sender: Sender) -> bool {
+        sender.cluster_id == self.identity().cluster_id && !sender.cluster_id.is_zero()
     }
 
-    fn most_bytes(&self, from: Sender) -> Option<usize> {
-        let is_one_blank = from.cluster_id.is_zero() || self.own().cluster_id.is_zero();
-        if !is_one_blank && !self.is_of_cluster(from) && self.may_warn() {
-            let (node, of_node, own) = (from.node_id, from.cluster_id, self.own().cluster_id);
+    fn max_bytes(&self, from: Sender) -> Option<usize> {
+        let either_has_no_cluster = from.cluster_id.is_zero() || self.identity().cluster_id.is_zero();
+        if !either_has_no_cluster && !self.is_cluster_member(from) && self.may_warn() {
+            let (node, peer_cluster, local_cluster) = (from.node_id, from.cluster_id, self.identity().cluster_id);
             tracing::warn!(
-                "rejected node {node}: it belongs to cluster {of_node}, but this node belongs to cluster \
-                 {own}; check the data directories of both nodes and the addresses in --controllers"
+                "rejected node {node}: it belongs to cluster {peer_cluster}, but this node belongs to cluster \
+                 {local_cluster}; check the data directories of both nodes and the addresses in --controllers"
             );
         }
-        if self.is_of_cluster(from) { Some(FRAME_BYTES) } else { is_one_blank.then_some(BLANK_FRAME_BYTES) }
+        if self.is_cluster_member(from) {
+            Some(MAX_FRAME_BYTES)
+        } else {
+            either_has_no_cluster.then_some(MAX_NON_MEMBER_FRAME_BYTES)
+        }
     }
 }

@@ -22,11 +22,11 @@ pub const NODE_NAME: &str = "corelog-node";
 #[derive(Clone, Default)]
 pub struct Trust {
     configs: Arc<Mutex<Option<Configs>>>,
-    witness: Arc<OnceLock<Witness>>,
+    on_failure: Arc<OnceLock<FailureCallback>>,
 }
 
 /// A callback that receives the address of a peer that failed authentication, and the reason.
-type Witness = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
+type FailureCallback = Box<dyn Fn(SocketAddr, &str) + Send + Sync>;
 
 impl fmt::Debug for Trust {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -47,14 +47,17 @@ impl Trust {
     ///
     /// # Panics
     /// Panics if a callback is already registered.
-    pub fn set_witness(&self, witness: impl Fn(SocketAddr, &str) + Send + Sync + 'static) {
-        assert!(self.witness.set(Box::new(witness)).is_ok(), "an authentication failure callback is already registered");
+    pub fn set_failure_callback(&self, on_failure: impl Fn(SocketAddr, &str) + Send + Sync + 'static) {
+        assert!(
+            self.on_failure.set(Box::new(on_failure)).is_ok(),
+            "an authentication failure callback is already registered"
+        );
     }
 
     /// Reports an error from [`authenticate`] to the callback. Plain disconnects are not reported.
-    pub(super) fn tell(&self, peer: SocketAddr, error: &io::Error) {
-        if let Some(witness) = self.witness.get().filter(|_| error.kind() == io::ErrorKind::InvalidData) {
-            witness(peer, &error.to_string());
+    pub(super) fn report_failure(&self, peer: SocketAddr, error: &io::Error) {
+        if let Some(on_failure) = self.on_failure.get().filter(|_| error.kind() == io::ErrorKind::InvalidData) {
+            on_failure(peer, &error.to_string());
         }
     }
 
@@ -79,19 +82,22 @@ impl Trust {
 ///
 /// # Errors
 /// Returns `InvalidData` if the peer fails authentication.
-pub(super) async fn meet(stream: &Stream) -> io::Result<()> {
+pub(super) async fn authenticate(stream: &Stream) -> io::Result<()> {
     if !stream.has_tls() {
         return Ok(());
     }
     stream.handshake().await?;
-    match stream.peer_certificates().first().is_some_and(is_of_node) {
+    match stream.peer_certificates().first().is_some_and(is_node_certificate) {
         true => Ok(()),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, format!("the peer's certificate does not have the subject alternative name {NODE_NAME}"))),
+        false => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("the peer's certificate does not have the subject alternative name {NODE_NAME}"),
+        )),
     }
 }
 
 /// Returns true if `certificate` is valid for [`NODE_NAME`].
-pub fn is_of_node(certificate: &CertificateDer<'_>) -> bool {
+pub fn is_node_certificate(certificate: &CertificateDer<'_>) -> bool {
     let parsed = ParsedCertificate::try_from(certificate);
     parsed.and_then(|parsed| rustls::client::verify_server_name(&parsed, &node_name())).is_ok()
 }

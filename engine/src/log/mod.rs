@@ -21,7 +21,7 @@ pub(crate) mod segment;
 pub use partition::Log;
 pub use recovery::compaction_bounds::Bounds as CompactionBounds;
 pub use recovery::leader_epochs::LeaderEpochs;
-pub use recovery::log_checkpoint::Committed;
+pub use recovery::log_checkpoint::StoredWatermark;
 
 use crate::link::field::fields;
 use crate::protocol::Uuid;

@@ -17,7 +17,7 @@ pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// The wildcard principal, which matches every user.
 pub(crate) const ANY_USER: &str = "User:*";
 /// Up to this many rules, a linear scan is faster than a lookup by principal.
-const FEW_RULES: usize = 8;
+const MAX_LINEAR_SCAN_RULES: usize = 8;
 
 /// Declares an enum whose discriminants are Kafka's wire codes, with conversions in both directions.
 macro_rules! codes {
@@ -198,23 +198,23 @@ impl AclFilter {
         self.name.as_ref().filter(|_| self.pattern != PatternFilter::Match)
     }
 
-    fn means_rule(&self, rule: &AclRule) -> bool {
+    fn matches_rule(&self, rule: &AclRule) -> bool {
         self.principal.as_ref().is_none_or(|principal| *principal == rule.principal)
             && self.host.as_ref().is_none_or(|host| *host == rule.host)
             && self.operation.is_none_or(|operation| operation == rule.operation)
             && self.permission.is_none_or(|permission| permission == rule.permission)
     }
 
-    fn means_kind(&self, kind: ResourceType, pattern: PatternType) -> bool {
+    fn matches_kind(&self, kind: ResourceType, pattern: PatternType) -> bool {
         let is_of_pattern = !matches!(self.pattern, PatternFilter::Of(wanted) if wanted != pattern);
         self.kind.is_none_or(|wanted| wanted == kind) && is_of_pattern
     }
 
-    fn means_name(&self, pattern: PatternType, of_pattern: &str) -> bool {
+    fn matches_name(&self, pattern: PatternType, pattern_name: &str) -> bool {
         self.name.as_ref().is_none_or(|name| match (self.pattern, pattern) {
-            (PatternFilter::Match, PatternType::Literal) => of_pattern == name || of_pattern == WILDCARD,
-            (PatternFilter::Match, PatternType::Prefixed) => name.starts_with(of_pattern),
-            _ => of_pattern == name,
+            (PatternFilter::Match, PatternType::Literal) => pattern_name == name || pattern_name == WILDCARD,
+            (PatternFilter::Match, PatternType::Prefixed) => name.starts_with(pattern_name),
+            _ => pattern_name == name,
         })
     }
 }
@@ -269,15 +269,15 @@ impl Acls {
 
     /// Iterates over the ACLs that match `filter`, ordered by resource type, pattern type and name.
     pub fn matching<'a>(&'a self, filter: &'a AclFilter) -> impl Iterator<Item = AclBinding> + 'a {
-        let kinds = self.patterns.iter().filter(|((kind, pattern), _)| filter.means_kind(*kind, *pattern));
+        let kinds = self.patterns.iter().filter(|((kind, pattern), _)| filter.matches_kind(*kind, *pattern));
         kinds.flat_map(move |(&(kind, pattern), names)| {
             let one = filter.exact_name().and_then(|name| names.get_key_value(name));
             let all = filter.exact_name().is_none().then(|| names.iter()).into_iter().flatten();
-            let named = one.into_iter().chain(all).filter(move |(name, _)| filter.means_name(pattern, name));
+            let named = one.into_iter().chain(all).filter(move |(name, _)| filter.matches_name(pattern, name));
             named.flat_map(move |(name, rules)| {
-                let meant = rules.iter().filter(|rule| filter.means_rule(rule));
+                let matched = rules.iter().filter(|rule| filter.matches_rule(rule));
                 let resource = move || ResourcePattern { kind, pattern, name: name.clone() };
-                meant.map(move |rule| AclBinding { resource: resource(), rule: rule.clone() })
+                matched.map(move |rule| AclBinding { resource: resource(), rule: rule.clone() })
             })
         })
     }
@@ -313,10 +313,10 @@ impl Acls {
     }
 
     /// Evaluates whether `subject` may perform `operation` on the named resource.
-    pub fn decide(&self, subject: Subject<'_>, kind: ResourceType, name: &str, operation: Operation) -> Decision {
+    pub fn authorize(&self, subject: Subject<'_>, kind: ResourceType, name: &str, operation: Operation) -> Decision {
         let mut decision = Decision::NoAcl;
-        for rules in self.about(kind, name) {
-            decision = match (decision, judge(rules, subject, operation)) {
+        for rules in self.rules_for_resource(kind, name) {
+            decision = match (decision, evaluate(rules, subject, operation)) {
                 (_, Some(Permission::Deny)) => return Decision::Denied,
                 (_, Some(Permission::Allow)) => Decision::Allowed,
                 (Decision::NoAcl, None) => Decision::NoRule,
@@ -330,7 +330,7 @@ impl Acls {
     }
 
     /// Returns the rule sets of all patterns that match the resource.
-    fn about(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &BTreeSet<AclRule>> {
+    fn rules_for_resource(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &BTreeSet<AclRule>> {
         let literal = self.patterns.get(&(kind, PatternType::Literal));
         let exact = literal.and_then(|names| names.get(name));
         let wildcard = literal.and_then(|names| names.get(WILDCARD)).filter(|_| name != WILDCARD);
@@ -342,7 +342,7 @@ impl Acls {
     /// Returns true if `subject` may perform `operation` on at least one resource of the type, that is, if some allow
     /// pattern is not covered by a deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
     pub fn allows_on_any(&self, subject: Subject<'_>, kind: ResourceType, operation: Operation) -> bool {
-        let is_meant = |rule: &AclRule, permission| {
+        let applies = |rule: &AclRule, permission| {
             rule.permission == permission
                 && is_subject(rule, subject)
                 && (rule.operation == Operation::All || rule.operation == operation)
@@ -350,7 +350,7 @@ impl Acls {
         let patterns = |pattern, permission| {
             let names = self.patterns.get(&(kind, pattern)).into_iter().flatten();
             names
-                .filter(move |(_, rules)| rules.iter().any(|rule| is_meant(rule, permission)))
+                .filter(move |(_, rules)| rules.iter().any(|rule| applies(rule, permission)))
                 .map(|(name, _)| name.as_str())
         };
         let denied: BTreeSet<&str> = patterns(PatternType::Literal, Permission::Deny).collect();
@@ -389,13 +389,13 @@ fn common_prefix<'a>(other: &str, name: &'a str) -> &'a str {
 }
 
 /// Evaluates one pattern's rules. Deny takes precedence; `None` means that no rule matches.
-fn judge(rules: &BTreeSet<AclRule>, subject: Subject<'_>, operation: Operation) -> Option<Permission> {
-    let is_meant = |rule: &&AclRule| is_subject(rule, subject) && covers(rule, operation);
-    if rules.len() <= FEW_RULES {
-        return rules.iter().filter(is_meant).map(|rule| rule.permission).min();
+fn evaluate(rules: &BTreeSet<AclRule>, subject: Subject<'_>, operation: Operation) -> Option<Permission> {
+    let applies = |rule: &&AclRule| is_subject(rule, subject) && covers(rule, operation);
+    if rules.len() <= MAX_LINEAR_SCAN_RULES {
+        return rules.iter().filter(applies).map(|rule| rule.permission).min();
     }
     let of_subject = rules_of(rules, subject.principal).chain(rules_of(rules, ANY_USER));
-    of_subject.filter(is_meant).map(|rule| rule.permission).min()
+    of_subject.filter(applies).map(|rule| rule.permission).min()
 }
 
 /// Returns one principal's rules by range lookup. They are adjacent in sort order.
@@ -411,12 +411,12 @@ fn rules_of<'r>(rules: &'r BTreeSet<AclRule>, principal: &'r str) -> impl Iterat
 
 fn is_subject(rule: &AclRule, subject: Subject<'_>) -> bool {
     let is_principal = rule.principal == subject.principal || rule.principal == ANY_USER;
-    is_principal && (rule.host == WILDCARD || rule.host == subject.host || is_other_text(&rule.host, subject.host))
+    is_principal && (rule.host == WILDCARD || rule.host == subject.host || is_same_address(&rule.host, subject.host))
 }
 
 /// Returns true if `host` is the client's address in another notation. For example, Kafka writes `::1` as
 /// `0:0:0:0:0:0:0:1`.
-fn is_other_text(host: &str, client: &str) -> bool {
+fn is_same_address(host: &str, client: &str) -> bool {
     host.contains(':') && address(host).is_some_and(|named| Some(named) == address(client))
 }
 
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_denied_under_each_of_its_texts() {
+    fn host_rule_matches_any_address_notation() {
         for (host, client, is_denied) in [
             ("0:0:0:0:0:0:0:1", "::1", true),
             ("::1", "::1", true),
@@ -480,13 +480,13 @@ mod tests {
         ] {
             let rule = acl(PatternType::Literal, "t", ANY_USER, host, Operation::Read, Permission::Deny);
             let subject = Subject { principal: "User:ANONYMOUS", host: client };
-            let decision = set(&[rule]).decide(subject, ResourceType::Topic, "t", Operation::Read);
+            let decision = set(&[rule]).authorize(subject, ResourceType::Topic, "t", Operation::Read);
             assert_eq!(decision == Decision::Denied, is_denied, "{host}");
         }
     }
 
     #[test]
-    fn the_rules_of_many_others_change_nothing() {
+    fn rules_of_other_principals_are_ignored() {
         use Operation::{All, Read, Write};
         let others = (0..100).map(|number| {
             let permission = if number % 2 == 0 { Permission::Deny } else { Permission::Allow };
@@ -496,19 +496,19 @@ mod tests {
         let own = [("10.0.0.1", Permission::Allow), ("*", Permission::Deny)];
         let own =
             own.map(|(host, permission)| acl(PatternType::Literal, "t", "User:ANONYMOUS", host, Write, permission));
-        let decide = |bindings: Vec<AclBinding>, operation| {
-            set(&bindings).decide(ANONYMOUS, ResourceType::Topic, "t", operation)
+        let authorize = |bindings: Vec<AclBinding>, operation| {
+            set(&bindings).authorize(ANONYMOUS, ResourceType::Topic, "t", operation)
         };
         let others: Vec<_> = others.chain([all_may_read]).collect();
-        assert_eq!(decide(others.clone(), Read), Decision::Allowed);
-        assert_eq!(decide(others.clone(), Write), Decision::NoRule);
+        assert_eq!(authorize(others.clone(), Read), Decision::Allowed);
+        assert_eq!(authorize(others.clone(), Write), Decision::NoRule);
         let with = |own: &[AclBinding]| others.iter().chain(own).cloned().collect();
-        assert_eq!(decide(with(&own[..1]), Write), Decision::Allowed);
-        assert_eq!(decide(with(&own), Write), Decision::Denied);
+        assert_eq!(authorize(with(&own[..1]), Write), Decision::Allowed);
+        assert_eq!(authorize(with(&own), Write), Decision::Denied);
     }
 
     #[test]
-    fn each_kind_of_pattern_is_found_and_a_denial_wins() {
+    fn all_pattern_types_match_and_deny_wins() {
         use Decision::{Allowed, Denied, NoAcl, NoRule};
         use Operation::{Delete, Describe, Read, Write};
         use PatternType::{Literal, Prefixed};
@@ -537,28 +537,28 @@ mod tests {
             ("hers", Read, NoRule),
         ];
         for (name, operation, expected) in cases {
-            let decision = acls.decide(ANONYMOUS, ResourceType::Topic, name, operation);
+            let decision = acls.authorize(ANONYMOUS, ResourceType::Topic, name, operation);
             assert_eq!(decision, expected, "{operation:?} {name}");
         }
-        assert_eq!(acls.decide(ANONYMOUS, ResourceType::Group, "orders", Read), NoAcl);
+        assert_eq!(acls.authorize(ANONYMOUS, ResourceType::Group, "orders", Read), NoAcl);
         let without_denials = set(&[allow(Literal, "orders", Read)]);
-        assert_eq!(without_denials.decide(ANONYMOUS, ResourceType::Topic, "x", Read), NoAcl);
+        assert_eq!(without_denials.authorize(ANONYMOUS, ResourceType::Topic, "x", Read), NoAcl);
     }
 
     #[test]
-    fn a_denied_read_does_not_forbid_to_describe() {
+    fn denied_read_does_not_deny_describe() {
         let acls = set(&[
             deny(PatternType::Literal, "t", Operation::Read),
             allow(PatternType::Literal, "t", Operation::Describe),
         ]);
-        let decide = |operation| acls.decide(ANONYMOUS, ResourceType::Topic, "t", operation);
-        assert_eq!(decide(Operation::Describe), Decision::Allowed);
-        assert_eq!(decide(Operation::Read), Decision::Denied);
+        let authorize = |operation| acls.authorize(ANONYMOUS, ResourceType::Topic, "t", operation);
+        assert_eq!(authorize(Operation::Describe), Decision::Allowed);
+        assert_eq!(authorize(Operation::Read), Decision::Denied);
     }
 
     /// Compares `prefixes_of` with a brute-force search.
     #[test]
-    fn prefixes_are_found_however_keys_lie() {
+    fn prefix_search_matches_brute_force() {
         let keys = ["", "a", "aa", "aab", "aac", "ab", "abc", "abcd", "abd", "b", "é", "éa", "zz"];
         let names: Map<String, &str> = keys.iter().map(|key| ((*key).to_owned(), *key)).collect();
         for name in ["", "a", "aabx", "abcde", "abc", "abd", "b", "c", "éab", "ê", "z", "zzz"] {
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn some_resource_is_enough_unless_denials_cover_it() {
+    fn allows_on_any_respects_deny_patterns() {
         use Operation::Write;
         use PatternType::{Literal, Prefixed};
         let any = |bindings: &[AclBinding]| set(bindings).allows_on_any(ANONYMOUS, ResourceType::Topic, Write);
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_tell_names_from_matches() {
+    fn filters_distinguish_exact_names_from_match() {
         let acls = set(&[
             allow(PatternType::Literal, "orders", Operation::Read),
             allow(PatternType::Literal, "*", Operation::Read),

@@ -22,19 +22,19 @@ pub enum EndpointType {
 
 /// The information that a voter or broker last reported about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Profile {
+pub struct NodeInfo {
     /// The range of levels that the node's build supports, by feature name.
     pub features: BTreeMap<String, RangeInclusive<i16>>,
     /// The node's controller endpoint for clients, if it has one.
     pub controller_endpoint: Option<Endpoint>,
     /// A counter stored on a broker's disk that increases while the broker runs. A disk with a lower value was restored
     /// from an older copy.
-    pub age: u64,
+    pub disk_generation: u64,
     /// The minimum ISR sizes in the node's static configuration, by setting name.
     pub static_min_isr: BTreeMap<String, i16>,
 }
 
-impl Profile {
+impl NodeInfo {
     /// Returns true if the node supports `feature` at `level`. An unknown feature is supported only at level 0
     /// (disabled).
     pub fn supports(&self, feature: &str, level: i16) -> bool {
@@ -93,7 +93,7 @@ pub struct Broker {
     /// The ids of the broker's data directories. Empty in single-node mode.
     pub directories: Vec<Uuid>,
     /// The fencing status, which changes while the broker runs.
-    pub standing: Standing,
+    pub status: BrokerStatus,
 }
 
 impl Broker {
@@ -105,33 +105,39 @@ impl Broker {
 
 /// The controller's view of a broker's liveness.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct BrokerStatus {
     /// The reason why the broker is fenced, or `None`. A fenced broker cannot be elected or join an ISR.
-    pub fence: Option<Fence>,
+    pub fence: Option<FenceReason>,
     /// Whether the broker proved alive after its ports refused connections, for example because of a firewall. Until it
     /// restarts, only lease expiry is taken as evidence of failure.
-    pub outlived_refusal: bool,
+    pub survived_connection_refused: bool,
 }
 
 /// Why a broker is fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fence {
+pub enum FenceReason {
     /// The broker has registered but has not reported that it is ready.
     Starting = 1,
     /// The broker's lease expired.
-    Silent = 2,
+    Unresponsive = 2,
     /// The broker's ports refuse connections.
-    Refused = 3,
+    ConnectionRefused = 3,
     /// A new process has taken over the broker's data directory.
     Restarted = 4,
     /// The broker is in controlled shutdown.
     Stopping = 5,
 }
 
-impl Fence {
+impl FenceReason {
     /// Parses the code stored in a metadata record.
-    pub(super) fn from_code(code: u8) -> Option<Fence> {
-        let all = [Fence::Starting, Fence::Silent, Fence::Refused, Fence::Restarted, Fence::Stopping];
+    pub(super) fn from_code(code: u8) -> Option<FenceReason> {
+        let all = [
+            FenceReason::Starting,
+            FenceReason::Unresponsive,
+            FenceReason::ConnectionRefused,
+            FenceReason::Restarted,
+            FenceReason::Stopping,
+        ];
         all.into_iter().find(|fence| *fence as u8 == code)
     }
 }

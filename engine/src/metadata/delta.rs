@@ -23,7 +23,7 @@ pub struct MetadataDelta {
 
 impl MetadataDelta {
     /// Merges a later delta into this one.
-    pub(crate) fn add(&mut self, later: &MetadataDelta) {
+    pub(crate) fn merge(&mut self, later: &MetadataDelta) {
         let MetadataDelta { topics, has_broker_configs, has_brokers, groups } = later;
         self.topics.extend(topics);
         self.has_broker_configs |= has_broker_configs;
@@ -32,7 +32,7 @@ impl MetadataDelta {
     }
 
     /// Adds everything that may differ between two images. Used when a snapshot replaces the records between them.
-    pub(crate) fn note_jump(&mut self, before: &MetadataImage, after: &MetadataImage) {
+    pub(crate) fn add_image_diff(&mut self, before: &MetadataImage, after: &MetadataImage) {
         for (one, other) in [(before, after), (after, before)] {
             self.topics
                 .extend(one.topics.iter().filter(|(id, topic)| other.topics.get(id) != Some(topic)).map(|(id, _)| *id));
@@ -45,7 +45,7 @@ impl MetadataDelta {
     }
 
     /// Adds the change of one record.
-    pub(crate) fn note(&mut self, record: &MetadataRecord) {
+    pub(crate) fn add_record(&mut self, record: &MetadataRecord) {
         match record {
             MetadataRecord::Topic { id, .. } | MetadataRecord::RemoveTopic { id } => {
                 self.topics.insert(*id);
@@ -55,7 +55,7 @@ impl MetadataDelta {
             }
             MetadataRecord::BrokerConfig { .. } => self.has_broker_configs = true,
             MetadataRecord::RegisterBroker(_)
-            | MetadataRecord::BrokerStanding { .. }
+            | MetadataRecord::BrokerStatus { .. }
             | MetadataRecord::UnregisterBroker { .. } => self.has_brokers = true,
             MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {
                 self.groups.insert(resource.clone());
@@ -63,7 +63,7 @@ impl MetadataDelta {
             // Shards derive no state from these records; they read the image on demand.
             MetadataRecord::Cluster { .. }
             | MetadataRecord::Voter { .. }
-            | MetadataRecord::Profile { .. }
+            | MetadataRecord::NodeInfo { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }

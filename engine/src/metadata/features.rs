@@ -3,7 +3,7 @@
 //! A feature is added to the table only when all its APIs are implemented, because clients choose their protocol by it.
 //! A new cluster starts at the table's initial levels, and UpdateFeatures changes them.
 
-use super::brokers::{Endpoint, Profile};
+use super::brokers::{Endpoint, NodeInfo};
 use super::image::MetadataImage;
 use super::min_isr::MIN_ISR_VERSION;
 
@@ -58,15 +58,15 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
 }
 
 /// Returns the node info that lists this build's supported features.
-pub(crate) fn own_profile(controller_endpoint: Option<Endpoint>) -> Profile {
+pub(crate) fn local_node_info(controller_endpoint: Option<Endpoint>) -> NodeInfo {
     let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max));
     let features = features.chain([(MIN_ISR_VERSION.to_owned(), 0..=1)]).collect();
-    Profile { features, controller_endpoint, ..Profile::default() }
+    NodeInfo { features, controller_endpoint, ..NodeInfo::default() }
 }
 
 /// Returns the name and level of a finalized feature that this build does not support, if any.
 pub(crate) fn unsupported(image: &MetadataImage) -> Option<(&str, i16)> {
-    let own = own_profile(None);
+    let own = local_node_info(None);
     image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !own.supports(name, *level))
 }
 
@@ -81,13 +81,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_of_a_newer_build_is_told() {
-        for (name, level, is_told) in
+    fn unsupported_levels_are_detected() {
+        for (name, level, is_unsupported) in
             [(SHARE_VERSION, 1, false), (SHARE_VERSION, 2, true), ("new", 0, false), ("new", 1, true)]
         {
             let mut image = MetadataImage::default();
             image.features.insert(name.to_owned(), level);
-            assert_eq!(unsupported(&image), is_told.then_some((name, level)));
+            assert_eq!(unsupported(&image), is_unsupported.then_some((name, level)));
         }
     }
 

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use super::acls::Acls;
-use super::brokers::{Broker, Profile, Voter};
+use super::brokers::{Broker, NodeInfo, Voter};
 use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::topic_configs;
@@ -25,7 +25,7 @@ use crate::protocol::Uuid;
 
 /// The number of recently deleted topic ids kept to recognize directories left by a crash. Larger than the number
 /// deleted at once.
-const DELETED_TOPICS: usize = 10_000;
+const MAX_DELETED_TOPIC_IDS: usize = 10_000;
 
 /// Estimated memory overhead of one setting in bytes, excluding its names and value. An average over settings with
 /// their own map and those that share one.
@@ -55,7 +55,7 @@ pub struct MetadataImage {
     /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
     /// The information last reported by each voter and broker, by node id.
-    pub profiles: Map<i32, Profile>,
+    pub node_infos: Map<i32, NodeInfo>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,
     /// Per-broker dynamic configs, by broker id.
@@ -93,7 +93,7 @@ impl Default for MetadataImage {
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
             voters: BTreeMap::new(),
-            profiles: Map::default(),
+            node_infos: Map::default(),
             cluster_configs: BTreeMap::new(),
             broker_configs: BTreeMap::new(),
             next_producer_id: 0,
@@ -135,7 +135,7 @@ impl MetadataImage {
 
     /// Returns true if the broker is fenced or not registered. Such a broker cannot be elected or join an ISR.
     pub fn is_fenced(&self, broker: i32) -> bool {
-        self.brokers.get(&broker).is_none_or(|broker| broker.standing.fence.is_some())
+        self.brokers.get(&broker).is_none_or(|broker| broker.status.fence.is_some())
     }
 
     /// Returns the incarnation id of the broker's registered process.
@@ -156,11 +156,11 @@ impl MetadataImage {
     }
 
     /// Returns an existing topic whose name collides with `name` in metrics, where '.' and '_' are equivalent.
-    pub(crate) fn twin(&self, name: &str) -> Option<&str> {
+    pub(crate) fn colliding_topic(&self, name: &str) -> Option<&str> {
         let (flat, _) = metric_name(name)?;
         let from = (flat, String::new());
-        let ((found, twin), ()) = self.metric_names.range(&from..).next()?;
-        (*found == from.0).then_some(twin)
+        let ((found, colliding_topic), ()) = self.metric_names.range(&from..).next()?;
+        (*found == from.0).then_some(colliding_topic)
     }
 }
 
@@ -246,10 +246,10 @@ impl MetadataImage {
             | MetadataRecord::Partition { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::Feature { .. }
-            | MetadataRecord::BrokerStanding { .. }
+            | MetadataRecord::BrokerStatus { .. }
             | MetadataRecord::UnregisterBroker { .. }
             | MetadataRecord::Voter { .. }
-            | MetadataRecord::Profile { .. }
+            | MetadataRecord::NodeInfo { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
     }
@@ -272,7 +272,7 @@ impl MetadataImage {
                 assert_eq!(self.names.size(), self.topics.size(), "the name index has one entry per topic");
                 let deleted = Arc::make_mut(&mut self.deleted);
                 deleted.push_back(*id);
-                deleted.drain(..deleted.len().saturating_sub(DELETED_TOPICS));
+                deleted.drain(..deleted.len().saturating_sub(MAX_DELETED_TOPIC_IDS));
             }
             MetadataRecord::TopicConfig { topic_id, name, value } => {
                 self.set_topic_config(*topic_id, name, value.as_deref())?;
@@ -284,19 +284,19 @@ impl MetadataImage {
             MetadataRecord::RegisterBroker(broker) => {
                 self.brokers.insert(broker.id, Arc::new(broker.clone()));
             }
-            MetadataRecord::BrokerStanding { id, standing } => {
-                Arc::make_mut(self.brokers.get_mut(id).ok_or(ApplyError::NoBroker(*id))?).standing = *standing;
+            MetadataRecord::BrokerStatus { id, status } => {
+                Arc::make_mut(self.brokers.get_mut(id).ok_or(ApplyError::NoBroker(*id))?).status = *status;
             }
             MetadataRecord::UnregisterBroker { id } => {
                 self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?;
-                self.forget_if_gone(*id);
+                self.prune_node_info(*id);
             }
             MetadataRecord::Voter { id, voter: Some(voter) } => drop(self.voters.insert(*id, voter.clone())),
             MetadataRecord::Voter { id, voter: None } => {
                 self.voters.remove(id);
-                self.forget_if_gone(*id);
+                self.prune_node_info(*id);
             }
-            MetadataRecord::Profile { id, profile } => self.profiles.insert_mut(*id, profile.clone()),
+            MetadataRecord::NodeInfo { id, node_info } => self.node_infos.insert_mut(*id, node_info.clone()),
             MetadataRecord::Acl { binding, removed: false } => self.acls.insert(binding),
             MetadataRecord::Acl { binding, removed: true } => self.acls.remove(binding),
             MetadataRecord::ClientQuota { entity, key, value } => {
@@ -322,15 +322,15 @@ impl MetadataImage {
 
     /// Drops the node info of a node that is neither a voter nor a broker, so that it no longer blocks feature
     /// upgrades.
-    fn forget_if_gone(&mut self, id: i32) {
+    fn prune_node_info(&mut self, id: i32) {
         if !self.voters.contains_key(&id) && !self.brokers.contains_key(&id) {
-            self.profiles.remove_mut(&id);
+            self.node_infos.remove_mut(&id);
         }
     }
 
     /// Returns true if [`MetadataImage::deleted`] is below its size limit, and so lists every topic ever deleted.
     pub(crate) fn knows_all_deletions(&self) -> bool {
-        self.deleted.len() < DELETED_TOPICS
+        self.deleted.len() < MAX_DELETED_TOPIC_IDS
     }
 
     /// Returns records that rebuild this image from an empty one.
@@ -346,7 +346,7 @@ impl MetadataImage {
             metric_names: _,
             brokers,
             voters,
-            profiles,
+            node_infos,
             cluster_configs,
             broker_configs,
             next_producer_id,
@@ -365,8 +365,9 @@ impl MetadataImage {
         }
         records.extend(brokers.values().map(|broker| MetadataRecord::RegisterBroker(Broker::clone(broker))));
         records.extend(voters.iter().map(|(id, voter)| MetadataRecord::Voter { id: *id, voter: Some(voter.clone()) }));
-        records
-            .extend(profiles.iter().map(|(id, profile)| MetadataRecord::Profile { id: *id, profile: profile.clone() }));
+        records.extend(
+            node_infos.iter().map(|(id, node_info)| MetadataRecord::NodeInfo { id: *id, node_info: node_info.clone() }),
+        );
         for (broker, values) in broker_configs {
             records.extend(broker_records(Some(*broker), values));
         }
@@ -429,7 +430,7 @@ impl MetadataImage {
         name: &str,
         value: Option<&str>,
     ) -> Result<(), ApplyError> {
-        let value = valid(name, value, |value| resource_configs::check_one(kind, name, value))?;
+        let value = validated(name, value, |value| resource_configs::check_one(kind, name, value))?;
         let key = (kind, resource.to_owned());
         let mut configs = self.resource_configs.get(&key).cloned().unwrap_or_default();
         set(&mut configs, name, value);
@@ -473,7 +474,7 @@ impl MetadataImage {
     fn set_topic_config(&mut self, id: Uuid, name: &str, value: Option<&str>) -> Result<(), ApplyError> {
         // Validate the config on its own, because interdependent configs arrive in separate records.
         let setting = |value: &str| BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        let value = valid(name, value, |value| topic_configs::check_each(&setting(value)))?;
+        let value = validated(name, value, |value| topic_configs::check_each(&setting(value)))?;
         let topic = Arc::make_mut(self.topics.get_mut(&id).ok_or(ApplyError::NoTopic(id))?);
         set(&mut topic.configs, name, value);
         Ok(())
@@ -481,7 +482,7 @@ impl MetadataImage {
 
     fn set_broker_config(&mut self, broker: Option<i32>, name: &str, value: Option<&str>) -> Result<(), ApplyError> {
         let setting = |value: &str| BTreeMap::from([(name.to_owned(), value.to_owned())]);
-        let value = valid(name, value, |value| broker_configs::check_dynamic(&setting(value)))?;
+        let value = validated(name, value, |value| broker_configs::check_dynamic(&setting(value)))?;
         match broker {
             None => set(&mut self.cluster_configs, name, value),
             Some(id) => {
@@ -536,19 +537,19 @@ fn broker_records(broker: Option<i32>, values: &BTreeMap<String, String>) -> imp
 
 /// Validates a config value from the log. An invalid value, such as one from another version, is treated as unset. For
 /// retention and cleanup configs it is an error instead, because the default could delete data.
-fn valid<'v>(
+fn validated<'v>(
     name: &str,
     value: Option<&'v str>,
     check: impl FnOnce(&str) -> Result<(), String>,
 ) -> Result<Option<&'v str>, ApplyError> {
     match value.map_or(Ok(()), check) {
         Ok(()) => Ok(value),
-        Err(why) if name.contains("retention") || name.contains("cleanup.policy") => {
-            Err(ApplyError::InvalidConfig(why))
+        Err(reason) if name.contains("retention") || name.contains("cleanup.policy") => {
+            Err(ApplyError::InvalidConfig(reason))
         }
-        Err(why) => {
+        Err(reason) => {
             tracing::warn!(
-                "ignoring invalid config {name}='{}' in the metadata log: {why}",
+                "ignoring invalid config {name}='{}' in the metadata log: {reason}",
                 value.unwrap_or_default()
             );
             Ok(None)
@@ -568,7 +569,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_another_version_set_counts_as_not_set_unless_it_keeps_records() {
+    fn invalid_configs_are_ignored_unless_they_affect_retention() {
         let mut image = MetadataImage::default();
         let id = Uuid([1; 16]);
         image.apply(&MetadataRecord::Topic { id, name: "t".to_owned() }).expect("the topic record applies");

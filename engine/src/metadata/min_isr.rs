@@ -2,9 +2,9 @@
 //!
 //! The controller keeps a replica in the ELR only because the leader commits nothing while the ISR is below the minimum.
 //! If the two used different minimums, a replica without all committed records could be elected. The minimum therefore
-//! depends only on the metadata image, and each node publishes its static values in its [`Profile`].
+//! depends only on the metadata image, and each node publishes its static values in its [`NodeInfo`].
 //!
-//! [`Profile`]: super::brokers::Profile
+//! [`NodeInfo`]: super::brokers::NodeInfo
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,7 @@ impl MetadataImage {
         let of_node = |id: &i32| {
             let dynamic = self.broker_configs.get(id).and_then(|configs| number(configs, name));
             dynamic.map(|value| (value, ConfigSource::DynamicBroker)).or(cluster).or_else(|| {
-                let value = *self.profiles.get(id)?.static_min_isr.get(name)?;
+                let value = *self.node_infos.get(id)?.static_min_isr.get(name)?;
                 Some((usize::try_from(value).ok()?, ConfigSource::StaticBroker))
             })
         };

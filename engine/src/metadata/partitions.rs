@@ -45,11 +45,18 @@ impl PartitionState {
     /// # Panics
     /// If `isr` is empty.
     pub fn new(replicas: Vec<i32>, isr: Vec<i32>) -> PartitionState {
-        PartitionState { leader: isr[0], leader_epoch: 0, partition_epoch: 0, replicas, isr, ..PartitionState::NOBODYS }
+        PartitionState {
+            leader: isr[0],
+            leader_epoch: 0,
+            partition_epoch: 0,
+            replicas,
+            isr,
+            ..PartitionState::UNASSIGNED
+        }
     }
 
     /// A state without leader, epochs or replicas. Supplies the defaults of unset fields.
-    pub(super) const NOBODYS: PartitionState = PartitionState {
+    pub(super) const UNASSIGNED: PartitionState = PartitionState {
         leader: NO_LEADER,
         leader_epoch: NO_EPOCH,
         partition_epoch: NO_EPOCH,
@@ -63,7 +70,7 @@ impl PartitionState {
     };
 
     /// Returns the replicas that can be elected without data loss: the ISR members, then the ELR members.
-    pub fn seats(&self) -> impl Iterator<Item = i32> {
+    pub fn electable(&self) -> impl Iterator<Item = i32> {
         self.isr.iter().chain(&self.elr).copied()
     }
 
@@ -84,7 +91,7 @@ impl PartitionState {
 
 /// The amount that force-standalone adds to all epochs. It exceeds any increase that the lost voters could have made
 /// unseen.
-pub(crate) const EPOCH_LEAP: i32 = 1 << 20;
+pub(crate) const UNSAFE_RECOVERY_EPOCH_BUMP: i32 = 1 << 20;
 
 /// A leader's request for a new ISR (AlterPartition; replication R9: accepted only with current epochs). Requesting the
 /// current ISR cancels all earlier requests.

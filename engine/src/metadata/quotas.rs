@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::{Map, replace};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 
 /// The quota key for bytes produced per second.
 pub const PRODUCER_BYTE_RATE: &str = "producer_byte_rate";
@@ -73,16 +73,16 @@ pub enum NameFilter {
 ///
 /// # Errors
 /// Returns the error for the client if the filter is invalid.
-pub fn filter(components: &[(&str, i8, Option<&str>)]) -> Result<BTreeMap<EntityType, NameFilter>, Refusal> {
-    let invalid = |why: String| Err(Refusal::new(ErrorCode::InvalidRequest, why));
+pub fn filter(components: &[(&str, i8, Option<&str>)]) -> Result<BTreeMap<EntityType, NameFilter>, ApiError> {
+    let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     let mut filter = BTreeMap::new();
     for (name, match_type, wanted) in components {
         if name.is_empty() {
             return invalid("Invalid empty entity type.".to_owned());
         }
         let Some(kind) = EntityType::from_name(name) else {
-            let why = format!("Custom entity type '{name}' not supported");
-            return Err(Refusal::new(ErrorCode::UnsupportedVersion, why));
+            let reason = format!("Custom entity type '{name}' not supported");
+            return Err(ApiError::new(ErrorCode::UnsupportedVersion, reason));
         };
         let wanted = match (match_type, wanted) {
             (0, Some(wanted)) => NameFilter::Exact((*wanted).to_owned()),
@@ -102,9 +102,9 @@ pub fn filter(components: &[(&str, i8, Option<&str>)]) -> Result<BTreeMap<Entity
         }
     }
     if filter.contains_key(&EntityType::Ip) && filter.len() > 1 {
-        let why = "Invalid entity filter component combination, IP filter component should not be used with user or \
+        let reason = "Invalid entity filter component combination, IP filter component should not be used with user or \
                    clientId filter component.";
-        return invalid(why.to_owned());
+        return invalid(reason.to_owned());
     }
     Ok(filter)
 }
@@ -122,9 +122,9 @@ pub fn matches(filter: &BTreeMap<EntityType, NameFilter>, strict: bool, entity: 
 
 /// The quota that applies to a client: its limit, and how usage is grouped.
 #[derive(Debug, Clone, PartialEq)]
-pub struct InForce {
+pub struct EffectiveQuota {
     /// The limit, in the unit of the quota key.
-    pub bound: f64,
+    pub limit: f64,
     /// Whether usage is tracked separately for each user.
     pub per_user: bool,
     /// Whether usage is tracked separately for each client id.
@@ -133,7 +133,7 @@ pub struct InForce {
 
 /// Returns the quota `key` for a user and client id, with the precedence of Kafka's `ClientQuotaManager`. A named user
 /// beats the default user, which beats no user; ties are broken the same way by client id.
-pub fn in_force(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Option<InForce> {
+pub fn effective_quota(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Option<EffectiveQuota> {
     if quotas.is_empty() {
         return None;
     }
@@ -145,7 +145,7 @@ pub fn in_force(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Opti
         quotas.get(&entity)?.get(key).copied()
     };
     let (user, client_id) = (Some(user), Some(client_id));
-    let places = [
+    let candidates = [
         (Some(user), Some(client_id)),
         (Some(user), Some(None)),
         (Some(user), None),
@@ -155,9 +155,9 @@ pub fn in_force(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Opti
         (None, Some(client_id)),
         (None, Some(None)),
     ];
-    places.into_iter().find_map(|(user, client_id)| {
-        let bound = value(user, client_id)?;
-        Some(InForce { bound, per_user: user.is_some(), per_client: client_id.is_some() })
+    candidates.into_iter().find_map(|(user, client_id)| {
+        let limit = value(user, client_id)?;
+        Some(EffectiveQuota { limit, per_user: user.is_some(), per_client: client_id.is_some() })
     })
 }
 
@@ -165,10 +165,10 @@ pub fn in_force(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Opti
 pub fn connection_rate(quotas: &Quotas, ip: IpAddr) -> Option<f64> {
     // IP entities sort last, starting with the default one.
     let default = Entity::from([(EntityType::Ip, None)]);
-    let bound = |values: &BTreeMap<String, f64>| values.get(CONNECTION_CREATION_RATE).copied();
+    let limit = |values: &BTreeMap<String, f64>| values.get(CONNECTION_CREATION_RATE).copied();
     let is_named = |entity: &Entity| entity[&EntityType::Ip].as_deref().and_then(address) == Some(ip.to_canonical());
     let named = quotas.range(&default..).find(|(entity, _)| is_named(entity));
-    named.and_then(|(_, values)| bound(values)).or_else(|| quotas.get(&default).and_then(bound))
+    named.and_then(|(_, values)| limit(values)).or_else(|| quotas.get(&default).and_then(limit))
 }
 
 /// Parses an IP address into canonical form, so that IPv6 notations and IPv4-mapped addresses compare equal.
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_entity_wins() {
+    fn most_specific_entity_wins() {
         let order = [
             entity(Some(Some("u")), Some(Some("c"))),
             entity(Some(Some("u")), Some(None)),
@@ -209,23 +209,23 @@ mod tests {
             entity(None, Some(None)),
         ];
         let mut quotas = Quotas::default();
-        for (bound, entity) in order.iter().enumerate() {
-            set(&mut quotas, entity, PRODUCER_BYTE_RATE, Some(bound as f64));
+        for (limit, entity) in order.iter().enumerate() {
+            set(&mut quotas, entity, PRODUCER_BYTE_RATE, Some(limit as f64));
         }
         set(&mut quotas, &order[0], CONSUMER_BYTE_RATE, Some(99.0));
-        for (bound, entity) in order.iter().enumerate() {
-            let found = in_force(&quotas, "u", "c", PRODUCER_BYTE_RATE).expect("a quota applies");
-            assert_eq!(found.bound, bound as f64);
+        for (limit, entity) in order.iter().enumerate() {
+            let found = effective_quota(&quotas, "u", "c", PRODUCER_BYTE_RATE).expect("a quota applies");
+            assert_eq!(found.limit, limit as f64);
             assert_eq!(found.per_user, entity.contains_key(&EntityType::User));
             assert_eq!(found.per_client, entity.contains_key(&EntityType::ClientId));
             set(&mut quotas, entity, PRODUCER_BYTE_RATE, None);
         }
-        assert_eq!(in_force(&quotas, "u", "c", PRODUCER_BYTE_RATE), None);
+        assert_eq!(effective_quota(&quotas, "u", "c", PRODUCER_BYTE_RATE), None);
         assert_eq!(quotas.size(), 1);
     }
 
     #[test]
-    fn an_address_is_meant_by_each_of_its_texts() {
+    fn ip_quota_matches_any_address_notation() {
         let at = |text: &str| text.parse().expect("the IP address parses");
         for (name, client) in [
             ("0:0:0:0:0:0:0:1", "::1"),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_strict_when_asked() {
+    fn strict_filter_excludes_extra_components() {
         let both = entity(Some(Some("u")), Some(None));
         let users = filter(&[("user", 2, None)]).expect("the filter is valid");
         assert!(matches(&users, false, &both));

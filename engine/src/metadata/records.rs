@@ -13,8 +13,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
 use super::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
-use super::brokers::{Broker, Endpoint, Fence, Profile, Standing, Voter};
-use super::configs::broker_configs::may_be_shown;
+use super::brokers::{Broker, BrokerStatus, Endpoint, FenceReason, NodeInfo, Voter};
+use super::configs::broker_configs::is_safe_to_display;
 use super::configs::resource_configs::ResourceKind;
 use super::min_isr;
 use super::partitions::PartitionState;
@@ -119,11 +119,11 @@ pub enum MetadataRecord {
     /// Registers a new incarnation of a broker.
     RegisterBroker(Broker),
     /// Fences or unfences a broker. The resulting partition changes have their own records.
-    BrokerStanding {
+    BrokerStatus {
         /// The broker id.
         id: i32,
         /// The broker's new status.
-        standing: Standing,
+        status: BrokerStatus,
     },
     /// Permanently removes a broker, which is no longer in any ISR or ELR.
     UnregisterBroker {
@@ -138,11 +138,11 @@ pub enum MetadataRecord {
         voter: Option<Voter>,
     },
     /// Updates the information that a voter or broker reports about itself.
-    Profile {
+    NodeInfo {
         /// The node id.
         id: i32,
         /// The node's supported features, controller endpoint and disk generation.
-        profile: Profile,
+        node_info: NodeInfo,
     },
     /// Sets or removes a config of a group or a client metrics subscription.
     ResourceConfig {
@@ -217,10 +217,10 @@ kinds! {
     ScramCredential = 18,
     Feature = 19,
     ResourceConfig = 20,
-    BrokerStanding = 21,
+    BrokerStatus = 21,
     UnregisterBroker = 22,
     Voter = 23,
-    Profile = 24,
+    NodeInfo = 24,
     ScramSecret = 25,
     DelegationToken = 26,
 }
@@ -235,9 +235,9 @@ const HEADER_BYTES: usize = 7;
 
 impl MetadataRecord {
     /// Formats the record for display, hiding config values that are or may be secret.
-    pub fn shown(&self) -> String {
+    pub fn to_redacted_string(&self) -> String {
         match self {
-            MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if !may_be_shown(name) => {
+            MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if !is_safe_to_display(name) => {
                 let value = Some("[hidden]".to_owned());
                 format!("{:?}", MetadataRecord::BrokerConfig { broker: *broker, name: name.clone(), value })
             }
@@ -267,8 +267,8 @@ impl MetadataRecord {
                     || *unclean_epoch >= 0
                     || *last_known_leader >= 0
             }
-            MetadataRecord::RegisterBroker(Broker { epoch, directories, standing, .. }) => {
-                *epoch != 0 || !directories.is_empty() || *standing != Standing::default()
+            MetadataRecord::RegisterBroker(Broker { epoch, directories, status, .. }) => {
+                *epoch != 0 || !directories.is_empty() || *status != BrokerStatus::default()
             }
             _ => false,
         };
@@ -285,10 +285,10 @@ impl MetadataRecord {
             MetadataRecord::BrokerConfig { .. } => Kind::BrokerConfig,
             MetadataRecord::ProducerIds { .. } => Kind::ProducerIds,
             MetadataRecord::RegisterBroker(_) => Kind::RegisterBroker,
-            MetadataRecord::BrokerStanding { .. } => Kind::BrokerStanding,
+            MetadataRecord::BrokerStatus { .. } => Kind::BrokerStatus,
             MetadataRecord::UnregisterBroker { .. } => Kind::UnregisterBroker,
             MetadataRecord::Voter { .. } => Kind::Voter,
-            MetadataRecord::Profile { .. } => Kind::Profile,
+            MetadataRecord::NodeInfo { .. } => Kind::NodeInfo,
             MetadataRecord::Acl { .. } => Kind::Acl,
             MetadataRecord::ClientQuota { .. } => Kind::ClientQuota,
             MetadataRecord::ScramCredential { .. } => Kind::ScramCredential,
@@ -334,9 +334,9 @@ impl MetadataRecord {
                 put_value(out, rack.as_deref());
                 put_endpoints(out, endpoints);
             }
-            MetadataRecord::BrokerStanding { id, standing } => {
+            MetadataRecord::BrokerStatus { id, status } => {
                 out.put_i32(*id);
-                put_standing(out, *standing);
+                put_status(out, *status);
             }
             MetadataRecord::UnregisterBroker { id } => out.put_i32(*id),
             MetadataRecord::Voter { id, voter } => {
@@ -344,13 +344,13 @@ impl MetadataRecord {
                 put_value(out, voter.as_ref().map(|voter| voter.address.as_str()));
                 voter.iter().for_each(|voter| out.put_slice(&voter.directory_id.0));
             }
-            MetadataRecord::Profile { id, profile } => {
+            MetadataRecord::NodeInfo { id, node_info } => {
                 out.put_i32(*id);
-                out.put_u64(profile.age);
-                put_endpoints(out, profile.controller_endpoint.as_slice());
+                out.put_u64(node_info.disk_generation);
+                put_endpoints(out, node_info.controller_endpoint.as_slice());
                 // Static minimums are stored in the feature list, where older builds keep and ignore unknown names.
-                let mut entries = profile.features.clone();
-                entries.extend(profile.static_min_isr.iter().map(|(name, value)| (name.clone(), *value..=*value)));
+                let mut entries = node_info.features.clone();
+                entries.extend(node_info.static_min_isr.iter().map(|(name, value)| (name.clone(), *value..=*value)));
                 out.put_u32(u32::try_from(entries.len()).expect("the feature count fits in a u32"));
                 for (name, levels) in &entries {
                     put_text(out, name);
@@ -408,7 +408,7 @@ impl MetadataRecord {
                 out.put_i64(broker.epoch);
                 out.put_u32(u32::try_from(broker.directories.len()).expect("the directory count fits in a u32"));
                 broker.directories.iter().for_each(|id| out.put_slice(&id.0));
-                put_standing(out, broker.standing);
+                put_status(out, broker.status);
             }
             _ => unreachable!("only Partition and RegisterBroker records have a version 1"),
         }
@@ -424,7 +424,7 @@ impl MetadataRecord {
             MetadataRecord::RegisterBroker(broker) => {
                 broker.epoch = body.try_get_i64().ok()?;
                 broker.directories = (0..body.try_get_u32().ok()?).map(|_| get_uuid(body)).collect::<Option<_>>()?;
-                broker.standing = get_standing(body)?;
+                broker.status = get_status(body)?;
             }
             _ => unreachable!("only Partition and RegisterBroker records have a version 1"),
         }
@@ -481,10 +481,10 @@ fn decode_body(kind: Kind, body: &mut Bytes) -> Option<MetadataRecord> {
         Kind::Feature => decode_feature,
         Kind::ResourceConfig => decode_resource_config,
         Kind::RegisterBroker => decode_register_broker,
-        Kind::BrokerStanding => decode_broker_standing,
+        Kind::BrokerStatus => decode_broker_status,
         Kind::UnregisterBroker => decode_unregister_broker,
         Kind::Voter => decode_voter,
-        Kind::Profile => decode_profile,
+        Kind::NodeInfo => decode_node_info,
     };
     decode(body)
 }
@@ -507,7 +507,7 @@ fn decode_partition(body: &mut Bytes) -> Option<MetadataRecord> {
             partition_epoch: body.try_get_i32().ok()?,
             replicas: get_ids(body)?,
             isr: get_ids(body)?,
-            ..PartitionState::NOBODYS
+            ..PartitionState::UNASSIGNED
         },
     })
 }
@@ -588,8 +588,8 @@ fn decode_register_broker(body: &mut Bytes) -> Option<MetadataRecord> {
     Some(MetadataRecord::RegisterBroker(Broker { id, incarnation, endpoints, rack, shards, ..Broker::default() }))
 }
 
-fn decode_broker_standing(body: &mut Bytes) -> Option<MetadataRecord> {
-    Some(MetadataRecord::BrokerStanding { id: body.try_get_i32().ok()?, standing: get_standing(body)? })
+fn decode_broker_status(body: &mut Bytes) -> Option<MetadataRecord> {
+    Some(MetadataRecord::BrokerStatus { id: body.try_get_i32().ok()?, status: get_status(body)? })
 }
 
 fn decode_unregister_broker(body: &mut Bytes) -> Option<MetadataRecord> {
@@ -605,14 +605,17 @@ fn decode_voter(body: &mut Bytes) -> Option<MetadataRecord> {
     Some(MetadataRecord::Voter { id, voter })
 }
 
-fn decode_profile(body: &mut Bytes) -> Option<MetadataRecord> {
-    let (id, age, controller_endpoint) =
+fn decode_node_info(body: &mut Bytes) -> Option<MetadataRecord> {
+    let (id, disk_generation, controller_endpoint) =
         (body.try_get_i32().ok()?, body.try_get_u64().ok()?, get_endpoints(body)?.pop());
     let feature = |body: &mut Bytes| Some((get_text(body)?, body.try_get_i16().ok()?..=body.try_get_i16().ok()?));
     let mut features = (0..body.try_get_u32().ok()?).map(|_| feature(body)).collect::<Option<BTreeMap<_, _>>>()?;
     let settings = min_isr::setting_names().filter_map(|name| features.remove_entry(name));
     let static_min_isr = settings.map(|(name, value)| (name, *value.start())).collect();
-    Some(MetadataRecord::Profile { id, profile: Profile { features, controller_endpoint, age, static_min_isr } })
+    Some(MetadataRecord::NodeInfo {
+        id,
+        node_info: NodeInfo { features, controller_endpoint, disk_generation, static_min_isr },
+    })
 }
 
 fn put_credential(out: &mut BytesMut, credential: &ScramCredential) {
@@ -666,17 +669,17 @@ fn get_endpoints(body: &mut Bytes) -> Option<Vec<Endpoint>> {
     (0..body.try_get_u32().ok()?).map(|_| endpoint(body)).collect()
 }
 
-fn put_standing(out: &mut BytesMut, standing: Standing) {
-    out.put_u8(standing.fence.map_or(0, |fence| fence as u8));
-    out.put_u8(standing.outlived_refusal.into());
+fn put_status(out: &mut BytesMut, status: BrokerStatus) {
+    out.put_u8(status.fence.map_or(0, |fence| fence as u8));
+    out.put_u8(status.survived_connection_refused.into());
 }
 
-fn get_standing(body: &mut Bytes) -> Option<Standing> {
+fn get_status(body: &mut Bytes) -> Option<BrokerStatus> {
     let fence = match body.try_get_u8().ok()? {
         0 => None,
-        code => Some(Fence::from_code(code)?),
+        code => Some(FenceReason::from_code(code)?),
     };
-    Some(Standing { fence, outlived_refusal: body.try_get_u8().ok()? != 0 })
+    Some(BrokerStatus { fence, survived_connection_refused: body.try_get_u8().ok()? != 0 })
 }
 
 fn put_text(out: &mut BytesMut, text: &str) {
@@ -789,7 +792,7 @@ mod tests {
         let (elr, adding, removing) = (vec![1], vec![6], vec![7]);
         let of_cluster =
             PartitionState { elr, adding, removing, unclean_epoch: 2, last_known_leader: 1, ..state.clone() };
-        let standing = Standing { fence: Some(Fence::Refused), outlived_refusal: true };
+        let status = BrokerStatus { fence: Some(FenceReason::ConnectionRefused), survived_connection_refused: true };
         let broker_config =
             |broker| MetadataRecord::BrokerConfig { broker, name: "message.max.bytes".to_owned(), value: None };
         vec![
@@ -809,14 +812,14 @@ mod tests {
                 ..Broker::default()
             }),
             MetadataRecord::Partition { topic_id: id, partition: 2, state: of_cluster },
-            MetadataRecord::RegisterBroker(Broker { epoch: 8, directories: vec![id], standing, ..Broker::default() }),
-            MetadataRecord::BrokerStanding { id: 3, standing },
+            MetadataRecord::RegisterBroker(Broker { epoch: 8, directories: vec![id], status, ..Broker::default() }),
+            MetadataRecord::BrokerStatus { id: 3, status },
             MetadataRecord::UnregisterBroker { id: 3 },
             MetadataRecord::Voter { id: 3, voter: Some(Voter { directory_id: id, address: "[::1]:9093".to_owned() }) },
             MetadataRecord::Voter { id: 3, voter: None },
-            MetadataRecord::Profile {
+            MetadataRecord::NodeInfo {
                 id: 3,
-                profile: crate::metadata::features::own_profile(Some(Endpoint {
+                node_info: crate::metadata::features::local_node_info(Some(Endpoint {
                     listener: "CONTROLLER".to_owned(),
                     host: "c".to_owned(),
                     port: 9094,
@@ -830,7 +833,7 @@ mod tests {
             credential(Some(ScramCredential::new(ScramMechanism::Sha512, b"salt", b"salted", 4096))),
             MetadataRecord::ScramSecret(Secret(vec![5; 32])),
             MetadataRecord::DelegationToken { id: "a".to_owned(), token: None },
-            MetadataRecord::DelegationToken { id: "a".to_owned(), token: Some(DelegationToken::ending_at(7).into()) },
+            MetadataRecord::DelegationToken { id: "a".to_owned(), token: Some(DelegationToken::expiring_at(7).into()) },
             MetadataRecord::Feature { name: "share.version".to_owned(), level: 1 },
             MetadataRecord::ResourceConfig {
                 kind: ResourceKind::Group,
@@ -867,7 +870,7 @@ mod tests {
     }
 
     #[test]
-    fn records_come_back_as_they_went() {
+    fn records_round_trip() {
         let records = one_of_each();
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
         assert!(kinds.iter().eq(Kind::ALL), "the samples cover every record kind");
@@ -875,14 +878,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_broker_writes_that_is_alone_has_version_0() {
+    fn single_node_records_use_version_0() {
         let versions = one_of_each().into_iter().filter(|record| record.kind().newest_version() > 0);
         let versions: Vec<u8> = versions.map(|record| encode_all(&[record])[2]).collect();
         assert_eq!(versions, [0, 0, 1, 1]);
     }
 
     #[test]
-    fn cut_off_bytes_are_never_records() {
+    fn truncated_records_are_rejected() {
         for record in one_of_each() {
             let bytes = encode_all(std::slice::from_ref(&record));
             for end in 1..bytes.len() {
@@ -892,7 +895,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_newer_build_wrote_is_named() {
+    fn unknown_kind_and_version_are_reported() {
         let mut bytes = BytesMut::from(&encode_all(&[MetadataRecord::ProducerIds { next: 1 }])[..]);
         bytes[2] = 9;
         let error = MetadataRecord::decode_all(bytes.clone().freeze()).expect_err("an unknown version is rejected");

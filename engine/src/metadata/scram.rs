@@ -110,9 +110,12 @@ mod tests {
 
     /// Checks the key derivation against the example in RFC 7677.
     #[test]
-    fn keys_are_those_of_the_rfc() {
+    fn keys_match_rfc_7677() {
         let hex = |text: &str| -> Vec<u8> {
-            (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("the test vector is hexadecimal")).collect()
+            (0..text.len())
+                .step_by(2)
+                .map(|at| u8::from_str_radix(&text[at..at + 2], 16).expect("the test vector is hexadecimal"))
+                .collect()
         };
         // PBKDF2-HMAC-SHA-256("pencil", W22ZaJ0SNY7soEsUEjb6gQ==, 4096).
         let salted = hex("c4a49510323ab4f952cac1fa99441939e78ea74d6be81ddf7096e87513dc615d");

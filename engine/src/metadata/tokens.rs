@@ -38,12 +38,12 @@ impl DelegationToken {
     }
 
     /// Returns true if `principal` may renew or expire the token.
-    pub fn is_of(&self, principal: &str) -> bool {
+    pub fn is_managed_by(&self, principal: &str) -> bool {
         self.principals().any(|own| own == principal)
     }
 
     #[cfg(test)]
-    pub(crate) fn ending_at(expiry_ms: i64) -> DelegationToken {
+    pub(crate) fn expiring_at(expiry_ms: i64) -> DelegationToken {
         DelegationToken {
             owner: "User:owner".to_owned(),
             requester: "User:requester".to_owned(),

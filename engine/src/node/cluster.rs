@@ -11,46 +11,46 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::age::Age;
-use super::core::{Core, Message, Presence};
+use super::core::{BrokerState, Core, Message};
 use super::data_dir::{claim, find_metadata};
+use super::disk_generation::DiskGeneration;
 use super::{NodeConfig, StartError};
-use crate::controller::brokers::Doubts;
-use crate::controller::profiles::Introduction;
-use crate::controller::sessions::Timing;
+use crate::controller::brokers::SuspectLogs;
+use crate::controller::node_info::NodeAnnouncement;
+use crate::controller::sessions::SessionTiming;
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::{Class, File, Io, Pace};
-use crate::limits::most_strangers;
+use crate::io::{Class, File, Io, YieldBudget};
+use crate::limits::max_unauthenticated_peers;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::PartitionId;
-use crate::log::recovery::log_checkpoint::LogRecord;
-use crate::log::recovery::{Piece, Recovered, RecoveredLog};
-use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Profile};
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
+use crate::log::recovery::{Recovered, RecoveredLog, ReplayStep};
+use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, NodeInfo};
 use crate::metadata::configs::broker_configs::ConfigSource;
-use crate::metadata::features::own_profile;
+use crate::metadata::features::local_node_info;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 use crate::metadata::{MetadataImage, min_isr};
 use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::member::{Member, MemberConfig, News};
+use crate::quorum::member::{Member, MemberConfig, MemberEvent};
 use crate::quorum::storage::metadata_log::MetadataLog;
 use crate::shard::Shard;
 
 /// Maximum time that a controlled shutdown waits for partition leadership to move to other brokers.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(5);
+const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of at-risk partitions listed in the shutdown warning.
-const NAMED_PARTITIONS: usize = 10;
+const MAX_LISTED_PARTITIONS: usize = 10;
 
 /// Interval between checks that the metadata has this node's current node info.
-const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(1);
+const NODE_INFO_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a starting broker checks whether its static minimum ISR sizes have reached the metadata.
 const MIN_ISR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between increments of the disk generation.
-const AGE_STEP: Duration = Duration::from_mins(1);
+const DISK_GENERATION_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Interval between updates of the cluster metrics. Scanning `PARTITIONS_PER_COST` partitions costs one [`YieldBudget`]
 /// unit.
-const FIGURES_INTERVAL: Duration = Duration::from_millis(500);
+const STATS_INTERVAL: Duration = Duration::from_millis(500);
 const PARTITIONS_PER_COST: usize = 16;
 
 /// A node's cluster membership and network settings.
@@ -70,16 +70,16 @@ pub struct ClusterConfig {
 }
 
 impl NodeConfig {
-    fn of_member(&self, cluster: &ClusterConfig, data_dir: &Path) -> MemberConfig {
+    fn member_config(&self, cluster: &ClusterConfig, data_dir: &Path) -> MemberConfig {
         MemberConfig {
             directory: data_dir.join(METADATA_DIRECTORY),
             controllers: cluster.controllers.clone(),
             listen: cluster.listen,
             trust: cluster.trust.clone(),
             settings: self.settings.clone(),
-            timing: Timing::of(&self.settings),
-            bounds: self.bounds(),
-            most_strangers: most_strangers(self.descriptors.unwrap_or(usize::MAX)),
+            timing: SessionTiming::from_settings(&self.settings),
+            limits: self.limits(),
+            max_unauthenticated: max_unauthenticated_peers(self.descriptors.unwrap_or(usize::MAX)),
             snapshot_after_bytes: self.snapshot_after_bytes,
         }
     }
@@ -91,7 +91,7 @@ impl NodeConfig {
 /// If the node is running, or the directories contain no metadata log.
 pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
     let directory = find_metadata(io, data_dirs).await?.join(METADATA_DIRECTORY);
-    if !MetadataLog::is_in(io, &directory).await.unwrap_or(false) {
+    if !MetadataLog::exists_in(io, &directory).await.unwrap_or(false) {
         return Err(StartError(format!("no metadata log found in {}", directory.display())));
     }
     let mut locks = Vec::new();
@@ -103,34 +103,36 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
 
 /// Lists the logs that may have lost data according to recovery (replication R14: a log with an unproven end loses
 /// eligibility; R21: a corrupt range by itself does not).
-fn doubts(recovered: &Recovered, accept_loss: bool, age: Option<u64>) -> Doubts {
-    let those =
-        |is: fn(&RecoveredLog) -> bool| recovered.logs.iter().filter(|(_, log)| is(log)).map(|(id, _)| *id).collect();
+fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64>) -> SuspectLogs {
+    let logs_where = |predicate: fn(&RecoveredLog) -> bool| {
+        recovered.logs.iter().filter(|(_, log)| predicate(log)).map(|(id, _)| *id).collect()
+    };
     let has_hole = |log: &RecoveredLog| {
         let is_kept = |(_, end): &(i64, i64)| *end > log.record.log_start_offset;
-        log.record.damaged.iter().any(is_kept) || log.pieces.iter().any(|piece| matches!(piece, Piece::Damaged(_)))
+        log.record.corrupt_ranges.iter().any(is_kept)
+            || log.steps.iter().any(|piece| matches!(piece, ReplayStep::Corrupt(_)))
     };
-    let may_lack_some = recovered.is_unproved || recovered.lacks_checkpoints() || accept_loss;
-    Doubts {
-        unproved: those(|log| log.record.suspended),
-        only_known: may_lack_some.then(|| those(|_| true)),
-        holed: those(has_hole),
-        age,
+    let may_be_incomplete = recovered.has_unknown_loss || recovered.has_no_checkpoints() || accept_loss;
+    SuspectLogs {
+        unverified_ends: logs_where(|log| log.record.suspended),
+        only_known: may_be_incomplete.then(|| logs_where(|_| true)),
+        with_gaps: logs_where(has_hole),
+        disk_generation: generation,
     }
 }
 
 /// Logs a warning that lists the partitions that will be under min ISR once this broker stops.
-fn warn_of_stop(image: &MetadataImage, own: i32) {
-    let mut needing = image.topics.values().flat_map(|topic| {
+fn warn_about_shutdown(image: &MetadataImage, own: i32) {
+    let mut at_risk = image.topics.values().flat_map(|topic| {
         let min = image.min_insync_replicas(topic);
-        let needs_it =
+        let is_at_risk =
             move |(_, it): &(i32, &PartitionState)| it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min);
-        (0..).zip(&topic.partitions).filter(needs_it).map(move |(index, _)| (&topic.name, index))
+        (0..).zip(&topic.partitions).filter(is_at_risk).map(move |(index, _)| (&topic.name, index))
     });
     let named: Vec<String> =
-        needing.by_ref().take(NAMED_PARTITIONS).map(|(topic, index)| format!("{topic}-{index}")).collect();
+        at_risk.by_ref().take(MAX_LISTED_PARTITIONS).map(|(topic, index)| format!("{topic}-{index}")).collect();
     if !named.is_empty() {
-        let count = named.len() + needing.count();
+        let count = named.len() + at_risk.count();
         tracing::warn!(
             "stopping this broker leaves {count} partition(s) with too few in-sync replicas to accept \
              records, including {}",
@@ -148,7 +150,7 @@ impl Core {
     ) -> Result<(Rc<Member>, Sender), StartError> {
         assert!(self.0.member.borrow().is_none(), "a node must start only one quorum member");
         let (member, core) = (Rc::<Member>::default(), self.clone());
-        let run = member.clone().run(self.io().clone(), self.config().of_member(cluster, data_dir));
+        let run = member.clone().run(self.io().clone(), self.config().member_config(cluster, data_dir));
         self.io().spawn(Class::Foreground, async move {
             let error: io::Error = run.await.expect_err("the quorum member task only returns with an error");
             core.0.expelled.set(error.to_string());
@@ -160,7 +162,7 @@ impl Core {
 
     /// Registers the broker with the controller, reporting the logs that may have lost data and those whose directories
     /// are missing. Returns a metadata image at least as new as any that this disk has seen.
-    pub(super) async fn register_in(
+    pub(super) async fn register_broker(
         &self,
         member: &Member,
         data_dir: &Path,
@@ -168,31 +170,37 @@ impl Core {
         without_files: BTreeSet<PartitionId>,
     ) -> Result<Arc<MetadataImage>, StartError> {
         let config = self.config();
-        let endpoints = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config").endpoints.clone();
+        let endpoints =
+            config.cluster.as_ref().expect("a node with a quorum member must have a cluster config").endpoints.clone();
         let rack = config.settings.static_configs.get("broker.rack").cloned();
         let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
-        let mut doubts = doubts(recovered, config.accept_loss, Age::of(self.io(), data_dir).read().await);
-        if doubts.is_older_copy(&member.image(), config.node_id) {
+        let mut suspects =
+            suspect_logs(recovered, config.accept_loss, DiskGeneration::new(self.io(), data_dir).read().await);
+        if suspects.is_older_copy(&member.image(), config.node_id) {
             tracing::warn!(
                 "{} is empty or was restored from an older copy; this broker leaves every ISR until it has \
                  caught up",
                 data_dir.display()
             );
         }
-        doubts.holed.extend(&without_files);
-        self.unless_expelled(member.register(broker, doubts, config.accept_loss)).await?;
-        let image = member.begin_to_publish();
-        let is_seatless = |id: &&PartitionId| {
+        suspects.with_gaps.extend(&without_files);
+        self.unless_expelled(member.register(broker, suspects, config.accept_loss)).await?;
+        let image = member.start_publishing();
+        let is_not_electable = |id: &&PartitionId| {
             image
                 .partition(id.topic_id, id.partition)
-                .is_some_and(|state| state.seats().all(|seat| seat != config.node_id))
+                .is_some_and(|state| state.electable().all(|broker_id| broker_id != config.node_id))
         };
         // Reset these logs, to be replicated again from their leaders. The last electable replica instead waits for its
         // directory, which may just be unmounted.
-        for id in without_files.iter().filter(is_seatless) {
+        for id in without_files.iter().filter(is_not_electable) {
             let log = recovered.logs.get_mut(id).expect("a log with missing files must be among the recovered logs");
-            let record = LogRecord { ownership: log.record.ownership, cut: log.record.cut, ..LogRecord::new(*id) };
-            *log = RecoveredLog { record, pieces: Vec::new() };
+            let record = LogCheckpoint {
+                owner_epoch: log.record.owner_epoch,
+                truncations: log.record.truncations,
+                ..LogCheckpoint::new(*id)
+            };
+            *log = RecoveredLog { record, steps: Vec::new() };
         }
         Ok(image)
     }
@@ -205,79 +213,92 @@ impl Core {
     /// returns.
     pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
-        member.tell(move |news| core.get().map_or((), |core| core.pass_on(news)));
+        member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
         let publish = async {
             loop {
                 let (image, delta) = member.next_image().await;
                 let offset = image.offset;
                 self.publish((image, delta)).await;
-                member.on_shown(offset);
+                member.on_published(offset);
             }
         };
-        let ask = async {
+        let forward = async {
             loop {
                 let (from, token, request) =
-                    self.0.control_bell.until(|| self.0.controls.borrow_mut().pop_front()).await;
-                let (core, reply) = (self.clone(), member.ask(self.io(), request));
+                    self.0.control_notify.wait_until(|| self.0.controls.borrow_mut().pop_front()).await;
+                let (core, reply) = (self.clone(), member.request(self.io(), request));
                 self.io().spawn(Class::Foreground, async move {
-                    core.send(from, Message::ControlReply(token, reply.await.expect("the quorum member must reply to every controller request")));
+                    core.send(
+                        from,
+                        Message::ControlReply(
+                            token,
+                            reply.await.expect("the quorum member must reply to every controller request"),
+                        ),
+                    );
                 });
             }
         };
         or(
-            or(publish, ask),
-            or(self.introduce(&member, Age::of(self.io(), &data_dir)), self.publish_cluster_figures(&member)),
+            or(publish, forward),
+            or(
+                self.maintain_node_info(&member, DiskGeneration::new(self.io(), &data_dir)),
+                self.publish_cluster_stats(&member),
+            ),
         )
         .await
     }
 
     /// Keeps this node's info in the cluster metadata up to date once the metadata lists the node. On a broker, also
     /// increments the disk generation periodically.
-    async fn introduce(&self, member: &Member, disk: Age) {
+    async fn maintain_node_info(&self, member: &Member, disk: DiskGeneration) {
         let (config, id) = (self.config(), self.config().node_id);
         let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
-        let for_nodes = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
-        let age = disk.read().await.or(member.image().profiles.get(&id).map(|profile| profile.age)).unwrap_or(0);
-        let mut introduction = Introduction {
+        let cluster_endpoint = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
+        let generation =
+            disk.read().await.or(member.image().node_infos.get(&id).map(|info| info.disk_generation)).unwrap_or(0);
+        let mut update = NodeAnnouncement {
             id,
             directory_id: member.joined().await.directory_id,
-            address: for_nodes.expect("the node's endpoints must include the cluster listener").address(),
-            profile: Profile {
-                age,
+            address: cluster_endpoint.expect("the node's endpoints must include the cluster listener").address(),
+            node_info: NodeInfo {
+                disk_generation: generation,
                 static_min_isr: min_isr::static_values(&config.settings),
-                ..own_profile(cluster.controller_endpoint.clone())
+                ..local_node_info(cluster.controller_endpoint.clone())
             },
         };
-        let mut aged = self.io().now();
+        let mut incremented_at = self.io().now();
         loop {
-            if !introduction.news_to(&member.image()).is_empty() {
-                member.ask(self.io(), ControllerRequest::Introduce(introduction.clone())).await;
-            } else if config.is_broker() && self.io().now().since(aged) >= AGE_STEP {
-                aged = self.io().now();
-                match disk.write(introduction.profile.age + 1).await {
-                    Ok(()) => introduction.profile.age += 1,
-                    Err(error) => tracing::warn!("failed to update the disk generation file, which detects restored disks; will retry: \
-                         {error}"),
+            if !update.records_to_update(&member.image()).is_empty() {
+                member.request(self.io(), ControllerRequest::AnnounceNode(update.clone())).await;
+            } else if config.is_broker() && self.io().now().since(incremented_at) >= DISK_GENERATION_INTERVAL {
+                incremented_at = self.io().now();
+                match disk.write(update.node_info.disk_generation + 1).await {
+                    Ok(()) => update.node_info.disk_generation += 1,
+                    Err(error) => tracing::warn!(
+                        "failed to update the disk generation file, which detects restored disks; will retry: \
+                         {error}"
+                    ),
                 }
             }
-            self.io().sleep(INTRODUCTION_INTERVAL).await;
+            self.io().sleep(NODE_INFO_INTERVAL).await;
         }
     }
 
-    async fn publish_cluster_figures(&self, member: &Member) {
-        let (stats, own, pace) = (&self.io().stats().replication, self.config().node_id, Pace::new(self.io()));
-        let lease = Timing::of(&self.config().settings).lease;
+    async fn publish_cluster_stats(&self, member: &Member) {
+        let (stats, own, yield_budget) =
+            (&self.io().stats().replication, self.config().node_id, YieldBudget::new(self.io()));
+        let lease = SessionTiming::from_settings(&self.config().settings).lease;
         loop {
-            let (image, hears_controller) =
-                (self.image(), member.controller_heard().is_some_and(|at| self.io().now().since(at) < lease));
+            let (image, has_controller) =
+                (self.image(), member.last_controller_contact().is_some_and(|at| self.io().now().since(at) < lease));
             // Only a controller-only node becomes unready without an active controller. A broker keeps serving.
-            self.io().stats().is_unready.set((!hears_controller && !self.config().is_broker()).into());
+            self.io().stats().is_unready.set((!has_controller && !self.config().is_broker()).into());
             stats.is_controller.set(member.is_active().into());
             stats.metadata_lag.set(member.lag());
             if stats.metadata_offset.get() != image.offset {
                 let (mut under_replicated, mut under_min_isr, mut offline) = (0, 0, 0);
                 for topic in image.topics.values() {
-                    pace.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+                    yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
                     let (led, min) =
                         (topic.partitions.iter().filter(|it| it.leader == own), image.min_insync_replicas(topic));
                     under_replicated +=
@@ -290,21 +311,21 @@ impl Core {
                 stats.offline.set(offline as i64);
                 stats.fenced_brokers.set(image.brokers.keys().filter(|id| image.is_fenced(**id)).count() as i64);
                 stats
-                    .refusing_brokers
-                    .set(image.brokers.values().filter(|it| it.standing.outlived_refusal).count() as i64);
+                    .connection_refused_brokers
+                    .set(image.brokers.values().filter(|it| it.status.survived_connection_refused).count() as i64);
                 stats.metadata_offset.set(image.offset);
             }
-            self.io().sleep(FIGURES_INTERVAL).await;
+            self.io().sleep(STATS_INTERVAL).await;
         }
     }
 
-    fn pass_on(&self, news: News) {
-        match news {
-            News::Lease(lease) => (0..self.shards()).for_each(|shard| self.send(shard, Message::Lease(lease))),
-            News::LeftBehind => (0..self.shards()).for_each(|shard| self.send(shard, Message::LeftBehind)),
+    fn forward_event(&self, event: MemberEvent) {
+        match event {
+            MemberEvent::Lease(lease) => (0..self.shards()).for_each(|shard| self.send(shard, Message::Lease(lease))),
+            MemberEvent::StaleMetadata => (0..self.shards()).for_each(|shard| self.send(shard, Message::StaleMetadata)),
             // A peer that assumes a different shard count has not seen this incarnation's registration yet, and is
             // disconnected.
-            News::Stream(from, route, stream)
+            MemberEvent::Stream(from, route, stream)
                 if route.to_shards as usize == self.shards()
                     && route.to < route.to_shards
                     && route.from < route.from_shards =>
@@ -314,7 +335,7 @@ impl Core {
                     .into_iter()
                     .for_each(|stream| self.send(route.to as usize, Message::Stream(from, route, stream)));
             }
-            News::Stream(.., stream) => stream.shutdown(),
+            MemberEvent::Stream(.., stream) => stream.shutdown(),
         }
     }
 
@@ -325,7 +346,7 @@ impl Core {
         if own.is_empty() || !self.config().is_broker() {
             return;
         }
-        while member.image().profiles.get(&id).is_none_or(|profile| profile.static_min_isr != own) {
+        while member.image().node_infos.get(&id).is_none_or(|info| info.static_min_isr != own) {
             self.io().sleep(MIN_ISR_POLL_INTERVAL).await;
         }
         let image = member.image();
@@ -342,28 +363,30 @@ impl Core {
 
     /// Reports to the controller that this broker is ready or stopping, and replies once that has taken effect (or,
     /// when stopping, timed out).
-    pub(super) async fn change_presence(self, from: usize, token: u64, presence: Presence) {
+    pub(super) async fn change_broker_state(self, from: usize, token: u64, state: BrokerState) {
         let member = self.0.member.borrow().clone().expect("startup must have created the quorum member");
-        match presence {
-            Presence::Ready => {
+        match state {
+            BrokerState::Ready => {
                 self.wait_for_static_min_isr(&member).await;
-                member.be_ready().await;
+                member.mark_ready().await;
             }
-            Presence::Stopping => {
-                warn_of_stop(&member.image(), self.config().node_id);
-                let late = async {
-                    self.io().sleep(HAND_OVER_PATIENCE).await;
-                    tracing::warn!("controlled shutdown timed out before the controller moved partition leadership away; \
-                         stopping anyway");
+            BrokerState::Stopping => {
+                warn_about_shutdown(&member.image(), self.config().node_id);
+                let timeout = async {
+                    self.io().sleep(CONTROLLED_SHUTDOWN_TIMEOUT).await;
+                    tracing::warn!(
+                        "controlled shutdown timed out before the controller moved partition leadership away; \
+                         stopping anyway"
+                    );
                 };
-                or(member.hand_over(), late).await;
+                or(member.controlled_shutdown(), timeout).await;
             }
         }
         self.send(from, Message::ControlReply(token, ControllerReply::Done(Ok(()))));
     }
 
     /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.
-    pub(super) async fn change_isrs(&self, shard: &Shard) {
+    pub(super) async fn send_isr_changes(&self, shard: &Shard) {
         loop {
             let changes = shard.next_isr_changes().await;
             let reply = self.controller(ControllerRequest::AlterPartitions(changes.clone())).await;

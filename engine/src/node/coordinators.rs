@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use super::Core;
-use crate::controller::placement::internal_factor;
+use crate::controller::placement::internal_replication_factor;
 use crate::controller::{ControllerReply, ControllerRequest, NewTopic};
-use crate::coordinator::{self, Kind, partition_of};
+use crate::coordinator::{self, CoordinatorKind, partition_of};
 use crate::io::local::Receiver;
 use crate::metadata::image::{MetadataImage, Topic};
 use crate::protocol::ErrorCode;
@@ -20,39 +20,41 @@ use crate::shard::message::{PartitionId, Reply, Request, owner};
 pub struct Stopping;
 
 /// Returns the partition's id if this broker is its leader.
-fn led(core: &Core, topic: &Topic, partition: i32) -> Option<PartitionId> {
+fn partition_if_leader(core: &Core, topic: &Topic, partition: i32) -> Option<PartitionId> {
     let state = topic.partitions.get(usize::try_from(partition).ok()?)?;
     (state.leader == core.config().node_id).then_some(PartitionId { topic_id: topic.id, partition })
 }
 
 /// Creates the internal topic for `kind` if it does not exist. The inner error is the code to return to the client.
-pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>, Stopping> {
+pub async fn ensure_topic(core: &Core, kind: CoordinatorKind) -> Result<Result<(), ErrorCode>, Stopping> {
     let image = core.image();
     if image.topic(kind.topic()).is_some() {
         return Ok(Ok(()));
     }
     let values = image.broker_values(&core.config().settings);
     let (partitions, segment_bytes, compression) = match kind {
-        Kind::Group => ("offsets.topic.num.partitions", "offsets.topic.segment.bytes", "producer"),
-        Kind::Transaction => {
+        CoordinatorKind::Group => ("offsets.topic.num.partitions", "offsets.topic.segment.bytes", "producer"),
+        CoordinatorKind::Transaction => {
             ("transaction.state.log.num.partitions", "transaction.state.log.segment.bytes", "uncompressed")
         }
-        Kind::Share => {
+        CoordinatorKind::Share => {
             ("share.coordinator.state.topic.num.partitions", "share.coordinator.state.topic.segment.bytes", "producer")
         }
     };
     let setting = |name: &str, value: String| (name.to_owned(), Some(value));
     // The share state topic must not be compacted: a share partition's updates are incremental and have the same key.
     let (cleanup, more) = match kind {
-        Kind::Group => ("compact", None),
+        CoordinatorKind::Group => ("compact", None),
         // An unclean election could lose a producer epoch, which would then be issued twice.
-        Kind::Transaction => ("compact", Some(setting("unclean.leader.election.enable", "false".to_owned()))),
-        Kind::Share => ("delete", Some(setting("retention.ms", "-1".to_owned()))),
+        CoordinatorKind::Transaction => {
+            ("compact", Some(setting("unclean.leader.election.enable", "false".to_owned())))
+        }
+        CoordinatorKind::Share => ("delete", Some(setting("retention.ms", "-1".to_owned()))),
     };
     let topic = NewTopic {
         name: kind.topic().to_owned(),
         partitions: i32::try_from(values.number(partitions)).unwrap_or(i32::MAX),
-        replication_factor: internal_factor(&image, &core.config().settings, kind) as i16,
+        replication_factor: internal_replication_factor(&image, &core.config().settings, kind) as i16,
         assignments: Vec::new(),
         configs: [
             setting("cleanup.policy", cleanup.to_owned()),
@@ -67,10 +69,14 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
     let Some(ControllerReply::CreateTopics(created)) = core.controller(request).await else {
         return Err(Stopping);
     };
-    let refused = created.into_iter().find_map(|created| created.result.err());
-    Ok(match refused {
-        Some(refused) if refused.error != ErrorCode::TopicAlreadyExists => {
-            tracing::error!(topic = kind.topic(), error = refused.error.name(), "failed to create an internal topic; its coordinators are unavailable");
+    let rejection = created.into_iter().find_map(|created| created.result.err());
+    Ok(match rejection {
+        Some(rejection) if rejection.error != ErrorCode::TopicAlreadyExists => {
+            tracing::error!(
+                topic = kind.topic(),
+                error = rejection.error.name(),
+                "failed to create an internal topic; its coordinators are unavailable"
+            );
             Err(ErrorCode::CoordinatorNotAvailable)
         }
         _ => Ok(()),
@@ -79,14 +85,14 @@ pub async fn make_topic(core: &Core, kind: Kind) -> Result<Result<(), ErrorCode>
 
 /// Returns the internal topic partition that `key` hashes to, whichever broker leads it. `None` if the topic does not
 /// exist.
-pub fn partition_anywhere(image: &MetadataImage, kind: Kind, key: &str) -> Option<PartitionId> {
+pub fn partition_for_key(image: &MetadataImage, kind: CoordinatorKind, key: &str) -> Option<PartitionId> {
     let topic = image.topic(kind.topic())?;
     Some(PartitionId { topic_id: topic.id, partition: partition_of(key, topic.partitions.len()) })
 }
 
 /// Returns the id of the broker that is the coordinator for `key`, or `None` if there is none.
-pub fn leader(image: &MetadataImage, kind: Kind, key: &str) -> Option<i32> {
-    let id = partition_anywhere(image, kind, key)?;
+pub fn leader(image: &MetadataImage, kind: CoordinatorKind, key: &str) -> Option<i32> {
+    let id = partition_for_key(image, kind, key)?;
     let state = image.partition(id.topic_id, id.partition)?;
     (state.leader >= 0).then_some(state.leader)
 }
@@ -95,19 +101,19 @@ pub fn leader(image: &MetadataImage, kind: Kind, key: &str) -> Option<i32> {
 ///
 /// # Errors
 /// `NOT_COORDINATOR` otherwise.
-pub fn partition(core: &Core, kind: Kind, key: &str) -> Result<PartitionId, ErrorCode> {
+pub fn partition(core: &Core, kind: CoordinatorKind, key: &str) -> Result<PartitionId, ErrorCode> {
     let image = core.image();
     let topic = image.topic(kind.topic()).ok_or(ErrorCode::NotCoordinator)?;
     let index = partition_of(key, topic.partitions.len());
-    led(core, topic, index).ok_or(ErrorCode::NotCoordinator)
+    partition_if_leader(core, topic, index).ok_or(ErrorCode::NotCoordinator)
 }
 
 /// Returns all partitions of the internal topic that this broker leads.
-pub fn partitions(core: &Core, kind: Kind) -> Vec<PartitionId> {
+pub fn partitions(core: &Core, kind: CoordinatorKind) -> Vec<PartitionId> {
     let image = core.image();
     let Some(topic) = image.topic(kind.topic()) else { return Vec::new() };
     let all = 0..topic.partitions.len() as i32;
-    all.filter_map(|index| led(core, topic, index)).collect()
+    all.filter_map(|index| partition_if_leader(core, topic, index)).collect()
 }
 
 /// Keys grouped by coordinator partition, each with its index in the request.
@@ -117,28 +123,28 @@ type KeysByPartition = BTreeMap<PartitionId, Vec<(usize, String)>>;
 /// broker.
 pub fn by_partition<'k>(
     core: &Core,
-    kind: Kind,
+    kind: CoordinatorKind,
     keys: impl Iterator<Item = &'k str>,
 ) -> (KeysByPartition, Vec<(usize, ErrorCode)>) {
     let (mut found, mut elsewhere) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
-    for (place, key) in keys.enumerate() {
+    for (index, key) in keys.enumerate() {
         match partition(core, kind, key) {
-            Ok(id) => found.entry(id).or_default().push((place, key.to_owned())),
-            Err(error) => elsewhere.push((place, error)),
+            Ok(id) => found.entry(id).or_default().push((index, key.to_owned())),
+            Err(error) => elsewhere.push((index, error)),
         }
     }
     (found, elsewhere)
 }
 
 /// A handle for awaiting the reply to a coordinator request that has been sent.
-pub struct Asked(Receiver<Reply>);
+pub struct PendingReply(Receiver<Reply>);
 
-impl Asked {
+impl PendingReply {
     /// Waits for the coordinator's reply.
     ///
     /// # Errors
     /// If the node shuts down first.
-    pub async fn answer(self) -> Result<coordinator::Reply, Stopping> {
+    pub async fn wait(self) -> Result<coordinator::Reply, Stopping> {
         match self.0.await {
             Some(Reply::Coordinate(reply)) => Ok(reply),
             _ => Err(Stopping),
@@ -147,8 +153,8 @@ impl Asked {
 }
 
 /// Sends a request to this broker's coordinator for partition `id`. The request is sent before this function returns.
-pub fn ask_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> Asked {
-    Asked(core.request(owner(id, core.shards()), Request::Coordinate(id, request)))
+pub fn send_to_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
+    PendingReply(core.request(owner(id, core.shards()), Request::Coordinate(id, request)))
 }
 
 /// Sends a request to this broker's coordinator for `key` and waits for the reply, which is `NOT_COORDINATOR` if the
@@ -156,31 +162,31 @@ pub fn ask_partition(core: &Core, id: PartitionId, request: coordinator::Request
 ///
 /// # Errors
 /// If the node shuts down first.
-pub async fn ask(
+pub async fn call(
     core: &Core,
-    kind: Kind,
+    kind: CoordinatorKind,
     key: &str,
     request: coordinator::Request,
 ) -> Result<coordinator::Reply, Stopping> {
     match partition(core, kind, key) {
-        Ok(id) => ask_partition(core, id, request).answer().await,
+        Ok(id) => send_to_partition(core, id, request).wait().await,
         Err(error) => Ok(error.into()),
     }
 }
 
 /// Sends an inter-broker request to the coordinator for `key`, on this or another broker. The request is sent before
 /// this function returns, not when the future is polled.
-pub fn ask_anywhere(
+pub fn call_any_broker(
     core: &Core,
-    kind: Kind,
+    kind: CoordinatorKind,
     key: &str,
     request: coordinator::Request,
 ) -> impl Future<Output = coordinator::Reply> + use<> {
-    let asked =
-        partition_anywhere(&core.image(), kind, key).map(|id| core.ask_leader(id, Request::Coordinate(id, request)));
+    let receiver =
+        partition_for_key(&core.image(), kind, key).map(|id| core.send_to_leader(id, Request::Coordinate(id, request)));
     async move {
-        let Some(asked) = asked else { return ErrorCode::NotCoordinator.into() };
-        match asked.await {
+        let Some(receiver) = receiver else { return ErrorCode::NotCoordinator.into() };
+        match receiver.await {
             Some(Reply::Coordinate(reply)) => reply,
             _ => ErrorCode::CoordinatorNotAvailable.into(),
         }

@@ -14,38 +14,38 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::shard::message::{Reply, Request, owner};
-use crate::shard::reply::{Carrier, ReplyTo};
+use crate::shard::reply::{ReplyRouter, ReplyTo};
 
-use crate::shard::{Shard, ShownImage};
+use crate::shard::{PublishedImage, Shard};
 
-use super::strays::Places;
+use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
-use crate::accounts::{self, Accounts};
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::local::{self, Bell};
+use crate::io::local::{self, Notify};
 use crate::io::mailbox::Mailbox;
 use crate::io::{Class, DetachedStream, Io, Stream};
 use crate::link::connection::Route;
 use crate::link::frame::Sender;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
-use crate::log::recovery::{Reading, RecoveredJournal, RecoveredLog};
+use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
+use crate::memory::{self, MemoryBudget};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
-use crate::protocol::{Refusal, Uuid};
+use crate::protocol::{ApiError, Uuid};
 use crate::quorum::member::{Lease, Member};
 
 /// Poll interval while waiting for a failover to complete.
-const FAILOVER_LOOK: Duration = Duration::from_millis(5);
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A message between the cores of a node.
 pub enum Message {
     /// Startup: asks a shard to read these journals, each given as (data directory index, journal number).
     ReadJournals(Vec<(usize, usize)>),
     /// Startup: the contents of the journals that a shard read, or the error.
-    JournalsRead(Result<Vec<Reading>, StartError>),
+    JournalsRead(Result<Vec<JournalScan>, StartError>),
     /// Startup: hands a shard its recovered logs.
-    Start(Box<StartOf>),
+    Start(Box<ShardRecovery>),
     /// Startup: the shard has made its recovered logs durable, or failed to.
     Adopted(Result<(), StartError>),
     /// Startup: allows a shard to release its old journal files.
@@ -67,11 +67,11 @@ pub enum Message {
     /// A client connection for the receiving core to serve.
     Connection(DetachedStream, Accepted),
     /// Asks the metadata core to report a broker state change to the cluster. The reply is a `ControlReply`.
-    Presence(usize, u64, Presence),
+    BrokerState(usize, u64, BrokerState),
     /// The controller has responded to a heartbeat, which extends the broker's lease.
     Lease(Lease),
     /// This node's metadata is known to be stale; see [`crate::quorum::member::MemberEvent::StaleMetadata`].
-    LeftBehind,
+    StaleMetadata,
     /// A replication connection from a shard of another broker, for the receiving shard to serve.
     Stream(Sender, Route, DetachedStream),
 }
@@ -87,7 +87,7 @@ pub struct Accepted {
 
 /// A lifecycle state that a broker reports to the controller.
 #[derive(Debug, Clone, Copy)]
-pub enum Presence {
+pub enum BrokerState {
     /// The broker has started and can be elected partition leader.
     Ready,
     /// The broker is shutting down, and its partitions should get other leaders.
@@ -95,7 +95,7 @@ pub enum Presence {
 }
 
 /// The recovered state that the metadata core hands to a shard at startup.
-pub struct StartOf {
+pub struct ShardRecovery {
     pub(super) image: Arc<MetadataImage>,
     pub(super) journal: Option<RecoveredJournal>,
     pub(super) logs: Vec<RecoveredLog>,
@@ -104,33 +104,33 @@ pub struct StartOf {
     pub(super) is_unproved: bool,
     /// The last trusted wall-clock time; see [`Recovered::clock_s`].
     pub(super) clock_s: u32,
-    pub(super) places: Places,
+    pub(super) locations: PartitionLocations,
     /// The identity that this node puts on frames to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
 }
 
 /// A future for the reply to a long-poll request. Dropping it cancels the wait on the shard.
-pub struct Waiting {
+pub struct LongPoll {
     core: Core,
     shard: usize,
     token: u64,
     reply: local::Receiver<Reply>,
-    is_over: bool,
+    is_done: bool,
 }
 
-impl Future for Waiting {
+impl Future for LongPoll {
     type Output = Option<Reply>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Reply>> {
         let reply = Pin::new(&mut self.reply).poll(cx);
-        self.is_over |= reply.is_ready();
+        self.is_done |= reply.is_ready();
         reply
     }
 }
 
-impl Drop for Waiting {
+impl Drop for LongPoll {
     fn drop(&mut self) {
-        if !self.is_over {
+        if !self.is_done {
             self.core.cancel(self.shard, self.token);
         }
     }
@@ -142,34 +142,34 @@ pub(crate) struct CoreState {
     pub(super) mailbox: Mailbox<Message>,
     pub(super) config: Arc<NodeConfig>,
     /// The latest metadata image that every core has applied.
-    pub(super) shown: ShownImage,
+    pub(super) published: PublishedImage,
     pub(super) shard: RefCell<Option<Rc<Shard>>>,
     pub(super) next_token: Cell<u64>,
     pub(super) replies: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     pub(super) control_replies: RefCell<BTreeMap<u64, local::Sender<ControllerReply>>>,
     /// Queued controller requests. Used only on the metadata core.
     pub(super) controls: RefCell<VecDeque<(usize, u64, ControllerRequest)>>,
-    pub(super) control_bell: Bell,
+    pub(super) control_notify: Notify,
     pub(super) connections: RefCell<VecDeque<(DetachedStream, Accepted)>>,
-    pub(super) connection_bell: Bell,
-    pub(super) accounts: Accounts,
+    pub(super) connection_notify: Notify,
+    pub(super) memory_budget: MemoryBudget,
     pub(super) failure: DiskFailure,
     /// The quorum member, on the metadata core in cluster mode. If it terminates, `expelled` holds the reason.
     pub(super) member: RefCell<Option<Rc<Member>>>,
     pub(super) expelled: DiskFailure,
 }
 
-impl Carrier for CoreState {
-    fn carry(&self, to: usize, token: u64, reply: Reply) {
+impl ReplyRouter for CoreState {
+    fn deliver(&self, to: usize, token: u64, reply: Reply) {
         match to == self.io.core() {
-            true => self.take_reply(token, reply),
+            true => self.complete_request(token, reply),
             false => self.mailbox.send(&self.io, to, Message::Reply(token, reply)),
         }
     }
 }
 
 impl CoreState {
-    fn take_reply(&self, token: u64, reply: Reply) {
+    fn complete_request(&self, token: u64, reply: Reply) {
         let sender = self.replies.borrow_mut().remove(&token);
         sender.expect("a shard reply must match a pending request").send(reply);
     }
@@ -207,7 +207,7 @@ impl Core {
 
     /// Returns the latest metadata image that every core has applied.
     pub fn image(&self) -> Arc<MetadataImage> {
-        self.0.shown.borrow().clone()
+        self.0.published.borrow().clone()
     }
 
     /// Returns a weak reference to this core.
@@ -216,17 +216,17 @@ impl Core {
     }
 
     /// Returns the core's memory budget, which its shard also uses.
-    pub fn accounts(&self) -> &Accounts {
-        &self.0.accounts
+    pub fn memory_budget(&self) -> &MemoryBudget {
+        &self.0.memory_budget
     }
 
     /// Updates this core's gauges for memory usage and, if it has a shard, for the shard's state.
-    pub fn publish_figures(&self) {
-        for (class, gauge) in accounts::Class::ALL.iter().zip(&self.0.io.stats().accounts) {
-            gauge.set(self.0.accounts.used(*class) as i64);
+    pub fn publish_stats(&self) {
+        for (class, gauge) in memory::Class::ALL.iter().zip(&self.0.io.stats().memory) {
+            gauge.set(self.0.memory_budget.used(*class) as i64);
         }
         if let Some(shard) = self.0.shard.borrow().as_ref() {
-            shard.publish_figures();
+            shard.publish_stats();
         }
     }
 
@@ -242,9 +242,9 @@ impl Core {
 
     /// Sends an inter-broker request to the shard that leads a partition, on this or another broker. The receiver
     /// yields `None` if no leader was reached or the reply was lost.
-    pub(super) fn ask_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+    pub(super) fn send_to_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         match self.config().cluster {
-            Some(_) => self.shard().ask_leader(id, request),
+            Some(_) => self.shard().send_to_leader(id, request),
             None => self.request(owner(id, self.shards()), request),
         }
     }
@@ -257,20 +257,20 @@ impl Core {
 
     /// Returns true if other nodes have revealed this core's metadata to be stale and no update is arriving, because
     /// the disk hangs or the controller is unreachable.
-    pub fn is_left_behind(&self) -> bool {
-        self.config().cluster.is_some() && self.shard().is_left_behind()
+    pub fn has_stale_metadata(&self) -> bool {
+        self.config().cluster.is_some() && self.shard().has_stale_metadata()
     }
 
     /// Waits, for at most `timeout`, until an imminent failover shows in the metadata. If a broker has just
     /// disconnected or its lease is about to expire, waits until it is fenced. If this broker has no lease, waits until
     /// it has one.
-    pub async fn after_failover(&self, longest: Duration) {
-        let until = self.io().now() + longest;
+    pub async fn wait_for_failover(&self, timeout: Duration) {
+        let until = self.io().now() + timeout;
         while self.config().cluster.is_some()
             && self.io().now() < until
-            && self.shard().expects_failover(&self.image(), longest)
+            && self.shard().expects_failover(&self.image(), timeout)
         {
-            self.io().sleep(FAILOVER_LOOK).await;
+            self.io().sleep(FAILOVER_POLL_INTERVAL).await;
         }
     }
 
@@ -295,15 +295,15 @@ impl Core {
     }
 
     /// Like [`Core::request`], for a long-poll request. Dropping the returned future cancels the wait.
-    pub fn wait(&self, shard: usize, request: Request) -> Waiting {
+    pub fn wait(&self, shard: usize, request: Request) -> LongPoll {
         let (sender, reply) = local::oneshot();
         let (token, own_number) = (self.token(), self.0.io.core());
         self.0.replies.borrow_mut().insert(token, sender);
         match self.own_shard(shard) {
-            Some(own) => own.handle(request, ReplyTo::Remote(self.carrier(), own_number, token)),
+            Some(own) => own.handle(request, ReplyTo::Remote(self.router(), own_number, token)),
             None => self.send(shard, Message::Request(own_number, token, request)),
         }
-        Waiting { core: self.clone(), shard, token, reply, is_over: false }
+        LongPoll { core: self.clone(), shard, token, reply, is_done: false }
     }
 
     fn cancel(&self, shard: usize, token: u64) {
@@ -325,17 +325,17 @@ impl Core {
     }
 
     /// Returns the number of shard requests from this core that are still awaiting a reply.
-    pub fn replies_under_way(&self) -> usize {
+    pub fn pending_replies(&self) -> usize {
         self.0.replies.borrow().len()
     }
 
     /// Sends a request to the controller. Returns once the change is durable and applied on every core, or `None` if
     /// the node is shutting down.
     pub async fn controller(&self, request: ControllerRequest) -> Option<ControllerReply> {
-        self.ask_metadata_core(|from, token| Message::Control(from, token, request)).await
+        self.call_metadata_core(|from, token| Message::Control(from, token, request)).await
     }
 
-    async fn ask_metadata_core(&self, message: impl FnOnce(usize, u64) -> Message) -> Option<ControllerReply> {
+    async fn call_metadata_core(&self, message: impl FnOnce(usize, u64) -> Message) -> Option<ControllerReply> {
         let (sender, receiver) = local::oneshot();
         let token = self.token();
         self.0.control_replies.borrow_mut().insert(token, sender);
@@ -345,12 +345,12 @@ impl Core {
 
     /// Announces this broker once its listeners are open, so that it appears in the metadata. Returns `None` if the
     /// broker is shutting down.
-    pub async fn register(&self, endpoints: Vec<Endpoint>, rack: Option<String>) -> Option<Result<(), Refusal>> {
+    pub async fn register(&self, endpoints: Vec<Endpoint>, rack: Option<String>) -> Option<Result<(), ApiError>> {
         let (io, config) = (self.io(), self.config());
         if config.cluster.is_some() {
             // In a cluster, the broker registered before opening its logs, so it only has to report that it is ready.
             return self
-                .ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Ready))
+                .call_metadata_core(|from, token| Message::BrokerState(from, token, BrokerState::Ready))
                 .await
                 .map(|_| Ok(()));
         }
@@ -365,9 +365,9 @@ impl Core {
 
     /// Moves the leadership of this broker's partitions to other brokers (controlled shutdown). Waits a few seconds at
     /// most.
-    pub async fn give_up_leadership(&self) {
+    pub async fn controlled_shutdown(&self) {
         if self.config().cluster.is_some() && self.config().is_broker() {
-            self.ask_metadata_core(|from, token| Message::Presence(from, token, Presence::Stopping)).await;
+            self.call_metadata_core(|from, token| Message::BrokerState(from, token, BrokerState::Stopping)).await;
         }
     }
 
@@ -379,7 +379,8 @@ impl Core {
 
     /// Waits for the next client connection passed to this core.
     pub async fn next_connection(&self) -> (Stream, Accepted) {
-        let (stream, accepted) = self.0.connection_bell.until(|| self.0.connections.borrow_mut().pop_front()).await;
+        let (stream, accepted) =
+            self.0.connection_notify.wait_until(|| self.0.connections.borrow_mut().pop_front()).await;
         (self.0.io.adopt(stream), accepted)
     }
 
@@ -403,10 +404,10 @@ impl Core {
         }
     }
 
-    fn carrier(&self) -> Weak<dyn Carrier> {
+    fn router(&self) -> Weak<dyn ReplyRouter> {
         // The explicit type makes the coercion to a trait object happen after the downgrade.
-        let carrier: Weak<CoreState> = Rc::downgrade(&self.0);
-        carrier
+        let router: Weak<CoreState> = Rc::downgrade(&self.0);
+        router
     }
 
     fn token(&self) -> u64 {
@@ -432,9 +433,9 @@ impl Core {
             Message::Request(from, token, request) => {
                 let shard = self.0.shard.borrow().clone();
                 let shard = shard.expect("a shard request must be sent to a core that has a shard");
-                shard.handle(request, ReplyTo::Remote(self.carrier(), from, token));
+                shard.handle(request, ReplyTo::Remote(self.router(), from, token));
             }
-            Message::Reply(token, reply) => self.0.take_reply(token, reply),
+            Message::Reply(token, reply) => self.0.complete_request(token, reply),
             Message::Cancel(from, token) => {
                 let shard = self.0.shard.borrow().clone();
                 shard.expect("a cancellation must be sent to a core that has a shard").cancel((from, token));
@@ -442,7 +443,7 @@ impl Core {
             Message::Control(from, token, request) => {
                 assert_eq!(self.io().core(), self.shards(), "only the metadata core may queue controller requests");
                 self.0.controls.borrow_mut().push_back((from, token, request));
-                self.0.control_bell.ring();
+                self.0.control_notify.notify();
             }
             Message::ControlReply(token, reply) => {
                 let sender = self.0.control_replies.borrow_mut().remove(&token);
@@ -450,15 +451,16 @@ impl Core {
             }
             Message::Connection(stream, accepted) => {
                 self.0.connections.borrow_mut().push_back((stream, accepted));
-                self.0.connection_bell.ring();
+                self.0.connection_notify.notify();
             }
-            Message::Presence(from, token, presence) => {
-                self.io().spawn(Class::Foreground, self.clone().change_presence(from, token, presence));
+            Message::BrokerState(from, token, state) => {
+                self.io().spawn(Class::Foreground, self.clone().change_broker_state(from, token, state));
             }
             Message::Lease(lease) => self.shard().on_lease(lease.sent, lease.unconfirmed),
-            Message::LeftBehind => self.shard().note_outdated_image(),
+            Message::StaleMetadata => self.shard().mark_image_stale(),
             Message::Stream(from, route, stream) => {
-                self.io().spawn(Class::Replication, self.shard().serve_upstream(from, route, self.io().adopt(stream)));
+                self.io()
+                    .spawn(Class::Replication, self.shard().serve_leader_link(from, route, self.io().adopt(stream)));
             }
             Message::ReadJournals(_)
             | Message::JournalsRead(_)
@@ -471,7 +473,7 @@ impl Core {
     }
 
     /// Waits for the next message during startup. `early` buffers messages that were received but not yet handled.
-    pub(super) async fn next_of_start(&self, early: &mut VecDeque<Message>) -> Message {
+    pub(super) async fn next_startup_message(&self, early: &mut VecDeque<Message>) -> Message {
         if early.is_empty() {
             early.extend(self.0.mailbox.receive().await);
         }

@@ -17,13 +17,13 @@ use crate::shard::storage::removal::remove_dir_with_files;
 
 use super::strays::looks_like_partition;
 use super::{NodeConfig, StartError, identity};
-use crate::accounts;
 use crate::io::{Io, OpenMode};
 use crate::limits::CHECKPOINT_RESERVE_BYTES;
 use crate::log::journal::lock;
-use crate::log::journal::reserve::Reserve;
-use crate::log::partition::directory::partition_of_other;
+use crate::log::journal::reserve::StartupReserve;
+use crate::log::partition::directory::parse_fallback_name;
 use crate::log::recovery;
+use crate::memory;
 use crate::metadata::MetadataImage;
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::storage::metadata_log::MetadataLog;
@@ -32,8 +32,8 @@ use crate::quorum::storage::metadata_log::MetadataLog;
 /// startup may have been killed before the flush, and the contents are only as durable as the directory entry.
 pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
     let made = io.create_dir(dir).await;
-    let was_there = matches!(&made, Err(error) if error.kind() == io::ErrorKind::AlreadyExists);
-    if !was_there {
+    let existed = matches!(&made, Err(error) if error.kind() == io::ErrorKind::AlreadyExists);
+    if !existed {
         made?;
     }
     let flushed = match dir.parent() {
@@ -43,7 +43,7 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
     };
     match flushed {
         // The parent of a directory created by the operator may be unreadable to this process.
-        Err(error) if was_there && error.kind() == io::ErrorKind::PermissionDenied => {
+        Err(error) if existed && error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::warn!(dir = %dir.display(), "cannot flush the parent directory, so this directory's entry may not be on stable storage: {error}");
             Ok(())
         }
@@ -52,16 +52,19 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
 }
 
 /// Name suffix of a journal directory that is pending deletion. Recovery ignores such directories.
-pub(super) const GONE: &str = "-gone";
+pub(super) const DELETED_SUFFIX: &str = "-gone";
 
 /// Deletes the journal directories under `root` that are marked for deletion.
-pub(super) async fn remove_gone_journals(io: &Io, root: &Path) -> io::Result<()> {
+pub(super) async fn remove_deleted_journals(io: &Io, root: &Path) -> io::Result<()> {
     let entries = io.read_dir(root).await?;
     // Make the rename durable first, so that a crash cannot bring back a partial journal under its old name.
     io.sync_dir(root).await?;
-    for entry in entries.iter().filter(|entry| entry.is_dir && entry.name.ends_with(GONE)) {
+    for entry in entries.iter().filter(|entry| entry.is_dir && entry.name.ends_with(DELETED_SUFFIX)) {
         if let Err(error) = remove_dir_with_files(io, &root.join(&entry.name)).await {
-            tracing::warn!(journal = entry.name, "failed to delete an obsolete journal ({error}); will retry at the next startup");
+            tracing::warn!(
+                journal = entry.name,
+                "failed to delete an obsolete journal ({error}); will retry at the next startup"
+            );
         }
     }
     io.sync_dir(root).await
@@ -81,7 +84,7 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
 
 /// Releases a journal's reserved disk space if needed, so that a divergent mirror of the metadata log can be rewritten
 /// even on a full disk.
-pub(super) async fn make_room_for_metadata(io: &Io, data_dir: &Path) -> io::Result<()> {
+pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Result<()> {
     let journals = match recovery::journals(io, &journals_dir(data_dir)).await {
         // There are no journals at the first startup.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -89,8 +92,8 @@ pub(super) async fn make_room_for_metadata(io: &Io, data_dir: &Path) -> io::Resu
     };
     let Some(number) = journals.into_iter().min() else { return Ok(()) };
     let metadata = data_dir.join(METADATA_DIRECTORY);
-    let needed = CHECKPOINT_RESERVE_BYTES + MetadataLog::longest_mirror(io, &metadata).await;
-    match Reserve::new(io, &journal_dir(data_dir, number), needed).give_up_if_needed(1).await {
+    let needed = CHECKPOINT_RESERVE_BYTES + MetadataLog::max_mirror_bytes(io, &metadata).await;
+    match StartupReserve::new(io, &journal_dir(data_dir, number), needed).release_if_needed(1).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
@@ -98,15 +101,15 @@ pub(super) async fn make_room_for_metadata(io: &Io, data_dir: &Path) -> io::Resu
 
 /// Warns if there are more partitions than the memory budget allows, as happens after `--memory` is reduced. The broker
 /// still serves them and exceeds the budget.
-pub(super) fn warn_of_partitions(image: &MetadataImage, most: usize) {
+pub(super) fn warn_if_too_many_partitions(image: &MetadataImage, max_partitions: usize) {
     let partitions = image.topics.values().map(|topic| topic.partitions.len()).sum();
-    if partitions > most {
+    if partitions > max_partitions {
         tracing::warn!(
             partitions,
-            most,
+            max_partitions,
             "there are more partitions than --memory allows, so this broker will exceed its memory limit; \
              set --memory to at least {}MiB",
-            accounts::memory_for_partitions(partitions).div_ceil(1 << 20)
+            memory::memory_for_partitions(partitions).div_ceil(1 << 20)
         );
     }
 }
@@ -125,29 +128,29 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
             has("@journal") || entries.iter().any(|entry| entry.is_dir && looks_like_partition(&entry.name));
         with_records = with_records.or(holds_records.then_some(data_dir));
         let metadata = data_dir.join(METADATA_DIRECTORY);
-        let is_there = has(METADATA_DIRECTORY)
-            && MetadataLog::is_in(io, &metadata).await.map_err(StartError::io(metadata.display()))?;
+        let has_metadata = has(METADATA_DIRECTORY)
+            && MetadataLog::exists_in(io, &metadata).await.map_err(StartError::io(metadata.display()))?;
         match with_metadata {
-            Some(other) if is_there => {
-                let what = "both hold a metadata log, so they belong to different brokers; remove one of them from \
+            Some(other) if has_metadata => {
+                let problem = "both hold a metadata log, so they belong to different brokers; remove one of them from \
                      --data-dir";
                 let (one, other): (&PathBuf, &PathBuf) = (data_dir, other);
                 return Err(StartError(format!(
-                    "the data directories {} and {} {what}",
+                    "the data directories {} and {} {problem}",
                     other.display(),
                     one.display()
                 )));
             }
-            None if is_there => with_metadata = Some(data_dir),
+            None if has_metadata => with_metadata = Some(data_dir),
             _ => {}
         }
     }
     match (with_metadata, with_records) {
         (Some(data_dir), _) => Ok(data_dir),
         (None, Some(data_dir)) => {
-            let what = "holds records but no metadata log; pass all of the broker's data directories, restore the \
+            let problem = "holds records but no metadata log; pass all of the broker's data directories, restore the \
                  latest @metadata, or move the directory away to start empty";
-            Err(StartError(format!("the data directory {} {what}", data_dir.display())))
+            Err(StartError(format!("the data directory {} {problem}", data_dir.display())))
         }
         (None, None) => Ok(&data_dirs[0]),
     }
@@ -155,9 +158,9 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
 
 /// Fails if the directory that holds the metadata log is being evacuated. Only partitions and journals are moved
 /// automatically.
-pub(super) fn refuse_to_empty_metadata(data_dir: &Path, config: &NodeConfig) -> Result<(), StartError> {
-    let lasting = &config.data_dirs[..config.lasting_dirs()];
-    if lasting.iter().any(|lasting| lasting == data_dir) {
+pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) -> Result<(), StartError> {
+    let active = &config.data_dirs[..config.active_dirs()];
+    if active.iter().any(|active| active == data_dir) {
         return Ok(());
     }
     let metadata = data_dir.join(METADATA_DIRECTORY);
@@ -166,16 +169,16 @@ pub(super) fn refuse_to_empty_metadata(data_dir: &Path, config: &NodeConfig) -> 
          while the broker is stopped",
         data_dir.display(),
         metadata.display(),
-        lasting[0].display()
+        active[0].display()
     )))
 }
 
 /// Fails if a stale data directory (absent during a startup, or restored from an older copy) contains partitions or
 /// journals, because newer versions of them exist elsewhere. A stale directory without such data can be reused.
-pub(super) async fn refuse_older_directories(io: &Io, older: &[PathBuf]) -> Result<(), StartError> {
-    for data_dir in older {
+pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Result<(), StartError> {
+    for data_dir in stale {
         let entries = io.read_dir(data_dir).await.map_err(StartError::io(data_dir.display()))?;
-        let is_partition = |name: &str| looks_like_partition(name) || partition_of_other(name).is_some();
+        let is_partition = |name: &str| looks_like_partition(name) || parse_fallback_name(name).is_some();
         let has_journals = match recovery::journals(io, &journals_dir(data_dir)).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
             journals => !journals.map_err(StartError::io(data_dir.display()))?.is_empty(),
@@ -199,11 +202,11 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, S
         .map_err(StartError::io(format!("cannot create the data directory {}", data_dir.display())))?;
     let path = data_dir.join(identity::NAME);
     let file = io.open(&path, OpenMode::Create).await.map_err(|error| {
-        let why = match error.kind() {
+        let hint = match error.kind() {
             io::ErrorKind::NotADirectory => "--data-dir must name a directory",
             _ => "the data directory must be writable and on a filesystem with direct I/O (ext4, XFS)",
         };
-        StartError::io(format!("{} cannot be opened; {why}", path.display()))(error)
+        StartError::io(format!("{} cannot be opened; {hint}", path.display()))(error)
     })?;
     match lock(io, &file).await {
         Ok(()) => Ok(file),

@@ -33,7 +33,7 @@ const CRC_FROM: usize = 8;
 pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i32) -> Result<(), StartError> {
     let directory = data_dir.display();
     let failed = || StartError::io(format!("the data directory {directory}"));
-    let (block, lost) = file.read_around_faults(io, 0, BLOCK).await.map_err(failed())?;
+    let (block, lost) = file.read_skipping_bad_blocks(io, 0, BLOCK).await.map_err(failed())?;
     let unreadable = !lost.is_empty();
     let is_known = |version| (OLDEST_VERSION..=VERSION).contains(&version);
     match parse(&block) {
@@ -106,26 +106,26 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_belongs_to_its_first_node_and_to_its_format() {
+    fn rejects_wrong_node_id_and_unknown_format() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let claim = |node_id| world.block_on(node, |io| claim(io, node_id));
         assert_eq!([claim(7), claim(7)], [Ok(()), Ok(())]);
-        let refused = claim(8).expect_err("another node's directory must be rejected");
-        assert!(refused.contains("belongs to node 7") && refused.contains("--node-id 7"), "{refused}");
+        let error = claim(8).expect_err("another node's directory must be rejected");
+        assert!(error.contains("belongs to node 7") && error.contains("--node-id 7"), "{error}");
 
         world.block_on(node, |io| put(io, encode(VERSION + 1, 7)));
-        let refused = claim(7).expect_err("a newer format must be rejected");
-        assert!(refused.contains("has format 3") && refused.contains("supports up to 2"), "{refused}");
+        let error = claim(7).expect_err("a newer format must be rejected");
+        assert!(error.contains("has format 3") && error.contains("supports up to 2"), "{error}");
 
         world.block_on(node, |io| put(io, encode(OLDEST_VERSION, 7)));
         assert!(claim(8).expect_err("another node's directory must be rejected").contains("belongs to node 7"));
         assert_eq!(claim(7), Ok(()), "an older format must be accepted");
 
         // A corrupt identity block can be claimed by any node.
-        let mut damaged = BytesMut::from(&encode(VERSION, 7)[..]);
-        damaged[12] ^= 1;
-        world.block_on(node, |io| put(io, Buffer::copy_of(&damaged)));
+        let mut corrupt = BytesMut::from(&encode(VERSION, 7)[..]);
+        corrupt[12] ^= 1;
+        world.block_on(node, |io| put(io, Buffer::copy_of(&corrupt)));
         assert_eq!(claim(8), Ok(()));
         assert!(claim(7).is_err());
     }

@@ -28,7 +28,7 @@ const JOURNALS: &str = "corelog.journals";
 /// data directories.
 const STARTS: &str = "corelog.starts";
 /// Key for the number of the last startup that was recorded in every data directory.
-const WHOLE_STARTS: &str = "corelog.starts.whole";
+const COMPLETE_STARTS: &str = "corelog.starts.whole";
 /// Key that is present while a startup with several directories has not yet recovered all journals.
 const IS_STARTING: &str = "corelog.starting";
 /// Prefix of the last line, which holds the CRC-32C of the preceding text. It keeps a flipped bit from being mistaken
@@ -48,7 +48,7 @@ struct MetaProperties {
     /// Number of the last startup that included this directory; see [`STARTS`].
     starts: u64,
     /// Number of the last startup recorded in every directory; see [`COMPLETE_STARTS`].
-    whole_starts: u64,
+    complete_starts: u64,
     /// True while a startup is in progress; see [`IS_STARTING`].
     is_starting: bool,
 }
@@ -60,7 +60,7 @@ impl MetaProperties {
             return None;
         }
         let pairs = || text.lines().filter_map(|line| line.split_once('='));
-        let value = |wanted: &str| pairs().find(|(key, _)| *key == wanted).map(|(_, value)| value);
+        let value = |desired: &str| pairs().find(|(key, _)| *key == desired).map(|(_, value)| value);
         let directory = |(key, path): (&str, &str)| Some((key.strip_prefix(DIRECTORY)?.parse().ok()?, path.to_owned()));
         let number = |key: &str| value(key).and_then(|number| number.parse().ok()).unwrap_or(0);
         Some(MetaProperties {
@@ -70,7 +70,7 @@ impl MetaProperties {
             directories: pairs().filter_map(directory).collect(),
             journals: number(JOURNALS) as usize,
             starts: number(STARTS),
-            whole_starts: number(WHOLE_STARTS),
+            complete_starts: number(COMPLETE_STARTS),
             is_starting: value(IS_STARTING).is_some(),
         })
     }
@@ -83,11 +83,11 @@ impl MetaProperties {
             directories,
             journals,
             starts,
-            whole_starts,
+            complete_starts,
             is_starting,
         } = self;
         let mut text = format!("version=1\ncluster.id={cluster_id}\nnode.id={node_id}\ndirectory.id={directory_id}\n");
-        text.push_str(&format!("{JOURNALS}={journals}\n{STARTS}={starts}\n{WHOLE_STARTS}={whole_starts}\n"));
+        text.push_str(&format!("{JOURNALS}={journals}\n{STARTS}={starts}\n{COMPLETE_STARTS}={complete_starts}\n"));
         if *is_starting {
             text.push_str(&format!("{IS_STARTING}=true\n"));
         }
@@ -99,12 +99,12 @@ impl MetaProperties {
 
 /// The stored and the intended `meta.properties` of all of a broker's data directories.
 pub(super) struct Directories {
-    said: Vec<Option<MetaProperties>>,
-    wanted: Vec<MetaProperties>,
+    stored: Vec<Option<MetaProperties>>,
+    desired: Vec<MetaProperties>,
     /// Paths of previously used directories that are not among the configured ones.
     pub missing: Vec<String>,
     /// Configured directories that missed a startup which the others recorded.
-    pub older: Vec<PathBuf>,
+    pub stale: Vec<PathBuf>,
     /// The number of journals that must exist, numbered from 0.
     pub journals: usize,
 }
@@ -114,13 +114,13 @@ impl Directories {
     ///
     /// # Errors
     /// If a directory belongs to another cluster or node, or is a copy of another configured directory.
-    pub(super) async fn look(
+    pub(super) async fn load(
         io: &Io,
         data_dirs: &[PathBuf],
         cluster_id: &str,
         node_id: i32,
     ) -> Result<Directories, StartError> {
-        let mut said: Vec<Option<MetaProperties>> = Vec::with_capacity(data_dirs.len());
+        let mut stored: Vec<Option<MetaProperties>> = Vec::with_capacity(data_dirs.len());
         for dir in data_dirs {
             let found = read(io, dir).await;
             if let Some(found) = &found {
@@ -128,7 +128,7 @@ impl Directories {
                 let same = |other: &Option<MetaProperties>| {
                     other.as_ref().is_some_and(|other| other.directory_id == found.directory_id)
                 };
-                if let Some(at) = said.iter().position(same) {
+                if let Some(at) = stored.iter().position(same) {
                     let (one, other) = (data_dirs[at].display(), dir.display());
                     return Err(StartError(format!(
                         "the data directories {one} and {other} are copies of the same directory; remove the \
@@ -136,80 +136,83 @@ impl Directories {
                     )));
                 }
             }
-            said.push(found);
+            stored.push(found);
         }
         let new_id = || Uuid((u128::from(io.random_u64()) << 64 | u128::from(io.random_u64()) | 1).to_be_bytes());
         let ids: Vec<Uuid> =
-            said.iter().map(|said| said.as_ref().map_or_else(new_id, |said| said.directory_id)).collect();
+            stored.iter().map(|stored| stored.as_ref().map_or_else(new_id, |stored| stored.directory_id)).collect();
         // Use the journal count of the latest startup, since a stale directory's is outdated. On a tie take the lowest,
         // because a reduction may not have reached every directory.
-        let newest = said.iter().flatten().max_by_key(|said| (said.starts, Reverse(said.journals)));
-        let journals = newest.map_or(0, |said| said.journals);
-        let known = said.iter().flatten().flat_map(|said| &said.directories);
+        let newest = stored.iter().flatten().max_by_key(|stored| (stored.starts, Reverse(stored.journals)));
+        let journals = newest.map_or(0, |stored| stored.journals);
+        let known = stored.iter().flatten().flat_map(|stored| &stored.directories);
         let missing: BTreeMap<&Uuid, &String> = known.filter(|(id, _)| !ids.contains(id)).collect();
         let missing = missing.into_values().cloned().collect();
         let paths = data_dirs.iter().map(|dir| dir.display().to_string());
         let directories: BTreeMap<Uuid, String> = ids.iter().copied().zip(paths).collect();
-        let whole_starts = said.iter().flatten().map(|said| said.whole_starts).max().unwrap_or(0);
-        let starts = said.iter().flatten().map(|said| said.starts).max().unwrap_or(0);
+        let complete_starts = stored.iter().flatten().map(|stored| stored.complete_starts).max().unwrap_or(0);
+        let starts = stored.iter().flatten().map(|stored| stored.starts).max().unwrap_or(0);
         // A broker that has only ever had one directory does not need to count startups.
         let starts = if data_dirs.len() > 1 || starts > 0 { starts + 1 } else { 0 };
-        let is_older = |(_, said): &(&PathBuf, &Option<MetaProperties>)| {
-            said.as_ref().is_some_and(|said| said.starts < whole_starts)
+        let is_stale = |(_, stored): &(&PathBuf, &Option<MetaProperties>)| {
+            stored.as_ref().is_some_and(|stored| stored.starts < complete_starts)
         };
-        let older = data_dirs.iter().zip(&said).filter(is_older).map(|(dir, _)| dir.clone()).collect();
-        let wanted = ids.iter().map(|id| MetaProperties {
+        let stale = data_dirs.iter().zip(&stored).filter(is_stale).map(|(dir, _)| dir.clone()).collect();
+        let desired = ids.iter().map(|id| MetaProperties {
             cluster_id: cluster_id.to_owned(),
             node_id,
             directory_id: *id,
             directories: directories.clone(),
             journals,
             starts,
-            whole_starts,
+            complete_starts,
             is_starting: data_dirs.len() > 1,
         });
-        Ok(Directories { wanted: wanted.collect(), said, missing, older, journals })
+        Ok(Directories { desired: desired.collect(), stored, missing, stale, journals })
     }
 
     /// Returns true if a directory was omitted after an interrupted startup, when any journal may hold the only record
     /// of a log. Directories also match by path, because that startup may not have written their ids yet.
-    pub(super) fn is_left_out_too_early(&self) -> bool {
-        let given = &self.wanted[0].directories;
-        let mut used = self.said.iter().flatten().filter(|said| said.is_starting).flat_map(|said| &said.directories);
-        used.any(|(id, path)| !given.contains_key(id) && !given.values().any(|given| given == path))
+    pub(super) fn is_omitted_during_recovery(&self) -> bool {
+        let configured = &self.desired[0].directories;
+        let mut used =
+            self.stored.iter().flatten().filter(|stored| stored.is_starting).flat_map(|stored| &stored.directories);
+        used.any(|(id, path)| !configured.contains_key(id) && !configured.values().any(|configured| configured == path))
     }
 
     /// Returns the paths of the `meta.properties` files that are missing or unreadable.
-    pub(super) fn unsaid(&self, data_dirs: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
-        data_dirs.iter().zip(&self.said).filter(|(_, said)| said.is_none()).map(|(dir, _)| dir.join(NAME))
+    pub(super) fn unreadable(&self, data_dirs: &[PathBuf]) -> impl Iterator<Item = PathBuf> {
+        data_dirs.iter().zip(&self.stored).filter(|(_, stored)| stored.is_none()).map(|(dir, _)| dir.join(NAME))
     }
 
     /// Records this startup in every directory and, if that succeeds, records it as complete.
-    pub(super) async fn note_start(&mut self, io: &Io, data_dirs: &[PathBuf]) {
+    pub(super) async fn record_startup(&mut self, io: &Io, data_dirs: &[PathBuf]) {
         if self.write(io, data_dirs).await {
-            self.wanted.iter_mut().for_each(|wanted| wanted.whole_starts = wanted.starts);
+            self.desired.iter_mut().for_each(|desired| desired.complete_starts = desired.starts);
             self.write(io, data_dirs).await;
         }
     }
 
     /// Rewrites each `meta.properties` that is out of date. Returns true if all are now current.
     async fn write(&mut self, io: &Io, data_dirs: &[PathBuf]) -> bool {
-        for ((dir, wanted), said) in data_dirs.iter().zip(&self.wanted).zip(&mut self.said) {
-            if said.as_ref() == Some(wanted) {
+        for ((dir, desired), stored) in data_dirs.iter().zip(&self.desired).zip(&mut self.stored) {
+            if stored.as_ref() == Some(desired) {
                 continue;
             }
-            match write(io, dir, &wanted.text()).await {
-                Ok(()) => *said = Some(wanted.clone()),
-                Err(error) => tracing::warn!("failed to write {}/{NAME}; continuing without updating it: {error}", dir.display()),
+            match write(io, dir, &desired.text()).await {
+                Ok(()) => *stored = Some(desired.clone()),
+                Err(error) => {
+                    tracing::warn!("failed to write {}/{NAME}; continuing without updating it: {error}", dir.display())
+                }
             }
         }
-        self.said.iter().flatten().eq(&self.wanted)
+        self.stored.iter().flatten().eq(&self.desired)
     }
 
     /// Records that the first `journals` journals now hold all recovered state. Returns true if every directory was
     /// updated, so that the other journals may be deleted.
-    pub(super) async fn count_journals(&mut self, io: &Io, data_dirs: &[PathBuf], journals: usize) -> bool {
-        self.wanted.iter_mut().for_each(|wanted| (wanted.journals, wanted.is_starting) = (journals, false));
+    pub(super) async fn set_journal_count(&mut self, io: &Io, data_dirs: &[PathBuf], journals: usize) -> bool {
+        self.desired.iter_mut().for_each(|desired| (desired.journals, desired.is_starting) = (journals, false));
         self.write(io, data_dirs).await
     }
 }
@@ -266,7 +269,7 @@ async fn write(io: &Io, dir: &Path, text: &str) -> io::Result<()> {
         io.rename(&new, &dir.join(NAME)).await
     };
     match written.await {
-        Err(error) if DiskFault::lack(&error).is_some() => {
+        Err(error) if DiskFault::exhausted(&error).is_some() => {
             // Free the space used by the partial temporary file.
             let _ = io.remove_file(&new).await;
             let file = io.open(&dir.join(NAME), OpenMode::ReadWrite).await?;
@@ -286,42 +289,43 @@ mod tests {
     use crate::io::sim::{CrashKind, Faults, World};
 
     #[test]
-    fn a_directory_that_is_foreign_copied_or_missing_is_told() {
+    fn reports_foreign_copied_and_missing_directories() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
-        let look = |dirs: &'static [&'static str], cluster: &'static str| {
+        let load = |dirs: &'static [&'static str], cluster: &'static str| {
             world.block_on(node, move |io| async move {
                 let dirs: Vec<PathBuf> = dirs.iter().map(PathBuf::from).collect();
                 for dir in &dirs {
                     let _ = io.create_dir(dir).await;
                 }
-                let mut found = Directories::look(&io, &dirs, cluster, 7).await.map_err(|error| error.to_string())?;
-                assert!(found.older.is_empty());
-                found.note_start(&io, &dirs).await;
+                let mut found = Directories::load(&io, &dirs, cluster, 7).await.map_err(|error| error.to_string())?;
+                assert!(found.stale.is_empty());
+                found.record_startup(&io, &dirs).await;
                 Ok::<_, String>(found.missing)
             })
         };
-        assert_eq!(look(&["/a", "/b"], "one"), Ok(vec![]));
-        assert_eq!(look(&["/b", "/a"], "one"), Ok(vec![]), "the order of directories must not matter");
-        assert_eq!(look(&["/a", "/c"], "one"), Ok(vec!["/b".to_owned()]));
-        assert_eq!(look(&["/a", "/c"], "one"), Ok(vec![]), "a missing directory must be reported only once");
-        let foreign = look(&["/a"], "two").expect_err("another cluster's directory must be rejected");
+        assert_eq!(load(&["/a", "/b"], "one"), Ok(vec![]));
+        assert_eq!(load(&["/b", "/a"], "one"), Ok(vec![]), "the order of directories must not matter");
+        assert_eq!(load(&["/a", "/c"], "one"), Ok(vec!["/b".to_owned()]));
+        assert_eq!(load(&["/a", "/c"], "one"), Ok(vec![]), "a missing directory must be reported only once");
+        let foreign = load(&["/a"], "two").expect_err("another cluster's directory must be rejected");
         assert!(foreign.contains("/a belongs to node 7 of cluster one"), "{foreign}");
         world.block_on(node, |io| async move {
             let text = read(&io, Path::new("/a")).await.expect("meta.properties was just written").text();
             write(&io, Path::new("/b"), &text).await.expect("no disk faults are injected");
         });
-        let copied = look(&["/a", "/b"], "one").expect_err("a copied directory must be rejected");
+        let copied = load(&["/a", "/b"], "one").expect_err("a copied directory must be rejected");
         assert!(copied.contains("/a and /b are copies of the same directory"), "{copied}");
     }
 
     #[test]
-    fn what_is_written_despite_a_lack_outlives_a_loss_of_power() {
+    fn write_under_resource_exhaustion_survives_power_loss() {
         let count = |world: &World, node, journals| {
             world.block_on(node, move |io| async move {
                 let dirs = [PathBuf::from("/")];
-                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("the directory belongs to this node");
-                (found.journals, found.count_journals(&io, &dirs, journals).await)
+                let mut found =
+                    Directories::load(&io, &dirs, "one", 7).await.expect("the directory belongs to this node");
+                (found.journals, found.set_journal_count(&io, &dirs, journals).await)
             })
         };
         for (seed, nth) in (0..8).flat_map(|seed| (3..12).map(move |nth| (seed, nth))) {
@@ -338,21 +342,22 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_has_missed_a_start_is_older_but_not_one_that_a_crash_kept_from_noting_it() {
+    fn directory_is_stale_only_after_missing_a_complete_startup() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
-        let start = |dirs: &'static [&'static str], noted: usize| {
+        let start = |dirs: &'static [&'static str], recorded: usize| {
             world.block_on(node, move |io| async move {
                 let dirs: Vec<PathBuf> = dirs.iter().map(PathBuf::from).collect();
                 for dir in &dirs {
                     let _ = io.create_dir(dir).await;
                 }
-                let mut found = Directories::look(&io, &dirs, "one", 7).await.expect("all directories belong to this node");
-                match noted {
-                    2 => found.note_start(&io, &dirs).await,
-                    noted => drop(found.write(&io, &dirs[..noted]).await),
+                let mut found =
+                    Directories::load(&io, &dirs, "one", 7).await.expect("all directories belong to this node");
+                match recorded {
+                    2 => found.record_startup(&io, &dirs).await,
+                    recorded => drop(found.write(&io, &dirs[..recorded]).await),
                 }
-                found.older
+                found.stale
             })
         };
         let none: Vec<PathBuf> = Vec::new();

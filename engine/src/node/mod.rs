@@ -10,22 +10,22 @@
 //!
 //! After that, cores communicate through `Core` and its mailbox.
 
-mod age;
 mod cluster;
 pub mod coordinators;
 pub(crate) mod core;
 mod data_dir;
+mod disk_generation;
 mod identity;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
+mod recovery;
 pub mod share_groups;
 mod start;
 mod strays;
-mod takeover;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
-pub use self::core::{Accepted, Core, Message, Waiting, WeakCore};
+pub use self::core::{Accepted, Core, LongPoll, Message, WeakCore};
 pub use crate::shard::storage::max_disk::MaxDisk;
 
 use std::cell::{Cell, RefCell};
@@ -35,14 +35,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use self::core::CoreState;
-use crate::accounts::{Accounts, most_partitions, most_setting_bytes};
-use crate::controller::Bounds;
-use crate::io::local::Bell;
+use crate::controller::MetadataLimits;
+use crate::io::local::Notify;
 use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::{Class, Io, LocalFuture};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES};
 use crate::log::journal::DiskFailure;
-use crate::log::journal::reserve::bytes_of_start;
+use crate::log::journal::reserve::startup_bytes;
+use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
 use crate::metadata::Settings;
 
 /// A node's static configuration, shared by all of its cores.
@@ -69,7 +69,7 @@ pub struct NodeConfig {
     pub accept_loss: bool,
     /// Batches of at least this many bytes are written directly to their segment, and the journal records only their
     /// location. `None` disables the bypass.
-    pub past_journal_bytes: Option<usize>,
+    pub journal_bypass_bytes: Option<usize>,
     /// A coordinator or the quorum writes a new snapshot after its log has grown by this many bytes. `None` selects the
     /// default.
     pub snapshot_after_bytes: Option<u64>,
@@ -100,9 +100,12 @@ impl NodeConfig {
     }
 
     /// Returns the limits on partition count and config size that this node's memory allows.
-    pub(super) fn bounds(&self) -> Bounds {
-        let (of_core, cores) = (self.core_memory_bytes(), self.serving_cores());
-        Bounds { partitions: most_partitions(of_core, cores), setting_bytes: most_setting_bytes(of_core, cores) }
+    pub(super) fn limits(&self) -> MetadataLimits {
+        let (core_bytes, cores) = (self.core_memory_bytes(), self.serving_cores());
+        MetadataLimits {
+            partitions: max_partitions(core_bytes, cores),
+            setting_bytes: max_setting_bytes(core_bytes, cores),
+        }
     }
 
     /// Returns the total size of the journal files of all shards, in bytes.
@@ -111,20 +114,20 @@ impl NodeConfig {
     }
 
     /// Returns the disk space that each core needs for the next startup, in bytes.
-    pub(super) fn bytes_of_start(&self) -> u64 {
-        let most_undrained = self.core_memory_bytes() / 4;
-        bytes_of_start(most_undrained, self.journal_file_bytes())
+    pub(super) fn startup_reserve_bytes(&self) -> u64 {
+        let max_undrained = self.core_memory_bytes() / 4;
+        startup_bytes(max_undrained, self.journal_file_bytes())
     }
 
     /// Returns the index of the data directory for a shard's journal. Journals are assigned round-robin.
     pub(super) fn journal_data_dir(&self, shard: usize) -> usize {
-        shard % self.lasting_dirs()
+        shard % self.active_dirs()
     }
 
     /// Returns the number of leading data directories that are not being evacuated.
-    pub(super) fn lasting_dirs(&self) -> usize {
-        let lasting = self.data_dirs.len().checked_sub(self.retired_dirs).filter(|lasting| *lasting > 0);
-        lasting.expect("at least one data directory must not be retired")
+    pub(super) fn active_dirs(&self) -> usize {
+        let active = self.data_dirs.len().checked_sub(self.retired_dirs).filter(|active| *active > 0);
+        active.expect("at least one data directory must not be retired")
     }
 
     pub(super) fn own_journal_dir(&self, shard: usize) -> PathBuf {
@@ -143,11 +146,11 @@ impl NodeConfig {
 pub struct StartError(pub String);
 
 impl StartError {
-    pub(super) fn io(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> StartError {
-        move |error| StartError(format!("{what}: {error}"))
+    pub(super) fn io(context: impl std::fmt::Display) -> impl FnOnce(io::Error) -> StartError {
+        move |error| StartError(format!("{context}: {error}"))
     }
 
-    fn or(self, remedy: &str) -> StartError {
+    fn with_remedy(self, remedy: &str) -> StartError {
         StartError(format!("{}; {remedy}", self.0))
     }
 }
@@ -171,16 +174,16 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         io: io.clone(),
         mailbox,
         config: config.clone(),
-        shown: Rc::default(),
+        published: Rc::default(),
         shard: RefCell::new(None),
         next_token: Cell::new(0),
         replies: RefCell::default(),
         control_replies: RefCell::default(),
         controls: RefCell::default(),
-        control_bell: Bell::default(),
+        control_notify: Notify::default(),
         connections: RefCell::default(),
-        connection_bell: Bell::default(),
-        accounts: Accounts::new(config.core_memory_bytes()),
+        connection_notify: Notify::default(),
+        memory_budget: MemoryBudget::new(config.core_memory_bytes()),
         failure: DiskFailure::default(),
         member: RefCell::default(),
         expelled: DiskFailure::default(),

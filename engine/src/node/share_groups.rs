@@ -10,16 +10,16 @@ use std::sync::Arc;
 use super::Core;
 use super::coordinators::{self, Stopping};
 use crate::coordinator::group::assignor::Assignment;
-use crate::coordinator::group::share::offsets::{Forgotten, Initialization};
+use crate::coordinator::group::share::offsets::{Initialization, StateDeletion};
 use crate::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareRefusal, ShareReply, ShareRequest};
-use crate::coordinator::{self, Kind, Reply};
-use crate::io::{BYTES_PER_COST, Pace};
-use crate::limits::{SHARE_COORDINATOR_PATIENCE, SHARE_COORDINATOR_RETRY, SHARE_STATES_AT_ONCE};
+use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest, ShareStateError};
+use crate::coordinator::{self, CoordinatorKind, Reply};
+use crate::io::{BYTES_PER_COST, YieldBudget};
+use crate::limits::{MAX_CONCURRENT_SHARE_STATES, SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
 use crate::metadata::features::{self, SHARE_VERSION};
 use crate::protocol::{ErrorCode, Uuid};
-use crate::shard::message::{PartitionId, Request, SharesOf};
+use crate::shard::message::{PartitionId, Request, SharePartitionIds};
 
 /// Returns true if the `share.version` feature enables share groups.
 pub fn are_enabled(core: &Core) -> bool {
@@ -27,17 +27,22 @@ pub fn are_enabled(core: &Core) -> bool {
 }
 
 /// Sends a share group request to the group coordinator. The inner error is the code to return to the client.
-pub async fn ask(
+pub async fn call(
     core: &Core,
     group: &str,
     request: ShareGroupRequest,
 ) -> Result<Result<ShareGroupReply, ErrorCode>, Stopping> {
     Ok(
-        match coordinators::ask(core, Kind::Group, group, coordinator::Request::Group(GroupRequest::Share(request)))
-            .await?
+        match coordinators::call(
+            core,
+            CoordinatorKind::Group,
+            group,
+            coordinator::Request::Group(GroupRequest::Share(request)),
+        )
+        .await?
         {
             Reply::Group(GroupReply::Share(reply)) => Ok(reply),
-            Reply::Refused(error) => Err(error),
+            Reply::Rejected(error) => Err(error),
             other => unreachable!("unexpected reply to a share group request: {other:?}"),
         },
     )
@@ -45,10 +50,10 @@ pub async fn ask(
 
 /// Creates the state of a group's new share partitions, then reports the results to the group coordinator.
 pub async fn initialize(core: &Core, group: &str, initialization: &Initialization) -> Result<(), Stopping> {
-    let outcomes = begin(core, group, initialization).await?;
+    let outcomes = create_states(core, group, initialization).await?;
     let failed = outcomes.iter().find_map(|((topic, partition), outcome)| Some((topic, partition, outcome.err()?)));
-    if let Some((topic, partition, (error, why))) = failed {
-        tracing::warn!(group, %topic, partition, error = error.name(), "failed to initialize a share partition; will retry: {why}");
+    if let Some((topic, partition, (error, message))) = failed {
+        tracing::warn!(group, %topic, partition, error = error.name(), "failed to initialize a share partition; will retry: {message}");
     }
     finish_initialization(core, group, &outcomes).await
 }
@@ -68,72 +73,79 @@ pub async fn finish_initialization(
             continue;
         }
         let request = ShareGroupRequest::Initialized { group: group.to_owned(), partitions, succeeded };
-        if let Err(error) = ask(core, group, request).await? {
-            tracing::warn!(group, error = error.name(), "failed to record share partition initialization in the group coordinator");
+        if let Err(error) = call(core, group, request).await? {
+            tracing::warn!(
+                group,
+                error = error.name(),
+                "failed to record share partition initialization in the group coordinator"
+            );
         }
     }
     Ok(())
 }
 
 /// Makes the leaders of these share partitions reload them, after their persisted state was changed.
-pub async fn load_anew(core: &Core, group: &str, partitions: impl Iterator<Item = (Uuid, i32)>) {
-    let tell = |(topic_id, partition)| {
+pub async fn reload(core: &Core, group: &str, partitions: impl Iterator<Item = (Uuid, i32)>) {
+    let invalidate = |(topic_id, partition)| {
         let id = PartitionId { topic_id, partition };
-        core.ask_leader(id, Request::ShareForget(SharesOf { group: group.to_owned(), ids: vec![id] }))
+        core.send_to_leader(id, Request::ShareInvalidate(SharePartitionIds { group: group.to_owned(), ids: vec![id] }))
     };
     let partitions: Vec<_> = partitions.collect();
-    for some in partitions.chunks(SHARE_STATES_AT_ONCE) {
-        for told in some.iter().copied().map(tell).collect::<Vec<_>>() {
+    for chunk in partitions.chunks(MAX_CONCURRENT_SHARE_STATES) {
+        for reply in chunk.iter().copied().map(invalidate).collect::<Vec<_>>() {
             // An unreachable leader finds out when its next write is fenced.
-            told.await;
+            reply.await;
         }
     }
 }
 
 /// Sends `action(i)` to the share coordinator of each `keys[i]`, many concurrently, and returns the results in order.
 /// With `forward_and_retry`, the coordinators may be on other brokers and retriable errors are retried until a timeout.
-pub async fn ask_states(
+pub async fn call_share_coordinators(
     core: &Core,
     keys: &[SharePartitionKey],
     action: impl Fn(usize) -> ShareAction,
-    patient: bool,
+    forward_and_retry: bool,
 ) -> Result<Vec<Result<ShareReply, ErrorCode>>, Stopping> {
-    let (until, pace) = (core.io().now() + SHARE_COORDINATOR_PATIENCE, Pace::new(core.io()));
-    let mut answers: Vec<Option<Result<ShareReply, ErrorCode>>> = keys.iter().map(|_| None).collect();
+    let (until, yield_budget) = (core.io().now() + SHARE_COORDINATOR_TIMEOUT, YieldBudget::new(core.io()));
+    let mut responses: Vec<Option<Result<ShareReply, ErrorCode>>> = keys.iter().map(|_| None).collect();
     loop {
-        let ask = |place: usize| {
-            let key = &keys[place];
-            let request = ShareRequest { key: key.clone(), action: action(place) };
+        let send = |index: usize| {
+            let key = &keys[index];
+            let request = ShareRequest { key: key.clone(), action: action(index) };
             let key = key.coordinator_key();
-            if !patient {
-                coordinators::partition(core, Kind::Share, &key)?;
+            if !forward_and_retry {
+                coordinators::partition(core, CoordinatorKind::Share, &key)?;
             }
-            Ok(coordinators::ask_anywhere(core, Kind::Share, &key, coordinator::Request::Share(request)))
+            Ok(coordinators::call_any_broker(core, CoordinatorKind::Share, &key, coordinator::Request::Share(request)))
         };
-        let places: Vec<usize> = (0..keys.len()).filter(|place| answers[*place].is_none()).collect();
-        let may_retry = patient && core.io().now() < until;
-        for places in places.chunks(SHARE_STATES_AT_ONCE) {
-            let mut asked = Vec::with_capacity(places.len());
-            for place in places {
+        let indexes: Vec<usize> = (0..keys.len()).filter(|index| responses[*index].is_none()).collect();
+        let may_retry = forward_and_retry && core.io().now() < until;
+        for indexes in indexes.chunks(MAX_CONCURRENT_SHARE_STATES) {
+            let mut pending = Vec::with_capacity(indexes.len());
+            for index in indexes {
                 // The group id is hashed for every key, so charge for its length.
-                pace.spend(1 + keys[*place].group.len() / BYTES_PER_COST).await;
-                asked.push(ask(*place));
+                yield_budget.spend(1 + keys[*index].group.len() / BYTES_PER_COST).await;
+                pending.push(send(*index));
             }
-            for (place, asked) in places.iter().zip(asked) {
-                let answer = match asked {
-                    Ok(asked) => match asked.await {
+            for (index, pending) in indexes.iter().zip(pending) {
+                let response = match pending {
+                    Ok(pending) => match pending.await {
                         Reply::Share(reply) => Ok(reply),
-                        Reply::Refused(error) => Err(error),
+                        Reply::Rejected(error) => Err(error),
                         other => unreachable!("unexpected reply to a share state request: {other:?}"),
                     },
                     Err(error) => Err(error),
                 };
-                let is_final = answer.as_ref().err().is_none_or(|error| !may_retry || !error.retriable());
-                answers[*place] = is_final.then_some(answer);
+                let is_final = response.as_ref().err().is_none_or(|error| !may_retry || !error.retriable());
+                responses[*index] = is_final.then_some(response);
             }
         }
-        if answers.iter().all(Option::is_some) {
-            return Ok(answers.into_iter().map(|answer| answer.expect("every key was just checked to have a result")).collect());
+        if responses.iter().all(Option::is_some) {
+            return Ok(responses
+                .into_iter()
+                .map(|response| response.expect("every key was just checked to have a result"))
+                .collect());
         }
         core.io().sleep(SHARE_COORDINATOR_RETRY).await;
     }
@@ -142,16 +154,16 @@ pub async fn ask_states(
 /// The result of changing a share partition's state. A failure carries the Kafka error code and message.
 pub type Outcome = Result<(), (ErrorCode, &'static str)>;
 
-fn done(answer: Result<ShareReply, ErrorCode>) -> Outcome {
-    match answer {
-        Ok(ShareReply::Done(result)) => result.map_err(|ShareRefusal(error, why)| (error, why)),
+fn to_outcome(response: Result<ShareReply, ErrorCode>) -> Outcome {
+    match response {
+        Ok(ShareReply::Done(result)) => result.map_err(|ShareStateError(error, message)| (error, message)),
         Ok(other) => unreachable!("unexpected reply to a share state change: {other:?}"),
         Err(error) => Err((error, "The share coordinator is not available.")),
     }
 }
 
 /// Creates the state of new share partitions on their share coordinators, and returns the result for each.
-pub async fn begin(
+pub async fn create_states(
     core: &Core,
     group: &str,
     initialization: &Initialization,
@@ -168,24 +180,33 @@ pub async fn begin(
     };
     let keys: Vec<SharePartitionKey> = flat.iter().map(key).collect();
     let state_epoch = initialization.state_epoch;
-    let action = |place: usize| ShareAction::Initialize { state_epoch, start_offset: flat[place].2 };
-    let answers = ask_states(core, &keys, action, true).await?;
-    Ok(flat.iter().map(|(topic, partition, _)| (*topic, *partition)).zip(answers.into_iter().map(done)).collect())
+    let action = |index: usize| ShareAction::Initialize { state_epoch, start_offset: flat[index].2 };
+    let responses = call_share_coordinators(core, &keys, action, true).await?;
+    Ok(flat
+        .iter()
+        .map(|(topic, partition, _)| (*topic, *partition))
+        .zip(responses.into_iter().map(to_outcome))
+        .collect())
 }
 
 /// Deletes the state of share partitions from their share coordinators. Returns, per topic, the first error if there
 /// was one.
-pub async fn forget(core: &Core, group: &str, forgotten: &Forgotten) -> Result<BTreeMap<Uuid, Outcome>, Stopping> {
-    let (group, Forgotten { epoch, partitions }) = (Arc::<str>::from(group), forgotten);
+pub async fn delete_states(
+    core: &Core,
+    group: &str,
+    deletion: &StateDeletion,
+) -> Result<BTreeMap<Uuid, Outcome>, Stopping> {
+    let (group, StateDeletion { epoch, partitions }) = (Arc::<str>::from(group), deletion);
     let flat = partitions.iter().flat_map(|(topic, partitions)| partitions.iter().map(|index| (*topic, *index)));
     let key = |(topic_id, partition)| SharePartitionKey { group: group.clone(), topic_id, partition };
     let keys: Vec<SharePartitionKey> = flat.map(key).collect();
-    let answers = ask_states(core, &keys, |_| ShareAction::Delete { newest_epoch: *epoch }, true).await?;
+    let responses =
+        call_share_coordinators(core, &keys, |_| ShareAction::Delete { newest_epoch: *epoch }, true).await?;
     let mut outcomes = BTreeMap::new();
-    for (key, answer) in keys.iter().zip(answers) {
+    for (key, response) in keys.iter().zip(responses) {
         let outcome = outcomes.entry(key.topic_id).or_insert(Ok(()));
         if outcome.is_ok() {
-            *outcome = done(answer);
+            *outcome = to_outcome(response);
         }
     }
     Ok(outcomes)

@@ -10,27 +10,27 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::link::frame::Sender;
-use crate::quorum::Quorum;
+use crate::quorum::SingleNodeController;
 use crate::quorum::member::Member;
 use crate::shard::message::owner;
 
-use super::core::{Core, Message, StartOf};
+use super::core::{Core, Message, ShardRecovery};
 use super::data_dir::{
-    GONE, claim, find_metadata, journals_dir, make_dir, make_room_for_metadata, quarantine_dir,
-    refuse_older_directories, refuse_to_empty_metadata, remove_gone_journals, warn_of_partitions,
+    DELETED_SUFFIX, check_metadata_dir_active, check_stale_directories, claim, find_metadata, free_space_for_metadata,
+    journals_dir, make_dir, quarantine_dir, remove_deleted_journals, warn_if_too_many_partitions,
 };
 use super::losses::Losses;
 use super::meta_properties::Directories;
-use super::strays::{LostJournals, Places, Survey};
+use super::strays::{DirScan, LostJournals, PartitionLocations};
 use super::{StartError, identity};
 use crate::io::{Class, File};
-use crate::log::journal::reserve::Reserve;
+use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::metadata::MetadataImage;
 
 /// The source of a node's metadata: its own single-node controller, or the controller quorum.
-enum Source {
-    Alone(Box<Quorum>),
+enum MetadataSource {
+    SingleNode(Box<SingleNodeController>),
     /// The quorum member, this node's identity, and the data directory that holds the metadata log.
     Cluster(Rc<Member>, Sender, PathBuf),
 }
@@ -38,18 +38,18 @@ enum Source {
 /// The metadata core's side of startup.
 impl Core {
     pub(super) async fn start_metadata(&self) -> Result<(), StartError> {
-        let result = if self.config().is_broker() { self.start_all().await } else { self.start_controller().await };
+        let result = if self.config().is_broker() { self.start_broker().await } else { self.start_controller().await };
         let ready = result.as_ref().map(drop).map_err(StartError::clone);
         for shard in 0..self.shards() {
             self.send(shard, Message::Ready(ready.clone()));
         }
         let (source, image) = result?;
-        *self.0.shown.borrow_mut() = image;
+        *self.0.published.borrow_mut() = image;
         let core = self.clone();
         self.0.io.spawn(Class::Foreground, async move {
             match source {
-                Source::Alone(quorum) => core.serve_controller(*quorum).await,
-                Source::Cluster(member, _, data_dir) => core.serve_member(member, data_dir).await,
+                MetadataSource::SingleNode(controller) => core.serve_controller(*controller).await,
+                MetadataSource::Cluster(member, _, data_dir) => core.serve_member(member, data_dir).await,
             }
         });
         Ok(())
@@ -65,7 +65,7 @@ impl Core {
         Ok(lock_files)
     }
 
-    fn hold_for_ever(&self, lock_files: Vec<File>) {
+    fn hold_locks(&self, lock_files: Vec<File>) {
         let io = self.io().clone();
         self.io().spawn(Class::Background, async move {
             let _lock_files = lock_files;
@@ -76,35 +76,35 @@ impl Core {
     }
 
     /// Starts a controller-only node. Any journals and logs from an earlier broker role are left untouched.
-    async fn start_controller(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
-        self.hold_for_ever(self.claim_data_dirs().await?);
+    async fn start_controller(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
+        self.hold_locks(self.claim_data_dirs().await?);
         let cluster = self.config().cluster.as_ref().expect("a controller-only node must have a cluster config");
         let data_dir = find_metadata(self.io(), &self.config().data_dirs).await?;
         let (member, sender) = self.join(cluster, data_dir).await?;
         self.unless_expelled(member.caught_up()).await?;
-        let image = member.begin_to_publish();
-        Ok((Source::Cluster(member, sender, data_dir.to_owned()), image))
+        let image = member.start_publishing();
+        Ok((MetadataSource::Cluster(member, sender, data_dir.to_owned()), image))
     }
 
-    async fn start_all(&self) -> Result<(Source, Arc<MetadataImage>), StartError> {
+    async fn start_broker(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
-        config.max_disk.map_or(Ok(()), |most| most.check(config.all_journal_bytes())).map_err(StartError)?;
+        config.max_disk.map_or(Ok(()), |limit| limit.check(config.all_journal_bytes())).map_err(StartError)?;
         let lock_files = self.claim_data_dirs().await?;
         let data_dir = find_metadata(io, data_dirs).await?;
-        refuse_to_empty_metadata(data_dir, config)?;
-        make_room_for_metadata(io, data_dir).await.map_err(StartError::io(data_dir.display()))?;
+        check_metadata_dir_active(data_dir, config)?;
+        free_space_for_metadata(io, data_dir).await.map_err(StartError::io(data_dir.display()))?;
         let source = self.open_metadata(data_dir).await?;
         let (cluster_id, sender) = match &source {
-            Source::Alone(quorum) => (quorum.image().cluster_id.clone(), None),
-            Source::Cluster(_, sender, _) => (sender.cluster_id.to_string(), Some(*sender)),
+            MetadataSource::SingleNode(controller) => (controller.image().cluster_id.clone(), None),
+            MetadataSource::Cluster(_, sender, _) => (sender.cluster_id.to_string(), Some(*sender)),
         };
-        let mut directories = Directories::look(io, data_dirs, &cluster_id, config.node_id).await?;
-        refuse_older_directories(io, &directories.older).await?;
+        let mut directories = Directories::load(io, data_dirs, &cluster_id, config.node_id).await?;
+        check_stale_directories(io, &directories.stale).await?;
         for data_dir in data_dirs {
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
             make_dir(io, &root).await.map_err(StartError::io(root.display()))?;
-            remove_gone_journals(io, &root).await.map_err(StartError::io(root.display()))?;
+            remove_deleted_journals(io, &root).await.map_err(StartError::io(root.display()))?;
             make_dir(io, &quarantine).await.map_err(StartError::io(quarantine.display()))?;
         }
         let started = io.now();
@@ -116,52 +116,52 @@ impl Core {
             millis = io.now().since(started).as_millis() as u64,
             "finished reading journals"
         );
-        let cannot_look = "failed to scan the data directories";
+        let scan_failed = "failed to scan the data directories";
         let image = match &source {
-            Source::Alone(quorum) => quorum.image(),
-            Source::Cluster(member, ..) => {
+            MetadataSource::SingleNode(controller) => controller.image(),
+            MetadataSource::Cluster(member, ..) => {
                 // Check before registering, so that a failed startup does not cost this broker its ISR or ELR
                 // membership.
                 let image = self.unless_expelled(member.caught_up()).await?;
-                let survey =
-                    Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
+                let scan =
+                    DirScan::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(scan_failed))?;
                 if !config.accept_loss {
-                    Losses::of(data_dir, config.node_id, &directories, &survey).refusal?;
+                    Losses::detect(data_dir, config.node_id, &directories, &scan).startup_check?;
                 }
-                let without_files = survey.lost_ids();
-                self.register_in(member, data_dir, &mut recovered, without_files).await?
+                let without_files = scan.lost_ids();
+                self.register_broker(member, data_dir, &mut recovered, without_files).await?
             }
         };
-        warn_of_partitions(&image, config.bounds().partitions);
-        let survey = Survey::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(cannot_look))?;
-        let losses = Losses::of(data_dir, config.node_id, &directories, &survey);
+        warn_if_too_many_partitions(&image, config.limits().partitions);
+        let scan = DirScan::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(scan_failed))?;
+        let losses = Losses::detect(data_dir, config.node_id, &directories, &scan);
         if !config.accept_loss {
-            losses.refusal?;
+            losses.startup_check?;
         }
-        let journals = match (losses.lacks_journals, config.accept_loss) {
+        let journals = match (losses.journals_missing, config.accept_loss) {
             (false, _) => LostJournals::None,
             (true, false) => LostJournals::ToBeRestored,
             (true, true) => LostJournals::Accepted,
         };
-        let places = survey.remove_strays(journals).await.map_err(StartError::io(cannot_look))?;
-        directories.note_start(io, data_dirs).await;
-        self.hand_out(recovered, &image, &places, directories, sender).await?;
-        self.hold_for_ever(lock_files);
+        let locations = scan.remove_strays(journals).await.map_err(StartError::io(scan_failed))?;
+        directories.record_startup(io, data_dirs).await;
+        self.distribute_logs(recovered, &image, &locations, directories, sender).await?;
+        self.hold_locks(lock_files);
         Ok((source, image))
     }
 
-    async fn open_metadata(&self, data_dir: &Path) -> Result<Source, StartError> {
+    async fn open_metadata(&self, data_dir: &Path) -> Result<MetadataSource, StartError> {
         let config = self.config();
         if let Some(cluster) = &config.cluster {
             return self
                 .join(cluster, data_dir)
                 .await
-                .map(|(member, sender)| Source::Cluster(member, sender, data_dir.to_owned()));
+                .map(|(member, sender)| MetadataSource::Cluster(member, sender, data_dir.to_owned()));
         }
-        let quorum = Quorum::open(self.io().clone(), data_dir, config.settings.clone()).await;
-        let mut quorum = quorum.map_err(|error| StartError(error.to_string()))?;
-        quorum.bound(config.bounds());
-        Ok(Source::Alone(Box::new(quorum)))
+        let controller = SingleNodeController::open(self.io().clone(), data_dir, config.settings.clone()).await;
+        let mut controller = controller.map_err(|error| StartError(error.to_string()))?;
+        controller.set_limits(config.limits());
+        Ok(MetadataSource::SingleNode(Box::new(controller)))
     }
 
     /// Has the shards read all journals (journal `n` on shard `n % shards`), and merges the results.
@@ -178,7 +178,7 @@ impl Core {
         let (mut readings, mut early) = (Vec::new(), VecDeque::new());
         let mut result = Ok(());
         for _ in 0..self.shards() {
-            match self.next_of_start(&mut early).await {
+            match self.next_startup_message(&mut early).await {
                 Message::JournalsRead(Ok(read)) => readings.extend(read),
                 Message::JournalsRead(Err(error)) => result = result.and(Err(error)),
                 _ => unreachable!("expected JournalsRead from a shard during startup"),
@@ -189,22 +189,26 @@ impl Core {
 
     /// Sends each shard its recovered logs, waits until all have made them durable, and then releases the old journal
     /// files.
-    async fn hand_out(
+    async fn distribute_logs(
         &self,
         recovered: Recovered,
         image: &Arc<MetadataImage>,
-        places: &Places,
+        locations: &PartitionLocations,
         mut directories: Directories,
         sender: Option<Sender>,
     ) -> Result<(), StartError> {
         let shards = self.shards();
-        let Recovered { logs, mut journals, is_unproved, clock_s, .. } = recovered;
+        let Recovered { logs, mut journals, has_unknown_loss: is_unproved, clock_s, .. } = recovered;
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
         // their logs.
         for journal in &journals {
-            let reserve = Reserve::as_kept(&self.0.io, &journal.dir, self.0.config.bytes_of_start()).await;
-            if let Err(error) = reserve.give_up_if_needed(shards).await {
-                tracing::warn!("{}: failed to release the disk space reserved for startup: {error}", journal.dir.display());
+            let reserve =
+                StartupReserve::from_existing(&self.0.io, &journal.dir, self.0.config.startup_reserve_bytes()).await;
+            if let Err(error) = reserve.release_if_needed(shards).await {
+                tracing::warn!(
+                    "{}: failed to release the disk space reserved for startup: {error}",
+                    journal.dir.display()
+                );
             }
         }
         // A journal that is not in its shard's data directory is adopted and then deleted, like that of a removed core.
@@ -213,16 +217,16 @@ impl Core {
             let at = journals.iter().position(|journal| journal.dir == dir);
             at.map(|at| journals.remove(at))
         };
-        let start = |shard| StartOf {
+        let start = |shard| ShardRecovery {
             image: image.clone(),
             journal: journal_of(shard),
             logs: Vec::new(),
             is_unproved,
             clock_s,
-            places: places.of(shard, shards),
+            locations: locations.for_shard(shard, shards),
             sender,
         };
-        let mut starts: Vec<StartOf> = (0..shards).map(start).collect();
+        let mut starts: Vec<ShardRecovery> = (0..shards).map(start).collect();
         for (id, log) in logs {
             if image.has_partition(id.topic_id, id.partition) {
                 starts[owner(id, shards)].logs.push(log);
@@ -234,13 +238,13 @@ impl Core {
         let mut early = VecDeque::new();
         let mut result = Ok(());
         for _ in 0..shards {
-            let Message::Adopted(adopted) = self.next_of_start(&mut early).await else {
+            let Message::Adopted(adopted) = self.next_startup_message(&mut early).await else {
                 unreachable!("expected Adopted from a shard during startup")
             };
             result = result.and(adopted);
         }
         result.clone()?;
-        if !directories.count_journals(&self.0.io, &self.0.config.data_dirs, shards).await {
+        if !directories.set_journal_count(&self.0.io, &self.0.config.data_dirs, shards).await {
             // The journal count could not be updated, so keep the old journals: the next startup will expect them.
             journals.clear();
         }
@@ -248,7 +252,7 @@ impl Core {
             self.send(shard, Message::Release);
         }
         for _ in 0..shards {
-            let Message::Released(released) = self.next_of_start(&mut early).await else {
+            let Message::Released(released) = self.next_startup_message(&mut early).await else {
                 unreachable!("expected Released from a shard during startup")
             };
             result = result.and(released);
@@ -257,10 +261,7 @@ impl Core {
         for journal in journals {
             if let Err(error) = self.remove_journal(&journal).await {
                 // Harmless: all its entries have an older owner epoch than the adopted logs.
-                tracing::warn!(
-                    "failed to delete {} ({error}); will retry at the next startup",
-                    journal.dir.display()
-                );
+                tracing::warn!("failed to delete {} ({error}); will retry at the next startup", journal.dir.display());
             }
         }
         early.into_iter().for_each(|message| self.receive(message));
@@ -271,12 +272,12 @@ impl Core {
     /// corrupt to the next startup.
     async fn remove_journal(&self, journal: &RecoveredJournal) -> io::Result<()> {
         let io = &self.0.io;
-        let mut gone = journal.dir.clone().into_os_string();
+        let mut renamed = journal.dir.clone().into_os_string();
         // A random part avoids colliding with an earlier journal that could not be deleted.
-        gone.push(format!(".{:016x}{GONE}", io.random_u64()));
+        renamed.push(format!(".{:016x}{DELETED_SUFFIX}", io.random_u64()));
         let root = journal.dir.parent().expect("a journal directory must have a parent");
-        io.rename(&journal.dir, Path::new(&gone)).await?;
+        io.rename(&journal.dir, Path::new(&renamed)).await?;
         io.sync_dir(root).await?;
-        remove_gone_journals(io, root).await
+        remove_deleted_journals(io, root).await
     }
 }

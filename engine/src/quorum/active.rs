@@ -14,12 +14,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::message::SnapshotPart;
-use super::storage::raft_log::ENTRY_BYTES;
+use super::storage::raft_log::MAX_ENTRY_BYTES;
 use super::{MAX_REQUESTS_PER_COMMIT, too_many_changes};
 use crate::controller::brokers::Registration;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
-use crate::io::{Instant, Io, Pace};
+use crate::io::{Instant, Io, YieldBudget};
 use crate::link::frame::Sender;
 use crate::metadata::records::encode_all;
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
@@ -28,7 +28,7 @@ use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
 const REBALANCE_STEP: Duration = Duration::from_secs(1);
 
 /// Identifies a controller request by its sending node and request number.
-pub(super) type Asker = (Sender, u64);
+pub(super) type Requester = (Sender, u64);
 
 /// The next log entry while it is being built, with the controller state that results from it.
 struct Draft {
@@ -38,7 +38,7 @@ struct Draft {
 }
 
 /// A quorum member's applied metadata and, while it is the active controller, its broker sessions and pending requests.
-pub(super) struct Active {
+pub(super) struct QuorumController {
     io: Io,
     /// The controller state with all applied entries.
     controller: Controller,
@@ -54,22 +54,22 @@ pub(super) struct Active {
     /// echoed.
     pub registrations: BTreeMap<i32, (Sender, Registration, u64)>,
     /// Brokers whose registration was rejected, with the reason to send to them.
-    pub turned_away: Vec<(Sender, String)>,
-    asked: VecDeque<(Asker, ControllerRequest)>,
+    pub rejected: Vec<(Sender, String)>,
+    queued: VecDeque<(Requester, ControllerRequest)>,
     /// The index of the entry in flight, and when it was proposed.
     proposed: Option<(u64, Instant)>,
     /// Replies to send once the entry in flight is applied.
-    waiting: Vec<(Asker, ControllerReply)>,
-    /// When the next [`ControllerRequest::Tend`] (partition maintenance) is due. `rebalance_at` is the same for
-    /// [`ControllerRequest::Rebalance`].
-    tend_at: Option<Instant>,
+    waiting: Vec<(Requester, ControllerReply)>,
+    /// When the next [`ControllerRequest::MaintainPartitions`] (partition maintenance) is due. `rebalance_at` is the same for
+    /// [`ControllerRequest::RebalanceLeaders`].
+    maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
 }
 
-impl Active {
+impl QuorumController {
     /// Creates an inactive controller with no entries applied.
-    pub(super) fn new(io: &Io, controller: Controller, sessions: Sessions) -> Active {
-        Active {
+    pub(super) fn new(io: &Io, controller: Controller, sessions: Sessions) -> QuorumController {
+        QuorumController {
             io: io.clone(),
             controller,
             applied_term: 0,
@@ -78,11 +78,11 @@ impl Active {
             sessions,
             term: None,
             registrations: BTreeMap::new(),
-            turned_away: Vec::new(),
-            asked: VecDeque::new(),
+            rejected: Vec::new(),
+            queued: VecDeque::new(),
             proposed: None,
             waiting: Vec::new(),
-            tend_at: None,
+            maintenance_at: None,
             rebalance_at: None,
         }
     }
@@ -105,9 +105,9 @@ impl Active {
         // Give electable replicas one lease period to return before any unclean election.
         let after_lease = self.io.now() + self.sessions.timing().lease;
         if self.delta.has_brokers {
-            self.tend_at = Some(after_lease);
+            self.maintenance_at = Some(after_lease);
         } else if self.delta.has_broker_configs || !self.delta.topics.is_empty() {
-            self.tend_at.get_or_insert(after_lease);
+            self.maintenance_at.get_or_insert(after_lease);
         }
         std::mem::take(&mut self.delta)
     }
@@ -118,7 +118,7 @@ impl Active {
     /// If the entry cannot be decoded or applied, as when a newer version wrote it.
     pub(super) fn apply(&mut self, index: u64, term: u64, data: Bytes) -> io::Result<()> {
         if index as i64 == self.image().offset.max(0) + 1 {
-            apply(&mut self.controller, index, data)?.iter().for_each(|record| self.delta.note(record));
+            apply(&mut self.controller, index, data)?.iter().for_each(|record| self.delta.add_record(record));
             self.applied_term = term;
         }
         Ok(())
@@ -128,19 +128,20 @@ impl Active {
     ///
     /// # Errors
     /// If the part cannot be decoded or applied, as when a newer version wrote it.
-    pub(super) fn receive(&mut self, part: SnapshotPart) -> io::Result<()> {
+    pub(super) fn receive_snapshot_part(&mut self, part: SnapshotPart) -> io::Result<()> {
         let SnapshotPart { index, term, number, count, records } = part;
-        let is_news = index as i64 > self.image().offset;
-        if is_news && number == 0 && self.receiving().is_none_or(|(other, _)| other != index) {
-            self.receiving = Some((index, 0, self.controller.blank()));
+        let is_newer = index as i64 > self.image().offset;
+        if is_newer && number == 0 && self.receiving().is_none_or(|(other, _)| other != index) {
+            self.receiving = Some((index, 0, self.controller.with_empty_image()));
         }
-        let is_next = |(of, parts, _): &mut (u64, u32, Controller)| (*of, *parts) == (index, number);
-        let Some((.., mut controller)) = self.receiving.take_if(is_next).filter(|_| is_news) else { return Ok(()) };
+        let is_next =
+            |(snapshot_index, parts, _): &mut (u64, u32, Controller)| (*snapshot_index, *parts) == (index, number);
+        let Some((.., mut controller)) = self.receiving.take_if(is_next).filter(|_| is_newer) else { return Ok(()) };
         apply(&mut controller, index, records)?;
         if number + 1 < count {
             self.receiving = Some((index, number + 1, controller));
         } else {
-            self.delta.note_jump(self.controller.image(), controller.image());
+            self.delta.add_image_diff(self.controller.image(), controller.image());
             (self.controller, self.applied_term) = (controller, term);
         }
         Ok(())
@@ -152,22 +153,22 @@ impl Active {
     }
 
     /// Queues a request. It is dropped if the current term ends first.
-    pub(super) fn ask(&mut self, from: Asker, request: ControllerRequest) {
+    pub(super) fn enqueue(&mut self, from: Requester, request: ControllerRequest) {
         assert!(self.term.is_some(), "only the active controller may queue requests");
-        self.asked.push_back((from, request));
+        self.queued.push_back((from, request));
     }
 
     /// Sets the term in which this node is the active controller (`None` if inactive). Returns the replies whose entry
     /// has been applied.
-    pub(super) fn set_term(&mut self, term: Option<u64>) -> Vec<(Asker, ControllerReply)> {
+    pub(super) fn set_term(&mut self, term: Option<u64>) -> Vec<(Requester, ControllerReply)> {
         if let Some((old, new)) = self.term.zip(term) {
             assert!(new >= old, "the active controller's term decreased from {old} to {new}");
         }
         if std::mem::replace(&mut self.term, term) != term {
             // Drop pending requests, although the entry in flight may still commit. The requesters retry with the next
             // controller.
-            (self.asked, self.waiting, self.proposed) = Default::default();
-            (self.tend_at, self.rebalance_at) =
+            (self.queued, self.waiting, self.proposed) = Default::default();
+            (self.maintenance_at, self.rebalance_at) =
                 (Some(self.io.now() + self.sessions.timing().lease), self.next_rebalance());
             match term {
                 Some(_) => self.sessions.activate(self.io.now(), self.controller.image(), self.io.random_u64()),
@@ -178,7 +179,7 @@ impl Active {
         if let Some((_, since)) = self.proposed.take_if(|(index, _)| *index as i64 <= applied) {
             stats.controller_commits.record(self.io.now().since(since));
         }
-        stats.controller_queue.set((self.asked.len() + self.waiting.len()) as i64);
+        stats.controller_queue.set((self.queued.len() + self.waiting.len()) as i64);
         if planted!(RepliesBeforeCommit) {
             return std::mem::take(&mut self.waiting);
         }
@@ -193,22 +194,22 @@ impl Active {
 
     /// Builds and proposes the next entry from due periodic work and queued requests, unless one is in flight. The
     /// entry starts with the records from `first`. `propose` appends it and returns its index.
-    pub(super) async fn decide(
+    pub(super) async fn propose_next(
         &mut self,
         first: impl FnOnce(&Controller) -> Vec<MetadataRecord>,
         propose: impl FnOnce(Vec<u8>) -> u64,
     ) {
         let now = self.io.now();
         if self.proposed.is_some() {
-            return self.sessions.make_up_for_pause(now);
+            return self.sessions.compensate_for_pause(now);
         }
-        let due = self.sessions.look(now, self.controller.image());
+        let due = self.sessions.poll(now, self.controller.image());
         if self.term.is_none() {
             return self.registrations.clear();
         }
         assert!(self.waiting.is_empty(), "responses for the previous entry must be released before the next proposal");
         let first = first(&self.controller);
-        let (controller, data) = (self.controller.with(&first), encode_all(&first).into());
+        let (controller, data) = (self.controller.with_records(&first), encode_all(&first).into());
         let mut draft = Draft { controller, data, changes_voters: !first.is_empty() };
         if let Some(request) = due {
             match self.add(&mut draft, &request).await {
@@ -216,23 +217,23 @@ impl Active {
                 other => tracing::error!("the controller failed to fence or unfence brokers: {other:?}"),
             }
         }
-        self.admit(&mut draft).await;
-        if draft.data.is_empty() && self.tend_at.take_if(|at| *at <= now).is_some() {
-            self.add(&mut draft, &ControllerRequest::Tend).await;
+        self.process_registrations(&mut draft).await;
+        if draft.data.is_empty() && self.maintenance_at.take_if(|at| *at <= now).is_some() {
+            self.add(&mut draft, &ControllerRequest::MaintainPartitions).await;
         }
         if self.rebalance_at.is_some_and(|at| at <= now) {
             let before = draft.data.len();
-            self.add(&mut draft, &ControllerRequest::Rebalance).await;
+            self.add(&mut draft, &ControllerRequest::RebalanceLeaders).await;
             // One step moves a limited number of leaders, so continue soon if any moved.
             self.rebalance_at =
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
         while self.waiting.len() < MAX_REQUESTS_PER_COMMIT
-            && let Some((from, request)) = self.asked.front()
+            && let Some((from, request)) = self.queued.front()
             && let Some(reply) = self.add(&mut draft, request).await
         {
             self.waiting.push((*from, reply));
-            self.asked.pop_front();
+            self.queued.pop_front();
         }
         // Even a reply without records waits for an entry. Otherwise a deposed controller could confirm state that its
         // successor has changed.
@@ -241,34 +242,40 @@ impl Active {
     }
 
     /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata.
-    async fn admit(&mut self, draft: &mut Draft) {
+    async fn process_registrations(&mut self, draft: &mut Draft) {
         for (id, (sender, registration, echo)) in std::mem::take(&mut self.registrations) {
-            let why = match self.sessions.admit(self.io.now(), draft.controller.image(), &registration, echo) {
-                Admission::Later => None,
-                Admission::Duplicate => Some(format!("Another process is registered as broker {id}, and its lease has not expired.")),
-                Admission::Now => match self.add(draft, &ControllerRequest::JoinCluster(registration)).await {
-                    Some(ControllerReply::JoinCluster(Err(refusal))) => refusal.message,
+            let reason = match self.sessions.admit(self.io.now(), draft.controller.image(), &registration, echo) {
+                Admission::Retry => None,
+                Admission::Duplicate => {
+                    Some(format!("Another process is registered as broker {id}, and its lease has not expired."))
+                }
+                Admission::Accept => match self.add(draft, &ControllerRequest::JoinCluster(registration)).await {
+                    Some(ControllerReply::JoinCluster(Err(rejection))) => rejection.message,
                     _ => None,
                 },
             };
-            self.turned_away.extend(why.map(|why| (sender, why)));
+            self.rejected.extend(reason.map(|reason| (sender, reason)));
         }
     }
 
     /// Handles a request against the draft and adds its records. Returns `None` if it must wait for the next entry.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
-        let (io, pace) = (&self.io, Pace::new(&self.io));
-        let Decision { records, reply, after } = draft.controller.handle(request, &mut || io.random_u64(), &pace).await;
+        let (io, yield_budget) = (&self.io, YieldBudget::new(&self.io));
+        let Decision { records, reply, after } =
+            draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
         let bytes = encode_all(&records);
-        if bytes.len() > ENTRY_BYTES {
-            return Some(request.refused(&too_many_changes()));
+        if bytes.len() > MAX_ENTRY_BYTES {
+            return Some(request.rejected(&too_many_changes()));
         }
         let changes_voters = records.iter().any(|record| matches!(record, MetadataRecord::Voter { .. }));
-        (draft.data.len() + bytes.len() <= ENTRY_BYTES && !(changes_voters && draft.changes_voters)).then(|| {
-            let is_of_roles = |record: &&MetadataRecord| {
-                matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStanding { .. })
+        (draft.data.len() + bytes.len() <= MAX_ENTRY_BYTES && !(changes_voters && draft.changes_voters)).then(|| {
+            let affects_roles = |record: &&MetadataRecord| {
+                matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStatus { .. })
             };
-            records.iter().filter(is_of_roles).for_each(|record| tracing::debug!(?record, "proposing metadata record"));
+            records
+                .iter()
+                .filter(affects_roles)
+                .for_each(|record| tracing::debug!(?record, "proposing metadata record"));
             draft.changes_voters |= changes_voters;
             draft.data.extend_from_slice(&bytes);
             draft.controller = after;
@@ -279,8 +286,9 @@ impl Active {
 
 /// Decodes an entry, applies it to `controller` and returns its records.
 fn apply(controller: &mut Controller, index: u64, data: Bytes) -> io::Result<Vec<MetadataRecord>> {
-    let unknown =
-        |what: &dyn std::fmt::Display| io::Error::other(format!("entry {index} of the metadata log contains {what}"));
+    let unknown = |problem: &dyn std::fmt::Display| {
+        io::Error::other(format!("entry {index} of the metadata log contains {problem}"))
+    };
     let records = MetadataRecord::decode_all(data).map_err(|error| unknown(&error))?;
     controller.apply(&records, index as i64).map_err(|error| unknown(&error))?;
     Ok(records)

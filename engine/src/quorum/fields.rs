@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 
-use crate::controller::brokers::{Doubts, Fencing, Registration};
+use crate::controller::brokers::{Fencing, Registration, SuspectLogs};
 use crate::controller::elections::{ElectionType, Reassignment};
 use crate::controller::features::FeatureUpdate;
-use crate::controller::profiles::Introduction;
+use crate::controller::node_info::NodeAnnouncement;
 use crate::controller::quotas::QuotaAlteration;
 use crate::controller::scram::{SaltedPassword, ScramAlteration};
 use crate::controller::sessions::Heartbeat;
@@ -22,7 +22,7 @@ use crate::metadata::MetadataRecord;
 use crate::metadata::acls::{
     AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
-use crate::metadata::brokers::{Broker, Fence, Profile, Voter};
+use crate::metadata::brokers::{Broker, FenceReason, NodeInfo, Voter};
 use crate::metadata::configs::ConfigType;
 use crate::metadata::configs::broker_configs::ConfigSource;
 use crate::metadata::partitions::IsrChange;
@@ -43,9 +43,9 @@ variants!(ControllerRequest {
     10 => UnfenceBrokers(ids),
     11 => AlterPartitions(changes),
     12 => ElectLeaders { kind, partitions },
-    13 => Reassign { wishes, may_change_factor },
-    14 => Rebalance,
-    15 => Tend,
+    13 => Reassign { reassignments, may_change_factor },
+    14 => RebalanceLeaders,
+    15 => MaintainPartitions,
     16 => UnregisterBroker(id),
     17 => AddVoter(id, voter),
     18 => RemoveVoter(id, directory_id),
@@ -55,10 +55,10 @@ variants!(ControllerRequest {
     22 => AlterClientQuotas { alterations, validate_only },
     23 => AlterUserScramCredentials(alterations),
     24 => UpdateFeatures { updates, validate_only },
-    25 => Introduce(introduction),
-    26 => BeginScram { secret, first },
+    25 => AnnounceNode(introduction),
+    26 => InitScram { secret, first },
     27 => CreateDelegationToken(id, token),
-    28 => EndDelegationToken { id, expiry_ms, now_ms },
+    28 => SetDelegationTokenExpiry { id, expiry_ms, now_ms },
 });
 
 variants!(ControllerReply {
@@ -128,25 +128,25 @@ sent_as!(
     }
 );
 sent_as!(
-    Profile: Bytes,
-    |profile| encode_all(&[MetadataRecord::Profile { id: 0, profile: profile.clone() }]),
+    NodeInfo: Bytes,
+    |profile| encode_all(&[MetadataRecord::NodeInfo { id: 0, node_info: profile.clone() }]),
     |mut bytes| match MetadataRecord::decode(&mut bytes) {
-        Ok(MetadataRecord::Profile { profile, .. }) => Some(profile),
+        Ok(MetadataRecord::NodeInfo { node_info: profile, .. }) => Some(profile),
         _ => None,
     }
 );
-fields!(Introduction { id, directory_id, address, profile });
+fields!(NodeAnnouncement { id, directory_id, address, node_info });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
-fields!(Registration { broker, directories, doubts, is_disk_replaced });
-fields!(Doubts { unproved, only_known, holed, age });
+fields!(Registration { broker, directories, suspect_logs, is_disk_replaced });
+fields!(SuspectLogs { unverified_ends, only_known, with_gaps, disk_generation });
 fields!(Fencing { brokers, witnesses });
-variants!(Fence { 1 => Starting, 2 => Silent, 3 => Refused, 4 => Restarted, 5 => Stopping });
+variants!(FenceReason { 1 => Starting, 2 => Unresponsive, 3 => ConnectionRefused, 4 => Restarted, 5 => Stopping });
 fields!(IsrChange { leader, leader_epoch, partition_epoch, isr });
 variants!(ElectionType { 0 => Preferred, 1 => Unclean });
 fields!(Reassignment { topic, partition, replicas });
 fields!(Voter { directory_id, address });
 fields!(QuorumState { leader, term, committed, nodes });
-fields!(NodeState { id, directory_id, is_voter, applied, heard_ms, caught_up_ms });
+fields!(NodeState { id, directory_id, is_voter, applied, last_contact_ms, caught_up_ms });
 
 fields!(AclBinding { resource, rule });
 fields!(ResourcePattern { kind, pattern, name });

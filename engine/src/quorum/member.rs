@@ -15,16 +15,16 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::forwarder::{Forwarder, Heard};
-use super::founding::{Founding, Identity};
+use super::bootstrap::{BootstrapRecord, Identity};
+use super::event_loop::EventLoop;
+use super::forwarder::{ControllerContact, Forwarder};
 pub use super::message::Lease;
-use super::message::{Beat, Message, Word};
-use super::round::Round;
-use super::storage::raft_log::{Note, RaftLog};
-use crate::controller::brokers::{Doubts, Registration};
-use crate::controller::sessions::{Heartbeat, Timing};
-use crate::controller::{Bounds, ControllerReply, ControllerRequest};
-use crate::io::local::{self, Bell};
+use super::message::{ControllerHeartbeat, Message, NodeHeartbeat};
+use super::storage::raft_log::{RaftLog, RaftLogRecord};
+use crate::controller::brokers::{Registration, SuspectLogs};
+use crate::controller::sessions::{Heartbeat, SessionTiming};
+use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
+use crate::io::local::{self, Notify};
 use crate::io::{Instant, Io, Stream};
 use crate::link::connection::Route;
 use crate::link::frame::Sender;
@@ -36,13 +36,13 @@ use crate::protocol::Uuid;
 
 /// Heartbeat interval while the broker is waiting to be registered, and poll interval for outstanding controller
 /// requests.
-const SOON: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Incoming messages are dropped while this many bytes are queued for the event loop. Senders retransmit them.
-const UNREAD_BYTES: usize = 32 << 20;
-const UNREAD_EVENTS: usize = 10_000;
+const MAX_UNREAD_BYTES: usize = 32 << 20;
+const MAX_UNREAD_EVENTS: usize = 10_000;
 /// Maximum number of leases queued until their image is published. Further ones are dropped, since the next heartbeat
 /// yields another.
-const WAITING_LEASES: usize = 16;
+const MAX_PENDING_LEASES: usize = 16;
 
 /// Configuration of a quorum member.
 #[derive(Debug, Clone)]
@@ -59,17 +59,17 @@ pub struct MemberConfig {
     /// The node's static settings, including its id.
     pub settings: Arc<Settings>,
     /// The cluster's heartbeat interval and lease duration.
-    pub timing: Timing,
+    pub timing: SessionTiming,
     /// The limits on partition count and config size that this node enforces as the active controller.
-    pub bounds: Bounds,
+    pub limits: MetadataLimits,
     /// Maximum number of connections on the cluster listener that have not authenticated yet.
-    pub most_strangers: usize,
+    pub max_unauthenticated: usize,
     /// The metadata log is replaced by a snapshot after growing by this many bytes. `None` selects the default.
     pub snapshot_after_bytes: Option<u64>,
 }
 
 impl MemberConfig {
-    pub(super) fn lists_itself_alone(&self) -> bool {
+    pub(super) fn is_sole_controller(&self) -> bool {
         self.controllers.keys().eq([&self.settings.node_id])
     }
 }
@@ -86,17 +86,17 @@ pub struct Joined {
 }
 
 /// An event that the quorum member passes to its node's shards.
-pub enum News {
+pub enum MemberEvent {
     /// The controller has extended the broker's lease.
     Lease(Lease),
     /// This node cannot write its metadata log, and the other voters have committed newer entries. Repeated while that
     /// lasts.
-    LeftBehind,
+    StaleMetadata,
     /// An incoming connection from a shard of another node.
     Stream(Sender, Route, Stream),
 }
 
-type Listener = Box<dyn Fn(News)>;
+type Listener = Box<dyn Fn(MemberEvent)>;
 
 /// The metadata core's handle to the node's quorum member.
 #[derive(Default)]
@@ -106,19 +106,19 @@ pub struct Member {
     /// Changes since the last image was taken for publishing. `None` until publishing begins.
     delta: RefCell<Option<MetadataDelta>>,
     /// Offset of the image visible to clients. `None` until publishing begins.
-    shown: Cell<Option<i64>>,
+    published: Cell<Option<i64>>,
     pub(super) is_active: Cell<bool>,
     /// Index of the last committed entry in the local log; see [`NodeHeartbeat::stored`].
     pub(super) stored: Cell<u64>,
     /// Notified when the node joins, has a new image, or receives a controller heartbeat.
-    changed: Bell,
+    changed: Notify,
     listener: RefCell<Option<Listener>>,
 
-    pub(super) round_began: Cell<Instant>,
+    pub(super) iteration_started: Cell<Instant>,
     events: RefCell<VecDeque<Event<Message>>>,
     unread_bytes: Cell<usize>,
     /// Notified when an event is queued for the event loop.
-    pub(super) bell: Bell,
+    pub(super) notify: Notify,
 
     registration: RefCell<Option<Registration>>,
     is_ready: Cell<bool>,
@@ -131,9 +131,9 @@ pub struct Member {
     /// The last nonce received from each voter, to echo in heartbeats.
     nonces: RefCell<BTreeMap<i32, u64>>,
     /// Notified to send a heartbeat immediately.
-    beat_bell: Bell,
+    heartbeat_notify: Notify,
 
-    controller: Cell<Option<Heard>>,
+    controller: Cell<Option<ControllerContact>>,
     /// The active controller's metadata offset, as of its last heartbeat.
     committed: Cell<i64>,
     /// The highest commit index in any received Raft message, even one that the event loop has not processed.
@@ -141,7 +141,7 @@ pub struct Member {
     /// Voter addresses reported by another node, with the metadata offset at which they were current.
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
-    forward_bell: Bell,
+    forward_notify: Notify,
 }
 
 impl Member {
@@ -150,41 +150,41 @@ impl Member {
     /// # Errors
     /// A message for the operator. The process must then exit.
     pub async fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> io::Result<()> {
-        let (mut log, lone) = RaftLog::open(&io, &config.directory).await?;
-        if let Some(image) = lone {
-            convert(&io, &mut log, &image, &config).await?;
+        let (mut log, single_node_image) = RaftLog::open(&io, &config.directory).await?;
+        if let Some(image) = single_node_image {
+            convert_single_node(&io, &mut log, &image, &config).await?;
         }
         let identity = identity(&io, &mut log, &config).await?;
         let (node_id, directory_id, incarnation) =
             (identity.node_id, identity.directory_id, random_id(&mut || io.random_u64()));
-        log.keep(vec![Note::Started(incarnation)]).await?;
-        let cluster_id = log.kept().founding.as_ref().map(|founding| founding.cluster_id).unwrap_or_default();
-        let own = Sender { cluster_id, cluster_epoch: log.kept().cluster_epoch(), node_id, incarnation };
+        log.append(vec![RaftLogRecord::Started(incarnation)]).await?;
+        let cluster_id = log.persistent().bootstrap.as_ref().map(|bootstrap| bootstrap.cluster_id).unwrap_or_default();
+        let own = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
         let listener = io.listen(config.listen).await.map_err(|error| {
             io::Error::other(format!(
                 "cannot listen for other nodes on {}: {error}; see --cluster-listen",
                 config.listen
             ))
         })?;
-        let (member, of_peers) = (self.clone(), io.clone());
-        let peers = Peers::start(&io, config.trust.clone(), own, listener, config.most_strangers, move |event| {
-            member.receive(&of_peers, event)
+        let (member, peers_io) = (self.clone(), io.clone());
+        let peers = Peers::start(&io, config.trust.clone(), own, listener, config.max_unauthenticated, move |event| {
+            member.receive(&peers_io, event)
         });
-        let mut round = Round::new(&self, &io, &config, &peers, identity, &log);
-        let take_part = async {
-            round.found(&mut log).await?;
-            let incarnations = log.kept().incarnations.clone();
+        let mut event_loop = EventLoop::new(&self, &io, &config, &peers, identity, &log);
+        let participate = async {
+            event_loop.bootstrap(&mut log).await?;
+            let incarnations = log.persistent().incarnations.clone();
             assert!(self.joined.borrow().is_none(), "a quorum member must join its cluster only once");
-            self.joined.replace(Some(Joined { sender: peers.own(), directory_id, incarnations }));
-            self.changed.ring();
-            or(round.go_on(log), self.beat(&io, &config, &peers)).await
+            self.joined.replace(Some(Joined { sender: peers.identity(), directory_id, incarnations }));
+            self.changed.notify();
+            or(event_loop.run(log), self.node_heartbeat(&io, &config, &peers)).await
         };
-        or(take_part, self.forward(&io, &peers)).await
+        or(participate, self.forward(&io, &peers)).await
     }
 
     /// Waits until the node has bootstrapped or joined a cluster.
     pub async fn joined(&self) -> Joined {
-        self.changed.until(|| self.joined.borrow().clone()).await
+        self.changed.wait_until(|| self.joined.borrow().clone()).await
     }
 
     /// Returns the latest applied metadata image, all of which is committed.
@@ -199,98 +199,113 @@ impl Member {
 
     /// Returns the number of entries known to be committed but not yet visible to this node's clients.
     pub(crate) fn lag(&self) -> i64 {
-        (self.committed.get().max(self.image().offset) - self.shown()).max(0)
+        (self.committed.get().max(self.image().offset) - self.published()).max(0)
     }
 
     /// Returns when the last heartbeat from the active controller arrived, if any has.
-    pub(crate) fn controller_heard(&self) -> Option<Instant> {
-        self.controller.get().map(|heard| heard.at)
+    pub(crate) fn last_controller_contact(&self) -> Option<Instant> {
+        self.controller.get().map(|contact| contact.at)
     }
 
     /// Sends a request to the active controller. The reply is `REQUEST_TIMED_OUT` if none responds; the change may
     /// still take effect.
-    pub fn ask(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
-        self.forward_bell.ring();
-        self.forwarder.borrow_mut().ask(io.now(), request)
+    pub fn request(&self, io: &Io, request: ControllerRequest) -> local::Receiver<ControllerReply> {
+        self.forward_notify.notify();
+        self.forwarder.borrow_mut().submit(io.now(), request)
     }
 
     /// Waits until this node has applied everything that an active controller reported as committed, including the
     /// cluster's initial records. Returns that image.
     pub(crate) async fn caught_up(&self) -> Arc<MetadataImage> {
         let is_new = |image: &Arc<MetadataImage>| image.offset >= self.committed.get() && !image.cluster_id.is_empty();
-        self.changed.until(|| self.controller.get().and(Some(self.image())).filter(is_new)).await
+        self.changed.wait_until(|| self.controller.get().and(Some(self.image())).filter(is_new)).await
     }
 
     /// Registers this node's broker, initially fenced. Returns an image with the registration, which is newer than any
     /// that an earlier incarnation saw.
-    pub async fn register(&self, broker: Broker, doubts: Doubts, is_disk_replaced: bool) -> Arc<MetadataImage> {
+    pub async fn register(
+        &self,
+        broker: Broker,
+        suspect_logs: SuspectLogs,
+        is_disk_replaced: bool,
+    ) -> Arc<MetadataImage> {
         let Joined { sender, directory_id, incarnations } = self.joined().await;
         let broker = Broker { id: sender.node_id, incarnation: sender.incarnation, ..broker };
         let directories = [(directory_id, incarnations)].into();
-        self.registration.replace(Some(Registration { broker, directories, doubts, is_disk_replaced }));
-        self.beat_bell.ring();
-        self.changed.until(|| self.is_registered().then(|| self.image())).await
+        self.registration.replace(Some(Registration { broker, directories, suspect_logs, is_disk_replaced }));
+        self.heartbeat_notify.notify();
+        self.changed.wait_until(|| self.is_registered().then(|| self.image())).await
     }
 
     /// Starts publishing and returns the current image. From now on [`Member::next_image`] reports changes, and
     /// controller replies wait for [`Member::on_published`].
-    pub(crate) fn begin_to_publish(&self) -> Arc<MetadataImage> {
-        assert!(self.shown.get().is_none(), "metadata publishing must start only once");
+    pub(crate) fn start_publishing(&self) -> Arc<MetadataImage> {
+        assert!(self.published.get().is_none(), "metadata publishing must start only once");
         self.delta.replace(Some(MetadataDelta::default()));
-        self.shown.set(Some(self.image().offset));
+        self.published.set(Some(self.image().offset));
         self.image()
     }
 
     /// Waits for an image newer than the published one, and returns it with its delta.
     pub(crate) async fn next_image(&self) -> NewImage {
-        let image = self.changed.until(|| Some(self.image()).filter(|image| image.offset > self.shown())).await;
-        (image, Arc::new(self.delta.replace(Some(MetadataDelta::default())).expect("start_publishing must be called before next_image")))
+        let image =
+            self.changed.wait_until(|| Some(self.image()).filter(|image| image.offset > self.published())).await;
+        (
+            image,
+            Arc::new(
+                self.delta
+                    .replace(Some(MetadataDelta::default()))
+                    .expect("start_publishing must be called before next_image"),
+            ),
+        )
     }
 
     /// Records that the image at `offset` is now visible to clients.
-    pub(crate) fn on_shown(&self, offset: i64) {
+    pub(crate) fn on_published(&self, offset: i64) {
         assert!(
-            offset > self.shown(),
+            offset > self.published(),
             "the published offset must increase, but went from {} to {offset}",
-            self.shown()
+            self.published()
         );
         assert!(offset <= self.image().offset, "metadata offset {offset} was published before it was applied");
-        self.shown.set(Some(offset));
-        self.pass_on_leases();
-        self.ring_all();
+        self.published.set(Some(offset));
+        self.emit_leases();
+        self.notify_all();
     }
 
     /// Installs the callback that receives events for the shards.
-    pub(crate) fn tell(&self, listener: impl Fn(News) + 'static) {
+    pub(crate) fn set_listener(&self, listener: impl Fn(MemberEvent) + 'static) {
         self.listener.replace(Some(Box::new(listener)));
     }
 
     /// Reports that the broker has opened its logs, and waits until the published metadata shows it as unfenced.
-    pub async fn be_ready(&self) {
+    pub async fn mark_ready(&self) {
         self.is_ready.set(true);
-        self.beat_bell.ring();
-        self.changed.until(|| (self.has_had_lease.get() && self.shown() >= self.image().offset).then_some(())).await;
+        self.heartbeat_notify.notify();
+        self.changed
+            .wait_until(|| (self.has_had_lease.get() && self.published() >= self.image().offset).then_some(()))
+            .await;
     }
 
     /// Starts a controlled shutdown, and waits until the broker is fenced and leads no partition.
-    pub async fn hand_over(&self) {
+    pub async fn controlled_shutdown(&self) {
         self.is_stopping.set(true);
-        self.beat_bell.ring();
+        self.heartbeat_notify.notify();
         let id = self.joined().await.sender.node_id;
         let is_out = || {
             let image = self.image();
             let mut states = image.topics.values().flat_map(|topic| &topic.partitions);
-            image.is_fenced(id) && self.shown() >= image.offset && states.all(|state| state.leader != id)
+            image.is_fenced(id) && self.published() >= image.offset && states.all(|state| state.leader != id)
         };
-        self.changed.until(|| is_out().then_some(())).await;
+        self.changed.wait_until(|| is_out().then_some(())).await;
     }
 
-    fn shown(&self) -> i64 {
-        self.shown.get().unwrap_or_else(|| self.image().offset)
+    fn published(&self) -> i64 {
+        self.published.get().unwrap_or_else(|| self.image().offset)
     }
 
-    fn ring_all(&self) {
-        [&self.changed, &self.beat_bell, &self.forward_bell].into_iter().for_each(Bell::ring);
+    fn notify_all(&self) {
+        [&self.changed, &self.heartbeat_notify, &self.forward_notify].into_iter().for_each(Notify::notify);
     }
 
     pub(super) fn is_registered(&self) -> bool {
@@ -299,7 +314,7 @@ impl Member {
     }
 
     /// Returns the last known active controller.
-    pub(super) fn controller(&self) -> Option<Heard> {
+    pub(super) fn controller(&self) -> Option<ControllerContact> {
         self.controller.get()
     }
 
@@ -308,15 +323,15 @@ impl Member {
         assert!(self.joined.borrow().is_some(), "a node must join a cluster before applying metadata");
         let (old, new) = (self.image().offset, image.offset);
         assert!(new > old, "the applied offset must increase, but went from {old} to {new}");
-        self.delta.borrow_mut().iter_mut().for_each(|all| all.add(&delta));
+        self.delta.borrow_mut().iter_mut().for_each(|all| all.merge(&delta));
         self.image.replace(image);
-        self.pass_on_leases();
-        self.ring_all();
+        self.emit_leases();
+        self.notify_all();
     }
 
     pub(super) fn set_receiving(&self, receiving: Option<(u64, u32)>) {
         if self.receiving.replace(receiving) != receiving {
-            self.beat_bell.ring();
+            self.heartbeat_notify.notify();
         }
     }
 
@@ -328,10 +343,12 @@ impl Member {
             Event::Message(from, ..) if own.is_none_or(|own| own.cluster_id != from.cluster_id) => return,
             Event::Message(from, _, bytes) if is_of_other_epoch(from) => bytes,
             Event::Stream(from, _, stream) if is_of_other_epoch(from) => return stream.shutdown(),
-            Event::Message(from, Message::Word(word), _) => return self.hear(io, from.node_id, word),
+            Event::Message(from, Message::ControllerHeartbeat(heartbeat), _) => {
+                return self.on_controller_heartbeat(io, from.node_id, heartbeat);
+            }
             Event::Message(_, Message::Reply(number, offset, reply), _) => {
                 self.forwarder.borrow_mut().on_reply(number, offset, reply);
-                return self.forward_bell.ring();
+                return self.forward_notify.notify();
             }
             Event::Message(_, Message::Raft(ref message, _), bytes) => {
                 self.committed_by_raft.update(|known| known.max(message.commit));
@@ -339,44 +356,49 @@ impl Member {
             }
             Event::Message(_, _, bytes) => bytes,
             Event::Refused(_) => 0,
-            Event::Stream(from, route, stream) => return self.pass_on(News::Stream(from, route, stream)),
+            Event::Stream(from, route, stream) => return self.emit(MemberEvent::Stream(from, route, stream)),
         };
-        if self.unread_bytes.get() < UNREAD_BYTES && self.events.borrow().len() < UNREAD_EVENTS {
+        if self.unread_bytes.get() < MAX_UNREAD_BYTES && self.events.borrow().len() < MAX_UNREAD_EVENTS {
             self.unread_bytes.update(|unread| unread + bytes);
             self.events.borrow_mut().push_back(event);
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
-    fn pass_on(&self, news: News) {
+    fn emit(&self, event: MemberEvent) {
         if let Some(listener) = &*self.listener.borrow() {
-            listener(news);
+            listener(event);
         }
     }
 
-    fn hear(&self, io: &Io, node_id: i32, Word { term, committed, nonce, lease }: Word) {
+    fn on_controller_heartbeat(
+        &self,
+        io: &Io,
+        node_id: i32,
+        ControllerHeartbeat { term, committed, nonce, lease }: ControllerHeartbeat,
+    ) {
         let before = self.controller.get();
         if before.is_some_and(|before| before.term > term) {
             return;
         }
-        self.controller.set(Some(Heard { node_id, term, at: io.now() }));
+        self.controller.set(Some(ControllerContact { node_id, term, at: io.now() }));
         self.committed.set(committed);
-        self.changed.ring();
+        self.changed.notify();
         if self.nonces.borrow_mut().insert(node_id, nonce) != Some(nonce) {
-            self.ring_all();
+            self.notify_all();
         }
-        if self.leases.borrow().len() < WAITING_LEASES {
+        if self.leases.borrow().len() < MAX_PENDING_LEASES {
             self.leases.borrow_mut().extend(lease.map(|lease| (committed, lease)));
         }
-        self.pass_on_leases();
+        self.emit_leases();
     }
 
     /// Passes on each lease once the controller's image of that time is published. The broker may have been fenced and
     /// lost its partitions just before the lease was granted.
-    fn pass_on_leases(&self) {
-        let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.shown());
+    fn emit_leases(&self) {
+        let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.published());
         while let Some((_, lease)) = next() {
-            self.pass_on(News::Lease(lease));
+            self.emit(MemberEvent::Lease(lease));
             self.has_had_lease.set(true);
         }
     }
@@ -388,24 +410,25 @@ impl Member {
 
     /// Task that sends heartbeats to every voter, along with the broker's registration until that appears in the
     /// metadata.
-    async fn beat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> io::Result<()> {
+    async fn node_heartbeat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> io::Result<()> {
         let Joined { sender: Sender { node_id: broker, incarnation, .. }, directory_id, .. } = self.joined().await;
         let mut was_registered = false;
         loop {
-            let (seen, image, is_registered) = (self.beat_bell.rings(), self.image(), self.is_registered());
+            let (seen, image, is_registered) = (self.heartbeat_notify.generation(), self.image(), self.is_registered());
             if was_registered && !is_registered {
-                let why =
-                    format!("this process is no longer registered as broker {broker}: another process has taken that \
-                         id, or the broker was unregistered");
-                return Err(io::Error::other(why));
+                let reason = format!(
+                    "this process is no longer registered as broker {broker}: another process has taken that \
+                         id, or the broker was unregistered"
+                );
+                return Err(io::Error::other(reason));
             }
             was_registered = is_registered;
             // A node stuck on its disk applies no metadata. Stop sending heartbeats, so that it is fenced and given no
             // partitions to lead.
-            let is_stuck = io.now().since(self.round_began.get()) > config.timing.lease;
+            let is_stuck = io.now().since(self.iteration_started.get()) > config.timing.lease;
             self.is_active.update(|is_active| is_active && !is_stuck);
             if is_stuck && self.committed_by_raft.get() as i64 > image.offset {
-                self.pass_on(News::LeftBehind);
+                self.emit(MemberEvent::StaleMetadata);
             }
             let registration = self.registration.borrow().clone().filter(|_| !is_registered);
             let mut voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
@@ -414,56 +437,65 @@ impl Member {
                 let echo = self.nonces.borrow().get(&voter).copied();
                 let (is_ready, is_stopping) = (self.is_ready.get(), self.is_stopping.get());
                 let heartbeat = Heartbeat { broker, incarnation, echo: echo.unwrap_or(0), is_ready, is_stopping };
-                let beat = Beat {
+                let node_heartbeat = NodeHeartbeat {
                     sent: io.now(),
                     directory_id,
                     has_vote: image.voters.get(&broker).is_some_and(|voter| voter.directory_id == directory_id),
                     stored: self.stored.get(),
                     applied: image.offset,
-                    shown: self.shown(),
+                    published: self.published(),
                     receiving: self.receiving.get(),
                     heartbeat: is_registered.then_some(heartbeat),
                 };
-                peers.send(voter, Message::Beat(beat));
+                peers.send(voter, Message::NodeHeartbeat(node_heartbeat));
                 if let Some((registration, echo)) = registration.clone().zip(echo) {
                     peers.send(voter, Message::Register(Box::new(registration), echo));
                 }
             }
-            let pause = if registration.is_some() { SOON } else { config.timing.heartbeat };
-            or(self.beat_bell.rung_since(seen), io.sleep(pause)).await;
+            let pause = if registration.is_some() { POLL_INTERVAL } else { config.timing.heartbeat };
+            or(self.heartbeat_notify.notified_since(seen), io.sleep(pause)).await;
         }
     }
 
     async fn forward(&self, io: &Io, peers: &Peers<Message>) -> io::Result<()> {
         loop {
-            let (seen, controller) = (self.forward_bell.rings(), self.controller.get());
-            let asks = self.forwarder.borrow_mut().turn(io.now(), controller, self.shown());
-            if let Some(Heard { node_id, .. }) = controller {
-                asks.into_iter().for_each(|ask| peers.send(node_id, Message::Ask(ask)));
+            let (seen, controller) = (self.forward_notify.generation(), self.controller.get());
+            let requests = self.forwarder.borrow_mut().poll(io.now(), controller, self.published());
+            if let Some(ControllerContact { node_id, .. }) = controller {
+                requests.into_iter().for_each(|request| peers.send(node_id, Message::Request(request)));
             }
             let is_idle = self.forwarder.borrow().is_idle();
             match is_idle {
-                true => self.forward_bell.rung_since(seen).await,
-                false => or(self.forward_bell.rung_since(seen), io.sleep(SOON)).await,
+                true => self.forward_notify.notified_since(seen).await,
+                false => or(self.forward_notify.notified_since(seen), io.sleep(POLL_INTERVAL)).await,
             }
         }
     }
 }
 
 /// Atomically converts a single-node metadata log into the Raft log of a cluster with one voter.
-async fn convert(io: &Io, log: &mut RaftLog, image: &MetadataImage, config: &MemberConfig) -> io::Result<()> {
+async fn convert_single_node(
+    io: &Io,
+    log: &mut RaftLog,
+    image: &MetadataImage,
+    config: &MemberConfig,
+) -> io::Result<()> {
     let (node_id, directory) = (config.settings.node_id, config.directory.display());
-    if !config.lists_itself_alone() {
+    if !config.is_sole_controller() {
         return Err(io::Error::other(format!(
             "{directory} holds single-node data. To convert it, start with only --controllers \
              {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new voter. To join \
              another cluster, empty the directory"
         )));
     }
-    let cluster_id = image.cluster_id.parse().map_err(|_| io::Error::other(format!("{directory} does not contain a valid cluster id")))?;
-    let identity = Identity { node_id, directory_id: random_id(&mut || io.random_u64()), list: [node_id].into() };
-    let founding = Founding { cluster_id, voters: [(node_id, identity.directory_id)].into() };
-    log.begin_with(identity, founding, image).await?;
+    let cluster_id = image
+        .cluster_id
+        .parse()
+        .map_err(|_| io::Error::other(format!("{directory} does not contain a valid cluster id")))?;
+    let identity =
+        Identity { node_id, directory_id: random_id(&mut || io.random_u64()), controllers: [node_id].into() };
+    let bootstrap = BootstrapRecord { cluster_id, voters: [(node_id, identity.directory_id)].into() };
+    log.init_from_image(identity, bootstrap, image).await?;
     tracing::info!("converted this single-node broker into a cluster with itself as the only voter");
     Ok(())
 }
@@ -472,23 +504,23 @@ async fn convert(io: &Io, log: &mut RaftLog, image: &MetadataImage, config: &Mem
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
     let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();
-    let refusal = match log.kept().identity.clone() {
-        Some(kept) if kept.node_id != node_id => {
-            format!("{directory} belongs to node {}, but this is node {node_id}", kept.node_id)
+    let error = match log.persistent().identity.clone() {
+        Some(stored) if stored.node_id != node_id => {
+            format!("{directory} belongs to node {}, but this is node {node_id}", stored.node_id)
         }
-        Some(kept) if kept.list != list && log.kept().founding.is_none() => format!(
+        Some(stored) if stored.controllers != list && log.persistent().bootstrap.is_none() => format!(
             "{directory} was initialized with the controllers {:?}, but --controllers now lists {list:?}; to \
              change the list before bootstrap completes, empty this directory on every node",
-            kept.list
+            stored.controllers
         ),
-        Some(kept) => return Ok(kept),
+        Some(stored) => return Ok(stored),
         None => {
-            let identity = Identity { node_id, directory_id: random_id(&mut || io.random_u64()), list };
+            let identity = Identity { node_id, directory_id: random_id(&mut || io.random_u64()), controllers: list };
             if planted!(IdentityNotDurable) {
                 return Ok(identity);
             }
-            return log.keep(vec![Note::Identity(identity.clone())]).await.map(|()| identity);
+            return log.append(vec![RaftLogRecord::Identity(identity.clone())]).await.map(|()| identity);
         }
     };
-    Err(io::Error::other(refusal))
+    Err(io::Error::other(error))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::founding::{Founding, Hello};
+use super::bootstrap::{BootstrapRecord, Hello};
 use crate::controller::brokers::Registration;
 use crate::controller::sessions::Heartbeat;
 use crate::controller::{ControllerReply, ControllerRequest};
@@ -20,14 +20,14 @@ pub(super) enum Message {
     Hello(Hello),
     /// Tells a node which running cluster to join: its bootstrap record and all cluster epochs after the first. Sent to
     /// an empty node that is not an initial voter, and to a node in an older cluster epoch.
-    Welcome(Founding, Vec<u32>),
+    Welcome(BootstrapRecord, Vec<u32>),
     /// A Raft message between voters, with the highest [`NodeHeartbeat::stored`] that the receiver's directory has
     /// reported to the sender.
     Raft(raft::eraftpb::Message, u64),
     /// A heartbeat, sent by every node to each voter.
-    Beat(Beat),
+    NodeHeartbeat(NodeHeartbeat),
     /// A heartbeat from the active controller.
-    Word(Word),
+    ControllerHeartbeat(ControllerHeartbeat),
     /// A broker's registration request, with the controller's nonce echoed.
     Register(Box<Registration>, u64),
     /// The reason why a broker is not registered. Sent by the active controller, or by another voter if the broker has
@@ -38,7 +38,7 @@ pub(super) enum Message {
     /// Part of a snapshot, for a node that is behind the controller's retained entries.
     Snapshot(SnapshotPart),
     /// A request forwarded to the active controller.
-    Ask(Ask),
+    Request(ForwardedRequest),
     /// The controller's reply, with the request number and the metadata offset that it is based on.
     Reply(u64, i64, ControllerReply),
     /// The voters' addresses as of the given metadata offset, for a node that is behind.
@@ -46,22 +46,22 @@ pub(super) enum Message {
 }
 variants!(Message {
     1 => Hello(hello),
-    2 => Welcome(founding, cluster_epochs),
+    2 => Welcome(bootstrap, cluster_epochs),
     3 => Raft(message, stored),
-    4 => Beat(beat),
-    5 => Word(word),
+    4 => NodeHeartbeat(node_heartbeat),
+    5 => ControllerHeartbeat(heartbeat),
     6 => Register(registration, echo),
-    7 => NotRegistered(why),
+    7 => NotRegistered(reason),
     8 => Entries(first, entries),
     9 => Snapshot(part),
-    10 => Ask(ask),
+    10 => Request(request),
     11 => Reply(number, offset, reply),
     12 => Voters(offset, addresses),
 });
 
 /// A node's periodic report to the voters of its liveness and metadata progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Beat {
+pub(super) struct NodeHeartbeat {
     /// When the heartbeat was sent, on the sender's clock.
     pub sent: Instant,
     /// The id of the data directory that holds the node's metadata log.
@@ -73,17 +73,17 @@ pub(super) struct Beat {
     /// Offset of the node's latest applied image.
     pub applied: i64,
     /// Offset of the image visible to the node's clients.
-    pub shown: i64,
+    pub published: i64,
     /// The log index of the snapshot being received, and the number of parts received so far.
     pub receiving: Option<(u64, u32)>,
     /// The broker heartbeat, if the node has a registered broker.
     pub heartbeat: Option<Heartbeat>,
 }
-fields!(Beat { sent, directory_id, has_vote, stored, applied, shown, receiving, heartbeat });
+fields!(NodeHeartbeat { sent, directory_id, has_vote, stored, applied, published, receiving, heartbeat });
 
 /// A message by which the active controller announces itself and responds to node heartbeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Word {
+pub(super) struct ControllerHeartbeat {
     /// The Raft term in which the sender is the active controller.
     pub term: u64,
     /// Offset of the controller's current metadata image.
@@ -93,7 +93,7 @@ pub(super) struct Word {
     /// A lease extension. Present only in a response to an unfenced broker.
     pub lease: Option<Lease>,
 }
-fields!(Word { term, committed, nonce, lease });
+fields!(ControllerHeartbeat { term, committed, nonce, lease });
 
 /// The values from which a broker computes when its lease expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,11 +120,11 @@ fields!(SnapshotPart { index, term, number, count, records });
 
 /// A request forwarded to the controller. It may be delivered more than once.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Ask {
+pub(super) struct ForwardedRequest {
     /// Sequence number of the request within the sending incarnation, for deduplication.
     pub number: u64,
     /// The lowest request number that the sender still waits for. Cached replies below it can be dropped.
     pub oldest: u64,
     pub request: ControllerRequest,
 }
-fields!(Ask { number, oldest, request });
+fields!(ForwardedRequest { number, oldest, request });

@@ -7,15 +7,15 @@
 //! Invariant: an image is published, and a reply sent, only when all records up to it are durable in the metadata log.
 
 mod active;
-mod desk;
+pub mod bootstrap;
+mod event_loop;
 mod fields;
 mod forwarder;
-pub mod founding;
 pub mod member;
 mod message;
-pub mod rescue;
-mod round;
+mod publisher;
 pub(crate) mod storage;
+pub mod unsafe_recovery;
 mod voter;
 
 use std::io;
@@ -25,12 +25,12 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::controller::{Bounds, Controller, ControllerReply, ControllerRequest, Decision};
-use crate::io::{Io, Pace};
+use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
+use crate::io::{Io, YieldBudget};
 use crate::metadata::image::ApplyError;
 use crate::metadata::records::{self, RecordError};
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
-use crate::protocol::{ErrorCode, Refusal};
+use crate::protocol::{ApiError, ErrorCode};
 use storage::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogError};
 
 pub(crate) use storage::raft_log::committed_records;
@@ -69,10 +69,10 @@ pub(crate) enum QuorumError {
     },
     /// The log in this directory was written in cluster mode.
     #[error("{0} belongs to a node of a cluster; start it with --controllers")]
-    OfCluster(PathBuf),
+    ClusterMode(PathBuf),
     /// The initial records of a new cluster could not be written.
     #[error("{path}: {source}")]
-    Found {
+    Bootstrap {
         /// The metadata log directory.
         path: PathBuf,
         /// The underlying I/O error.
@@ -81,7 +81,7 @@ pub(crate) enum QuorumError {
 }
 
 /// The controller and metadata log of a single-node broker. Owned by one task on the metadata core.
-pub(crate) struct Quorum {
+pub(crate) struct SingleNodeController {
     io: Io,
     controller: Controller,
     log: MetadataLog,
@@ -89,40 +89,44 @@ pub(crate) struct Quorum {
     delta: MetadataDelta,
 }
 
-impl Quorum {
+impl SingleNodeController {
     /// Opens and replays the metadata log in `data_dir`, or bootstraps a new cluster if there is none.
     ///
     /// # Errors
     /// If the log is unreadable, unwritable, invalid or from cluster mode. The message is meant for the operator.
-    pub(crate) async fn open(io: Io, data_dir: &Path, settings: Arc<Settings>) -> Result<Quorum, QuorumError> {
+    pub(crate) async fn open(
+        io: Io,
+        data_dir: &Path,
+        settings: Arc<Settings>,
+    ) -> Result<SingleNodeController, QuorumError> {
         let path = data_dir.join(METADATA_DIRECTORY);
         let (log, recovered) = MetadataLog::open(&io, &path).await?;
         for repair in &recovered.repairs {
             tracing::warn!("{repair}");
         }
-        if storage::raft_log::are_notes(&recovered.batches) {
-            return Err(QuorumError::OfCluster(path));
+        if storage::raft_log::is_raft_log(&recovered.batches) {
+            return Err(QuorumError::ClusterMode(path));
         }
         let mut controller = Controller::new(settings);
         for batch in recovered.batches {
             replay(&mut controller, batch, recovered.last_index)?;
         }
-        let mut quorum = Quorum { io, controller, log, delta: MetadataDelta::default() };
-        quorum.found().await.map_err(|source| QuorumError::Found { path, source })?;
-        quorum.delta = MetadataDelta::default();
-        Ok(quorum)
+        let mut single_node = SingleNodeController { io, controller, log, delta: MetadataDelta::default() };
+        single_node.bootstrap().await.map_err(|source| QuorumError::Bootstrap { path, source })?;
+        single_node.delta = MetadataDelta::default();
+        Ok(single_node)
     }
 
     /// Sets the limits on partition count and config size; see [`Controller::bound`].
-    pub(crate) fn bound(&mut self, most: Bounds) {
-        self.controller.bound(most);
+    pub(crate) fn set_limits(&mut self, limits: MetadataLimits) {
+        self.controller.set_limits(limits);
     }
 
-    async fn found(&mut self) -> io::Result<()> {
+    async fn bootstrap(&mut self) -> io::Result<()> {
         let io = self.io.clone();
-        let records = self.controller.found(|| random_id(&mut || io.random_u64()));
+        let records = self.controller.bootstrap_records(|| random_id(&mut || io.random_u64()));
         let mut draft = Draft::new(&self.controller);
-        let (encoded, after) = (records::encode_all(&records), self.controller.with(&records));
+        let (encoded, after) = (records::encode_all(&records), self.controller.with_records(&records));
         draft.add(records, &encoded, after);
         self.commit(draft).await
     }
@@ -139,8 +143,8 @@ impl Quorum {
     }
 
     /// Returns false if the metadata log's files were deleted externally.
-    pub(crate) fn is_there(&self) -> bool {
-        self.log.is_there()
+    pub(crate) fn files_exist(&self) -> bool {
+        self.log.files_exist()
     }
 
     /// Handles one request. A new image, if any, must be applied on every core before the reply is sent.
@@ -156,13 +160,13 @@ impl Quorum {
         &mut self,
         requests: Vec<ControllerRequest>,
     ) -> (Vec<ControllerReply>, Option<NewImage>) {
-        let (before, asked) = (self.image(), requests.len());
-        let mut replies = Vec::with_capacity(asked);
+        let (before, request_count) = (self.image(), requests.len());
+        let mut replies = Vec::with_capacity(request_count);
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() {
-            replies.extend(self.commit_some(&mut requests).await);
+            replies.extend(self.commit_batch(&mut requests).await);
         }
-        assert_eq!(replies.len(), asked, "there must be one reply per controller request");
+        assert_eq!(replies.len(), request_count, "there must be one reply per controller request");
         self.compact_if_grown().await;
         let after = self.image();
         let is_new = !Arc::ptr_eq(&before, &after);
@@ -170,20 +174,20 @@ impl Quorum {
     }
 
     /// Handles as many requests as fit into one append, and commits their records.
-    async fn commit_some(
+    async fn commit_batch(
         &mut self,
         requests: &mut std::iter::Peekable<std::vec::IntoIter<ControllerRequest>>,
     ) -> Vec<ControllerReply> {
         let io = self.io.clone();
-        let pace = Pace::new(&io);
+        let yield_budget = YieldBudget::new(&io);
         let mut draft = Draft::new(&self.controller);
         let mut decided = Vec::new();
         while let Some(request) = requests.peek() {
             let Decision { records, reply, after } =
-                draft.controller.handle(request, &mut || io.random_u64(), &pace).await;
+                draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
             let bytes = records::encode_all(&records);
             if bytes.len() > MAX_BATCH_BYTES {
-                decided.push((request.refused(&too_many_changes()), requests.next(), false));
+                decided.push((request.rejected(&too_many_changes()), requests.next(), false));
                 continue;
             }
             if draft.payload.len() + bytes.len() > MAX_BATCH_BYTES || decided.len() == MAX_REQUESTS_PER_COMMIT {
@@ -197,13 +201,13 @@ impl Quorum {
         match self.commit(draft).await {
             Ok(()) => decided.into_iter().map(|(reply, ..)| reply).collect(),
             Err(error) => {
-                let why = refusal_of(&error);
+                let api_error = storage_error(&error);
                 tracing::error!("failed to write to the metadata log; rejecting the pending metadata changes: {error}");
-                let refused = decided.into_iter().map(|(reply, request, depends)| match request {
-                    Some(request) if depends => request.refused(&why),
+                let replies = decided.into_iter().map(|(reply, request, depends)| match request {
+                    Some(request) if depends => request.rejected(&api_error),
                     _ => reply,
                 });
-                refused.collect()
+                replies.collect()
             }
         }
     }
@@ -214,8 +218,8 @@ impl Quorum {
         if records.is_empty() {
             return Ok(());
         }
-        let is_ids_alone = records.iter().all(|record| matches!(record, MetadataRecord::ProducerIds { .. }));
-        if planted!(ProducerIdReused) && is_ids_alone {
+        let is_only_producer_ids = records.iter().all(|record| matches!(record, MetadataRecord::ProducerIds { .. }));
+        if planted!(ProducerIdReused) && is_only_producer_ids {
             self.controller = controller;
             return Ok(());
         }
@@ -223,13 +227,13 @@ impl Quorum {
         let last_index = self.log.append(TERM, count, payload.freeze()).await?;
         assert!(last_index > self.controller.image().offset, "appending records must advance the metadata offset");
         controller.apply(&[], last_index).expect("applying an empty list of records cannot fail");
-        records.iter().for_each(|record| self.delta.note(record));
+        records.iter().for_each(|record| self.delta.add_record(record));
         self.controller = controller;
         Ok(())
     }
 
     async fn compact_if_grown(&mut self) {
-        if self.log.has_failed() || !self.log.wants_compaction() {
+        if self.log.has_failed() || !self.log.needs_compaction() {
             return;
         }
         let snapshot = snapshot_batches(self.controller.image());
@@ -240,14 +244,14 @@ impl Quorum {
 }
 
 /// Returns the error for a request whose records do not fit into one append.
-fn too_many_changes() -> Refusal {
-    Refusal::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.")
+fn too_many_changes() -> ApiError {
+    ApiError::new(ErrorCode::PolicyViolation, "The request makes too many changes at once.")
 }
 
 /// Converts a metadata log write error to a retriable `KAFKA_STORAGE_ERROR`. A full disk may recover; any other failure
 /// stops this broker.
-fn refusal_of(error: &io::Error) -> Refusal {
-    Refusal::new(ErrorCode::KafkaStorageError, format!("The metadata log cannot be written: {error}"))
+fn storage_error(error: &io::Error) -> ApiError {
+    ApiError::new(ErrorCode::KafkaStorageError, format!("The metadata log cannot be written: {error}"))
 }
 
 fn replay(controller: &mut Controller, batch: Batch, last_index: i64) -> Result<(), QuorumError> {

@@ -7,17 +7,17 @@ use crate::io::sim::{CrashKind, Faults, NodeId, World};
 use crate::metadata::brokers::Broker;
 use crate::protocol::Uuid;
 
-async fn open(io: Io) -> Quorum {
+async fn open(io: Io) -> SingleNodeController {
     let settings = Settings::new(1, BTreeMap::new()).expect("the default settings must be valid");
-    Quorum::open(io, Path::new("/"), settings).await.expect("the metadata log must open")
+    SingleNodeController::open(io, Path::new("/"), settings).await.expect("the metadata log must open")
 }
 
 /// Opens the controller and registers its single broker, as startup does.
-async fn start(io: Io) -> Quorum {
-    let mut quorum = open(io).await;
+async fn start(io: Io) -> SingleNodeController {
+    let mut controller = open(io).await;
     let broker = Broker { id: 1, shards: 1, ..Broker::default() };
-    quorum.handle(ControllerRequest::RegisterBroker(broker)).await;
-    quorum
+    controller.handle(ControllerRequest::RegisterBroker(broker)).await;
+    controller
 }
 
 fn create(name: &str, partitions: i32) -> ControllerRequest {
@@ -47,10 +47,10 @@ fn requests_of_one_commit_see_each_other() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     let image = world.block_on(node, async |io: Io| {
-        let mut quorum = start(io).await;
-        let appended = quorum.log.last_index();
+        let mut controller = start(io).await;
+        let appended = controller.log.last_index();
         let requests = vec![create("a", 2), create("a", 3), delete("a"), create("a", 5), create("b", 1)];
-        let (replies, image) = quorum.handle_all(requests).await;
+        let (replies, image) = controller.handle_all(requests).await;
         let is_ok = |reply: &ControllerReply| match reply {
             ControllerReply::CreateTopics(created) => created[0].result.is_ok(),
             ControllerReply::DeleteTopics(deleted) => deleted[0].result.is_ok(),
@@ -62,9 +62,9 @@ fn requests_of_one_commit_see_each_other() {
         assert_eq!(delta.topics.len(), 3, "the delta must include the deleted first topic 'a'");
         assert!(delta.topics.contains(&a) && delta.topics.contains(&b));
         assert_eq!(image.topic("a").expect("topic 'a' must exist").partitions.len(), 5);
-        assert_eq!(image.offset, quorum.log.last_index());
+        assert_eq!(image.offset, controller.log.last_index());
         assert!(image.offset > appended);
-        let (_, unchanged) = quorum.handle(create("a", 1)).await;
+        let (_, unchanged) = controller.handle(create("a", 1)).await;
         assert_eq!(unchanged, None);
         MetadataImage::clone(&image)
     });
@@ -74,29 +74,29 @@ fn requests_of_one_commit_see_each_other() {
 }
 
 #[test]
-fn a_restart_finds_the_image_that_was_shown() {
+fn restart_recovers_the_published_image() {
     for seed in 0..40 {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
         let mut cluster_id = None;
         for round in 0..4 {
             let kind = if (seed + round) % 2 == 0 { CrashKind::PowerLoss } else { CrashKind::Kill };
-            let shown = world.block_on(node, async move |io: Io| {
-                let mut quorum = start(io).await;
+            let published = world.block_on(node, async move |io: Io| {
+                let mut controller = start(io).await;
                 let mut last_id = -1;
                 for n in 0..10 {
-                    quorum.handle(create(&format!("t{round}-{n}"), 1 + n)).await;
-                    let (reply, _) = quorum.handle(ControllerRequest::AllocateProducerIds { count: 10 }).await;
+                    controller.handle(create(&format!("t{round}-{n}"), 1 + n)).await;
+                    let (reply, _) = controller.handle(ControllerRequest::AllocateProducerIds { count: 10 }).await;
                     assert!(ids(&reply).first > last_id, "producer ids must not be reused");
                     last_id = ids(&reply).first;
                 }
-                quorum.handle(delete(&format!("t{round}-{}", seed % 10))).await;
-                MetadataImage::clone(&quorum.image())
+                controller.handle(delete(&format!("t{round}-{}", seed % 10))).await;
+                MetadataImage::clone(&controller.image())
             });
             world.crash(node, kind);
             world.run_for(Duration::from_secs(1));
             let found = image_of(&world, node);
-            assert_eq!(found, shown, "seed {seed}, round {round}");
+            assert_eq!(found, published, "seed {seed}, round {round}");
             assert_eq!(found.topics.size(), 9 * (round as usize + 1));
             assert_eq!(*cluster_id.get_or_insert(found.cluster_id.clone()), found.cluster_id);
         }
@@ -107,32 +107,32 @@ fn a_restart_finds_the_image_that_was_shown() {
 fn a_grown_log_is_compacted() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
-    let shown = world.block_on(node, async |io: Io| {
-        let mut quorum = start(io).await;
-        quorum.handle(create("kept", 3)).await;
+    let published = world.block_on(node, async |io: Io| {
+        let mut controller = start(io).await;
+        controller.handle(create("kept", 3)).await;
         for _ in 0..1300 {
-            quorum.handle(ControllerRequest::AllocateProducerIds { count: 1000 }).await;
+            controller.handle(ControllerRequest::AllocateProducerIds { count: 1000 }).await;
         }
-        MetadataImage::clone(&quorum.image())
+        MetadataImage::clone(&controller.image())
     });
     world.stop(node);
-    assert_eq!(shown.next_producer_id, 1_300_000);
+    assert_eq!(published.next_producer_id, 1_300_000);
     let content = world.file_content(node, Path::new("/@metadata/log-a")).expect("the metadata log file must exist");
     assert!(content.len() <= 3 << 20, "the log should have been compacted, but has {} bytes", content.len());
-    assert_eq!(image_of(&world, node), shown);
+    assert_eq!(image_of(&world, node), published);
 }
 
 #[test]
-fn a_failing_disk_refuses_and_shows_nothing() {
+fn disk_failure_rejects_request_and_publishes_nothing() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
-    let mut quorum = world.block_on(node, start);
+    let mut controller = world.block_on(node, start);
     world.set_faults(Faults { write_error: 1.0, ..Faults::none() });
     let failed = world.block_on(node, async move |_| {
-        let (reply, image) = quorum.handle(create("t", 1)).await;
+        let (reply, image) = controller.handle(create("t", 1)).await;
         assert_eq!(image, None);
-        assert!(quorum.has_failed());
-        assert_eq!(quorum.image().topics.size(), 0);
+        assert!(controller.has_failed());
+        assert_eq!(controller.image().topics.size(), 0);
         let ControllerReply::CreateTopics(created) = reply else { panic!("expected a CreateTopics reply") };
         created[0].result.clone().expect_err("topic creation must fail on a failing disk").error
     });

@@ -22,9 +22,9 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 
-use super::active::Active;
-use super::founding::Founding;
-use super::storage::raft_log::{Note, RaftLog, quorum_id};
+use super::active::QuorumController;
+use super::bootstrap::BootstrapRecord;
+use super::storage::raft_log::{RaftLog, RaftLogRecord, raft_id};
 use crate::io::{Class, Instant, Io};
 use crate::link::field::{Encoder, Field};
 use crate::metadata::MetadataImage;
@@ -37,10 +37,10 @@ const ELECTION_TICKS: usize = 12;
 const MESSAGE_BYTES: u64 = 1 << 20;
 /// When the leader is known to be dead, the other voters campaign in id order at this spacing. Each tries once more
 /// after `CAMPAIGN_RETRY_DELAY`.
-const RANK_PAUSE: Duration = Duration::from_millis(40);
-const CAMPAIGN_AGAIN: Duration = Duration::from_millis(100);
+const CAMPAIGN_STAGGER: Duration = Duration::from_millis(40);
+const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between writes of the other voters' progress to the log.
-const KEEP_OTHERS_EVERY: Duration = Duration::from_secs(5);
+const PEER_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The Raft message types that voters exchange. The array index is the type's code on the wire.
 const TYPES: [MessageType; 9] = [
@@ -59,7 +59,11 @@ const TYPES: [MessageType; 9] = [
 impl Field for Message {
     fn put(&self, out: &mut Encoder) {
         let number = TYPES.iter().position(|known| *known == self.get_msg_type());
-        (number.expect("unexpected Raft message type: read index and leadership transfer are not used") as u8, self.reject).put(out);
+        (
+            number.expect("unexpected Raft message type: read index and leadership transfer are not used") as u8,
+            self.reject,
+        )
+            .put(out);
         let numbers =
             [self.from, self.to, self.term, self.log_term, self.index, self.commit, self.commit_term, self.reject_hint];
         numbers.iter().for_each(|number| number.put(out));
@@ -87,15 +91,15 @@ pub(super) struct Voter {
     /// Maps every Raft id seen so far to its node id.
     nodes: BTreeMap<u64, i32>,
     /// When each voter last responded to this node as the leader.
-    answered: BTreeMap<u64, Instant>,
+    last_response: BTreeMap<u64, Instant>,
     /// The other voters' durable progress (see [`RaftLogRecord::PeerProgress`]). The next field is the earliest time to
     /// persist it again.
-    others: BTreeMap<u64, u64>,
-    others_due: Instant,
+    peer_progress: BTreeMap<u64, u64>,
+    peer_progress_due: Instant,
     /// The local image that is being installed as a Raft snapshot.
     restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
-    wakefulness: Rc<Wakefulness>,
+    pause_detector: Rc<PauseDetector>,
     /// The current election timeout. Randomized through `Io`, because the crate's own generator would make simulations
     /// nondeterministic.
     election_ticks: usize,
@@ -105,26 +109,26 @@ pub(super) struct Voter {
 
 /// Detects that the core was paused for longer than the maximum election timeout. Waiting for the disk does not count:
 /// sockets are still read then, and the other voters' disks may be just as slow.
-struct Wakefulness {
+struct PauseDetector {
     last: Cell<Instant>,
-    has_overslept: Cell<bool>,
+    was_paused: Cell<bool>,
 }
 
-impl Wakefulness {
-    fn watch(io: &Io) -> Rc<Wakefulness> {
-        let wakefulness = Rc::new(Wakefulness { last: Cell::new(io.now()), has_overslept: Cell::new(false) });
-        let (of_task, watched) = (io.clone(), Rc::downgrade(&wakefulness));
+impl PauseDetector {
+    fn spawn(io: &Io) -> Rc<PauseDetector> {
+        let pause_detector = Rc::new(PauseDetector { last: Cell::new(io.now()), was_paused: Cell::new(false) });
+        let (task_io, weak) = (io.clone(), Rc::downgrade(&pause_detector));
         io.spawn(Class::Foreground, async move {
-            while watched.upgrade().inspect(|it| it.look(of_task.now())).is_some() {
-                of_task.sleep(TICK * HEARTBEAT_TICKS as u32).await;
+            while weak.upgrade().inspect(|it| it.observe(task_io.now())).is_some() {
+                task_io.sleep(TICK * HEARTBEAT_TICKS as u32).await;
             }
         });
-        wakefulness
+        pause_detector
     }
 
-    fn look(&self, now: Instant) {
+    fn observe(&self, now: Instant) {
         if now.since(self.last.replace(now)) > TICK * 2 * ELECTION_TICKS as u32 {
-            self.has_overslept.set(true);
+            self.was_paused.set(true);
         }
     }
 }
@@ -133,12 +137,21 @@ impl Voter {
     /// Starts Raft from `log`, which must have a bootstrap record. Its directories are the initial voters (bootstrap
     /// F4).
     pub(super) fn new(io: &Io, log: RaftLog) -> Voter {
-        let (identity, founding) = log.kept().identity.as_ref().zip(log.kept().founding.as_ref()).expect("the Raft log must have an identity and a bootstrap record");
+        let (identity, bootstrap) = log
+            .persistent()
+            .identity
+            .as_ref()
+            .zip(log.persistent().bootstrap.as_ref())
+            .expect("the Raft log must have an identity and a bootstrap record");
         let nodes: BTreeMap<_, _> =
-            founding.voters.iter().map(|(node, directory)| (quorum_id(*directory), *node)).collect();
-        assert_eq!(nodes.len(), founding.voters.len(), "the Raft ids derived from the voters' directory ids must be distinct");
+            bootstrap.voters.iter().map(|(node, directory)| (raft_id(*directory), *node)).collect();
+        assert_eq!(
+            nodes.len(),
+            bootstrap.voters.len(),
+            "the Raft ids derived from the voters' directory ids must be distinct"
+        );
         let config = Config {
-            id: quorum_id(identity.directory_id),
+            id: raft_id(identity.directory_id),
             election_tick: ELECTION_TICKS,
             heartbeat_tick: HEARTBEAT_TICKS,
             max_size_per_msg: MESSAGE_BYTES,
@@ -148,40 +161,42 @@ impl Voter {
             ..Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let others = log.kept().others.clone();
+        let peer_progress = log.persistent().peer_progress.clone();
         let node = RawNode::new(&config, log, &logger).expect("the Raft config must be valid");
         Voter {
             io: io.clone(),
             node,
             voters: nodes.keys().copied().collect(),
             nodes,
-            answered: BTreeMap::new(),
-            others,
-            others_due: io.now(),
+            last_response: BTreeMap::new(),
+            peer_progress,
+            peer_progress_due: io.now(),
             restoring: None,
             next_tick: io.now() + TICK,
-            wakefulness: Wakefulness::watch(io),
+            pause_detector: PauseDetector::spawn(io),
             election_ticks: ELECTION_TICKS,
             campaigns: Vec::new(),
         }
     }
 
     /// Sets Raft's voters to those in `image`, or to those in the bootstrap record before the first entry.
-    pub(super) fn follow(&mut self, image: &MetadataImage, founding: &Founding) {
-        let of_image = image.voters.iter().map(|(node, voter)| (*node, voter.directory_id));
-        let of_founding =
-            founding.voters.iter().filter(|_| image.voters.is_empty()).map(|(node, directory)| (*node, *directory));
-        let wanted: BTreeMap<u64, i32> =
-            of_image.chain(of_founding).map(|(node, directory)| (quorum_id(directory), node)).collect();
-        let coming = wanted.keys().filter(|id| !self.voters.contains(id)).map(|id| (ConfChangeType::AddNode, *id));
-        let going =
-            self.voters.iter().filter(|id| !wanted.contains_key(id)).map(|id| (ConfChangeType::RemoveNode, *id));
-        for (change_type, node_id) in coming.chain(going) {
+    pub(super) fn sync_voters(&mut self, image: &MetadataImage, bootstrap: &BootstrapRecord) {
+        let from_image = image.voters.iter().map(|(node, voter)| (*node, voter.directory_id));
+        let from_bootstrap =
+            bootstrap.voters.iter().filter(|_| image.voters.is_empty()).map(|(node, directory)| (*node, *directory));
+        let desired: BTreeMap<u64, i32> =
+            from_image.chain(from_bootstrap).map(|(node, directory)| (raft_id(directory), node)).collect();
+        let added = desired.keys().filter(|id| !self.voters.contains(id)).map(|id| (ConfChangeType::AddNode, *id));
+        let removed =
+            self.voters.iter().filter(|id| !desired.contains_key(id)).map(|id| (ConfChangeType::RemoveNode, *id));
+        for (change_type, node_id) in added.chain(removed) {
             let change = ConfChange { change_type, node_id, ..ConfChange::default() };
-            self.node.apply_conf_change(&change).expect("a Raft configuration change must affect one voter and leave at least one");
+            self.node
+                .apply_conf_change(&change)
+                .expect("a Raft configuration change must affect one voter and leave at least one");
         }
-        self.voters = wanted.keys().copied().collect();
-        self.nodes.extend(wanted);
+        self.voters = desired.keys().copied().collect();
+        self.nodes.extend(desired);
         if !self.has_vote() && self.node.raft.state != StateRole::Follower {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
@@ -201,15 +216,16 @@ impl Voter {
     /// Returns the time since this leader last heard from a majority of the voters.
     pub(super) fn unconfirmed(&self) -> Duration {
         let now = self.io.now();
-        let last =
-            |id: &u64| if *id == self.node.raft.id { now } else { self.answered.get(id).copied().unwrap_or_default() };
-        let mut silences: Vec<Duration> = self.voters.iter().map(|id| now.since(last(id))).collect();
-        silences.sort_unstable();
-        silences[self.voters.len() / 2]
+        let last = |id: &u64| {
+            if *id == self.node.raft.id { now } else { self.last_response.get(id).copied().unwrap_or_default() }
+        };
+        let mut elapsed: Vec<Duration> = self.voters.iter().map(|id| now.since(last(id))).collect();
+        elapsed.sort_unstable();
+        elapsed[self.voters.len() / 2]
     }
 
     /// Replaces the applied entries with a snapshot if the log has grown by `bytes`.
-    pub(super) async fn compact_if_grown(&mut self, active: &Active, bytes: u64) -> io::Result<()> {
+    pub(super) async fn compact_if_grown(&mut self, active: &QuorumController, bytes: u64) -> io::Result<()> {
         let is_due =
             self.node.store().has_grown_by(bytes) && self.node.raft.raft_log.applied as i64 == active.image().offset;
         if is_due { self.log().compact(active.image(), active.applied_term(), bytes).await } else { Ok(()) }
@@ -239,8 +255,8 @@ impl Voter {
         }
         // Step down after a long pause: the others have held an election, and stale responses buffered in sockets would
         // look like a current majority.
-        self.wakefulness.look(now);
-        if self.wakefulness.has_overslept.take() && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
+        self.pause_detector.observe(now);
+        if self.pause_detector.was_paused.take() && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
         if now >= self.next_tick {
@@ -256,14 +272,14 @@ impl Voter {
     /// Returns the index of the last committed entry in the local log. Call it after [`Voter::advance`], when that
     /// entry is durable.
     pub(super) fn stored(&self) -> u64 {
-        self.node.raft.raft_log.committed.min(self.node.store().kept().last_index())
+        self.node.raft.raft_log.committed.min(self.node.store().persistent().last_index())
     }
 
     /// Records the [`Voter::stored`] index reported by the node with `directory_id`.
     pub(super) fn on_stored(&mut self, directory_id: Uuid, stored: u64) {
-        let id = quorum_id(directory_id);
-        if id != self.node.raft.id && stored > self.others.get(&id).copied().unwrap_or(0) {
-            self.others.insert(id, stored);
+        let id = raft_id(directory_id);
+        if id != self.node.raft.id && stored > self.peer_progress.get(&id).copied().unwrap_or(0) {
+            self.peer_progress.insert(id, stored);
         }
     }
 
@@ -271,13 +287,16 @@ impl Voter {
     ///
     /// # Errors
     /// If the disk has failed.
-    pub(super) async fn keep_others(&mut self) -> io::Result<()> {
-        if self.io.now() < self.others_due || !self.has_vote() || self.node.store().kept().others == self.others {
+    pub(super) async fn persist_peer_progress(&mut self) -> io::Result<()> {
+        if self.io.now() < self.peer_progress_due
+            || !self.has_vote()
+            || self.node.store().persistent().peer_progress == self.peer_progress
+        {
             return Ok(());
         }
-        self.others_due = self.io.now() + KEEP_OTHERS_EVERY;
-        let note = Note::Others(self.others.clone());
-        self.log().keep(vec![note]).await
+        self.peer_progress_due = self.io.now() + PEER_PROGRESS_INTERVAL;
+        let record = RaftLogRecord::PeerProgress(self.peer_progress.clone());
+        self.log().append(vec![record]).await
     }
 
     /// Detects that the local log is an older copy. Returns the index of an entry that this directory once had but no
@@ -287,14 +306,14 @@ impl Voter {
             stored = 0;
         }
         let raft = &self.node.raft;
-        let is_of_leader = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
-        let had = if is_of_leader { stored.max(message.commit) } else { stored };
-        (message.to == raft.id && had > raft.raft_log.last_index()).then_some(had)
+        let is_from_leader = message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term;
+        let acknowledged = if is_from_leader { stored.max(message.commit) } else { stored };
+        (message.to == raft.id && acknowledged > raft.raft_log.last_index()).then_some(acknowledged)
     }
 
     /// Passes a message from node `from` to Raft. The caller must have checked `lost_entry` first. Messages addressed
     /// to another directory of this node are ignored.
-    pub(super) fn step(&mut self, from: i32, mut message: Message, active: &Active) {
+    pub(super) fn step(&mut self, from: i32, mut message: Message, active: &QuorumController) {
         let raft = &self.node.raft;
         // Accept an unknown Raft id: the sender may have become a voter in an entry that this node does not have yet.
         if *self.nodes.entry(message.from).or_insert(from) != from || message.to != raft.id || message.term == 0 {
@@ -316,7 +335,7 @@ impl Voter {
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.term == raft.term => {
                 // After a pause, the response may have been buffered since the missed tick, so date it no later than
                 // that.
-                self.answered.insert(message.from, self.io.now().min(self.next_tick));
+                self.last_response.insert(message.from, self.io.now().min(self.next_tick));
             }
             _ => {}
         }
@@ -334,8 +353,8 @@ impl Voter {
         if self.nodes.get(&raft.leader_id) == Some(&dead) {
             raft.become_follower(raft.term, INVALID_ID);
             let rank = self.voters.iter().filter(|id| **id <= raft.id && self.nodes[*id] != dead).count() as u32;
-            let first = self.io.now() + RANK_PAUSE * rank;
-            self.campaigns = vec![first + CAMPAIGN_AGAIN, first];
+            let first = self.io.now() + CAMPAIGN_STAGGER * rank;
+            self.campaigns = vec![first + CAMPAIGN_RETRY_DELAY, first];
         }
     }
 
@@ -353,7 +372,7 @@ impl Voter {
     /// # Errors
     /// If the disk has failed.
     pub(super) async fn advance(&mut self, send: impl Fn(i32, Message, u64)) -> io::Result<Vec<Entry>> {
-        let (nodes, others) = (&self.nodes, &self.others);
+        let (nodes, peer_progress) = (&self.nodes, &self.peer_progress);
         let mut behind = Vec::new();
         let mut send = |messages: Vec<Message>| {
             for mut message in messages {
@@ -361,7 +380,7 @@ impl Voter {
                     message.index = message.take_snapshot().get_metadata().index;
                     behind.push(message.to);
                 }
-                let stored = others.get(&message.to).copied().unwrap_or(0);
+                let stored = peer_progress.get(&message.to).copied().unwrap_or(0);
                 send(nodes[&message.to], message, stored);
             }
         };
@@ -380,7 +399,7 @@ impl Voter {
                 self.node.mut_store().restore(&state, image, ready.snapshot().get_metadata().term).await?;
             }
             if ready.must_sync() {
-                self.node.mut_store().keep_of_raft(&state, ready.entries()).await?;
+                self.node.mut_store().persist_raft_state(&state, ready.entries()).await?;
             }
             assert!(self.node.store().is_vote_durable(&state), "term and vote must be durable before a voter responds");
             send(ready.take_persisted_messages());

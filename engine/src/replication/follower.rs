@@ -2,7 +2,7 @@
 //! the logs diverge.
 
 use super::LogView;
-use super::message::{Answer, Append};
+use super::message::{Append, AppendResponse};
 use crate::log::CompactionBounds;
 
 /// The action that a follower must take for an append.
@@ -10,21 +10,21 @@ use crate::log::CompactionBounds;
 pub enum Step {
     /// Truncate the log at this offset. The truncation must be durable no later than the records that replace it
     /// (replication R2).
-    Cut(i64),
+    Truncate(i64),
     /// Durably empty the log and restart at this offset, because it cannot be continued: the leader has deleted the
     /// next records (replication R19) or removed tombstones that it needs (compaction K4, K5).
     Empty(i64),
     /// Durably adopt these compaction offsets before taking compacted batches (compaction K5, K7).
     Inherit(CompactionBounds),
     /// Append the batches from this offset, which is the log end offset.
-    Take(i64),
+    Append(i64),
     /// The append would truncate committed records from this offset, which replication S2 forbids. The leader has lost
     /// records without the controller knowing.
     Contradicts(i64),
     /// The log already contains the whole append.
     Done,
     /// Do not apply the append; send this response to its sender.
-    Answer(Answer),
+    Respond(AppendResponse),
 }
 
 /// A follower's state within one leader epoch.
@@ -35,7 +35,7 @@ pub(super) struct Follower {
     /// The log is known to match the leader's up to this offset. `None` until an append has matched.
     matched: Option<i64>,
     /// The (start, end) offsets last acknowledged to the leader in `round`.
-    told: Option<(i64, i64)>,
+    acknowledged: Option<(i64, i64)>,
     round: u32,
     /// True once an append from this leader has been evaluated.
     has_begun: bool,
@@ -43,14 +43,14 @@ pub(super) struct Follower {
 
 impl Follower {
     pub(super) fn new(leader: i32) -> Follower {
-        Follower { leader, matched: None, told: None, round: 0, has_begun: false }
+        Follower { leader, matched: None, acknowledged: None, round: 0, has_begun: false }
     }
 
     /// Returns true if either log may have been compacted on the basis of records that the other lost in an unclean
     /// election. Matching epochs then do not imply matching contents.
     pub(super) fn may_differ_in_holes(&self, append: &Append, log: LogView<'_>) -> bool {
-        let (own, of_leader) = (log.bounds.holes, append.bounds.holes);
-        let has_holes = if log.start == log.end { own > of_leader } else { own.max(of_leader) > log.start };
+        let (own, leader) = (log.bounds.holes, append.bounds.holes);
+        let has_holes = if log.start == log.end { own > leader } else { own.max(leader) > log.start };
         !self.has_begun && has_holes && log.epoch_at(log.end - 1) < append.unclean_epoch
     }
 
@@ -63,7 +63,7 @@ impl Follower {
         }
         if planted!(TruncateToHw) && self.matched.is_none() && log.end > *high_watermark {
             self.matched = Some(0);
-            return Step::Cut(*high_watermark);
+            return Step::Truncate(*high_watermark);
         }
         // Only an uncleanly elected leader's log can end inside the compacted range.
         if append.is_empty() && self.matched.is_none() && append.from < log.bounds.holes {
@@ -71,29 +71,32 @@ impl Follower {
         }
         if append.first_batch < append.from && log.start == log.end && log.end <= append.from {
             // The leader's log starts inside a batch. Take the whole batch; the start offset is advanced afterwards.
-            return if log.end == append.first_batch { take(append, log) } else { Step::Empty(append.first_batch) };
+            return if log.end == append.first_batch { accept(append, log) } else { Step::Empty(append.first_batch) };
         }
-        if let Some(step) = self.refuse_start(append, *high_watermark, log) {
+        if let Some(step) = self.check_prefix(append, *high_watermark, log) {
             return step;
         }
         // An epoch has a single writer, so both logs agree wherever they have the same epoch.
         let is_same = log.epoch_at(append.from) == append.epoch;
         let same_to = if is_same { log.end_of_epoch_at(append.from).min(append.to) } else { append.from };
-        let is_wrong = match append.is_empty() {
+        let diverges = match append.is_empty() {
             // The leader's log ended here, and anything it appended since has its own epoch.
             true => same_to < log.end && log.epoch_at(same_to) != append.leader_epoch,
             false => same_to < append.to.min(log.end),
         };
-        if is_wrong {
-            assert!(log.epoch_at(same_to) < append.leader_epoch, "records written in the current leader's epoch must never diverge from its log");
+        if diverges {
+            assert!(
+                log.epoch_at(same_to) < append.leader_epoch,
+                "records written in the current leader's epoch must never diverge from its log"
+            );
             if same_to < *high_watermark {
                 return Step::Contradicts(same_to);
             }
             // Only an uncleanly elected leader can diverge inside the compacted range.
-            return if same_to < log.bounds.holes { Step::Empty(append.log_start) } else { Step::Cut(same_to) };
+            return if same_to < log.bounds.holes { Step::Empty(append.log_start) } else { Step::Truncate(same_to) };
         }
         if same_to < append.to {
-            return take(append, log);
+            return accept(append, log);
         }
         let matched = self.matched.map_or(append.to, |matched| matched.max(append.to));
         self.matched = Some(matched);
@@ -101,19 +104,19 @@ impl Follower {
         *high_watermark = append.high_watermark.min(matched).max(*high_watermark);
         if append.round != self.round {
             // A new round: acknowledge again, because the leader may have missed the last acknowledgement.
-            (self.round, self.told) = (append.round, None);
+            (self.round, self.acknowledged) = (append.round, None);
         }
         Step::Done
     }
 
     /// Checks that the log matches the leader's up to the append's first offset. Returns `None` if so, otherwise the
     /// action to take.
-    fn refuse_start(&self, append: &Append, high_watermark: i64, log: LogView<'_>) -> Option<Step> {
+    fn check_prefix(&self, append: &Append, high_watermark: i64, log: LogView<'_>) -> Option<Step> {
         let from = append.from;
         if from < log.start {
             // Deleted records were committed, so only an uncleanly elected leader's log can end before them.
             let is_ahead = append.is_empty() && self.matched.is_none();
-            return Some(if is_ahead { Step::Empty(append.log_start) } else { Step::Answer(append.mismatch(log)) });
+            return Some(if is_ahead { Step::Empty(append.log_start) } else { Step::Respond(append.mismatch(log)) });
         }
         let is_known = from <= high_watermark || Some(from) <= self.matched;
         let fits = match () {
@@ -130,11 +133,11 @@ impl Follower {
         };
         // Replication R19: restart at the leader's log start. Every local record was then deleted by the leader or
         // never committed.
-        (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Answer(append.mismatch(log)) })
+        (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Respond(append.mismatch(log)) })
     }
 
     /// Returns true if no append has matched in this epoch, so nothing has been or is about to be acknowledged.
-    pub(super) fn has_promised_nothing(&self) -> bool {
+    pub(super) fn has_matched_nothing(&self) -> bool {
         self.matched.is_none()
     }
 
@@ -150,27 +153,27 @@ impl Follower {
         if planted!(AckBeforeDurable) {
             end = matched;
         }
-        (self.told.replace((log.start, end)) != Some((log.start, end))).then_some((log.start, end))
+        (self.acknowledged.replace((log.start, end)) != Some((log.start, end))).then_some((log.start, end))
     }
 }
 
-fn take(append: &Append, log: LogView<'_>) -> Step {
-    match inherited(append, log) {
+fn accept(append: &Append, log: LogView<'_>) -> Step {
+    match inherited_bounds(append, log) {
         None => Step::Empty(append.log_start),
         Some(bounds) if bounds != log.bounds => Step::Inherit(bounds),
-        Some(_) => Step::Take(log.end),
+        Some(_) => Step::Append(log.end),
     }
 }
 
 /// Returns the compaction offsets that the log must have in order to take the append's batches. Returns `None` if the
 /// log could then keep a value whose tombstone the leader has removed. Implements compaction K4 (catch-up), K5
 /// (rebuild) and K7 (inheriting holes).
-fn inherited(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
-    let (of_leader, end, mut own) = (append.bounds, log.end, log.bounds);
-    let has_holes = end < of_leader.holes;
+fn inherited_bounds(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
+    let (leader, end, mut own) = (append.bounds, log.end, log.bounds);
+    let has_holes = end < leader.holes;
     let mut is_catching_up = end >= own.settled;
-    let mut has_seen_removed_tombstones = of_leader.gone <= end;
-    let mut can_continue_rebuild = (of_leader.gone..=of_leader.settled).contains(&own.settled);
+    let mut has_seen_removed_tombstones = leader.tombstones_removed <= end;
+    let mut can_continue_rebuild = (leader.tombstones_removed..=leader.settled).contains(&own.settled);
     if planted!(RebuildAsCatchUp) {
         is_catching_up = true;
     }
@@ -182,30 +185,30 @@ fn inherited(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
     }
     if log.start == end {
         if has_holes || end < own.settled {
-            (own.settled, own.gone) = (of_leader.settled, of_leader.gone);
+            (own.settled, own.tombstones_removed) = (leader.settled, leader.tombstones_removed);
         }
     } else if is_catching_up {
         has_seen_removed_tombstones.then_some(())?;
     } else if can_continue_rebuild {
-        own.gone = own.gone.max(of_leader.gone);
+        own.tombstones_removed = own.tombstones_removed.max(leader.tombstones_removed);
     } else {
-        (own.gone.max(of_leader.gone) <= end).then_some(())?;
+        (own.tombstones_removed.max(leader.tombstones_removed) <= end).then_some(())?;
         own.settled = end;
         if planted!(SettledKept) {
             own.settled = log.bounds.settled;
         }
     }
     if has_holes {
-        (own.holes, own.decided) = (own.holes.max(of_leader.holes), own.decided.max(of_leader.decided));
+        (own.holes, own.decided) = (own.holes.max(leader.holes), own.decided.max(leader.decided));
     }
-    if planted!(GoneNotInherited) {
-        own.gone = log.bounds.gone;
+    if planted!(TombstoneRemovalNotInherited) {
+        own.tombstones_removed = log.bounds.tombstones_removed;
     }
     if planted!(HolesNotInherited) {
         own.holes = log.bounds.holes;
     }
     if planted!(HolesAsSettled) {
-        own.holes = log.bounds.holes.max(own.holes.min(of_leader.settled));
+        own.holes = log.bounds.holes.max(own.holes.min(leader.settled));
     }
     Some(own)
 }
@@ -217,7 +220,7 @@ mod tests {
 
     /// Returns the compaction offsets of a log spanning `0..end` after an append from a leader with the given offsets
     /// (H, Q and D in the compaction model).
-    fn after(own: CompactionBounds, end: i64, [holes, settled, gone]: [i64; 3]) -> Option<CompactionBounds> {
+    fn after(own: CompactionBounds, end: i64, [holes, settled, removed]: [i64; 3]) -> Option<CompactionBounds> {
         let append = Append {
             leader_epoch: 0,
             unclean_epoch: -1,
@@ -229,26 +232,32 @@ mod tests {
             to: end + 1,
             high_watermark: holes,
             log_start: 0,
-            bounds: CompactionBounds { holes, settled, gone, decided: holes, clean: settled },
+            bounds: CompactionBounds { holes, settled, tombstones_removed: removed, decided: holes, clean: settled },
         };
-        inherited(&append, LogView { start: 0, end, durable_end: end, epochs: &LeaderEpochs::default(), bounds: own })
+        inherited_bounds(
+            &append,
+            LogView { start: 0, end, durable_end: end, epochs: &LeaderEpochs::default(), bounds: own },
+        )
     }
 
     /// Compaction K5 (rebuild). The second leader has removed nothing, and sends a value at 5 whose tombstone is at 8.
     /// The third leader has removed both.
     #[test]
-    fn a_rebuild_that_has_gone_on_from_a_less_clean_leader_does_not_miss_a_tombstone() {
+    fn rebuild_across_leaders_does_not_miss_a_tombstone() {
         let begun = after(CompactionBounds::default(), 0, [10, 10, 0]).expect("an empty log must accept any leader");
-        let gone_on = after(begun, 4, [0, 0, 0]).expect("the rebuild must continue while no tombstone was removed");
-        assert_eq!(after(gone_on, 6, [10, 10, 9]), None, "the log must be reset, or it would keep a deleted value");
+        let continued = after(begun, 4, [0, 0, 0]).expect("the rebuild must continue while no tombstone was removed");
+        assert_eq!(after(continued, 6, [10, 10, 9]), None, "the log must be reset, or it would keep a deleted value");
     }
 
     /// Compaction K7 (inheriting holes). During its first compaction pass, a leader already has holes but no fully
     /// compacted range.
     #[test]
-    fn holes_are_known_before_their_pass_is_over() {
+    fn holes_are_inherited_during_a_compaction_pass() {
         let own = after(CompactionBounds::default(), 2, [10, 0, 0]).expect("the follower must be able to catch up");
-        assert_eq!(own.holes, 10, "the follower must inherit the holes offset, or it could serve a state that never existed");
+        assert_eq!(
+            own.holes, 10,
+            "the follower must inherit the holes offset, or it could serve a state that never existed"
+        );
     }
 
     #[cfg(feature = "planted")]
@@ -256,8 +265,8 @@ mod tests {
     fn planted_bugs_are_found() {
         use crate::planted::{Bug, plant};
         let cases: [(Bug, fn()); 2] = [
-            (Bug::SettledKept, a_rebuild_that_has_gone_on_from_a_less_clean_leader_does_not_miss_a_tombstone),
-            (Bug::HolesAsSettled, holes_are_known_before_their_pass_is_over),
+            (Bug::SettledKept, rebuild_across_leaders_does_not_miss_a_tombstone),
+            (Bug::HolesAsSettled, holes_are_inherited_during_a_compaction_pass),
         ];
         for (bug, case) in cases {
             plant(Some(bug));

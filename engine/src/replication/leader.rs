@@ -8,21 +8,21 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use super::contacts::Contacts;
-use super::lateness::Lateness;
-use super::message::{Answer, Append, Hindrance};
-use super::{Committed, LogView, Metadata, Patience, Process};
+use super::lag::LagTracker;
+use super::lease::LeaderLease;
+use super::message::{Append, AppendError, AppendResponse};
+use super::{BrokerIncarnation, LogView, Metadata, ReplicationTimeouts, StoredWatermark};
 use crate::io::Instant;
 use crate::metadata::partitions::{IsrChange, NO_EPOCH};
 
 /// A follower that is not ready, usually because its metadata is behind, is retried after
 /// [`ReplicationTimeouts::retry`] divided by this.
-const SOON: u32 = 20;
+const NOT_READY_RETRY_DIVISOR: u32 = 20;
 
 /// A leader's state within one epoch: follower progress, the pending ISR change and the health of its own disk.
 #[derive(Debug)]
 pub(super) struct Leader {
-    own: Process,
+    own: BrokerIncarnation,
     epoch: i32,
     /// The log end offset when this leadership began. Everything committed in earlier epochs is below it.
     pub epoch_start: i64,
@@ -30,21 +30,21 @@ pub(super) struct Leader {
     /// The effective minimum ISR size. Nothing is committed while the ISR is smaller.
     min_isr: usize,
     /// True if an unclean election is possible, which no follower would have to report to this leader.
-    fears_unclean: bool,
+    allows_unclean: bool,
     followers: Vec<Progress>,
-    request: Option<Request>,
+    request: Option<PendingIsrChange>,
     /// Tracks the flush latency of the leader's own disk.
-    lateness: Lateness,
+    lag: LagTracker,
     /// The current streak of produces rejected because of the local disk: its start, the latest rejection, and the log
     /// end offset at that time.
-    hindered: Option<(Instant, Instant, i64)>,
+    storage_errors: Option<(Instant, Instant, i64)>,
     /// No leadership handover is requested before this time.
-    pub stays_until: Option<Instant>,
+    pub no_handover_until: Option<Instant>,
 }
 
 /// The ISR change last proposed in this partition epoch, and when to resend it.
 #[derive(Debug)]
-struct Request {
+struct PendingIsrChange {
     change: IsrChange,
     next_at: Instant,
 }
@@ -52,12 +52,12 @@ struct Request {
 /// The leader's view of one follower incarnation.
 #[derive(Debug)]
 struct Progress {
-    process: Process,
+    peer: BrokerIncarnation,
     is_fenced: bool,
     is_in_isr: bool,
     is_in_elr: bool,
     /// True if adding the follower to the ISR was proposed in this partition epoch.
-    is_asked: bool,
+    is_proposed: bool,
     /// The end offset that the follower has acknowledged as durable. `None` before its first acknowledgement.
     durable_end: Option<i64>,
     /// The log start offset that the follower last acknowledged.
@@ -67,69 +67,69 @@ struct Progress {
     /// Incremented whenever `next` is reset, so that mismatches and rejections of earlier appends are ignored.
     round: u32,
     /// The log start offset and high watermark last sent in this round.
-    told: Option<(i64, i64)>,
+    last_sent: Option<(i64, i64)>,
     /// Nothing is sent to the follower before this time.
-    rests_until: Instant,
+    paused_until: Instant,
     /// The follower is not added back to the ISR before this time.
-    out_until: Instant,
+    excluded_until: Instant,
     /// True if the follower has reported that it cannot store the partition.
-    is_hindered: bool,
-    lateness: Lateness,
+    has_storage_error: bool,
+    lag: LagTracker,
 }
 
 impl Progress {
-    fn new(process: Process, log_end: i64) -> Progress {
+    fn new(peer: BrokerIncarnation, log_end: i64) -> Progress {
         Progress {
-            process,
+            peer,
             is_fenced: true,
             is_in_isr: false,
             is_in_elr: false,
-            is_asked: false,
+            is_proposed: false,
             durable_end: None,
             durable_start: 0,
             next: log_end,
             round: 0,
-            told: None,
-            rests_until: Instant::default(),
-            out_until: Instant::default(),
-            is_hindered: false,
-            lateness: Lateness::default(),
+            last_sent: None,
+            paused_until: Instant::default(),
+            excluded_until: Instant::default(),
+            has_storage_error: false,
+            lag: LagTracker::default(),
         }
     }
 
-    fn go_on_from(&mut self, next: i64) {
-        (self.next, self.round, self.told) = (next, self.round.wrapping_add(1), None);
+    fn restart_from(&mut self, next: i64) {
+        (self.next, self.round, self.last_sent) = (next, self.round.wrapping_add(1), None);
     }
 
-    fn note_owed(&mut self, now: Instant, log_end: i64) {
-        self.lateness.note(now, self.durable_end.unwrap_or(0), log_end);
+    fn update_lag(&mut self, now: Instant, log_end: i64) {
+        self.lag.update(now, self.durable_end.unwrap_or(0), log_end);
     }
 
-    fn has_news(&self, high_watermark: i64, log: LogView<'_>) -> bool {
-        self.next < log.end || self.told != Some((log.start, high_watermark))
+    fn needs_append(&self, high_watermark: i64, log: LogView<'_>) -> bool {
+        self.next < log.end || self.last_sent != Some((log.start, high_watermark))
     }
 
-    fn is_late(&self, now: Instant, patience: Patience) -> bool {
-        self.lateness.is_late(now, patience)
+    fn is_lagging(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
+        self.lag.is_lagging(now, timeouts)
     }
 }
 
 impl Leader {
     /// Creates a leader with no followers. It commits nothing until `apply` provides the metadata.
-    pub(super) fn new(own: Process, epoch: i32, epoch_start: i64) -> Leader {
-        let (partition_epoch, min_isr, fears_unclean) = (NO_EPOCH, usize::MAX, true);
+    pub(super) fn new(own: BrokerIncarnation, epoch: i32, epoch_start: i64) -> Leader {
+        let (partition_epoch, min_isr, allows_unclean) = (NO_EPOCH, usize::MAX, true);
         Leader {
             own,
             epoch,
             epoch_start,
             partition_epoch,
             min_isr,
-            fears_unclean,
+            allows_unclean,
             followers: Vec::new(),
             request: None,
-            lateness: Lateness::default(),
-            hindered: None,
-            stays_until: None,
+            lag: LagTracker::default(),
+            storage_errors: None,
+            no_handover_until: None,
         }
     }
 
@@ -137,14 +137,18 @@ impl Leader {
     /// (R8), and a newer partition epoch ends the pending ISR change (R9).
     pub(super) fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, min_insync_replicas, allows_unclean_election } = metadata;
-        assert_eq!((state.leader, state.leader_epoch), (self.own.broker, self.epoch), "replication S8: a leader epoch must have only one leader");
+        assert_eq!(
+            (state.leader, state.leader_epoch),
+            (self.own.broker, self.epoch),
+            "replication S8: a leader epoch must have only one leader"
+        );
         assert!(state.partition_epoch >= self.partition_epoch, "the partition epoch must not decrease between images");
         let is_newer = state.partition_epoch > self.partition_epoch;
         let mut before = std::mem::take(&mut self.followers);
         for &broker in state.replicas.iter().filter(|broker| **broker != self.own.broker) {
-            let process = Process { broker, incarnation: image.incarnation(broker).unwrap_or_default() };
-            let known = before.iter().position(|known| known.process.broker == broker).map(|at| before.swap_remove(at));
-            let is_asked = !is_newer && known.as_ref().is_some_and(|known| known.is_asked);
+            let peer = BrokerIncarnation { broker, incarnation: image.incarnation(broker).unwrap_or_default() };
+            let known = before.iter().position(|known| known.peer.broker == broker).map(|at| before.swap_remove(at));
+            let is_proposed = !is_newer && known.as_ref().is_some_and(|known| known.is_proposed);
             // A new incarnation may have a different disk, so its progress is reset. It also needs a new round, as its
             // responses in this one were ignored.
             let round = known.as_ref().map_or(0, |known| known.round.wrapping_add(1));
@@ -152,22 +156,22 @@ impl Leader {
                 if planted!(AckWithoutIncarnation) {
                     return true;
                 }
-                known.process == process
+                known.peer == peer
             });
             let mut follower = Progress {
-                process,
+                peer,
                 is_fenced: image.is_fenced(broker),
                 is_in_isr: state.isr.contains(&broker),
                 is_in_elr: state.elr.contains(&broker),
-                is_asked,
-                ..known.unwrap_or_else(|| Progress { round, ..Progress::new(process, log.end) })
+                is_proposed,
+                ..known.unwrap_or_else(|| Progress { round, ..Progress::new(peer, log.end) })
             };
-            follower.note_owed(now, log.end);
+            follower.update_lag(now, log.end);
             self.followers.push(follower);
         }
         self.partition_epoch = state.partition_epoch;
         self.min_isr = state.effective_min_isr(min_insync_replicas);
-        self.fears_unclean = allows_unclean_election && state.replicas.len() > 1;
+        self.allows_unclean = allows_unclean_election && state.replicas.len() > 1;
         self.request.take_if(|_| is_newer);
     }
 
@@ -177,12 +181,12 @@ impl Leader {
     }
 
     /// Returns the followers in the maximal ISR: committed members plus proposed additions.
-    fn waited_for(&self) -> impl Iterator<Item = &Progress> {
-        let is_asked_out = |it: &Progress| {
-            self.request.as_ref().is_some_and(|asked| asked.change.isr.iter().all(|(id, _)| *id != it.process.broker))
+    fn in_maximal_isr(&self) -> impl Iterator<Item = &Progress> {
+        let is_proposed_out = |it: &Progress| {
+            self.request.as_ref().is_some_and(|pending| pending.change.isr.iter().all(|(id, _)| *id != it.peer.broker))
         };
         self.followers.iter().filter(move |follower| {
-            if planted!(ShrinkBeforeCommit) && is_asked_out(follower) {
+            if planted!(ShrinkBeforeCommit) && is_proposed_out(follower) {
                 return false;
             }
             if planted!(HwSkipsPending) && follower.is_fenced {
@@ -191,12 +195,12 @@ impl Leader {
             if planted!(HwOverCommittedIsr) {
                 return follower.is_in_isr;
             }
-            follower.is_in_isr || follower.is_asked
+            follower.is_in_isr || follower.is_proposed
         })
     }
 
-    pub(super) fn awaited(&self) -> impl Iterator<Item = i32> {
-        self.waited_for().map(|follower| follower.process.broker).chain([self.own.broker])
+    pub(super) fn maximal_isr(&self) -> impl Iterator<Item = i32> {
+        self.in_maximal_isr().map(|follower| follower.peer.broker).chain([self.own.broker])
     }
 
     pub(super) fn has_enough_replicas(&self) -> bool {
@@ -204,50 +208,52 @@ impl Leader {
             return true;
         }
         if planted!(MinIsrOverMaximal) {
-            return self.waited_for().count() + 1 >= self.min_isr;
+            return self.in_maximal_isr().count() + 1 >= self.min_isr;
         }
         self.in_isr().count() + 1 >= self.min_isr
     }
 
     /// Returns the offset that can be committed (replication R7: the lowest durable end in the maximal ISR). `None`
     /// while under min ISR, because ELR members are then electable but not waited for.
-    pub(super) fn durable_on_all(&self, log: LogView<'_>) -> Option<i64> {
-        let ends = self.waited_for().map(|follower| follower.durable_end.unwrap_or(0));
+    pub(super) fn committable_end(&self, log: LogView<'_>) -> Option<i64> {
+        let ends = self.in_maximal_isr().map(|follower| follower.durable_end.unwrap_or(0));
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
     }
 
     /// Returns the lowest durable log start offset. ELR members count too, because electing one would make deleted
     /// records reappear (replication R19).
-    pub(super) fn start_on_all(&self, log: LogView<'_>) -> i64 {
-        let of_elr = self.followers.iter().filter(|follower| follower.is_in_elr);
-        self.waited_for().chain(of_elr).map(|follower| follower.durable_start).fold(log.start, i64::min)
+    pub(super) fn low_watermark(&self, log: LogView<'_>) -> i64 {
+        let in_elr = self.followers.iter().filter(|follower| follower.is_in_elr);
+        self.in_maximal_isr().chain(in_elr).map(|follower| follower.durable_start).fold(log.start, i64::min)
     }
 
     /// Returns true if there is outstanding work that needs periodic ticks. A fenced follower outside the ISR needs
     /// none until the metadata changes.
-    pub(super) fn is_restless(&self, high_watermark: i64, log: LogView<'_>) -> bool {
-        let is_content = |it: &Progress| match it.is_in_isr {
-            true => it.durable_end == Some(log.end) && !it.is_hindered && !it.has_news(high_watermark, log),
+    pub(super) fn needs_tick(&self, high_watermark: i64, log: LogView<'_>) -> bool {
+        let is_idle = |it: &Progress| match it.is_in_isr {
+            true => it.durable_end == Some(log.end) && !it.has_storage_error && !it.needs_append(high_watermark, log),
             false => it.is_fenced,
         };
-        self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_content)
+        self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
     /// Returns true if the leader may serve clients. Without a controller lease, it needs contact with every electable
     /// follower, since any of them would fence it on taking over.
-    pub(super) fn may_serve(&self, now: Instant, contacts: &Contacts) -> bool {
-        let mut rivals = self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_asked).peekable();
-        let is_sole_seat = rivals.peek().is_none();
-        contacts.has_controller(now)
-            || (rivals.all(|rival| contacts.hears(now, rival.process)) && !(is_sole_seat && self.fears_unclean))
+    pub(super) fn may_serve(&self, now: Instant, lease: &LeaderLease) -> bool {
+        let mut electable =
+            self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_proposed).peekable();
+        let is_only_electable = electable.peek().is_none();
+        lease.has_controller(now)
+            || (electable.all(|follower| lease.is_in_contact(now, follower.peer))
+                && !(is_only_electable && self.allows_unclean))
     }
 
     pub(super) fn durable_end_of(&self, broker: i32) -> Option<i64> {
-        self.followers.iter().find(|follower| follower.process.broker == broker)?.durable_end
+        self.followers.iter().find(|follower| follower.peer.broker == broker)?.durable_end
     }
 
     fn follower(&mut self, broker: i32) -> Option<&mut Progress> {
-        self.followers.iter_mut().find(|follower| follower.process.broker == broker)
+        self.followers.iter_mut().find(|follower| follower.peer.broker == broker)
     }
 
     /// Returns the next offsets to send to `broker`, if any are due. The range is empty only at the log end
@@ -259,22 +265,31 @@ impl Leader {
         high_watermark: i64,
         log: LogView<'_>,
     ) -> Option<Range<i64>> {
-        let follower = self.followers.iter().find(|follower| follower.process.broker == broker)?;
+        let follower = self.followers.iter().find(|follower| follower.peer.broker == broker)?;
         let next = follower.next.max(log.start);
-        let offsets = (follower.has_news(high_watermark, log) && now >= follower.rests_until)
+        let offsets = (follower.needs_append(high_watermark, log) && now >= follower.paused_until)
             .then(|| next..log.end_of_epoch_at(next));
         // Corruption may have destroyed the log's first records along with their epoch, which yields an empty range
         // before the log end.
         offsets.filter(|offsets| !offsets.is_empty() || next == log.end)
     }
 
-    pub(super) fn send(&mut self, broker: i32, offsets: Range<i64>, committed: Committed, log: LogView<'_>) -> Append {
+    pub(super) fn send(
+        &mut self,
+        broker: i32,
+        offsets: Range<i64>,
+        committed: StoredWatermark,
+        log: LogView<'_>,
+    ) -> Append {
         let leader_epoch = self.epoch;
         let follower = self.follower(broker).expect("an append must be addressed to a known follower");
         assert_eq!(offsets.start, follower.next.max(log.start), "an append must start at the follower's next offset");
         assert!(offsets.end <= log.end_of_epoch_at(offsets.start), "an append must not span leader epochs");
-        assert!(offsets.start < offsets.end || offsets.start == log.end, "replication R3: an empty append is allowed only at the log end offset");
-        (follower.next, follower.told) = (offsets.end, Some((log.start, committed.high_watermark)));
+        assert!(
+            offsets.start < offsets.end || offsets.start == log.end,
+            "replication R3: an empty append is allowed only at the log end offset"
+        );
+        (follower.next, follower.last_sent) = (offsets.end, Some((log.start, committed.high_watermark)));
         Append {
             leader_epoch,
             unclean_epoch: committed.unclean_epoch,
@@ -292,93 +307,101 @@ impl Leader {
 
     /// Starts a new round with an empty append at the log end. It is cheap, and the response tells where to resume.
     pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
-        self.follower(broker).into_iter().for_each(|follower| follower.go_on_from(log.end));
+        self.follower(broker).into_iter().for_each(|follower| follower.restart_from(log.end));
     }
 
-    pub(super) fn rest(&mut self, broker: i32, until: Instant) {
-        self.follower(broker).into_iter().for_each(|follower| follower.rests_until = until);
+    pub(super) fn pause_follower(&mut self, broker: i32, until: Instant) {
+        self.follower(broker).into_iter().for_each(|follower| follower.paused_until = until);
     }
 
     /// Updates a follower's progress from its response (replication R8: only responses of the registered incarnation in
     /// this epoch count).
-    pub(super) fn on_answer(
+    pub(super) fn on_response(
         &mut self,
         now: Instant,
-        from: Process,
-        answer: &Answer,
+        from: BrokerIncarnation,
+        response: &AppendResponse,
         log: LogView<'_>,
-        patience: Patience,
+        timeouts: ReplicationTimeouts,
     ) {
         let epoch = self.epoch;
         let is_registered = |known: &&mut Progress| {
             if planted!(AckWithoutIncarnation) {
                 return true;
             }
-            known.process == from
+            known.peer == from
         };
         let Some(follower) = self.follower(from.broker).filter(is_registered) else { return };
         let this_round = (epoch, follower.round);
-        match answer {
-            Answer::Durable(of, start, end) if *of == epoch => {
+        match response {
+            AppendResponse::Durable(response_epoch, start, end) if *response_epoch == epoch => {
                 follower.durable_start = *start;
                 // Resend the log start offset: a follower can adopt it only once it has the records up to there
                 // (replication R19).
-                follower.told.take_if(|_| *start < log.start && *end >= log.start);
+                follower.last_sent.take_if(|_| *start < log.start && *end >= log.start);
                 assert!(*end <= log.end, "a follower acknowledged offset {end}, beyond the log end offset {}", log.end);
-                follower.is_hindered &= follower.durable_end >= Some(*end) && *end < log.end;
+                follower.has_storage_error &= follower.durable_end >= Some(*end) && *end < log.end;
                 follower.durable_end = follower.durable_end.max(Some(*end));
-                follower.note_owed(now, log.end);
+                follower.update_lag(now, log.end);
             }
-            Answer::Mismatch(round, start, end, epochs) if *round == this_round => {
-                follower.go_on_from(log.epochs.common_end(log.end, epochs, *end).max(*start).min(log.end));
+            AppendResponse::Mismatch(round, start, end, epochs) if *round == this_round => {
+                follower.restart_from(log.epochs.common_end(log.end, epochs, *end).max(*start).min(log.end));
             }
-            Answer::Refused(round, hindrance) if *round == this_round => {
-                follower.is_hindered = *hindrance == Hindrance::Storage;
-                follower.rests_until = now + if follower.is_hindered { patience.retry } else { patience.retry / SOON };
-                follower.go_on_from(log.end);
+            AppendResponse::Rejected(round, append_error) if *round == this_round => {
+                follower.has_storage_error = *append_error == AppendError::Storage;
+                follower.paused_until = now
+                    + if follower.has_storage_error {
+                        timeouts.retry
+                    } else {
+                        timeouts.retry / NOT_READY_RETRY_DIVISOR
+                    };
+                follower.restart_from(log.end);
             }
             _ => {}
         }
     }
 
     pub(super) fn on_durable(&mut self, now: Instant, log: LogView<'_>) {
-        self.lateness.note(now, log.durable_end, log.end);
+        self.lag.update(now, log.durable_end, log.end);
     }
 
-    pub(super) fn on_hindered(&mut self, now: Instant, log: LogView<'_>) {
-        let since = self.hindered.filter(|(.., end)| *end == log.end).map_or(now, |(since, ..)| since);
-        self.hindered = Some((since, now, log.end));
+    pub(super) fn on_storage_error(&mut self, now: Instant, log: LogView<'_>) {
+        let since = self.storage_errors.filter(|(.., end)| *end == log.end).map_or(now, |(since, ..)| since);
+        self.storage_errors = Some((since, now, log.end));
     }
 
     /// Updates the lag measurement of every replica, and compares each with the other in-sync replicas.
-    pub(super) fn judge_lateness(&mut self, now: Instant, log: LogView<'_>, patience: Patience) {
+    pub(super) fn update_all_lag(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) {
         self.on_durable(now, log);
-        self.followers.iter_mut().for_each(|follower| follower.note_owed(now, log.end));
-        let slowest_but = |leader: &Leader, broker: i32| {
-            let others = leader.in_isr().filter(|it| it.process.broker != broker);
-            others.map(|it| it.lateness.took()).max().unwrap_or(Duration::ZERO)
+        self.followers.iter_mut().for_each(|follower| follower.update_lag(now, log.end));
+        let slowest_except = |leader: &Leader, broker: i32| {
+            let others = leader.in_isr().filter(|it| it.peer.broker != broker);
+            others.map(|it| it.lag.latency()).max().unwrap_or(Duration::ZERO)
         };
         for at in 0..self.followers.len() {
-            let of_others = slowest_but(self, self.followers[at].process.broker).max(self.lateness.took());
-            self.followers[at].lateness.compare(now, of_others, patience);
+            let slowest_other = slowest_except(self, self.followers[at].peer.broker).max(self.lag.latency());
+            self.followers[at].lag.compare(now, slowest_other, timeouts);
         }
-        self.lateness.compare(now, slowest_but(self, self.own.broker), patience);
+        self.lag.compare(now, slowest_except(self, self.own.broker), timeouts);
     }
 
     /// Proposes handing leadership to a healthy ISR member if the local disk rejects writes or lags (replication R24).
     /// Returns true if it did.
-    pub(super) fn ask_for_successor(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> bool {
-        let is_hindered =
-            self.hindered.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= patience.retry);
-        let is_due = (is_hindered || self.lateness.is_late(now, patience)) && self.stays_until <= Some(now);
+    pub(super) fn request_handover(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) -> bool {
+        let has_storage_error =
+            self.storage_errors.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= timeouts.retry);
+        let is_due = (has_storage_error || self.lag.is_lagging(now, timeouts)) && self.no_handover_until <= Some(now);
         let is_fit = |it: &&Progress| {
-            !it.is_fenced && !it.is_hindered && it.durable_end >= Some(log.durable_end) && !it.is_late(now, patience)
+            !it.is_fenced
+                && !it.has_storage_error
+                && it.durable_end >= Some(log.durable_end)
+                && !it.is_lagging(now, timeouts)
         };
         let Some(successor) = self.in_isr().find(is_fit).filter(|_| is_due && self.request.is_none()) else {
             return false;
         };
-        let isr = vec![(successor.process.broker, successor.process.incarnation)];
-        self.request = Some(Request { change: IsrChange { isr, ..self.change_to(&[]) }, next_at: now });
+        let isr = vec![(successor.peer.broker, successor.peer.incarnation)];
+        self.request = Some(PendingIsrChange { change: IsrChange { isr, ..self.change_to(&[]) }, next_at: now });
         true
     }
 
@@ -389,29 +412,29 @@ impl Leader {
         now: Instant,
         high_watermark: i64,
         log: LogView<'_>,
-        patience: Patience,
+        timeouts: ReplicationTimeouts,
     ) -> Option<IsrChange> {
         if self.request.is_none() {
-            let isr = self.wanted_isr(now, log.start..high_watermark, patience)?;
+            let isr = self.desired_isr(now, log.start..high_watermark, timeouts)?;
             for follower in &mut self.followers {
-                let is_wanted = isr.contains(&follower.process.broker);
-                follower.is_asked |= is_wanted && !follower.is_in_isr;
-                if follower.is_in_isr && !is_wanted {
-                    follower.out_until = now + patience.retry;
+                let is_desired = isr.contains(&follower.peer.broker);
+                follower.is_proposed |= is_desired && !follower.is_in_isr;
+                if follower.is_in_isr && !is_desired {
+                    follower.excluded_until = now + timeouts.retry;
                 }
                 if planted!(AlterBeforeCommit) {
-                    follower.is_in_isr = is_wanted;
+                    follower.is_in_isr = is_desired;
                 }
             }
-            self.request = Some(Request { change: self.change_to(&isr), next_at: now });
+            self.request = Some(PendingIsrChange { change: self.change_to(&isr), next_at: now });
         }
         let request = self.request.as_mut().filter(|request| now >= request.next_at)?;
-        request.next_at = now + patience.retry;
+        request.next_at = now + timeouts.retry;
         Some(request.change.clone())
     }
 
     /// Returns the followers that should be in the ISR, or `None` if that is the current set.
-    fn wanted_isr(&self, now: Instant, committed: Range<i64>, patience: Patience) -> Option<Vec<i32>> {
+    fn desired_isr(&self, now: Instant, committed: Range<i64>, timeouts: ReplicationTimeouts) -> Option<Vec<i32>> {
         let Range { start, end: high_watermark } = committed;
         // Replication R10: a follower must also reach the epoch start offset, because a new leader's high watermark may
         // be behind the true one.
@@ -426,26 +449,26 @@ impl Leader {
             // Replication R19: it must also have adopted the log start offset, or deleted records would reappear if it
             // were elected.
             let has_all = it.durable_end >= Some(needed);
-            let has_caught_up = it.durable_start >= start && has_all && !it.is_late(now, patience);
+            let has_caught_up = it.durable_start >= start && has_all && !it.is_lagging(now, timeouts);
             // Remove a stalled follower even below min ISR: produces waiting for it would tie up request memory that
             // other topics need.
-            let takes_nothing = it.is_hindered || it.lateness.is_stuck(now, patience);
-            !takes_nothing && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.out_until))
+            let is_stalled = it.has_storage_error || it.lag.is_stuck(now, timeouts);
+            !is_stalled && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.excluded_until))
         };
-        let mut wanted: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
+        let mut desired: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
         // Slowness by itself never shrinks the ISR below its minimum, which would stop all commits.
-        while wanted.len() >= self.min_isr
-            && let Some(late) = wanted.iter().position(|it| it.is_late(now, patience))
+        while desired.len() >= self.min_isr
+            && let Some(lagging) = desired.iter().position(|it| it.is_lagging(now, timeouts))
         {
-            wanted.remove(late);
+            desired.remove(lagging);
         }
-        let broker = |it: &Progress| it.process.broker;
-        let wanted: Vec<i32> = wanted.into_iter().map(broker).collect();
-        (!self.in_isr().map(broker).eq(wanted.iter().copied())).then_some(wanted)
+        let broker = |it: &Progress| it.peer.broker;
+        let desired: Vec<i32> = desired.into_iter().map(broker).collect();
+        (!self.in_isr().map(broker).eq(desired.iter().copied())).then_some(desired)
     }
 
     fn change_to(&self, followers: &[i32]) -> IsrChange {
-        let members = self.followers.iter().map(|it| it.process).filter(|it| followers.contains(&it.broker));
+        let members = self.followers.iter().map(|it| it.peer).filter(|it| followers.contains(&it.broker));
         IsrChange {
             leader: self.own.broker,
             leader_epoch: self.epoch,
@@ -456,18 +479,18 @@ impl Leader {
 
     /// Withdraws a rejected ISR change by proposing the current ISR, which bumps the partition epoch. Until then a
     /// resent copy of the rejected request could still be accepted (replication R9).
-    pub(super) fn withdraw(&mut self, refused: &IsrChange) {
+    pub(super) fn withdraw(&mut self, rejected: &IsrChange) {
         if planted!(NoWithdraw) {
             return;
         }
-        let isr: Vec<i32> = self.in_isr().map(|it| it.process.broker).collect();
+        let isr: Vec<i32> = self.in_isr().map(|it| it.peer.broker).collect();
         let withdrawal = self.change_to(&isr);
-        let is_open = |request: &&mut Request| request.change == *refused && *refused != withdrawal;
+        let is_open = |request: &&mut PendingIsrChange| request.change == *rejected && *rejected != withdrawal;
         let Some(request) = self.request.as_mut().filter(is_open) else { return };
-        *request = Request { change: withdrawal, next_at: Instant::default() };
+        *request = PendingIsrChange { change: withdrawal, next_at: Instant::default() };
         if planted!(DropPendingOnReject) {
             self.request = None;
-            self.followers.iter_mut().for_each(|follower| follower.is_asked = false);
+            self.followers.iter_mut().for_each(|follower| follower.is_proposed = false);
         }
     }
 }
@@ -478,49 +501,58 @@ mod tests {
     use crate::log::LeaderEpochs;
     use crate::protocol::Uuid;
 
-    const FOLLOWER: Process = Process { broker: 2, incarnation: Uuid::ZERO };
+    const FOLLOWER: BrokerIncarnation = BrokerIncarnation { broker: 2, incarnation: Uuid::ZERO };
 
     /// Runs `test` with a leader whose log spans offsets `5..10` and a follower whose log spans `start..10`.
     fn with_follower_from(start: i64, test: impl FnOnce(&mut Leader, LogView<'_>)) {
         let mut epochs = LeaderEpochs::default();
         epochs.assign(0, 0);
         let log = LogView { start: 5, end: 10, durable_end: 10, epochs: &epochs, bounds: Default::default() };
-        let mut leader = Leader::new(Process { broker: 1, ..FOLLOWER }, 0, 10);
-        leader.followers.push(Progress { is_fenced: false, told: Some((5, 10)), ..Progress::new(FOLLOWER, 10) });
-        leader.on_answer(Instant::default(), FOLLOWER, &Answer::Durable(0, start, 10), log, Patience::default());
+        let mut leader = Leader::new(BrokerIncarnation { broker: 1, ..FOLLOWER }, 0, 10);
+        leader.followers.push(Progress { is_fenced: false, last_sent: Some((5, 10)), ..Progress::new(FOLLOWER, 10) });
+        leader.on_response(
+            Instant::default(),
+            FOLLOWER,
+            &AppendResponse::Durable(0, start, 10),
+            log,
+            ReplicationTimeouts::default(),
+        );
         test(&mut leader, log);
     }
 
     #[test]
-    fn a_follower_that_has_what_was_deleted_is_told_again_and_not_asked_in() {
+    fn follower_with_old_log_start_is_not_added_to_isr() {
         for (start, is_behind) in [(3, true), (5, false)] {
             with_follower_from(start, |leader, log| {
                 assert_eq!(leader.to_send(Instant::default(), 2, 10, log).is_some(), is_behind);
-                assert_eq!(leader.isr_change(Instant::default(), 10, log, Patience::default()).is_none(), is_behind);
+                assert_eq!(
+                    leader.isr_change(Instant::default(), 10, log, ReplicationTimeouts::default()).is_none(),
+                    is_behind
+                );
             });
         }
     }
 
     #[test]
-    fn a_leader_that_goes_on_refusing_asks_for_a_successor_that_can_store() {
-        for (refuses_for, follower_is_full, asks) in [(2, false, true), (0, false, false), (2, true, false)] {
+    fn leader_with_storage_errors_hands_over_to_healthy_follower() {
+        for (rejects_for, follower_is_full, hands_over) in [(2, false, true), (0, false, false), (2, true, false)] {
             with_follower_from(5, |leader, log| {
-                (leader.followers[0].is_in_isr, leader.followers[0].is_hindered) = (true, follower_is_full);
-                let (first, patience) = (Instant::default(), Patience::default());
-                [first, first + Duration::from_secs(refuses_for)]
+                (leader.followers[0].is_in_isr, leader.followers[0].has_storage_error) = (true, follower_is_full);
+                let (first, timeouts) = (Instant::default(), ReplicationTimeouts::default());
+                [first, first + Duration::from_secs(rejects_for)]
                     .into_iter()
-                    .for_each(|at| leader.on_hindered(at, log));
-                assert_eq!(leader.ask_for_successor(first + Duration::from_secs(3), log, patience), asks);
+                    .for_each(|at| leader.on_storage_error(at, log));
+                assert_eq!(leader.request_handover(first + Duration::from_secs(3), log, timeouts), hands_over);
             });
         }
     }
 
     #[test]
-    fn nothing_counts_as_deleted_that_a_member_of_the_elr_has() {
+    fn low_watermark_includes_elr_members() {
         with_follower_from(3, |leader, log| {
-            assert_eq!(leader.start_on_all(log), 5);
+            assert_eq!(leader.low_watermark(log), 5);
             leader.followers[0].is_in_elr = true;
-            assert_eq!(leader.start_on_all(log), 3);
+            assert_eq!(leader.low_watermark(log), 3);
         });
     }
 }

@@ -13,11 +13,11 @@ pub enum Message {
     /// From a leader: an append header per partition, with the batches exactly as stored in the log.
     Appends(Vec<(PartitionId, (Append, Vec<Bytes>))>),
     /// From a follower: responses to appends, per partition.
-    Answers(Vec<(PartitionId, Answer)>),
+    Responses(Vec<(PartitionId, AppendResponse)>),
     /// The sender is alive and has sent all its pending fencing responses.
     KeepAlive,
 }
-variants!(Message { 1 => Appends(appends), 2 => Answers(answers), 3 => KeepAlive });
+variants!(Message { 1 => Appends(appends), 2 => Responses(responses), 3 => KeepAlive });
 
 /// The header of a leader's append, sent with zero or more batches. It stays valid if delayed or delivered twice
 /// (replication R3).
@@ -68,47 +68,47 @@ impl Append {
     }
 
     /// Returns the response of a follower that cannot accept this append now.
-    pub fn refused(&self, why: Hindrance) -> Answer {
-        Answer::Refused((self.leader_epoch, self.round), why)
+    pub fn rejected(&self, reason: AppendError) -> AppendResponse {
+        AppendResponse::Rejected((self.leader_epoch, self.round), reason)
     }
 
-    pub(super) fn mismatch(&self, log: LogView<'_>) -> Answer {
-        Answer::Mismatch((self.leader_epoch, self.round), log.start, log.end, log.epochs.before(log.end))
+    pub(super) fn mismatch(&self, log: LogView<'_>) -> AppendResponse {
+        AppendResponse::Mismatch((self.leader_epoch, self.round), log.start, log.end, log.epochs.before(log.end))
     }
 }
 
 /// A follower's response to appends for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum AppendResponse {
     /// `(leader epoch, start, end)`: the follower has this offset range of the leader's log on stable storage.
     Durable(i32, i64, i64),
     /// The append of this (leader epoch, round) does not continue the follower's log. Carries that log's start offset,
     /// end offset and leader epochs.
     Mismatch((i32, u32), i64, i64, LeaderEpochs),
     /// The follower could not accept the append of this (leader epoch, round), for the given reason.
-    Refused((i32, u32), Hindrance),
+    Rejected((i32, u32), AppendError),
     /// The follower knows this leader epoch, so a leader of an older epoch must step down.
     Fenced(i32),
 }
-variants!(Answer {
+variants!(AppendResponse {
     1 => Durable(epoch, start, end),
     2 => Mismatch(round, start, end, epochs),
-    3 => Refused(round, why),
+    3 => Rejected(round, reason),
     4 => Fenced(epoch),
 });
 
 /// Why a follower rejects an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum AppendError {
     /// A transient condition: the follower's metadata does not have the partition or its own registration yet, or its
     /// log is being truncated or reset.
     NotReady,
     /// The follower's disk is full or the partition's files are unwritable. The leader should stop waiting for it.
     Storage,
 }
-variants!(Hindrance { 1 => NotReady, 2 => Storage });
+variants!(AppendError { 1 => NotReady, 2 => Storage });
 
-fields!(CompactionBounds { holes, settled, gone, decided, clean });
+fields!(CompactionBounds { holes, settled, tombstones_removed, decided, clean });
 
 impl Field for LeaderEpochs {
     fn put(&self, out: &mut Encoder) {

@@ -10,29 +10,29 @@
 //! Rules cited as R and S come from the `replication` model, and K from the `compaction` model; see
 //! engine/docs/replication.md. Log start offsets above 0 (R19) are not modelled.
 
-pub mod contacts;
 mod follower;
-mod lateness;
+mod lag;
 mod leader;
+pub mod lease;
 pub mod message;
 
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::io::Instant;
-pub use crate::log::Committed;
+pub use crate::log::StoredWatermark;
 use crate::log::{CompactionBounds, LeaderEpochs};
 use crate::metadata::MetadataImage;
 use crate::metadata::partitions::{IsrChange, NO_EPOCH, NO_LEADER, PartitionState};
 use crate::protocol::Uuid;
-use contacts::Contacts;
 use follower::Follower;
 pub use follower::Step;
 use leader::Leader;
-use message::{Answer, Append};
+use lease::LeaderLease;
+use message::{Append, AppendResponse};
 
 /// Maximum number of times that the backoff between leadership handovers is doubled.
-const LONGEST_STAY: u32 = 6;
+const MAX_HANDOVER_BACKOFF_SHIFT: u32 = 6;
 
 /// The current offsets and leader epochs of a replica's log.
 #[derive(Debug, Clone, Copy)]
@@ -76,7 +76,7 @@ pub struct Metadata<'a> {
 
 /// Identifies one run of a broker process, from its startup to its exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Process {
+pub struct BrokerIncarnation {
     /// The broker's id.
     pub broker: i32,
     /// A random id generated at each startup.
@@ -85,7 +85,7 @@ pub struct Process {
 
 /// The timeouts that a partition leader applies to replication.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
+pub struct ReplicationTimeouts {
     /// `replica.lag.time.max.ms`. A follower is removed from the ISR if it takes longer than this to store an append,
     /// or is far slower than the others for this long. A leader in that condition hands over leadership.
     pub lag: Duration,
@@ -94,9 +94,9 @@ pub struct Patience {
     pub retry: Duration,
 }
 
-impl Default for Patience {
-    fn default() -> Patience {
-        Patience { lag: Duration::from_secs(5), retry: Duration::from_secs(1) }
+impl Default for ReplicationTimeouts {
+    fn default() -> ReplicationTimeouts {
+        ReplicationTimeouts { lag: Duration::from_secs(5), retry: Duration::from_secs(1) }
     }
 }
 
@@ -107,15 +107,15 @@ impl Default for Patience {
 /// by a follower's response steps down, and has no leader until it learns the new epoch in one of those ways.
 #[derive(Debug)]
 pub struct Replica {
-    own: Process,
+    own: BrokerIncarnation,
     /// The highest leader epoch that this replica knows.
     epoch: i32,
-    committed: Committed,
+    committed: StoredWatermark,
     role: Role,
     /// The leader epoch in the latest applied metadata image.
     applied_epoch: i32,
     /// True if the latest image has this replica in neither the ISR nor the ELR.
-    is_seatless: bool,
+    is_unelectable: bool,
     /// Former leaders of this replica that may not know yet that they were replaced.
     deposed: Vec<i32>,
     /// Number of leadership handovers requested since this replica last appended records as leader. Determines the
@@ -133,17 +133,17 @@ enum Role {
 impl Replica {
     /// Creates a replica from its recovered log and checkpointed high watermark (replication R12: no role after a
     /// restart).
-    pub fn new(own: Process, checkpointed: Committed, log: LogView<'_>) -> Replica {
+    pub fn new(own: BrokerIncarnation, checkpointed: StoredWatermark, log: LogView<'_>) -> Replica {
         assert_eq!(log.durable_end, log.end, "a recovered log must be fully durable before it is replicated");
         let committed =
-            Committed { high_watermark: checkpointed.high_watermark.clamp(log.start, log.end), ..checkpointed };
+            StoredWatermark { high_watermark: checkpointed.high_watermark.clamp(log.start, log.end), ..checkpointed };
         Replica {
             own,
             epoch: log.epoch_at(log.end - 1),
             committed,
             role: Role::Unregistered,
             applied_epoch: NO_EPOCH,
-            is_seatless: false,
+            is_unelectable: false,
             deposed: Vec::new(),
             handovers: 0,
         }
@@ -161,11 +161,14 @@ impl Replica {
             self.role = Role::Unregistered;
             return;
         }
-        self.pass_unclean(state.unclean_epoch, log);
+        self.observe_unclean_epoch(state.unclean_epoch, log);
         let is_first = matches!(self.role, Role::Unregistered);
-        (self.applied_epoch, self.is_seatless) =
-            (state.leader_epoch, state.seats().all(|seat| seat != self.own.broker));
-        assert!(!is_first || state.leader_epoch >= self.epoch, "the log must not contain a leader epoch newer than the broker's registration");
+        (self.applied_epoch, self.is_unelectable) =
+            (state.leader_epoch, state.electable().all(|broker| broker != self.own.broker));
+        assert!(
+            !is_first || state.leader_epoch >= self.epoch,
+            "the log must not contain a leader epoch newer than the broker's registration"
+        );
         if is_first || state.leader_epoch > self.epoch {
             self.begin_epoch(state.leader_epoch, state.leader);
             if state.leader == self.own.broker {
@@ -174,7 +177,7 @@ impl Replica {
         }
         if let Role::Leader(leader) = &mut self.role {
             leader.apply(now, metadata, log);
-            self.advance(log);
+            self.advance_high_watermark(log);
         }
     }
 
@@ -188,13 +191,13 @@ impl Replica {
 
     /// Resets the high watermark on seeing a newer unclean epoch (replication R22: an unclean election voids what was
     /// committed before).
-    fn pass_unclean(&mut self, unclean_epoch: i32, log: LogView<'_>) {
+    fn observe_unclean_epoch(&mut self, unclean_epoch: i32, log: LogView<'_>) {
         if unclean_epoch > self.committed.unclean_epoch {
             let mut high_watermark = log.start;
             if planted!(HwKeptAcrossUnclean) {
                 high_watermark = self.committed.high_watermark;
             }
-            self.committed = Committed { high_watermark, unclean_epoch };
+            self.committed = StoredWatermark { high_watermark, unclean_epoch };
         }
     }
 
@@ -214,7 +217,7 @@ impl Replica {
 
     /// Returns the high watermark and its unclean epoch. An acks=all produce completes when the high watermark passes
     /// its records (replication R7).
-    pub fn committed(&self) -> Committed {
+    pub fn committed(&self) -> StoredWatermark {
         self.committed
     }
 
@@ -238,43 +241,43 @@ impl Replica {
 /// Leader operations. They have no effect on a replica that is not the leader.
 impl Replica {
     /// Returns true if this replica is the leader.
-    pub fn leads(&self) -> bool {
-        self.leading().is_some()
+    pub fn is_leader(&self) -> bool {
+        self.as_leader().is_some()
     }
 
     /// Returns true if this replica is the leader and may accept produce requests: its controller lease is valid, or it
     /// is in contact with every replica that could replace it.
-    pub fn takes_produce(&self, now: Instant, contacts: &Contacts) -> bool {
-        self.leading().is_some_and(|leader| leader.may_serve(now, contacts))
+    pub fn accepts_produce(&self, now: Instant, lease: &LeaderLease) -> bool {
+        self.as_leader().is_some_and(|leader| leader.may_serve(now, lease))
     }
 
     /// Returns true if this is the leader and the ISR is large enough to commit. Otherwise acks=all is rejected with
     /// `NOT_ENOUGH_REPLICAS`.
     pub fn has_enough_replicas(&self) -> bool {
-        self.leading().is_some_and(Leader::has_enough_replicas)
+        self.as_leader().is_some_and(Leader::has_enough_replicas)
     }
 
     /// Returns the brokers that must store a record before it is committed: the maximal ISR, including the leader.
-    pub fn awaited(&self) -> impl Iterator<Item = i32> {
-        self.leading().into_iter().flat_map(Leader::awaited)
+    pub fn maximal_isr(&self) -> impl Iterator<Item = i32> {
+        self.as_leader().into_iter().flat_map(Leader::maximal_isr)
     }
 
     /// Returns the lowest durable log start offset over the maximal ISR and the ELR (replication R19: deleted records
     /// must not reappear after an election).
-    pub fn start_on_all(&self, log: LogView<'_>) -> i64 {
-        self.leading().map_or(0, |leader| leader.start_on_all(log))
+    pub fn low_watermark(&self, log: LogView<'_>) -> i64 {
+        self.as_leader().map_or(0, |leader| leader.low_watermark(log))
     }
 
     /// Returns the number of offsets that `follower` has not stored durably. A lower estimate if it has not responded
     /// in this epoch.
     pub fn lag_of(&self, follower: i32, log: LogView<'_>) -> i64 {
-        self.leading().map_or(0, |leader| log.end - leader.durable_end_of(follower).unwrap_or(leader.epoch_start))
+        self.as_leader().map_or(0, |leader| log.end - leader.durable_end_of(follower).unwrap_or(leader.epoch_start))
     }
 
     /// Returns true if the leader has outstanding work that needs periodic ticks: appends to send or a possible ISR
     /// change.
-    pub fn is_restless(&self, log: LogView<'_>) -> bool {
-        self.leading().is_some_and(|leader| leader.is_restless(self.committed.high_watermark, log))
+    pub fn needs_tick(&self, log: LogView<'_>) -> bool {
+        self.as_leader().is_some_and(|leader| leader.needs_tick(self.committed.high_watermark, log))
     }
 
     /// Handles an advance of the local durable end offset, which may advance the high watermark.
@@ -282,20 +285,20 @@ impl Replica {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_durable(now, log);
         }
-        self.advance(log);
+        self.advance_high_watermark(log);
     }
 
     /// Records that the leader rejected a produce because of its own disk.
-    pub fn on_hindered(&mut self, now: Instant, log: LogView<'_>) {
+    pub fn on_storage_error(&mut self, now: Instant, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.on_hindered(now, log);
+            leader.on_storage_error(now, log);
         }
     }
 
     /// Returns the offsets to send to `follower` next, all within one leader epoch, or `None` if nothing is due. An
     /// empty range asks for an append that carries only the log end offset and high watermark.
     pub fn to_send(&self, now: Instant, follower: i32, log: LogView<'_>) -> Option<Range<i64>> {
-        self.leading()?.to_send(now, follower, self.committed.high_watermark, log)
+        self.as_leader()?.to_send(now, follower, self.committed.high_watermark, log)
     }
 
     /// Builds the append for the range just returned by [`Replica::to_send`], or for a prefix of it that ends at a
@@ -317,55 +320,64 @@ impl Replica {
     }
 
     /// Pauses sending to `follower` until `until`.
-    pub fn rest(&mut self, follower: i32, until: Instant) {
+    pub fn pause_follower(&mut self, follower: i32, until: Instant) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.rest(follower, until);
+            leader.pause_follower(follower, until);
         }
     }
 
     /// Handles a follower's response to an append.
-    pub fn on_answer(&mut self, now: Instant, from: Process, answer: &Answer, log: LogView<'_>, patience: Patience) {
+    pub fn on_response(
+        &mut self,
+        now: Instant,
+        from: BrokerIncarnation,
+        response: &AppendResponse,
+        log: LogView<'_>,
+        timeouts: ReplicationTimeouts,
+    ) {
         let Role::Leader(leader) = &mut self.role else { return };
-        match answer {
+        match response {
             // Step down but keep the epoch: this broker may lead the newer one too, and may only learn that from
             // metadata.
-            Answer::Fenced(epoch) if *epoch > self.epoch => self.role = Role::Follower(Follower::new(NO_LEADER)),
-            _ => leader.on_answer(now, from, answer, log, patience),
+            AppendResponse::Fenced(epoch) if *epoch > self.epoch => {
+                self.role = Role::Follower(Follower::new(NO_LEADER))
+            }
+            _ => leader.on_response(now, from, response, log, timeouts),
         }
-        self.advance(log);
+        self.advance_high_watermark(log);
     }
 
     /// Returns the ISR change to send to the controller now, if any. Call it after follower responses, and several
     /// times per [`ReplicationTimeouts::retry`] while a follower lags or a request is outstanding.
-    pub fn isr_change(&mut self, now: Instant, log: LogView<'_>, patience: Patience) -> Option<IsrChange> {
+    pub fn isr_change(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) -> Option<IsrChange> {
         let Role::Leader(leader) = &mut self.role else { return None };
-        leader.judge_lateness(now, log, patience);
+        leader.update_all_lag(now, log, timeouts);
         // Back off exponentially. If all disks are full, leadership would otherwise rotate forever.
-        let stay = patience.lag * ((1 << self.handovers.min(LONGEST_STAY)) - 1);
-        leader.stays_until.get_or_insert(now + stay);
-        if leader.ask_for_successor(now, log, patience) {
+        let backoff = timeouts.lag * ((1 << self.handovers.min(MAX_HANDOVER_BACKOFF_SHIFT)) - 1);
+        leader.no_handover_until.get_or_insert(now + backoff);
+        if leader.request_handover(now, log, timeouts) {
             self.handovers = if log.end > leader.epoch_start { 1 } else { self.handovers + 1 };
-            leader.stays_until = Some(now + patience.lag);
+            leader.no_handover_until = Some(now + timeouts.lag);
         }
-        let change = leader.isr_change(now, self.committed.high_watermark, log, patience);
-        self.advance(log);
+        let change = leader.isr_change(now, self.committed.high_watermark, log, timeouts);
+        self.advance_high_watermark(log);
         change
     }
 
     /// Handles the controller's rejection of an ISR change. An accepted change takes effect only through metadata
     /// (replication R9).
-    pub fn on_isr_change_refused(&mut self, refused: &IsrChange) {
+    pub fn on_isr_change_rejected(&mut self, rejected: &IsrChange) {
         if let Role::Leader(leader) = &mut self.role {
-            leader.withdraw(refused);
+            leader.withdraw(rejected);
         }
     }
 
-    fn leading(&self) -> Option<&Leader> {
+    fn as_leader(&self) -> Option<&Leader> {
         if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
     }
 
-    fn advance(&mut self, log: LogView<'_>) {
-        if let Some(end) = self.leading().and_then(|leader| leader.durable_on_all(log)) {
+    fn advance_high_watermark(&mut self, log: LogView<'_>) {
+        if let Some(end) = self.as_leader().and_then(|leader| leader.committable_end(log)) {
             self.committed.high_watermark = self.committed.high_watermark.max(end);
         }
     }
@@ -381,22 +393,24 @@ impl Replica {
             is_unregistered = false;
         }
         if is_unregistered {
-            return Step::Answer(append.refused(message::Hindrance::NotReady));
+            return Step::Respond(append.rejected(message::AppendError::NotReady));
         }
         let mut is_stale = append.leader_epoch < self.epoch;
         if planted!(ZombieAppend) {
             is_stale = false;
         }
         if is_stale {
-            return Step::Answer(Answer::Fenced(self.epoch));
+            return Step::Respond(AppendResponse::Fenced(self.epoch));
         }
         if append.leader_epoch > self.epoch || matches!(self.role, Role::Unregistered) {
             self.begin_epoch(append.leader_epoch, leader);
         }
         if !planted!(UncleanNotInAppend) {
-            self.pass_unclean(append.unclean_epoch, log);
+            self.observe_unclean_epoch(append.unclean_epoch, log);
         }
-        let Role::Follower(follower) = &mut self.role else { unreachable!("replication S8: a leader epoch must have only one leader") };
+        let Role::Follower(follower) = &mut self.role else {
+            unreachable!("replication S8: a leader epoch must have only one leader")
+        };
         assert_eq!(follower.leader, leader, "replication S8: a leader epoch must have only one leader");
         let mut may_differ = follower.may_differ_in_holes(append, log);
         if planted!(HolesKeptAcrossUnclean) {
@@ -406,8 +420,8 @@ impl Replica {
             // Compaction K10: after an unclean election, a replica that is not electable restarts with an empty log. An
             // electable one has done so already. Only an image of this epoch tells which applies.
             if self.applied_epoch < self.epoch {
-                return Step::Answer(append.refused(message::Hindrance::NotReady));
-            } else if self.is_seatless {
+                return Step::Respond(append.rejected(message::AppendError::NotReady));
+            } else if self.is_unelectable {
                 return Step::Empty(append.log_start);
             }
         }
@@ -415,20 +429,20 @@ impl Replica {
     }
 
     /// Returns true if this replica follows a leader and is in the ISR or ELR in the latest image.
-    pub fn follows_with_seat(&self) -> bool {
-        !self.leads() && self.leader().is_some() && !self.is_seatless
+    pub fn is_electable_follower(&self) -> bool {
+        !self.is_leader() && self.leader().is_some() && !self.is_unelectable
     }
 
     /// Returns true if the log may be discarded: the replica is not electable, and no request to add it to the ISR can
     /// be in flight. A leader only proposes followers that have acknowledged in its epoch.
-    pub fn may_give_up_log(&self) -> bool {
+    pub fn may_discard_log(&self) -> bool {
         self.is_unknown_to_leaders() && self.applied_epoch == self.epoch
     }
 
     /// Returns true if this follower is not electable in the latest image and has acknowledged nothing in the current
     /// epoch.
     pub fn is_unknown_to_leaders(&self) -> bool {
-        matches!(&self.role, Role::Follower(follower) if follower.has_promised_nothing()) && self.is_seatless
+        matches!(&self.role, Role::Follower(follower) if follower.has_matched_nothing()) && self.is_unelectable
     }
 
     /// Resets the high watermark and follower state after the log was emptied.
@@ -443,16 +457,16 @@ impl Replica {
 
     /// Returns the leader's id and an acknowledgement, if the durable range has changed since the last one. Call it
     /// after appends and when the durable end offset advances.
-    pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, Answer)> {
+    pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, AppendResponse)> {
         let Role::Follower(follower) = &mut self.role else { return None };
         let (start, end) = follower.acknowledge(log)?;
-        Some((follower.leader, Answer::Durable(self.epoch, start, end)))
+        Some((follower.leader, AppendResponse::Durable(self.epoch, start, end)))
     }
 
     /// Takes the fencing responses owed to former leaders. They must be sent before this broker's next keep-alive,
     /// which would let those leaders keep serving without a controller.
-    pub fn fences(&mut self) -> impl Iterator<Item = (i32, Answer)> {
+    pub fn fences(&mut self) -> impl Iterator<Item = (i32, AppendResponse)> {
         let epoch = self.epoch;
-        self.deposed.drain(..).map(move |leader| (leader, Answer::Fenced(epoch)))
+        self.deposed.drain(..).map(move |leader| (leader, AppendResponse::Fenced(epoch)))
     }
 }

@@ -11,32 +11,32 @@ use super::Shard;
 use super::message::{self, Reply};
 use super::partition::Partition;
 use super::reply::ReplyTo;
-use super::storage::data_dirs::Home;
-use crate::io::Pace;
-use crate::io::local::Bell;
+use super::storage::data_dirs::DirAssignment;
+use crate::io::YieldBudget;
+use crate::io::local::Notify;
 use crate::limits::PARTITION_BYTES;
 use crate::log::partition::SharedLog;
-use crate::log::partition::directory::other_name;
-use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::log::partition::directory::fallback_name;
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::{Log, PartitionId};
-use crate::metadata::configs::in_force::{TopicConfig, TopicConfigs};
+use crate::metadata::configs::effective::{TopicConfig, TopicConfigResolver};
 use crate::metadata::image::Topic;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage};
 use crate::protocol::{ErrorCode, Uuid};
 
 /// FIFO queue of metadata images waiting to be applied.
 #[derive(Default)]
-pub(super) struct Applies {
+pub(super) struct ApplyQueue {
     pub(super) images: RefCell<VecDeque<(NewImage, ReplyTo)>>,
-    pub(super) bell: Bell,
+    pub(super) notify: Notify,
     /// True while an image is being applied, when some partitions reflect a newer image than the shard's.
     is_busy: Cell<bool>,
 }
 
-impl Applies {
+impl ApplyQueue {
     /// Waits until no image is being applied, so that every partition reflects exactly the shard's current image.
     pub(super) async fn idle(&self) {
-        self.bell.until(|| (!self.is_busy.get()).then_some(())).await;
+        self.notify.wait_until(|| (!self.is_busy.get()).then_some(())).await;
     }
 }
 
@@ -45,12 +45,12 @@ impl Shard {
     pub(super) async fn apply_images(self: &Rc<Shard>) {
         loop {
             let ((image, delta), reply) =
-                self.applies.bell.until(|| self.applies.images.borrow_mut().pop_front()).await;
-            assert!(!self.applies.is_busy.get(), "metadata images must be applied one at a time");
-            self.applies.is_busy.set(true);
+                self.apply_queue.notify.wait_until(|| self.apply_queue.images.borrow_mut().pop_front()).await;
+            assert!(!self.apply_queue.is_busy.get(), "metadata images must be applied one at a time");
+            self.apply_queue.is_busy.set(true);
             match self.apply(&image, &delta).await {
                 Ok(()) => {
-                    self.count_partitions();
+                    self.update_partition_memory();
                     self.coordinators.open_coordinators(&image, &delta);
                 }
                 Err(error) => self.context.failure.set(format!("disk error while applying a topic change: {error}")),
@@ -60,8 +60,8 @@ impl Shard {
                 self.retarget_links(&image);
             }
             *self.context.image.borrow_mut() = image;
-            self.applies.is_busy.set(false);
-            self.applies.bell.ring();
+            self.apply_queue.is_busy.set(false);
+            self.apply_queue.notify.notify();
             reply.send(Reply::Apply);
         }
     }
@@ -69,16 +69,16 @@ impl Shard {
     /// Updates the shard's partitions to match `image`. Deleted topics are removed first because their names may be
     /// reused. Anything not listed in `delta` is assumed unchanged.
     async fn apply(self: &Rc<Shard>, image: &MetadataImage, delta: &MetadataDelta) -> io::Result<()> {
-        let gone: Vec<Uuid> = delta.topics.iter().copied().filter(|id| !image.topics.contains_key(id)).collect();
-        if !gone.is_empty() {
-            self.remove_topics(&gone).await?;
+        let removed: Vec<Uuid> = delta.topics.iter().copied().filter(|id| !image.topics.contains_key(id)).collect();
+        if !removed.is_empty() {
+            self.remove_topics(&removed).await?;
         }
-        self.removal.names_are_free(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
-        let configs = TopicConfigs::new(image.broker_values(&self.context.settings));
+        self.removal.wait_for_free_names(delta.topics.iter().filter_map(|id| image.topics.get(id))).await?;
+        let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
         let before = self.context.image();
         // In single-node mode, broker registration does not affect partition roles.
-        let has_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
-        if has_all_roles {
+        let affects_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
+        if affects_all_roles {
             self.retarget_links(image);
         }
         match delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.context.settings)) {
@@ -87,8 +87,8 @@ impl Shard {
                 self.apply_topics(image, delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
             }
         }
-        if has_all_roles {
-            self.take_all_roles(image).await;
+        if affects_all_roles {
+            self.update_all_roles(image).await;
         }
         Ok(())
     }
@@ -97,17 +97,17 @@ impl Shard {
         self: &Rc<Shard>,
         image: &MetadataImage,
         topics: impl Iterator<Item = &Arc<Topic>>,
-        configs: &TopicConfigs<'_>,
+        configs: &TopicConfigResolver<'_>,
     ) {
-        let pace = Pace::new(&self.context.io);
+        let yield_budget = YieldBudget::new(&self.context.io);
         for topic in topics {
-            let config = configs.of(&topic.configs);
+            let config = configs.resolve(&topic.configs);
             for partition in 0..topic.partitions.len() as i32 {
-                pace.spend(1).await;
+                yield_budget.spend(1).await;
                 let id = PartitionId { topic_id: topic.id, partition };
                 if message::owner(id, self.context.shards) == self.context.number {
                     self.apply_partition(topic, &config, id);
-                    self.take_role(image, id);
+                    self.update_role(image, id);
                 }
             }
         }
@@ -115,65 +115,65 @@ impl Shard {
 
     /// Updates the memory reservation to match the number of partitions. The controller has already checked that they
     /// fit.
-    pub(crate) fn count_partitions(&self) {
-        self.held_by_partitions.borrow_mut().hold(self.context.partitions.borrow().len() * PARTITION_BYTES);
+    pub(crate) fn update_partition_memory(&self) {
+        self.partition_memory.borrow_mut().force_resize(self.context.partitions.borrow().len() * PARTITION_BYTES);
     }
 
     fn apply_partition(&self, topic: &Topic, config: &TopicConfig, id: PartitionId) {
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&id) {
             partition.apply(config);
-            return self.lead_if_alone(partition, topic, id);
+            return self.lead_if_single_node(partition, topic, id);
         }
-        if !self.holds(topic, id) {
+        if !self.hosts(topic, id) {
             return;
         }
-        let (home, dir) = self.place_of(topic, id);
-        let mut log = Log::restore(LogRecord::new(id), dir, Default::default());
-        log.set_ownership(1);
-        self.add(topic, config, log, home);
+        let (assignment, dir) = self.locate_partition(topic, id);
+        let mut log = Log::restore(LogCheckpoint::new(id), dir, Default::default());
+        log.set_owner_epoch(1);
+        self.add_partition(topic, config, log, assignment);
     }
 
-    fn lead_if_alone(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
+    fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
         if self.cluster.is_none() {
-            partition.lead(topic.partitions[id.partition as usize].leader_epoch);
+            partition.become_leader(topic.partitions[id.partition as usize].leader_epoch);
         }
     }
 
     /// Returns a partition's data directory and path: where startup found it, or else the default path in the least
     /// loaded data directory. A new partition uses that path unless it turns out to be occupied.
-    pub(crate) fn place_of(&self, topic: &Topic, id: PartitionId) -> (Home, PathBuf) {
-        let found = self.found.borrow_mut().remove(&id);
-        let home =
-            found.map_or_else(|| self.store.data_dirs.roomiest(), |found| self.store.data_dirs.home(found.data_dir));
-        let name = match found.is_some_and(|found| found.is_other) {
-            true => other_name(id),
+    pub(crate) fn locate_partition(&self, topic: &Topic, id: PartitionId) -> (DirAssignment, PathBuf) {
+        let found = self.found_dirs.borrow_mut().remove(&id);
+        let assignment = found
+            .map_or_else(|| self.store.data_dirs.least_loaded(), |found| self.store.data_dirs.assign(found.data_dir));
+        let name = match found.is_some_and(|found| found.has_alternate_name) {
+            true => fallback_name(id),
             false => format!("{}-{}", topic.name, id.partition),
         };
-        let dir = home.path().join(name);
-        (home, dir)
+        let dir = assignment.path().join(name);
+        (assignment, dir)
     }
 
     /// Registers a partition with the given recovered or newly created log.
-    pub(crate) fn add(&self, topic: &Topic, config: &TopicConfig, mut log: Log, home: Home) {
+    pub(crate) fn add_partition(&self, topic: &Topic, config: &TopicConfig, mut log: Log, assignment: DirAssignment) {
         let id = log.id;
         log.count_undrained_in(self.store.tails.undrained_total());
         log.count_producers_in(&self.store.producers);
-        let mut partition = Partition::new(log, home, topic, config);
-        self.lead_if_alone(&mut partition, topic, id);
-        self.store.watched.add(&partition.log);
+        let mut partition = Partition::new(log, assignment, topic, config);
+        self.lead_if_single_node(&mut partition, topic, id);
+        self.store.dirty_logs.add(&partition.log);
         self.context.partitions.borrow_mut().insert(id, partition);
     }
 
     /// Creates the partitions in `image` that were not found in any journal. A partition for which `has_lost` is true
     /// may have lost records, and rejects produce requests until an operator accepts the loss.
-    pub(crate) fn apply_new(&self, image: &MetadataImage, has_lost: impl Fn(PartitionId) -> bool) {
-        let configs = TopicConfigs::new(image.broker_values(&self.context.settings));
+    pub(crate) fn create_missing_partitions(&self, image: &MetadataImage, has_lost: impl Fn(PartitionId) -> bool) {
+        let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
         for topic in image.topics.values() {
-            let config = configs.of(&topic.configs);
+            let config = configs.resolve(&topic.configs);
             for partition in 0..topic.partitions.len() as i32 {
                 let id = PartitionId { topic_id: topic.id, partition };
                 let is_known = self.context.partitions.borrow().contains_key(&id);
-                if is_known || !self.holds(topic, id) {
+                if is_known || !self.hosts(topic, id) {
                     continue;
                 }
                 self.apply_partition(topic, &config, id);
@@ -189,27 +189,28 @@ impl Shard {
     /// Removes the partitions of the given topics. In single-node mode their directory names are free on return; in a
     /// cluster, wait with [`Shard::wait_for_free_names`].
     async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
-        let of_topic = |topic_id: &Uuid| {
+        let partitions_of = |topic_id: &Uuid| {
             let id = |partition| PartitionId { topic_id: *topic_id, partition };
             self.context.partitions.borrow().range(id(0)..=id(i32::MAX)).map(|(id, _)| *id).collect::<Vec<_>>()
         };
-        let gone: Vec<PartitionId> = topics.iter().flat_map(of_topic).collect();
-        let logs: Vec<(PartitionId, SharedLog)> = gone.into_iter().filter_map(|id| self.take_away(id)).collect();
-        self.store.started.ring();
-        let max_wait = self.cluster.as_ref().map(|cluster| cluster.patience.retry);
+        let removed: Vec<PartitionId> = topics.iter().flat_map(partitions_of).collect();
+        let logs: Vec<(PartitionId, SharedLog)> =
+            removed.into_iter().filter_map(|id| self.detach_partition(id)).collect();
+        self.store.log_start_advanced.notify();
+        let max_wait = self.cluster.as_ref().map(|cluster| cluster.timeouts.retry);
         self.removal.remove_logs(topics, logs, max_wait).await
     }
 
     /// Removes a partition from the shard, fails its waiting requests and returns its log.
-    fn take_away(&self, id: PartitionId) -> Option<(PartitionId, SharedLog)> {
+    fn detach_partition(&self, id: PartitionId) -> Option<(PartitionId, SharedLog)> {
         let mut partition = self.context.partitions.borrow_mut().remove(&id)?;
         partition.close(ErrorCode::UnknownTopicOrPartition);
-        self.stats.count_gone(id);
+        self.stats.count_removed(id);
         self.coordinators.close(id);
         self.shares.close(id);
         let log = partition.log.clone();
         log.borrow_mut().mark_deleted();
-        self.store.watched.count(&mut log.borrow_mut());
+        self.store.dirty_logs.update_size(&mut log.borrow_mut());
         Some((id, log))
     }
 }

@@ -3,20 +3,20 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::io::{Instant, Io, seconds};
+use crate::io::{Instant, Io, ceil_seconds};
 
 /// The wall clock has jumped if it deviates from the monotonic clock by more than this between two samples.
 const JUMP_MS: u64 = 60_000;
 /// At startup, the wall clock is suspect if it is more than this far ahead of the last trusted time.
-const LONG_AWAY_S: u32 = 86_400;
+const MAX_TRUSTED_DOWNTIME_S: u32 = 86_400;
 /// How long a clock that was suspect at startup must run without a jump to be trusted.
-const RIGHT_AFTER: Duration = Duration::from_hours(1);
+const SUSPECT_STABILITY_PERIOD: Duration = Duration::from_hours(1);
 
 /// A wall clock that detects jumps, and reports the time only while it can be trusted.
 #[derive(Default)]
 pub(super) struct SteadyClock {
     /// The last sample: monotonic time, and wall-clock time in milliseconds.
-    seen: Cell<Option<(Instant, i64)>>,
+    last_sample: Cell<Option<(Instant, i64)>>,
     since: Cell<Instant>,
     /// When the last jump was detected.
     jumped: Cell<Option<Instant>>,
@@ -26,49 +26,53 @@ pub(super) struct SteadyClock {
     /// Total of the forward jumps not yet applied to segment ages, in seconds.
     behind_s: Cell<u32>,
     /// True if the clock was suspect at startup and has not been trusted since.
-    is_doubted: Cell<bool>,
+    suspect_at_startup: Cell<bool>,
     /// The last trusted time, possibly from before a restart, in seconds since the Unix epoch.
-    right_s: Cell<u32>,
+    trusted_s: Cell<u32>,
 }
 
 impl SteadyClock {
     /// Creates the clock at startup. `trusted_s` is the last time trusted before the restart, in seconds since the Unix
     /// epoch, or 0 if unknown.
-    pub(super) fn after(io: &Io, right_s: u32) -> SteadyClock {
-        let now_s = seconds(io.wall_clock_ms());
-        let right_s = if right_s == 0 { now_s } else { right_s };
-        let away_s = now_s.saturating_sub(right_s);
-        let behind_s = right_s.saturating_sub(now_s);
-        let is_doubted = away_s > LONG_AWAY_S || u64::from(behind_s) * 1000 > JUMP_MS;
-        if is_doubted && io.core() == 0 {
+    pub(super) fn new(io: &Io, trusted_s: u32) -> SteadyClock {
+        let now_s = ceil_seconds(io.wall_clock_ms());
+        let trusted_s = if trusted_s == 0 { now_s } else { trusted_s };
+        let downtime_s = now_s.saturating_sub(trusted_s);
+        let behind_s = trusted_s.saturating_sub(now_s);
+        let suspect_at_startup = downtime_s > MAX_TRUSTED_DOWNTIME_S || u64::from(behind_s) * 1000 > JUMP_MS;
+        if suspect_at_startup && io.core() == 0 {
             tracing::warn!(
-                away_hours = away_s / 3600,
+                away_hours = downtime_s / 3600,
                 behind_s,
                 "the broker was down for more than a day, or the system clock is or was wrong; time-based \
                  retention is suspended for one hour, check the clock"
             );
         }
-        SteadyClock { is_doubted: Cell::new(is_doubted), right_s: Cell::new(right_s), ..SteadyClock::default() }
+        SteadyClock {
+            suspect_at_startup: Cell::new(suspect_at_startup),
+            trusted_s: Cell::new(trusted_s),
+            ..SteadyClock::default()
+        }
     }
 
     /// Returns the last trusted time, in seconds since the Unix epoch.
-    pub(super) fn right_s(&self) -> u32 {
-        self.right_s.get()
+    pub(super) fn trusted_s(&self) -> u32 {
+        self.trusted_s.get()
     }
 
     /// Returns milliseconds since the Unix epoch, or `None` unless the clock has run without a jump for `steady_for`.
     pub(super) fn now_ms(&self, io: &Io, steady_for: Duration) -> Option<i64> {
         let (now, wall_ms) = (io.now(), io.wall_clock_ms());
-        let is_even = self.seen.replace(Some((now, wall_ms))).is_some_and(|(then, wall_then_ms)| {
+        let is_steady = self.last_sample.replace(Some((now, wall_ms))).is_some_and(|(then, wall_then_ms)| {
             let expected_ms = wall_then_ms.saturating_add(now.since(then).as_millis() as i64);
             let jump_ms = wall_ms.abs_diff(expected_ms);
             if jump_ms > JUMP_MS && wall_ms > expected_ms {
-                self.behind_s.set(self.behind_s.get().saturating_add(seconds(jump_ms as i64)));
+                self.behind_s.set(self.behind_s.get().saturating_add(ceil_seconds(jump_ms as i64)));
             } else if jump_ms > JUMP_MS {
                 // A backward jump. If the earlier time was correct, records received since then are dated too early, so
                 // extend the range that a later forward jump corrects.
                 let jumped_to_ms = wall_ms.saturating_sub(now.since(then).as_millis() as i64);
-                self.began_s.set(self.began_s.get().min(seconds(jumped_to_ms)).max(1));
+                self.began_s.set(self.began_s.get().min(ceil_seconds(jumped_to_ms)).max(1));
             }
             if jump_ms > JUMP_MS {
                 self.jumped.set(Some(now));
@@ -79,41 +83,42 @@ impl SteadyClock {
             }
             jump_ms <= JUMP_MS
         });
-        if !is_even {
+        if !is_steady {
             self.since.set(now);
         }
         if self.began_s.get() == 0 {
-            self.began_s.set(seconds(wall_ms));
+            self.began_s.set(ceil_seconds(wall_ms));
         }
         self.steady_for.set(steady_for);
-        let wanted = if self.is_doubted.get() { steady_for.max(RIGHT_AFTER) } else { steady_for };
-        let is_right = now.since(self.since.get()) >= wanted;
-        if is_right {
-            self.is_doubted.set(false);
-            self.right_s.set(seconds(wall_ms));
+        let required =
+            if self.suspect_at_startup.get() { steady_for.max(SUSPECT_STABILITY_PERIOD) } else { steady_for };
+        let is_trusted = now.since(self.since.get()) >= required;
+        if is_trusted {
+            self.suspect_at_startup.set(false);
+            self.trusted_s.set(ceil_seconds(wall_ms));
         }
-        is_right.then_some(wall_ms)
+        is_trusted.then_some(wall_ms)
     }
 
     /// Takes the pending correction after a forward jump, as `(since_s, by_s)`: times recorded from `since_s` onward
     /// were `by_s` seconds too early.
-    pub(super) fn take_behind_s(&self) -> Option<(u32, u32)> {
+    pub(super) fn take_correction(&self) -> Option<(u32, u32)> {
         let (since_s, by_s) = (self.began_s.get(), self.behind_s.take());
         self.began_s.set(since_s.saturating_add(by_s));
         (by_s > 0).then_some((since_s, by_s))
     }
 
     /// Returns true if the clock has jumped recently or is still suspect from startup.
-    pub(super) fn is_doubtful(&self, io: &Io) -> bool {
-        self.last_ms(io);
+    pub(super) fn is_suspect(&self, io: &Io) -> bool {
+        self.trusted_now_ms(io);
         let has_jumped = self.jumped.get().is_some_and(|jumped| io.now().since(jumped) < self.steady_for.get());
-        has_jumped || self.is_doubted.get()
+        has_jumped || self.suspect_at_startup.get()
     }
 
     /// Like [`SteadyClock::now_ms`], with the stability period set by the retention task. Returns `None` until that
     /// task has sampled the clock.
-    pub(super) fn last_ms(&self, io: &Io) -> Option<i64> {
-        self.seen.get()?;
+    pub(super) fn trusted_now_ms(&self, io: &Io) -> Option<i64> {
+        self.last_sample.get()?;
         self.now_ms(io, self.steady_for.get())
     }
 }

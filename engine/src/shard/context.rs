@@ -10,16 +10,16 @@ use std::time::Duration;
 
 use super::clock::SteadyClock;
 use super::partition::Partition;
-use super::storage::data_dirs::Home;
-use crate::accounts::Accounts;
+use super::storage::data_dirs::DirAssignment;
 use crate::io::{Instant, Io};
 use crate::log::PartitionId;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::SharedLog;
+use crate::memory::MemoryBudget;
 use crate::metadata::{MetadataImage, Settings};
 
 /// How often a task that sleeps for a configured interval checks whether the config has changed.
-const CONFIG_IS_READ_EVERY: Duration = Duration::from_mins(1);
+const CONFIG_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// A shard's identity, metadata, partitions and journal.
 pub(crate) struct ShardContext {
@@ -36,11 +36,11 @@ pub(crate) struct ShardContext {
     pub(super) partitions: RefCell<BTreeMap<PartitionId, Partition>>,
     pub(super) journal: Journal,
     /// Size of the largest batch that fits into a regular journal file, in bytes.
-    pub(super) largest_batch: usize,
+    pub(super) max_batch_bytes: usize,
     pub(super) failure: DiskFailure,
     /// Set when a clean shutdown begins; never cleared.
     pub(super) stopping: Cell<bool>,
-    pub(super) accounts: Accounts,
+    pub(super) memory_budget: MemoryBudget,
     pub(super) steady_clock: SteadyClock,
 }
 
@@ -51,27 +51,27 @@ impl ShardContext {
     }
 
     /// Returns true if the shard has failed or is stopping, in which case background tasks must exit.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_shutting_down(&self) -> bool {
         self.failure.is_set() || self.stopping.get()
     }
 
     /// Sleeps until the interval in the broker config `name` (milliseconds) has elapsed after `since`. Picks up changes
     /// to the config while waiting.
-    pub(super) async fn wait_out_config(&self, since: Instant, name: &str) {
-        while !self.is_over() {
+    pub(super) async fn sleep_config_interval(&self, since: Instant, name: &str) {
+        while !self.is_shutting_down() {
             let ms = self.image().broker_values(&self.settings).number(name);
             let until = since + Duration::from_millis(u64::try_from(ms).unwrap_or(0).max(1));
             let now = self.io.now();
             if now >= until {
                 return;
             }
-            self.io.sleep_until(until.min(now + CONFIG_IS_READ_EVERY)).await;
+            self.io.sleep_until(until.min(now + CONFIG_POLL_INTERVAL)).await;
         }
     }
 
     /// The partition's leader epoch, or `None` if this broker is not its leader.
     pub(super) fn leads_in(&self, id: PartitionId) -> Option<i32> {
-        self.partitions.borrow().get(&id)?.leads_in()
+        self.partitions.borrow().get(&id)?.epoch_if_leader()
     }
 
     /// True if the metadata assigns the partition more than one replica.
@@ -80,14 +80,14 @@ impl ShardContext {
     }
 
     /// Calls `action` with the partition's data directory assignment, if the partition exists.
-    pub(super) fn at_home<T>(&self, id: PartitionId, act: impl FnOnce(&Home) -> T) -> Option<T> {
-        self.partitions.borrow().get(&id).map(|partition| act(partition.home()))
+    pub(super) fn with_data_dir<T>(&self, id: PartitionId, action: impl FnOnce(&DirAssignment) -> T) -> Option<T> {
+        self.partitions.borrow().get(&id).map(|partition| action(partition.data_dir()))
     }
 
     /// Returns true if a new log start offset can be written to the journal. Allowed on a full disk, because it frees
     /// space, but not during shutdown, which must leave the journal empty.
-    pub(super) fn takes_log_starts(&self) -> bool {
-        !self.stopping.get() && self.journal.has_room(0)
+    pub(super) fn accepts_log_starts(&self) -> bool {
+        !self.stopping.get() && self.journal.has_capacity(0)
     }
 }
 

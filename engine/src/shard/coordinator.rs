@@ -23,46 +23,48 @@ use std::time::Duration;
 use super::context::ShardContext;
 use super::fetch::Fetcher;
 use super::maintenance::delete_records::RecordDeleter;
-use super::message::{Guard, PartitionId, Reply};
+use super::message::{PartitionId, Reply, VerificationGuard};
 use super::partition::Partition;
 use super::reply::ReplyTo;
 use super::storage::disk_errors::DiskHealth;
-use super::storage::housekeeping::House;
+use super::storage::housekeeping::Housekeeper;
 use super::upcalls::{ReplicaEvents, Upcall};
-use crate::accounts::{Accounts, Class as Memory, Reservation};
 use crate::coordinator::group::config::GroupConfig;
 use crate::coordinator::share_state::ShareConfig;
 use crate::coordinator::transaction::TransactionConfig;
-use crate::coordinator::{self, Context, Kind, Machine, Markers, Producer, Record, Step, Ticket, TopicInfo, Topics};
-use crate::io::local::Bell;
+use crate::coordinator::{
+    self, Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, TopicInfo, Topics,
+};
+use crate::io::local::Notify;
 use crate::io::{Class, Instant};
 use crate::limits::COORDINATOR_BATCH_BYTES;
+use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::configs::broker_configs::BrokerValues;
 use crate::metadata::configs::resource_configs::ResourceKind;
 use crate::metadata::image::Topic;
 use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
-use admission::{Aside, LookUps};
+use admission::{RegexLookups, WaitQueue};
 
 /// Maximum number of inputs processed before deadlines are checked again.
-const INPUTS_AT_ONCE: usize = 64;
+const MAX_INPUTS_PER_ROUND: usize = 64;
 /// Maximum bytes of group member data copied into responses before the coordinator task yields. The copies are not
 /// charged to a memory budget until the requesting tasks have run.
-const COPIED_AT_ONCE: usize = 1 << 20;
+const MAX_COPIED_BYTES_PER_ROUND: usize = 1 << 20;
 /// Maximum wait for journal space. After that a request is rejected, and a state machine whose records are still not
 /// appended is reloaded.
-const ROOM_WAIT: Duration = Duration::from_secs(5);
+const JOURNAL_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a coordinator log's new start offset to become durable.
-const GIVE_UP_WAIT: Duration = Duration::from_secs(30);
+const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying work that could not proceed because the journal was full.
-const ROOM_RETRY: Duration = Duration::from_millis(100);
+const JOURNAL_SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A core that checks its deadlines this late is considered to have stalled. It then processes pending input for the
 /// same duration before it expires anything.
-const STOOD_STILL: Duration = Duration::from_secs(1);
+const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// One in this many bytes of the group memory budget, and of the transaction budget, is reserved for existing groups
 /// and transactional ids.
-const PART_KEPT_FOR_KNOWN: usize = 16;
+const EXISTING_RESERVE_DIVISOR: usize = 16;
 /// Upper limit on the size of a batch header plus one record's framing (excluding key and value), in bytes.
 const BATCH_OVERHEAD: usize = 128;
 
@@ -70,22 +72,22 @@ const BATCH_OVERHEAD: usize = 128;
 pub(crate) struct Coordinators {
     context: Rc<ShardContext>,
     health: Rc<DiskHealth>,
-    house: Rc<House>,
+    house: Rc<Housekeeper>,
     fetcher: Rc<Fetcher>,
     deleter: Rc<RecordDeleter>,
     replicas: Upcall<dyn ReplicaEvents>,
-    seats: RefCell<BTreeMap<PartitionId, Seat>>,
+    slots: RefCell<BTreeMap<PartitionId, CoordinatorSlot>>,
     inputs: RefCell<VecDeque<Input>>,
-    bell: Bell,
-    look_ups: LookUps,
+    notify: Notify,
+    regex_lookups: RegexLookups,
     /// Requests waiting for journal space.
-    without_room: Aside,
+    awaiting_space: WaitQueue,
     topics: RefCell<Arc<Topics>>,
     /// True once `topics` has been filled from a full image. From then on it is updated from deltas.
-    follows: Cell<bool>,
+    tracks_topics: Cell<bool>,
     /// Transaction markers whose commit or abort decision is durable, each with its coordinator's partition.
     markers: RefCell<VecDeque<(PartitionId, Markers)>>,
-    markers_bell: Bell,
+    markers_notify: Notify,
     /// Transactional ids whose markers are being written. An entry stays until the coordinator has processed the
     /// completion, so that a reloaded coordinator does not write the markers twice: a late duplicate would end the
     /// producer's next transaction.
@@ -95,9 +97,9 @@ pub(crate) struct Coordinators {
     /// True if the last wait for journal space timed out. Requests do not wait while this is set.
     is_starved: Cell<bool>,
     /// Monotonic time at which the next deadline check is expected, in milliseconds. Used to detect stalls.
-    looks_at: Cell<u64>,
+    next_check_ms: Cell<u64>,
     /// Bytes of member data copied in the current round, limited by [`MAX_COPIED_BYTES_PER_ROUND`].
-    copied: Cell<usize>,
+    copied_bytes: Cell<usize>,
     /// Deadlines are not processed before this monotonic time, in milliseconds. Set when the journal is full, and after
     /// a stall so that pending requests are handled first.
     tick_at: Cell<u64>,
@@ -106,63 +108,70 @@ pub(crate) struct Coordinators {
 }
 
 /// A request queued for the coordinator of one partition.
-struct Asked {
+struct QueuedRequest {
     id: PartitionId,
     request: Box<coordinator::Request>,
     transaction: Option<InTransaction>,
     reply: ReplyTo,
     /// Deadline of the wait for journal space. `None` until the request first has to wait.
-    waits_until: Option<Instant>,
+    space_deadline: Option<Instant>,
 }
 
 enum Input {
-    Request(Asked),
+    Request(QueuedRequest),
     /// Topic metadata changed. Carries the names and ids of the deleted topics, or `None` if any topic may have been
     /// deleted.
     TopicsChanged(PartitionId, Option<Arc<Vec<(String, Uuid)>>>),
     MarkersWritten(PartitionId, Markers),
     /// Records before this offset are no longer needed to load the coordinator and can be deleted.
-    GiveUp(PartitionId, i64),
+    DeleteBefore(PartitionId, i64),
 }
 
 /// The producer whose transaction a request's records belong to, and the verification guard if they are the
 /// transaction's first records in this partition.
-pub(super) type InTransaction = (Producer, Option<Guard>);
+pub(super) type InTransaction = (Producer, Option<VerificationGuard>);
 
 /// An output of a state machine step, held back until the step's records are committed.
-enum Leaving {
-    Answer(ReplyTo, coordinator::Reply),
+enum DeferredOutput {
+    Response(ReplyTo, coordinator::Reply),
     Markers(Markers),
     FirstNeeded(i64),
 }
 
 /// The coordinator of one partition: its state machine and outstanding requests.
-struct Seat {
-    kind: Kind,
-    state: State,
+struct CoordinatorSlot {
+    kind: CoordinatorKind,
+    state: SlotState,
     /// Reply channels of requests that the state machine has not responded to yet.
     tickets: BTreeMap<Ticket, ReplyTo>,
     /// Held-back outputs in order, each with the end offset that must be committed before it is released.
-    leaving: VecDeque<(i64, Leaving)>,
+    deferred: VecDeque<(i64, DeferredOutput)>,
     /// True while a step's records are waiting to be appended to the log.
     appending: bool,
     /// Memory reserved for the state machine.
-    held: Reservation,
+    reservation: Reservation,
 }
 
-enum State {
+enum SlotState {
     /// The log is being replayed. The value identifies the load attempt.
     Loading(u64),
-    Active(Machine),
+    Active(StateMachine),
 }
 
-impl Seat {
-    fn new(kind: Kind, accounts: &Accounts) -> Seat {
-        let (state, held) = (State::Loading(0), accounts.nothing(class_of(kind)));
-        Seat { kind, state, tickets: BTreeMap::new(), leaving: VecDeque::new(), appending: false, held }
+impl CoordinatorSlot {
+    fn new(kind: CoordinatorKind, memory_budget: &MemoryBudget) -> CoordinatorSlot {
+        let (state, reservation) = (SlotState::Loading(0), memory_budget.empty_reservation(class_of(kind)));
+        CoordinatorSlot {
+            kind,
+            state,
+            tickets: BTreeMap::new(),
+            deferred: VecDeque::new(),
+            appending: false,
+            reservation,
+        }
     }
 
-    fn refuse_tickets(&mut self, error: ErrorCode) {
+    fn reject_tickets(&mut self, error: ErrorCode) {
         for reply in std::mem::take(&mut self.tickets).into_values() {
             reply.send(Reply::Coordinate(error.into()));
         }
@@ -173,7 +182,7 @@ impl Coordinators {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         health: &Rc<DiskHealth>,
-        house: &Rc<House>,
+        house: &Rc<Housekeeper>,
         fetcher: &Rc<Fetcher>,
         deleter: &Rc<RecordDeleter>,
         replicas: &Upcall<dyn ReplicaEvents>,
@@ -186,21 +195,21 @@ impl Coordinators {
             fetcher: fetcher.clone(),
             deleter: deleter.clone(),
             replicas: replicas.clone(),
-            seats: RefCell::default(),
+            slots: RefCell::default(),
             inputs: RefCell::default(),
-            bell: Bell::default(),
-            look_ups: LookUps::default(),
-            without_room: Aside::default(),
+            notify: Notify::default(),
+            regex_lookups: RegexLookups::default(),
+            awaiting_space: WaitQueue::default(),
             topics: RefCell::default(),
-            follows: Cell::default(),
+            tracks_topics: Cell::default(),
             markers: RefCell::default(),
-            markers_bell: Bell::default(),
+            markers_notify: Notify::default(),
             sending: RefCell::default(),
             last_ticket: Cell::default(),
             last_load: Cell::default(),
             is_starved: Cell::default(),
-            looks_at: Cell::default(),
-            copied: Cell::default(),
+            next_check_ms: Cell::default(),
+            copied_bytes: Cell::default(),
             tick_at: Cell::default(),
             snapshot_after_bytes,
         }
@@ -214,7 +223,13 @@ impl Coordinators {
         transaction: Option<InTransaction>,
         reply: ReplyTo,
     ) {
-        self.push(Input::Request(Asked { id, request: Box::new(request), transaction, reply, waits_until: None }));
+        self.push(Input::Request(QueuedRequest {
+            id,
+            request: Box::new(request),
+            transaction,
+            reply,
+            space_deadline: None,
+        }));
     }
 
     /// Notifies the coordinator that all markers of a transaction are durable.
@@ -226,51 +241,51 @@ impl Coordinators {
     pub(super) fn end_sending(&self, id: PartitionId, markers: &Markers) {
         let was_sending = self.sending.borrow_mut().remove(&(id, markers.transactional_id.clone()));
         assert!(was_sending, "{id}: a marker delivery must end exactly once");
-        self.markers_bell.ring();
+        self.markers_notify.notify();
     }
 
     fn is_loading(&self, id: PartitionId) -> bool {
-        self.seats.borrow().get(&id).is_some_and(|seat| matches!(seat.state, State::Loading(_)))
+        self.slots.borrow().get(&id).is_some_and(|slot| matches!(slot.state, SlotState::Loading(_)))
     }
 
     /// Returns true if the coordinator is still waiting for exactly these markers to be written.
-    fn wants(&self, id: PartitionId, markers: &Markers) -> bool {
-        self.seats.borrow().get(&id).is_some_and(|seat| match &seat.state {
-            State::Active(machine) => machine.wants(markers),
+    fn awaits_markers(&self, id: PartitionId, markers: &Markers) -> bool {
+        self.slots.borrow().get(&id).is_some_and(|slot| match &slot.state {
+            SlotState::Active(machine) => machine.needs_markers(markers),
             // The coordinator resends pending markers once it has loaded.
-            State::Loading(_) => false,
+            SlotState::Loading(_) => false,
         })
     }
 
     fn push(&self, input: Input) {
         self.inputs.borrow_mut().push_back(input);
-        self.bell.ring();
+        self.notify.notify();
     }
 
     /// Releases the responses and other outputs that were waiting for the partition to commit up to `committed_end`.
-    pub(super) fn settle(&self, id: PartitionId, committed_end: i64) {
-        let mut seats = self.seats.borrow_mut();
-        let Some(seat) = seats.get_mut(&id) else { return };
-        while seat.leaving.front().is_some_and(|(end, ..)| *end <= committed_end) {
-            match seat.leaving.pop_front().expect("the queue was just checked to be non-empty").1 {
-                Leaving::Answer(to, reply) => to.send(Reply::Coordinate(reply)),
-                Leaving::Markers(markers) => {
+    pub(super) fn on_committed(&self, id: PartitionId, committed_end: i64) {
+        let mut slots = self.slots.borrow_mut();
+        let Some(slot) = slots.get_mut(&id) else { return };
+        while slot.deferred.front().is_some_and(|(end, ..)| *end <= committed_end) {
+            match slot.deferred.pop_front().expect("the queue was just checked to be non-empty").1 {
+                DeferredOutput::Response(to, reply) => to.send(Reply::Coordinate(reply)),
+                DeferredOutput::Markers(markers) => {
                     self.markers.borrow_mut().push_back((id, markers));
-                    self.markers_bell.ring();
+                    self.markers_notify.notify();
                 }
-                Leaving::FirstNeeded(offset) => self.push(Input::GiveUp(id, offset)),
+                DeferredOutput::FirstNeeded(offset) => self.push(Input::DeleteBefore(id, offset)),
             }
         }
     }
 
     /// Fails with `error` all responses that are waiting for their records to be committed. Other outputs stay queued.
-    pub(super) fn refuse_uncommitted(&self, id: PartitionId, error: ErrorCode) {
-        let mut seats = self.seats.borrow_mut();
-        let Some(seat) = seats.get_mut(&id) else { return };
-        for (end, leaving) in std::mem::take(&mut seat.leaving) {
-            match leaving {
-                Leaving::Answer(to, _) => to.send(Reply::Coordinate(error.into())),
-                other => seat.leaving.push_back((end, other)),
+    pub(super) fn reject_uncommitted(&self, id: PartitionId, error: ErrorCode) {
+        let mut slots = self.slots.borrow_mut();
+        let Some(slot) = slots.get_mut(&id) else { return };
+        for (end, deferred) in std::mem::take(&mut slot.deferred) {
+            match deferred {
+                DeferredOutput::Response(to, _) => to.send(Reply::Coordinate(error.into())),
+                other => slot.deferred.push_back((end, other)),
             }
         }
     }
@@ -278,8 +293,8 @@ impl Coordinators {
     /// Waits for the next transaction markers to write, and returns them with their coordinator's partition. Markers
     /// stay queued while a write for the same transactional id is in progress.
     pub(super) async fn next_markers(&self) -> (PartitionId, Markers) {
-        self.markers_bell
-            .until(|| {
+        self.markers_notify
+            .wait_until(|| {
                 let (mut queue, mut sending) = (self.markers.borrow_mut(), self.sending.borrow_mut());
                 let mut at = 0;
                 while let Some((id, markers)) = queue.get(at) {
@@ -289,7 +304,7 @@ impl Coordinators {
                         continue;
                     }
                     let (id, markers) = queue.remove(at).expect("the queue index was just checked");
-                    if self.wants(id, &markers) {
+                    if self.awaits_markers(id, &markers) {
                         sending.insert(key);
                         return Some((id, markers));
                     }
@@ -300,16 +315,16 @@ impl Coordinators {
     }
 
     /// Returns true if this core hosts a loading or active coordinator for the partition.
-    pub(super) fn has_seat(&self, id: PartitionId) -> bool {
-        self.seats.borrow().contains_key(&id)
+    pub(super) fn has_coordinator(&self, id: PartitionId) -> bool {
+        self.slots.borrow().contains_key(&id)
     }
 
     /// Unloads the partition's coordinator and fails its outstanding requests with `NOT_COORDINATOR`.
     pub(super) fn close(&self, id: PartitionId) {
-        let Some(mut seat) = self.seats.borrow_mut().remove(&id) else { return };
-        seat.refuse_tickets(ErrorCode::NotCoordinator);
-        for (_, leaving) in seat.leaving {
-            if let Leaving::Answer(to, _) = leaving {
+        let Some(mut slot) = self.slots.borrow_mut().remove(&id) else { return };
+        slot.reject_tickets(ErrorCode::NotCoordinator);
+        for (_, deferred) in slot.deferred {
+            if let DeferredOutput::Response(to, _) = deferred {
                 to.send(Reply::Coordinate(ErrorCode::NotCoordinator.into()));
             }
         }
@@ -319,38 +334,39 @@ impl Coordinators {
     /// to the partition directly (a transaction marker) must wait until this is false, then append and call
     /// [`Shard::notify_coordinator_of_marker`] with no await in between.
     pub(super) fn is_appending(&self, id: PartitionId) -> bool {
-        self.seats.borrow().get(&id).is_some_and(|seat| seat.appending)
+        self.slots.borrow().get(&id).is_some_and(|slot| slot.appending)
     }
 
     fn next_deadline(&self) -> Option<u64> {
-        let seats = self.seats.borrow();
-        let deadlines = seats.values().filter_map(|seat| match &seat.state {
-            State::Active(machine) => machine.next_deadline(),
-            State::Loading(_) => None,
+        let slots = self.slots.borrow();
+        let deadlines = slots.values().filter_map(|slot| match &slot.state {
+            SlotState::Active(machine) => machine.next_deadline(),
+            SlotState::Loading(_) => None,
         });
         deadlines.min().map(|deadline| deadline.max(self.tick_at.get()))
     }
 
     fn overdue(&self, now_ms: u64) -> Vec<PartitionId> {
-        let seats = self.seats.borrow();
-        let is_due = |seat: &Seat| match &seat.state {
-            State::Active(machine) => machine.next_deadline().is_some_and(|deadline| deadline <= now_ms),
-            State::Loading(_) => false,
+        let slots = self.slots.borrow();
+        let is_due = |slot: &CoordinatorSlot| match &slot.state {
+            SlotState::Active(machine) => machine.next_deadline().is_some_and(|deadline| deadline <= now_ms),
+            SlotState::Loading(_) => false,
         };
-        seats.iter().filter(|(_, seat)| is_due(seat)).map(|(id, _)| *id).collect()
+        slots.iter().filter(|(_, slot)| is_due(slot)).map(|(id, _)| *id).collect()
     }
 
     /// Updates the coordinators' view of topics and group configs from `image`. Returns the names and ids of deleted
     /// topics, or `None` if nothing relevant changed. After the first call, the cost is proportional to `delta`.
-    fn see(&self, image: &MetadataImage, delta: &MetadataDelta) -> Option<Vec<(String, Uuid)>> {
+    fn update_topics(&self, image: &MetadataImage, delta: &MetadataDelta) -> Option<Vec<(String, Uuid)>> {
         let mut seen = self.topics.borrow_mut();
         // No other reference exists between state machine steps, so this does not clone.
         let topics = Arc::make_mut(&mut seen);
         let info = |topic: &Topic| {
-            let partitions = i32::try_from(topic.partitions.len()).expect("a topic's partition count must fit in an i32");
+            let partitions =
+                i32::try_from(topic.partitions.len()).expect("a topic's partition count must fit in an i32");
             TopicInfo { id: topic.id, partitions }
         };
-        if !self.follows.replace(true) {
+        if !self.tracks_topics.replace(true) {
             image.topics.values().for_each(|topic| topics.insert(&topic.name, info(topic)));
             for ((_, group), settings) in
                 image.resource_configs.iter().filter(|((kind, _), _)| *kind == ResourceKind::Group)
@@ -363,8 +379,8 @@ impl Coordinators {
             return None;
         }
         // Remove deleted topics first, because a new topic may reuse the name.
-        let gone = delta.topics.iter().filter(|id| !image.topics.contains_key(*id));
-        let gone = gone.filter_map(|id| Some((topics.remove(*id)?, *id))).collect();
+        let removed = delta.topics.iter().filter(|id| !image.topics.contains_key(*id));
+        let removed = removed.filter_map(|id| Some((topics.remove(*id)?, *id))).collect();
         delta
             .topics
             .iter()
@@ -374,7 +390,7 @@ impl Coordinators {
             let settings = image.resource_config(ResourceKind::Group, group).cloned().unwrap_or_default();
             topics.set_group_settings(group, settings);
         }
-        Some(gone)
+        Some(removed)
     }
 }
 
@@ -387,10 +403,10 @@ fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> coordinato
 }
 
 /// Returns the memory class that a coordinator of this kind is charged to.
-fn class_of(kind: Kind) -> Memory {
+fn class_of(kind: CoordinatorKind) -> Memory {
     match kind {
-        Kind::Group | Kind::Share => Memory::Groups,
-        Kind::Transaction => Memory::Transactions,
+        CoordinatorKind::Group | CoordinatorKind::Share => Memory::Groups,
+        CoordinatorKind::Transaction => Memory::Transactions,
     }
 }
 
@@ -398,24 +414,24 @@ impl Coordinators {
     /// Starts loading a coordinator for each internal topic partition that this core has begun to lead, and notifies
     /// the coordinators of topic changes.
     pub(super) fn open_coordinators(self: &Rc<Self>, image: &MetadataImage, delta: &MetadataDelta) {
-        for kind in Kind::ALL {
+        for kind in CoordinatorKind::ALL {
             let Some(topic) = image.topic(kind.topic()) else { continue };
             for partition in 0..topic.partitions.len() as i32 {
                 let id = PartitionId { topic_id: topic.id, partition };
-                let is_new = !self.seats.borrow().contains_key(&id);
+                let is_new = !self.slots.borrow().contains_key(&id);
                 if is_new && self.context.leads_in(id).is_some() {
-                    self.load_coordinator(id, kind, Seat::new(kind, &self.context.accounts));
+                    self.load_coordinator(id, kind, CoordinatorSlot::new(kind, &self.context.memory_budget));
                 }
             }
         }
         // Once topic tracking has begun, it must see every delta, even with no coordinator loaded: one may be loaded
         // again later.
-        if self.seats.borrow().is_empty() && !self.follows.get() {
+        if self.slots.borrow().is_empty() && !self.tracks_topics.get() {
             return;
         }
-        let Some(gone) = self.see(image, delta).map(Arc::new) else { return };
-        for id in self.seats.borrow().keys() {
-            self.push(Input::TopicsChanged(*id, Some(gone.clone())));
+        let Some(removed) = self.update_topics(image, delta).map(Arc::new) else { return };
+        for id in self.slots.borrow().keys() {
+            self.push(Input::TopicsChanged(*id, Some(removed.clone())));
         }
     }
 
@@ -423,7 +439,8 @@ impl Coordinators {
     /// error if the coordinator cannot serve even read-only requests.
     fn can_commit(&self, id: PartitionId) -> Result<bool, ErrorCode> {
         let partitions = self.context.partitions.borrow();
-        let partition = partitions.get(&id).filter(|partition| partition.serves()).ok_or(ErrorCode::NotCoordinator)?;
+        let partition =
+            partitions.get(&id).filter(|partition| partition.is_active_leader()).ok_or(ErrorCode::NotCoordinator)?;
         let is_settled = partition.committed_end() == partition.log.borrow().log_end_offset();
         Some(partition.has_enough_replicas())
             .filter(|enough| *enough || is_settled)
@@ -431,32 +448,32 @@ impl Coordinators {
     }
 
     /// The coordinator task. Feeds inputs and timer ticks to the state machines. Never returns.
-    pub(super) async fn coordinate(self: &Rc<Self>) {
+    pub(super) async fn run_coordinators(self: &Rc<Self>) {
         loop {
-            let seen = self.bell.rings();
-            for _ in 0..INPUTS_AT_ONCE {
+            let seen = self.notify.generation();
+            for _ in 0..MAX_INPUTS_PER_ROUND {
                 let Some(input) = self.inputs.borrow_mut().pop_front() else { break };
-                self.take_input(input).await;
-                if self.copied.get() >= COPIED_AT_ONCE {
+                self.process_input(input).await;
+                if self.copied_bytes.get() >= MAX_COPIED_BYTES_PER_ROUND {
                     break;
                 }
             }
-            self.copied.set(0);
+            self.copied_bytes.set(0);
             self.tick_overdue().await;
             if !self.inputs.borrow().is_empty() {
                 self.context.io.yield_now().await;
                 continue;
             }
-            let news = self.bell.rung_since(seen);
+            let notified = self.notify.notified_since(seen);
             match self.next_deadline() {
                 Some(deadline) => {
-                    self.looks_at.set(deadline.max(self.context.io.now().ms()));
+                    self.next_check_ms.set(deadline.max(self.context.io.now().ms()));
                     let at = Instant(deadline.saturating_mul(1_000_000));
-                    futures_lite::future::or(self.context.io.sleep_until(at), news).await;
+                    futures_lite::future::or(self.context.io.sleep_until(at), notified).await;
                 }
                 None => {
-                    self.looks_at.set(u64::MAX);
-                    news.await;
+                    self.next_check_ms.set(u64::MAX);
+                    notified.await;
                 }
             }
         }
@@ -464,73 +481,77 @@ impl Coordinators {
 
     async fn tick_overdue(self: &Rc<Self>) {
         let now_ms = self.context.io.now().ms();
-        let expected_ms = self.looks_at.replace(now_ms);
+        let expected_ms = self.next_check_ms.replace(now_ms);
         if now_ms < self.tick_at.get() {
             return;
         }
         let overdue = self.overdue(now_ms);
         // After a stall (a suspended host, for example), members' heartbeats are still in the socket buffers. Read them
         // before expiring any session.
-        let still_ms = STOOD_STILL.as_millis() as u64;
-        if !overdue.is_empty() && now_ms > expected_ms.saturating_add(still_ms) {
-            self.tick_at.set(now_ms + still_ms);
+        let stall_ms = STALL_THRESHOLD.as_millis() as u64;
+        if !overdue.is_empty() && now_ms > expected_ms.saturating_add(stall_ms) {
+            self.tick_at.set(now_ms + stall_ms);
             return;
         }
         for id in overdue {
-            let has_room = self.has_coordinator_room();
-            if !has_room {
+            let has_space = self.has_coordinator_space();
+            if !has_space {
                 // Expirations that need a record stay due, so retry after a delay.
-                self.tick_at.set(now_ms + ROOM_RETRY.as_millis() as u64);
+                self.tick_at.set(now_ms + JOURNAL_SPACE_RETRY_DELAY.as_millis() as u64);
                 self.house.wake();
             }
-            if !self.health.takes_own_appends() {
+            if !self.health.accepts_internal_appends() {
                 self.replicas.get().note_hindered(id);
             }
-            self.decide(id, None, None, has_room, Machine::tick).await;
+            self.run_step(id, None, None, has_space, StateMachine::tick).await;
         }
     }
 
-    async fn take_input(self: &Rc<Self>, input: Input) {
+    async fn process_input(self: &Rc<Self>, input: Input) {
         match input {
-            Input::GiveUp(id, offset) => self.give_up(id, offset),
-            Input::Request(asked) => {
-                let Some((asked, has_room)) = self.admit(asked) else { return };
-                let Asked { id, request, transaction, reply, .. } = asked;
+            Input::DeleteBefore(id, offset) => self.trim_coordinator_log(id, offset),
+            Input::Request(queued) => {
+                let Some((queued, has_space)) = self.admit(queued) else { return };
+                let QueuedRequest { id, request, transaction, reply, .. } = queued;
                 let ticket = self.last_ticket.get() + 1;
                 self.last_ticket.set(ticket);
-                if planted!(RoomBeforeDecision) && !has_room {
-                    return refuse(Some((ticket, reply)), ErrorCode::CoordinatorNotAvailable);
+                if planted!(BackpressureBeforeDecision) && !has_space {
+                    return reject(Some((ticket, reply)), ErrorCode::CoordinatorNotAvailable);
                 }
-                let act =
-                    move |machine: &mut Machine, context: &mut Context<'_>| machine.handle(context, ticket, *request);
-                self.decide(id, Some((ticket, reply)), transaction, has_room, act).await;
+                let action = move |machine: &mut StateMachine, context: &mut Context<'_>| {
+                    machine.handle(context, ticket, *request)
+                };
+                self.run_step(id, Some((ticket, reply)), transaction, has_space, action).await;
             }
             // Wait for the load to finish: it may restore state of a topic that has just been deleted.
-            Input::TopicsChanged(id, Some(gone)) if !gone.is_empty() && self.is_loading(id) => {
-                self.put_off(Input::TopicsChanged(id, Some(gone)));
+            Input::TopicsChanged(id, Some(removed)) if !removed.is_empty() && self.is_loading(id) => {
+                self.defer_input(Input::TopicsChanged(id, Some(removed)));
             }
-            input if !self.has_coordinator_room() => self.put_off(input),
-            Input::TopicsChanged(id, gone) => {
-                let gone = gone.as_ref().map(|gone| &gone[..]);
-                let act = |machine: &mut Machine, context: &mut Context<'_>| machine.topics_changed(context, gone);
-                self.decide(id, None, None, true, act).await;
+            input if !self.has_coordinator_space() => self.defer_input(input),
+            Input::TopicsChanged(id, removed) => {
+                let removed = removed.as_ref().map(|removed| &removed[..]);
+                let action =
+                    |machine: &mut StateMachine, context: &mut Context<'_>| machine.topics_changed(context, removed);
+                self.run_step(id, None, None, true, action).await;
             }
             Input::MarkersWritten(id, markers) => {
-                let act = |machine: &mut Machine, context: &mut Context<'_>| machine.markers_written(context, &markers);
-                self.decide(id, None, None, true, act).await;
+                let action = |machine: &mut StateMachine, context: &mut Context<'_>| {
+                    machine.on_markers_written(context, &markers)
+                };
+                self.run_step(id, None, None, true, action).await;
                 self.end_sending(id, &markers);
             }
         }
     }
 
     /// Requeues `input` when the journal has space, or after a short delay in which a load may finish.
-    fn put_off(self: &Rc<Self>, input: Input) {
+    fn defer_input(self: &Rc<Self>, input: Input) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
             this.house.wake();
-            let until = this.context.io.now() + ROOM_RETRY;
-            let is_there = this.context.journal.has_room(COORDINATOR_BATCH_BYTES);
-            if is_there || !this.house.wait_for_room(COORDINATOR_BATCH_BYTES, until).await {
+            let until = this.context.io.now() + JOURNAL_SPACE_RETRY_DELAY;
+            let has_space = this.context.journal.has_capacity(COORDINATOR_BATCH_BYTES);
+            if has_space || !this.house.wait_for_journal_space(COORDINATOR_BATCH_BYTES, until).await {
                 this.context.io.sleep_until(until).await;
             }
             this.push(input);
@@ -539,38 +560,41 @@ impl Coordinators {
 
     /// Runs one step of the partition's state machine and appends the resulting records. If `has_space` is false, the
     /// step must not produce records.
-    async fn decide(
+    async fn run_step(
         self: &Rc<Self>,
         id: PartitionId,
-        asked: Option<(Ticket, ReplyTo)>,
+        queued: Option<(Ticket, ReplyTo)>,
         transaction: Option<InTransaction>,
-        has_room: bool,
-        act: impl FnOnce(&mut Machine, &mut Context<'_>) -> Step,
+        has_space: bool,
+        action: impl FnOnce(&mut StateMachine, &mut Context<'_>) -> Step,
     ) {
         if let Some(Err(error)) = transaction.map(|(producer, guard)| self.check_transaction(id, producer, guard)) {
-            return refuse(asked, error);
+            return reject(queued, error);
         }
-        let has_room = match asked.as_ref().map(|_| self.can_commit(id)) {
-            Some(Err(error)) => return refuse(asked, error),
-            Some(Ok(can_commit)) => has_room && can_commit,
-            None => has_room,
+        let has_space = match queued.as_ref().map(|_| self.can_commit(id)) {
+            Some(Err(error)) => return reject(queued, error),
+            Some(Ok(can_commit)) => has_space && can_commit,
+            None => has_space,
         };
         // Round up for requests, because a member's session timeout starts at its request.
-        let now_ms = if asked.is_some() { self.context.io.now().next_ms() } else { self.context.io.now().ms() };
+        let now_ms = if queued.is_some() { self.context.io.now().ceil_ms() } else { self.context.io.now().ms() };
         let step = {
-            let mut seats = self.seats.borrow_mut();
-            let Some(seat) = seats.get_mut(&id) else {
-                return refuse(asked, ErrorCode::NotCoordinator);
+            let mut slots = self.slots.borrow_mut();
+            let Some(slot) = slots.get_mut(&id) else {
+                return reject(queued, ErrorCode::NotCoordinator);
             };
-            let State::Active(machine) = &mut seat.state else {
-                return refuse(asked, ErrorCode::CoordinatorLoadInProgress);
+            let SlotState::Active(machine) = &mut slot.state else {
+                return reject(queued, ErrorCode::CoordinatorLoadInProgress);
             };
-            seat.tickets.extend(asked);
-            let step = self.with_context(id, now_ms, (has_room, seat.kind), |context| act(machine, context));
-            seat.held.hold(machine.memory_bytes());
+            slot.tickets.extend(queued);
+            let step = self.with_context(id, now_ms, (has_space, slot.kind), |context| action(machine, context));
+            slot.reservation.force_resize(machine.memory_bytes());
             step
         };
-        assert!(has_room || step.records.is_empty(), "a coordinator must not produce records when they cannot be appended");
+        assert!(
+            has_space || step.records.is_empty(),
+            "a coordinator must not produce records when they cannot be appended"
+        );
         let epoch = self.context.leads_in(id);
         match self.append_step(id, &step).await {
             // The coordinator resigned during the append, which already failed all waiting requests.
@@ -584,37 +608,38 @@ impl Coordinators {
         &self,
         id: PartitionId,
         now_ms: u64,
-        (has_room, kind): (bool, Kind),
-        act: impl FnOnce(&mut Context<'_>) -> T,
+        (has_space, kind): (bool, CoordinatorKind),
+        action: impl FnOnce(&mut Context<'_>) -> T,
     ) -> T {
         let topics = self.topics.borrow().clone();
-        let of_topic = self.context.partitions.borrow().get(&id).map(Partition::max_message_bytes);
-        let mut largest_batch =
-            of_topic.map_or(self.context.largest_batch, |bytes| bytes.min(self.context.largest_batch));
+        let topic_limit = self.context.partitions.borrow().get(&id).map(Partition::max_message_bytes);
+        let mut max_batch_bytes =
+            topic_limit.map_or(self.context.max_batch_bytes, |bytes| bytes.min(self.context.max_batch_bytes));
         if planted!(LargeRecordReloads) {
-            largest_batch = usize::MAX;
+            max_batch_bytes = usize::MAX;
         }
         let (mut random, memory) = (|| self.context.io.random_u64(), class_of(kind));
-        act(&mut Context {
+        action(&mut Context {
             now_ms,
             wall_clock_ms: self.context.io.wall_clock_ms(),
-            clock_is_doubtful: self.context.steady_clock.is_doubtful(&self.context.io),
+            clock_is_suspect: self.context.steady_clock.is_suspect(&self.context.io),
             topics: &topics,
-            has_room,
-            largest_record: largest_batch.saturating_sub(BATCH_OVERHEAD),
-            memory_left: self.context.accounts.left(memory),
-            kept_for_known: self.context.accounts.limit(memory) / PART_KEPT_FOR_KNOWN,
+            has_space,
+            max_record_bytes: max_batch_bytes.saturating_sub(BATCH_OVERHEAD),
+            memory_left: self.context.memory_budget.available(memory),
+            reserved_memory: self.context.memory_budget.limit(memory) / EXISTING_RESERVE_DIVISOR,
             random: &mut random,
         })
     }
 
     /// Returns true if the journal can accept a coordinator batch now.
-    fn has_coordinator_room(&self) -> bool {
-        let has_room = self.health.takes_own_appends() && self.context.journal.has_room(COORDINATOR_BATCH_BYTES);
-        if has_room {
+    fn has_coordinator_space(&self) -> bool {
+        let has_space =
+            self.health.accepts_internal_appends() && self.context.journal.has_capacity(COORDINATOR_BATCH_BYTES);
+        if has_space {
             self.is_starved.set(false);
         }
-        has_room
+        has_space
     }
 
     /// Appends a step's records to the partition. Returns false if they could not all be appended.
@@ -625,42 +650,47 @@ impl Coordinators {
         let batches = batches_of(&step.records, step.producer, self.context.io.wall_clock_ms());
         let (mut first_offset, epoch) = (None, self.context.leads_in(id));
         for batch in batches {
-            if batch.len() > self.context.largest_batch {
+            if batch.len() > self.context.max_batch_bytes {
                 tracing::error!(partition = %id, bytes = batch.len(), "coordinator record is too large for the journal and cannot be appended");
                 return false;
             }
-            if !self.context.journal.has_room(batch.len()) {
+            if !self.context.journal.has_capacity(batch.len()) {
                 self.set_appending(id, true);
-                let has_room = self.health.takes_own_appends()
-                    && self.house.wait_for_room(batch.len(), self.context.io.now() + ROOM_WAIT).await;
+                let has_space = self.health.accepts_internal_appends()
+                    && self
+                        .house
+                        .wait_for_journal_space(batch.len(), self.context.io.now() + JOURNAL_SPACE_TIMEOUT)
+                        .await;
                 self.set_appending(id, false);
                 // A batch appended after the final checkpoint of a clean shutdown would never be replayed.
-                if !has_room || !self.health.takes_own_appends() {
+                if !has_space || !self.health.accepts_internal_appends() {
                     return false;
                 }
             }
             let mut partitions = self.context.partitions.borrow_mut();
-            let Some(partition) = partitions.get_mut(&id).filter(|it| it.leads_in() == epoch) else { return false };
+            let Some(partition) = partitions.get_mut(&id).filter(|it| it.epoch_if_leader() == epoch) else {
+                return false;
+            };
             first_offset.get_or_insert(partition.log.borrow().log_end_offset());
-            partition.append_own(&self.context.journal, &batch);
+            partition.append_internal(&self.context.journal, &batch);
             self.replicas.get().tell_followers(partition);
         }
-        let mut seats = self.seats.borrow_mut();
-        if let (Some(first), Some(State::Active(machine))) =
-            (first_offset, seats.get_mut(&id).map(|seat| &mut seat.state))
+        let mut slots = self.slots.borrow_mut();
+        if let (Some(first), Some(SlotState::Active(machine))) =
+            (first_offset, slots.get_mut(&id).map(|slot| &mut slot.state))
         {
-            machine.appended(first, &step.records);
+            machine.on_appended(first, &step.records);
         }
         true
     }
 
     /// Advances the log start offset to `offset` in the background. A failure is not retried, since the coordinator
     /// will request a later offset eventually.
-    fn give_up(self: &Rc<Self>, id: PartitionId, offset: i64) {
+    fn trim_coordinator_log(self: &Rc<Self>, id: PartitionId, offset: i64) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
-            let deadline = Instant(this.context.io.now().0.saturating_add(GIVE_UP_WAIT.as_nanos() as u64));
-            if let Err(error) = this.deleter.give_up_records(id, offset, deadline).await {
+            let deadline = Instant(this.context.io.now().0.saturating_add(DELETE_RECORDS_TIMEOUT.as_nanos() as u64));
+            if let Err(error) = this.deleter.delete_internal_records(id, offset, deadline).await {
                 tracing::warn!(partition = %id, offset, error = error.name(), "failed to delete obsolete records from a coordinator log; they are kept until the next \
                      snapshot");
             }
@@ -668,8 +698,8 @@ impl Coordinators {
     }
 
     fn set_appending(&self, id: PartitionId, appending: bool) {
-        if let Some(seat) = self.seats.borrow_mut().get_mut(&id) {
-            seat.appending = appending;
+        if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
+            slot.appending = appending;
         }
     }
 
@@ -681,44 +711,49 @@ impl Coordinators {
             .borrow()
             .get(&id)
             .map(|partition| (partition.log.borrow().log_end_offset(), partition.committed_end()));
-        let mut seats = self.seats.borrow_mut();
-        let (Some(seat), Some((end, committed_end))) = (seats.get_mut(&id), ends) else { return };
-        let is_in_order = seat.leaving.back().is_none_or(|(last, _)| *last <= end);
+        let mut slots = self.slots.borrow_mut();
+        let (Some(slot), Some((end, committed_end))) = (slots.get_mut(&id), ends) else { return };
+        let is_in_order = slot.deferred.back().is_none_or(|(last, _)| *last <= end);
         assert!(is_in_order, "{id}: coordinator responses must be released in step order");
         for (ticket, reply) in step.replies {
-            let to = seat.tickets.remove(&ticket).expect("each request ticket must get exactly one response");
+            let to = slot.tickets.remove(&ticket).expect("each request ticket must get exactly one response");
             let mut end = end;
-            if planted!(CoordinatorAnswersEarly) {
+            if planted!(CoordinatorRespondsEarly) {
                 end = committed_end;
             }
-            self.copied.update(|bytes| bytes + reply.bytes_of_members());
-            seat.leaving.push_back((end, Leaving::Answer(to, reply)));
+            self.copied_bytes.update(|bytes| bytes + reply.member_data_bytes());
+            slot.deferred.push_back((end, DeferredOutput::Response(to, reply)));
         }
-        seat.leaving.extend(step.markers.into_iter().map(|markers| (end, Leaving::Markers(markers))));
-        seat.leaving.extend(step.first_needed.map(|offset| (end, Leaving::FirstNeeded(offset))));
-        drop(seats);
-        self.settle(id, committed_end);
+        slot.deferred.extend(step.markers.into_iter().map(|markers| (end, DeferredOutput::Markers(markers))));
+        slot.deferred.extend(step.first_needed_offset.map(|offset| (end, DeferredOutput::FirstNeeded(offset))));
+        drop(slots);
+        self.on_committed(id, committed_end);
     }
 
     /// Notifies the partition's coordinator that a marker ending the producer's transaction was appended to its log.
-    pub(super) fn coordinator_sees_marker(&self, id: PartitionId, producer_id: i64, committed: bool) {
-        let mut seats = self.seats.borrow_mut();
-        if let Some(State::Active(machine)) = seats.get_mut(&id).map(|seat| &mut seat.state) {
-            machine.transaction_ended(producer_id, committed);
+    pub(super) fn notify_coordinator_of_marker(&self, id: PartitionId, producer_id: i64, committed: bool) {
+        let mut slots = self.slots.borrow_mut();
+        if let Some(SlotState::Active(machine)) = slots.get_mut(&id).map(|slot| &mut slot.state) {
+            machine.on_transaction_ended(producer_id, committed);
         }
     }
 
     /// Checks that a coordinator may append records to partition `id` within the producer's transaction.
-    fn check_transaction(&self, id: PartitionId, producer: Producer, guard: Option<Guard>) -> Result<(), ErrorCode> {
-        match self.context.partitions.borrow_mut().get_mut(&id).filter(|partition| partition.serves()) {
-            Some(partition) => partition.check_own(producer.id, producer.epoch, guard),
+    fn check_transaction(
+        &self,
+        id: PartitionId,
+        producer: Producer,
+        guard: Option<VerificationGuard>,
+    ) -> Result<(), ErrorCode> {
+        match self.context.partitions.borrow_mut().get_mut(&id).filter(|partition| partition.is_active_leader()) {
+            Some(partition) => partition.check_coordinator_append(producer.id, producer.epoch, guard),
             None => Err(ErrorCode::NotCoordinator),
         }
     }
 }
 
-fn refuse(asked: Option<(Ticket, ReplyTo)>, error: ErrorCode) {
-    if let Some((_, reply)) = asked {
+fn reject(queued: Option<(Ticket, ReplyTo)>, error: ErrorCode) {
+    if let Some((_, reply)) = queued {
         reply.send(Reply::Coordinate(error.into()));
     }
 }

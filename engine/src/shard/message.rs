@@ -39,7 +39,7 @@ pub enum Request {
     /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
     EpochEnd(Vec<EpochEnd>),
     /// Reads the batches that another replica needs to repair a corrupt range.
-    CopyRun(RunOf),
+    CopyRange(RepairRange),
     /// Checks whether producers have an open transaction that allows them to append.
     VerifyTransactions(Vec<VerifyTransaction>),
     /// Writes transaction markers. Completes when they are on stable storage.
@@ -50,7 +50,7 @@ pub enum Request {
     Coordinate(PartitionId, coordinator::Request),
     /// Like `Coordinate`, but the resulting records belong to the producer's transaction. The guard is required if they
     /// are the transaction's first records in that partition.
-    CoordinateInTransaction(PartitionId, coordinator::Request, coordinator::Producer, Option<Guard>),
+    CoordinateInTransaction(PartitionId, coordinator::Request, coordinator::Producer, Option<VerificationGuard>),
     /// Deletes the records before an offset. Completes when the new log start offsets are on stable storage.
     DeleteRecords(DeleteRecords),
     /// Truncates each log at the given offset, as a follower does when it diverges from its leader. Completes when the
@@ -65,9 +65,9 @@ pub enum Request {
     ShareAcknowledge(ShareAcknowledge),
     /// Releases the records that a departed member holds in these share partitions; if a connection is given, only
     /// those acquired through it. Replies with [`Reply::ShareAcknowledge`] when the release is on stable storage.
-    ShareRelease(String, Option<u64>, SharesOf),
+    ShareRelease(String, Option<u64>, SharePartitionIds),
     /// Drops the cached state of these share partitions, because their persisted state was changed elsewhere.
-    ShareForget(SharesOf),
+    ShareInvalidate(SharePartitionIds),
     /// Reports the data directory and size of each of the shard's partitions.
     LogSizes,
     /// Moves each partition to the data directory with the given index. Completes when the moves are accepted, not when
@@ -78,33 +78,35 @@ pub enum Request {
     /// Updates the shard's partitions to match this metadata image. Completes when it has been applied.
     Apply(Arc<MetadataImage>, Arc<MetadataDelta>),
     /// Makes this metadata image visible to clients. Every shard must have applied it.
-    Show(Arc<MetadataImage>),
+    Publish(Arc<MetadataImage>),
     /// Shuts the shard down: drains all records to segments and writes a checkpoint that leaves nothing to replay.
     Stop,
 }
 
 impl Request {
     /// Returns true if `is_own` holds for every partition in the request.
-    pub(super) fn names_only(&self, is_own: impl Fn(PartitionId) -> bool) -> bool {
+    pub(super) fn all_partitions(&self, is_own: impl Fn(PartitionId) -> bool) -> bool {
         match self {
             Request::Produce(produce) => produce.parts.iter().all(|part| is_own(part.id)),
             Request::Read(read) => read.parts.iter().all(|part| is_own(part.id)),
             Request::Await(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
             Request::ListOffsets(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::EpochEnd(parts) => parts.iter().all(|part| is_own(part.id)),
-            Request::CopyRun(run) => is_own(run.id),
+            Request::CopyRange(range) => is_own(range.id),
             Request::VerifyTransactions(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::WriteMarkers(parts) => parts.iter().all(|part| is_own(part.id)),
             Request::DescribeProducers(ids) => ids.iter().all(|id| is_own(*id)),
             Request::Coordinate(id, _) | Request::CoordinateInTransaction(id, ..) => is_own(*id),
-            Request::DeleteRecords(wanted) => wanted.parts.iter().all(|(id, _)| is_own(*id)),
+            Request::DeleteRecords(request) => request.parts.iter().all(|(id, _)| is_own(*id)),
             Request::Truncate(parts) => parts.iter().all(|(id, _)| is_own(*id)),
-            Request::MoveLogs(wanted) => wanted.iter().all(|(id, _)| is_own(*id)),
-            Request::ShareAcquire(wanted) => wanted.ids.iter().all(|id| is_own(*id)),
+            Request::MoveLogs(request) => request.iter().all(|(id, _)| is_own(*id)),
+            Request::ShareAcquire(request) => request.ids.iter().all(|id| is_own(*id)),
             Request::ShareAwait(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ShareAcknowledge(taken) => taken.parts.iter().all(|(id, _)| is_own(*id)),
-            Request::ShareRelease(.., of) | Request::ShareForget(of) => of.ids.iter().all(|id| is_own(*id)),
-            Request::LogSizes | Request::Disk(_) | Request::Apply(..) | Request::Show(_) | Request::Stop => true,
+            Request::ShareAcknowledge(acks) => acks.parts.iter().all(|(id, _)| is_own(*id)),
+            Request::ShareRelease(.., targets) | Request::ShareInvalidate(targets) => {
+                targets.ids.iter().all(|id| is_own(*id))
+            }
+            Request::LogSizes | Request::Disk(_) | Request::Apply(..) | Request::Publish(_) | Request::Stop => true,
         }
     }
 }
@@ -121,9 +123,9 @@ pub enum Reply {
     /// One result per partition, in request order.
     ListOffsets(Vec<ListedOffset>),
     /// One result per partition, in request order.
-    EpochEnd(Vec<EpochEnded>),
+    EpochEnd(Vec<EpochEndResult>),
     /// The batches of the requested range that this replica has. May be incomplete or empty.
-    CopyRun(Vec<Bytes>),
+    CopyRange(Vec<Bytes>),
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
     /// One error code per marker, in request order; `NONE` on success.
@@ -139,9 +141,9 @@ pub enum Reply {
     /// One result per partition, in request order.
     ShareAcquire(Vec<ShareAcquired>),
     /// One result per partition, in request order.
-    ShareAcknowledge(Vec<Result<(), ShareRefused>>),
+    ShareAcknowledge(Vec<Result<(), ShareRejection>>),
     /// The share partitions were dropped and will be reloaded on next use.
-    ShareForget,
+    ShareInvalidate,
     /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
     /// One error code per partition, in request order; `NONE` if the move was accepted.
@@ -151,7 +153,7 @@ pub enum Reply {
     /// The shard has applied the metadata image.
     Apply,
     /// The metadata image is now visible to clients.
-    Show,
+    Publish,
     /// The shard has stopped. True if the shutdown was clean, leaving nothing to replay.
     Stop(bool),
 }
@@ -210,13 +212,13 @@ pub struct ProducePart {
     pub records: Bytes,
     /// The guard from [`Request::VerifyTransactions`], set once the coordinator has confirmed the transaction. Required
     /// for a transaction's first batch in the partition.
-    pub guard: Option<Guard>,
+    pub guard: Option<VerificationGuard>,
 }
 
 /// Transaction verification guard (KIP-890). Allows one batch to open a transaction in a partition, unless a marker was
 /// written after the guard was issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Guard(pub u64);
+pub struct VerificationGuard(pub u64);
 
 /// A request to check whether a producer may append a transactional batch to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -239,7 +241,7 @@ pub enum Verification {
     /// The transaction is already open in the partition, so the batch may be appended.
     Open,
     /// The transaction coordinator must confirm the transaction first. The batch must then carry this guard.
-    Ask(Guard),
+    NeedsCoordinator(VerificationGuard),
 }
 
 /// A commit or abort marker to write to one partition.
@@ -273,7 +275,7 @@ pub struct Produced {
 
 impl Produced {
     /// Returns the result for a batch that was rejected with `error`.
-    pub(crate) fn refused(error: ErrorCode) -> Produced {
+    pub(crate) fn rejected(error: ErrorCode) -> Produced {
         Produced {
             error,
             base_offset: -1,
@@ -293,7 +295,7 @@ pub struct Read {
     /// Maximum bytes to return for all partitions together.
     pub max_bytes: usize,
     /// If true, the first batch found is returned even if it exceeds the size limits (KIP-74).
-    pub first_whole: bool,
+    pub min_one_batch: bool,
     /// The partitions to read, in the order requested by the client.
     pub parts: Vec<ReadFrom>,
 }
@@ -312,19 +314,19 @@ pub struct ReadFrom {
     /// Maximum bytes to return for this partition.
     pub max_bytes: usize,
     /// True if a follower may serve the read (KIP-392).
-    pub of_any_replica: bool,
+    pub allow_follower: bool,
 }
 
 impl ReadFrom {
     /// Creates a leader-only read with no epoch checks.
     pub fn new(id: PartitionId, offset: i64, max_bytes: usize) -> ReadFrom {
-        ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes, of_any_replica: false }
+        ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes, allow_follower: false }
     }
 }
 
 /// Identifies a checksum range (consecutive batches under one CRC) that another replica needs for a repair.
 #[derive(Debug, Clone, Copy)]
-pub struct RunOf {
+pub struct RepairRange {
     /// The partition that contains the range.
     pub id: PartitionId,
     /// The first offset of the range.
@@ -355,12 +357,12 @@ pub struct ReadPart {
     /// Complete batches in offset order. The buffers are shared with the log, not copied.
     pub records: Vec<Bytes>,
     /// True if records are available but not even the first batch fits within the size limit.
-    pub is_left_out: bool,
+    pub exceeds_limit: bool,
 }
 
 impl ReadPart {
     /// Returns a result with `error` and no records.
-    pub fn refused(error: ErrorCode) -> ReadPart {
+    pub fn rejected(error: ErrorCode) -> ReadPart {
         ReadPart {
             error,
             high_watermark: -1,
@@ -369,7 +371,7 @@ impl ReadPart {
             diverging_epoch: None,
             aborted_transactions: Vec::new(),
             records: Vec::new(),
-            is_left_out: false,
+            exceeds_limit: false,
         }
     }
 }
@@ -401,7 +403,7 @@ pub struct ListOffset {
     /// Whether "latest" is the last stable offset.
     pub read_committed: bool,
     /// True if a follower may serve the request.
-    pub of_any_replica: bool,
+    pub allow_follower: bool,
 }
 
 /// The ListOffsets result for one partition. All values are −1 if no record matches.
@@ -438,7 +440,7 @@ pub struct EpochEnd {
 /// The OffsetForLeaderEpoch result: the largest epoch not above the requested one, and its end offset. Both are −1 if
 /// there is no such epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EpochEnded {
+pub struct EpochEndResult {
     /// The error code; `NONE` on success.
     pub error: ErrorCode,
     /// The largest leader epoch not above the requested one, or −1.
@@ -467,7 +469,7 @@ pub struct DeletedRecords {
 
 impl DeletedRecords {
     /// Returns the result for a deletion that failed with `error`.
-    pub fn refused(error: ErrorCode) -> DeletedRecords {
+    pub fn rejected(error: ErrorCode) -> DeletedRecords {
         DeletedRecords { error, low_watermark: -1 }
     }
 }
@@ -476,15 +478,15 @@ impl DeletedRecords {
 #[derive(Debug)]
 pub enum DiskRequest {
     /// Asks the shard to report its disk usage and to release half of its unused quota.
-    Use,
+    Usage,
     /// Grants the shard additional quota, one entry per data directory.
-    Room(Vec<DirRoom>),
+    Grant(Vec<QuotaGrant>),
     /// Sent to shard 0 when a batch is waiting for quota.
-    Short,
+    QuotaNeeded,
     /// Asks for the age of the shard's oldest deletable segment in these data directories.
     Oldest(Vec<usize>),
     /// Asks the shard to delete its oldest segments.
-    GiveUp {
+    DeleteOldest {
         /// Indexes of the data directories to delete from.
         data_dirs: Vec<usize>,
         /// Segments with records received after this time are kept. In seconds since the Unix epoch.
@@ -498,46 +500,46 @@ pub enum DiskRequest {
 #[derive(Debug)]
 pub enum DiskReply {
     /// The shard's disk usage.
-    Use {
+    Usage {
         /// Total size of the shard's records in bytes, including those still only in the journal.
         bytes: u64,
         /// Usage details for each data directory, by index.
-        data_dirs: Vec<DirUse>,
+        data_dirs: Vec<DirUsage>,
     },
     /// When the oldest deletable segment received its last record, in seconds since the Unix epoch. `None` if no
     /// segment is deletable.
     Oldest(Option<u32>),
     /// The number of bytes released by deleting segments.
-    GivenUp(u64),
+    Deleted(u64),
     /// The request was handled and has no result, or the shard is shutting down.
-    Taken,
+    Done,
 }
 
 /// One shard's usage of one data directory, in bytes.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct DirUse {
+pub struct DirUsage {
     /// Bytes of deleted segments whose files have not been removed yet.
-    pub going: u64,
+    pub pending_deletion: u64,
     /// Bytes that will be written even if no more records arrive: undrained records, and journal files not created yet.
-    pub to_come: u64,
+    pub pending_writes: u64,
     /// Bytes that producers may still append.
-    pub room: u64,
+    pub quota: u64,
     /// Size of the largest batch waiting for quota, in bytes.
-    pub wanted: u64,
+    pub requested: u64,
 }
 
-impl DirUse {
+impl DirUsage {
     /// Returns the additional quota that the largest waiting batch needs, in bytes.
-    pub(super) fn lacking(&self) -> u64 {
-        self.wanted.saturating_sub(self.room)
+    pub(super) fn shortfall(&self) -> u64 {
+        self.requested.saturating_sub(self.quota)
     }
 }
 
 /// A grant of disk quota to one shard for one data directory.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct DirRoom {
+pub struct QuotaGrant {
     /// Additional bytes that producers may append.
-    pub more: u64,
+    pub extra_bytes: u64,
     /// True if the disk has no free space and none is about to be freed.
     pub is_full: bool,
     /// Total free space of the directory's disk in bytes, or `None` if it could not be measured.
@@ -546,7 +548,7 @@ pub struct DirRoom {
 
 /// A set of share partitions that belong to one share group.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SharesOf {
+pub struct SharePartitionIds {
     /// The share group id.
     pub group: String,
     /// The topic partitions.
@@ -590,7 +592,7 @@ pub enum ShareAcquired {
         acquired: Vec<Acquired>,
     },
     /// The share partition cannot be read, for the given reason.
-    Refused(ErrorCode),
+    Rejected(ErrorCode),
 }
 
 /// A request to wait until a share partition may have records to acquire.
@@ -618,4 +620,4 @@ pub struct ShareAcknowledge {
 
 /// The Kafka error code and message with which acknowledgements are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ShareRefused(pub ErrorCode, pub &'static str);
+pub struct ShareRejection(pub ErrorCode, pub &'static str);

@@ -27,16 +27,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use crate::accounts::{Accounts, Class as Memory, Reservation};
-use crate::io::local::{self, Bell};
-use crate::io::{Class, Io, Pace};
-use crate::limits::{LOOK_UPS_AT_ONCE, SegmentDescriptors};
+use crate::io::local::{self, Notify};
+use crate::io::{Class, Io, YieldBudget};
+use crate::limits::{MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
 use crate::log::PartitionId;
-use crate::log::journal::reserve::Reserve;
+use crate::log::journal::reserve::StartupReserve;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::recovery::checkpoint::Checkpoint;
+use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::{MetadataDelta, MetadataImage, Settings};
-use apply::Applies;
+use apply::ApplyQueue;
 use clock::SteadyClock;
 use context::ShardContext;
 use coordinator::Coordinators;
@@ -50,7 +50,7 @@ use maintenance::scrub::Scrubber;
 use maintenance::truncation::Truncator;
 use message::{Reply, Request, owner};
 use produce::backpressure::Backpressure;
-use produce::queue::{Lane, Queue};
+use produce::queue::{ProduceQueue, SlowPath};
 use purgatory::{PendingAwait, Purgatory};
 use replicas::Cluster;
 use replicas::repairs::Repairs;
@@ -59,11 +59,11 @@ use share_partitions::Shares;
 use stats::ProduceStats;
 use storage::LogStore;
 use storage::adopt::Adopter;
-use storage::data_dirs::{DataDirs, Found};
+use storage::data_dirs::{DataDirs, FoundDir};
 use storage::disk_errors::DiskHealth;
 use storage::disk_quota::DiskQuota;
-use storage::housekeeping::House;
-use storage::journal_bypass::PastJournal;
+use storage::housekeeping::Housekeeper;
+use storage::journal_bypass::JournalBypass;
 use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
 use storage::removal::Removal;
 use upcalls::Upcall;
@@ -75,27 +75,27 @@ use upcalls::Upcall;
 pub(crate) struct Shard {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    shown: ShownImage,
+    published: PublishedImage,
     /// Partition directories found at startup. With a single data directory, those that have the default name are
     /// omitted.
-    found: RefCell<BTreeMap<PartitionId, Found>>,
+    found_dirs: RefCell<BTreeMap<PartitionId, FoundDir>>,
     /// Replication state. `None` in single-node mode.
     cluster: Option<Cluster>,
     /// Requests to other shards.
-    outgoing: Outgoing,
+    outgoing: OutgoingRequests,
     backpressure: Backpressure,
-    queue: Queue,
-    lane: Lane,
+    queue: ProduceQueue,
+    slow_path: SlowPath,
     purgatory: Rc<Purgatory>,
-    applies: Applies,
+    apply_queue: ApplyQueue,
     /// Memory reserved for the fixed overhead of each partition.
-    held_by_partitions: RefCell<Reservation>,
+    partition_memory: RefCell<Reservation>,
 
     // Services. Startup recovery calls the ones that are visible outside this module.
     pub(crate) health: Rc<DiskHealth>,
-    past_journal: Rc<PastJournal>,
+    journal_bypass: Rc<JournalBypass>,
     removal: Rc<Removal>,
-    pub(crate) house: Rc<House>,
+    pub(crate) housekeeper: Rc<Housekeeper>,
     repairs: Rc<Repairs>,
     fetcher: Rc<Fetcher>,
     deleter: Rc<RecordDeleter>,
@@ -115,13 +115,13 @@ pub(crate) struct Shard {
 /// The metadata image visible to a core's clients: the latest one that every shard has applied. With a newer image, a
 /// request could reach a shard that does not know a new topic yet, and a transaction could complete without writing its
 /// marker there.
-pub(crate) type ShownImage = Rc<RefCell<Arc<MetadataImage>>>;
+pub(crate) type PublishedImage = Rc<RefCell<Arc<MetadataImage>>>;
 
 /// Queue of requests to other shards that have not been put into the mailbox yet.
 #[derive(Default)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingRequests {
     queue: RefCell<VecDeque<(usize, Request, local::Sender<Reply>)>>,
-    bell: Bell,
+    notify: Notify,
 }
 
 /// Parameters and recovered state needed to construct a `Shard`.
@@ -139,7 +139,7 @@ pub(crate) struct ShardStart {
     /// Replication state. `None` in single-node mode.
     pub cluster: Option<Cluster>,
     /// The metadata image visible to this core's clients.
-    pub shown: ShownImage,
+    pub published: PublishedImage,
     /// This shard's index and the total number of shards.
     pub number: (usize, usize),
     /// The shard's journal, already started.
@@ -147,26 +147,26 @@ pub(crate) struct ShardStart {
     /// Signals a fatal disk failure to the core.
     pub failure: DiskFailure,
     /// Size of the largest batch that fits into a regular journal file, in bytes.
-    pub largest_batch: usize,
+    pub max_batch_bytes: usize,
     /// The journal's checkpoint files.
     pub checkpoint: Checkpoint,
     /// The core's memory budget, divided into classes by purpose.
-    pub accounts: Accounts,
+    pub memory_budget: MemoryBudget,
     /// Batches of at least this many bytes bypass the journal and are written directly to their segment.
-    pub past_journal: usize,
+    pub journal_bypass: usize,
     /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     pub snapshot_after_bytes: u64,
     /// Maximum bytes that may bypass the journal between two checkpoints.
-    pub most_extent_bytes: u64,
+    pub max_extent_bytes: u64,
     /// Maximum journal bytes that startup recovery may hold in memory.
-    pub most_replayed: u64,
+    pub max_replay_bytes: u64,
     /// The core's file descriptor budget for segments.
     pub descriptors: SegmentDescriptors,
     /// Partition directories found at startup. With a single data directory, those that have the default name are
     /// omitted.
-    pub found: BTreeMap<PartitionId, Found>,
+    pub found_dirs: BTreeMap<PartitionId, FoundDir>,
     /// Disk space reserved for the next startup.
-    pub reserve: Reserve,
+    pub reserve: StartupReserve,
     /// Limit on the broker's disk usage, if one is configured.
     pub max_disk: Option<MaxDisk>,
     /// Disk space used by the journals of all shards, in bytes.
@@ -190,7 +190,7 @@ impl Shard {
         replicas: Upcall<dyn upcalls::ReplicaEvents>,
     ) -> Shard {
         let context = Rc::new(ShardContext {
-            steady_clock: SteadyClock::after(&start.io, start.clock_s),
+            steady_clock: SteadyClock::new(&start.io, start.clock_s),
             io: start.io,
             settings: start.settings,
             number: start.number.0,
@@ -199,33 +199,33 @@ impl Shard {
             image: RefCell::new(start.image),
             partitions: RefCell::default(),
             journal: start.journal,
-            largest_batch: start.largest_batch,
+            max_batch_bytes: start.max_batch_bytes,
             failure: start.failure,
             stopping: Cell::new(false),
-            accounts: start.accounts,
+            memory_budget: start.memory_budget,
         });
         let store = Rc::new(LogStore::new(&context, start.data_dirs, start.journal_dir, start.descriptors));
         let health = Rc::new(DiskHealth::new(&context, &store, start.reserve));
-        let past_journal =
-            Rc::new(PastJournal::new(&context, &store, &health, start.past_journal, start.most_extent_bytes));
+        let journal_bypass =
+            Rc::new(JournalBypass::new(&context, &store, &health, start.journal_bypass, start.max_extent_bytes));
         let removal = Rc::new(Removal::new(&context, &store));
-        let house = Rc::new(House::new(
+        let housekeeper = Rc::new(Housekeeper::new(
             &context,
             &store,
             &health,
-            &past_journal,
+            &journal_bypass,
             &removal,
             start.checkpoint,
-            start.most_replayed,
+            start.max_replay_bytes,
         ));
         let repairs = Rc::new(Repairs::new(&context, &store, &router));
         let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs));
-        let deleter = Rc::new(RecordDeleter::new(&context, &store, &house));
+        let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper));
         let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk, start.journal_bytes);
         let coordinators = Rc::new(Coordinators::new(
             &context,
             &health,
-            &house,
+            &housekeeper,
             &fetcher,
             &deleter,
             &replicas,
@@ -233,31 +233,31 @@ impl Shard {
         ));
         let marker_sender = Rc::new(MarkerSender::new(&context, &coordinators, &router));
         let shares = Rc::new(Shares::new(&context, &fetcher, &router));
-        let disk_quota = Rc::new(DiskQuota::new(&context, &store, &health, &house, max_disk_enforcer, &router));
+        let disk_quota = Rc::new(DiskQuota::new(&context, &store, &health, &housekeeper, max_disk_enforcer, &router));
         let adopter = Adopter::new(&context, &store);
-        let retention = Rc::new(RetentionEnforcer::new(&context, &house));
-        let compactor = Rc::new(Compactor::new(&context, &store, &health, &house));
+        let retention = Rc::new(RetentionEnforcer::new(&context, &housekeeper));
+        let compactor = Rc::new(Compactor::new(&context, &store, &health, &housekeeper));
         let scrubber = Rc::new(Scrubber::new(&context, &store, &repairs));
-        let moves = Rc::new(Moves::new(&context, &store, &house, start.max_disk));
-        let truncator = Truncator::new(&context, &store, &house, &repairs);
+        let moves = Rc::new(Moves::new(&context, &store, &housekeeper, start.max_disk));
+        let truncator = Truncator::new(&context, &store, &housekeeper, &repairs);
         let stats = ProduceStats::new(&context);
         Shard {
-            shown: start.shown,
-            found: RefCell::new(start.found),
+            published: start.published,
+            found_dirs: RefCell::new(start.found_dirs),
             cluster: start.cluster,
-            outgoing: Outgoing::default(),
+            outgoing: OutgoingRequests::default(),
             backpressure: Backpressure::default(),
-            queue: Queue::default(),
-            lane: Lane::default(),
+            queue: ProduceQueue::default(),
+            slow_path: SlowPath::default(),
             purgatory: Rc::default(),
-            applies: Applies::default(),
-            held_by_partitions: RefCell::new(context.accounts.nothing(Memory::Partitions)),
+            apply_queue: ApplyQueue::default(),
+            partition_memory: RefCell::new(context.memory_budget.empty_reservation(Memory::Partitions)),
             context,
             store,
             health,
-            past_journal,
+            journal_bypass,
             removal,
-            house,
+            housekeeper,
             repairs,
             fetcher,
             deleter,
@@ -279,60 +279,60 @@ impl Shard {
     pub(crate) fn run(self: &Rc<Shard>) {
         let io = &self.context.io;
         let shard = self.clone();
-        io.spawn(Class::Foreground, async move { shard.append_produces().await });
-        io.spawn(Class::Foreground, self.clone().append_late());
+        io.spawn(Class::Foreground, async move { shard.run_produce_queue().await });
+        io.spawn(Class::Foreground, self.clone().run_slow_path());
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.apply_images().await });
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.purgatory.run(&shard.context.io).await });
         let shard = self.clone();
-        io.spawn(Class::Background, async move { shard.house.keep_house().await });
-        io.spawn(Class::Background, self.removal.clone().unlink_doomed());
-        io.spawn(Class::Background, self.retention.clone().keep_retention());
-        io.spawn(Class::Background, self.house.clone().remove_leftovers());
-        io.spawn(Class::Upkeep, self.compactor.clone().keep_clean());
-        io.spawn(Class::Upkeep, self.scrubber.clone().keep_scrubbing());
-        io.spawn(Class::Foreground, self.disk_quota.clone().deal_out_disks());
-        io.spawn(Class::Background, self.moves.clone().keep_moving());
+        io.spawn(Class::Background, async move { shard.housekeeper.run_housekeeping().await });
+        io.spawn(Class::Background, self.removal.clone().delete_pending());
+        io.spawn(Class::Background, self.retention.clone().run_retention());
+        io.spawn(Class::Background, self.housekeeper.clone().remove_leftovers());
+        io.spawn(Class::Maintenance, self.compactor.clone().run_cleaner());
+        io.spawn(Class::Maintenance, self.scrubber.clone().run_scrubber());
+        io.spawn(Class::Foreground, self.disk_quota.clone().run_disk_quota());
+        io.spawn(Class::Background, self.moves.clone().run_mover());
         if self.cluster.is_some() {
-            self.take_first_roles();
-            io.spawn(Class::Replication, self.clone().watch_followers());
-            io.spawn(Class::Replication, self.repairs.clone().keep_repairing());
+            self.init_roles();
+            io.spawn(Class::Replication, self.clone().run_leader_ticks());
+            io.spawn(Class::Replication, self.repairs.clone().run_repairs());
         }
         let image = self.context.image();
         self.coordinators.open_coordinators(&image, &MetadataDelta::default());
         let shard = self.clone();
-        io.spawn(Class::Foreground, async move { shard.coordinators.coordinate().await });
-        io.spawn(Class::Foreground, self.coordinators.clone().wait_for_coordinator_room());
-        (0..LOOK_UPS_AT_ONCE)
-            .for_each(|_| io.spawn(Class::Background, self.coordinators.clone().look_up_expressions()));
+        io.spawn(Class::Foreground, async move { shard.coordinators.run_coordinators().await });
+        io.spawn(Class::Foreground, self.coordinators.clone().wait_for_coordinator_space());
+        (0..MAX_CONCURRENT_REGEX_LOOKUPS)
+            .for_each(|_| io.spawn(Class::Background, self.coordinators.clone().run_regex_resolver()));
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.marker_sender.send_markers().await });
         let shard = self.clone();
-        io.spawn(Class::Foreground, async move { shard.shares.keep_share_locks().await });
+        io.spawn(Class::Foreground, async move { shard.shares.run_share_timers().await });
     }
 
     /// Starts the task that applies durable journal commit groups to their partitions.
-    pub(crate) fn run_settling(self: &Rc<Shard>) {
+    pub(crate) fn spawn_commit_task(self: &Rc<Shard>) {
         let shard = self.clone();
-        self.context.io.spawn(Class::Foreground, async move { shard.settle_durable_groups().await });
+        self.context.io.spawn(Class::Foreground, async move { shard.apply_durable_commit_groups().await });
     }
 
     /// Sends `request` to the shard with index `shard`, which may be this one. Returns a receiver for the reply.
-    fn ask(self: &Rc<Shard>, shard: usize, request: Request) -> local::Receiver<Reply> {
+    fn send_request(self: &Rc<Shard>, shard: usize, request: Request) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
         if shard == self.context.number {
             self.handle(request, ReplyTo::Local(sender));
         } else {
             self.outgoing.queue.borrow_mut().push_back((shard, request, sender));
-            self.outgoing.bell.ring();
+            self.outgoing.notify.notify();
         }
         receiver
     }
 
     /// Waits for the next request that this shard sends to another shard.
     pub(super) async fn next_outgoing(&self) -> (usize, Request, local::Sender<Reply>) {
-        self.outgoing.bell.until(|| self.outgoing.queue.borrow_mut().pop_front()).await
+        self.outgoing.notify.wait_until(|| self.outgoing.queue.borrow_mut().pop_front()).await
     }
 
     /// Dispatches a request. Produce requests are validated in the order of these calls; other requests may complete in
@@ -342,14 +342,14 @@ impl Shard {
     /// If the request names a partition of another shard. The caller must route requests to the owning shard.
     pub(crate) fn handle(self: &Rc<Shard>, request: Request, reply: ReplyTo) {
         assert!(
-            request.names_only(|id| owner(id, self.context.shards) == self.context.number),
+            request.all_partitions(|id| owner(id, self.context.shards) == self.context.number),
             "a request must only name partitions that this shard owns"
         );
         let io = &self.context.io;
         match request {
             Request::Produce(produce) => {
                 self.queue.produces.borrow_mut().push_back((produce, reply, io.now()));
-                self.queue.bell.ring();
+                self.queue.notify.notify();
             }
             Request::Read(read) => {
                 let shard = self.clone();
@@ -358,7 +358,7 @@ impl Shard {
             Request::Await(wait) => {
                 let shard = self.clone();
                 let pending = PendingAwait::new(reply, wait.min_bytes, wait.deadline, &self.purgatory);
-                io.spawn(Class::Foreground, async move { shard.fetcher.wait_for_news(wait, &pending).await });
+                io.spawn(Class::Foreground, async move { shard.fetcher.wait_for_records(wait, &pending).await });
             }
             Request::ListOffsets(parts) => {
                 let shard = self.clone();
@@ -367,33 +367,32 @@ impl Shard {
                 });
             }
             Request::EpochEnd(parts) => {
-                self.answer_each(parts, reply, |shard, part| shard.fetcher.epoch_end(part), Reply::EpochEnd)
+                self.respond_per_part(parts, reply, |shard, part| shard.fetcher.epoch_end(part), Reply::EpochEnd)
             }
-            Request::CopyRun(run) => {
+            Request::CopyRange(range) => {
                 let shard = self.clone();
-                io.spawn(
-                    Class::Replication,
-                    async move { reply.send(Reply::CopyRun(shard.repairs.copy_run(run).await)) },
-                );
+                io.spawn(Class::Replication, async move {
+                    reply.send(Reply::CopyRange(shard.repairs.copy_range(range).await))
+                });
             }
             Request::VerifyTransactions(parts) => {
-                self.answer_each(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
+                self.respond_per_part(parts, reply, Shard::verify_transaction, Reply::VerifyTransactions)
             }
             Request::WriteMarkers(parts) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move { shard.write_markers(parts, reply).await });
             }
             Request::DescribeProducers(ids) => {
-                self.answer_each(ids, reply, Shard::describe_producers, Reply::DescribeProducers)
+                self.respond_per_part(ids, reply, Shard::describe_producers, Reply::DescribeProducers)
             }
             Request::Coordinate(id, request) => self.coordinators.request(id, request, None, reply),
             Request::CoordinateInTransaction(id, request, producer, guard) => {
                 self.coordinators.request(id, request, Some((producer, guard)), reply)
             }
-            Request::DeleteRecords(wanted) => {
+            Request::DeleteRecords(args) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::DeleteRecords(shard.deleter.delete_records(wanted).await))
+                    reply.send(Reply::DeleteRecords(shard.deleter.delete_records(args).await))
                 });
             }
             Request::Truncate(parts) => {
@@ -402,10 +401,10 @@ impl Shard {
                     reply.send(Reply::Truncate(shard.truncator.truncate(parts).await))
                 });
             }
-            Request::ShareAcquire(wanted) => {
+            Request::ShareAcquire(args) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcquire(shard.shares.acquire_shares(wanted).await))
+                    reply.send(Reply::ShareAcquire(shard.shares.acquire_shares(args).await))
                 });
             }
             Request::ShareAwait(wait) => {
@@ -413,47 +412,50 @@ impl Shard {
                 let pending = PendingAwait::new(reply, 1, wait.deadline, &self.purgatory);
                 io.spawn(Class::Foreground, async move { shard.shares.wait_for_shares(wait, &pending).await });
             }
-            Request::ShareAcknowledge(taken) => {
+            Request::ShareAcknowledge(acks) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcknowledge(shard.shares.acknowledge_shares(taken).await))
+                    reply.send(Reply::ShareAcknowledge(shard.shares.acknowledge_shares(acks).await))
                 });
             }
-            Request::ShareRelease(member, connection, of) => {
+            Request::ShareRelease(member, connection, targets) => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
-                    reply.send(Reply::ShareAcknowledge(shard.shares.release_shares(&member, connection, of).await))
+                    reply.send(Reply::ShareAcknowledge(shard.shares.release_shares(&member, connection, targets).await))
                 });
             }
-            Request::ShareForget(of) => {
-                self.shares.forget_shares(&of);
-                reply.send(Reply::ShareForget);
+            Request::ShareInvalidate(targets) => {
+                self.shares.invalidate_shares(&targets);
+                reply.send(Reply::ShareInvalidate);
             }
             Request::LogSizes => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move { reply.send(Reply::LogSizes(shard.moves.log_sizes().await)) });
             }
-            Request::MoveLogs(wanted) => {
+            Request::MoveLogs(args) => {
                 let shard = self.clone();
                 io.spawn(
                     Class::Background,
-                    async move { reply.send(Reply::MoveLogs(shard.moves.move_logs(wanted).await)) },
+                    async move { reply.send(Reply::MoveLogs(shard.moves.move_logs(args).await)) },
                 );
             }
             Request::Disk(request) => {
                 let shard = self.clone();
                 io.spawn(Class::Background, async move {
-                    reply.send(Reply::Disk(shard.disk_quota.answer_of_disk(request).await))
+                    reply.send(Reply::Disk(shard.disk_quota.handle_disk_request(request).await))
                 });
             }
             Request::Apply(image, delta) => {
-                self.applies.images.borrow_mut().push_back(((image, delta), reply));
-                self.applies.bell.ring();
+                self.apply_queue.images.borrow_mut().push_back(((image, delta), reply));
+                self.apply_queue.notify.notify();
             }
-            Request::Show(image) => {
-                assert!(image.offset <= self.context.image.borrow().offset, "a metadata image must be applied before it is published");
-                *self.shown.borrow_mut() = image;
-                reply.send(Reply::Show);
+            Request::Publish(image) => {
+                assert!(
+                    image.offset <= self.context.image.borrow().offset,
+                    "a metadata image must be applied before it is published"
+                );
+                *self.published.borrow_mut() = image;
+                reply.send(Reply::Publish);
             }
             Request::Stop => {
                 let shard = self.clone();
@@ -467,26 +469,26 @@ impl Shard {
 
     /// Spawns a task that computes a result for each of `parts`, yielding periodically, and sends all results in one
     /// reply.
-    fn answer_each<T: 'static, U: 'static>(
+    fn respond_per_part<T: 'static, U: 'static>(
         self: &Rc<Shard>,
         parts: Vec<T>,
         reply: ReplyTo,
-        answer: fn(&Shard, &T) -> U,
-        all: fn(Vec<U>) -> Reply,
+        handle_part: fn(&Shard, &T) -> U,
+        to_reply: fn(Vec<U>) -> Reply,
     ) {
         let shard = self.clone();
         self.context.io.spawn(Class::Foreground, async move {
-            let answers = Pace::new(&shard.context.io).map(&parts, |part| answer(&shard, part)).await;
-            reply.send(all(answers));
+            let responses = YieldBudget::new(&shard.context.io).map(&parts, |part| handle_part(&shard, part)).await;
+            reply.send(to_reply(responses));
         });
     }
 
     /// Cancels the wait for new records that is registered under the given key.
-    pub(super) fn cancel(&self, asker: purgatory::Asker) {
+    pub(super) fn cancel(&self, requester: purgatory::RequestKey) {
         if planted!(WaiterOutlivesFetch) {
             return;
         }
-        self.purgatory.cancel(asker);
+        self.purgatory.cancel(requester);
     }
 
     /// Returns the number of requests waiting in this shard's purgatory.
@@ -498,14 +500,14 @@ impl Shard {
     /// Returns true if the shutdown was clean.
     async fn stop(self: &Rc<Shard>) -> bool {
         self.context.stopping.set(true);
-        self.health.appends_blocked().ring();
-        self.house.wake();
-        let written = self.store.drained.until(|| self.past_journal.is_idle().then_some(()));
+        self.health.appends_blocked().notify();
+        self.housekeeper.wake();
+        let written = self.store.drained.wait_until(|| self.journal_bypass.is_idle().then_some(()));
         futures_lite::future::or(written, async { drop(self.context.failure.wait().await) }).await;
-        let is_idle = || !self.house.is_busy() && !self.moves.is_finishing();
-        self.store.drained.until(|| is_idle().then_some(())).await;
-        self.context.journal.idle_or(&self.context.failure).await;
-        let result = self.house.stop_cleanly().await;
+        let is_idle = || !self.housekeeper.is_busy() && !self.moves.is_finishing();
+        self.store.drained.wait_until(|| is_idle().then_some(())).await;
+        self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
+        let result = self.housekeeper.stop_cleanly().await;
         if let Err(error) = &result {
             tracing::warn!("clean shutdown did not complete ({error}); the next startup will replay the journal");
         }
@@ -513,35 +515,35 @@ impl Shard {
     }
 
     /// Samples the shard's current state into its gauges.
-    pub(crate) fn publish_figures(&self) {
+    pub(crate) fn publish_stats(&self) {
         let stats = self.context.io.stats();
         stats.partitions.set(self.context.partitions.borrow().len() as i64);
         stats.waiting.set(self.waiting() as i64);
         // These two classes do not reserve from the memory budget: the logs and the tail cache enforce their own
         // limits.
-        stats.accounts[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);
-        stats.accounts[Memory::Undrained as usize].set(self.store.tails.undrained_total().bytes() as i64);
+        stats.memory[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);
+        stats.memory[Memory::Undrained as usize].set(self.store.tails.undrained_total().bytes() as i64);
         stats.journal.files.set(self.context.journal.files_in_use() as i64);
-        stats
-            .is_unready
-            .set(i64::from(!self.health.takes_appends() || self.store.data_dirs.are_full() || self.is_left_behind()));
+        stats.is_unready.set(i64::from(
+            !self.health.accepts_appends() || self.store.data_dirs.are_full() || self.has_stale_metadata(),
+        ));
     }
 }
 
 impl upcalls::RequestRouter for Shard {
     fn ask(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply> {
-        Shard::ask(&self, shard, request)
+        Shard::send_request(&self, shard, request)
     }
 
     fn ask_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        Shard::ask_leader(&self, id, request)
+        Shard::send_to_leader(&self, id, request)
     }
 
     fn ask_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        Shard::ask_broker(&self, broker, id, request)
+        Shard::send_to_broker(&self, broker, id, request)
     }
 
     fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
-        Shard::place_of_leader(self, image, id)
+        Shard::leader_shard(self, image, id)
     }
 }

@@ -11,19 +11,19 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::message::{
-    EpochEnded, Guard, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, Verification,
-    VerifyTransaction,
+    EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, Verification,
+    VerificationGuard, VerifyTransaction,
 };
 use super::purgatory::{PendingAwait, PendingProduce};
 use super::replicas::{Replicated, view};
-use super::role::Leader;
-use super::storage::data_dirs::Home;
+use super::role::LeaderState;
+use super::storage::data_dirs::DirAssignment;
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
-use crate::log::partition::config::{Compaction, LogConfig, Retention};
-use crate::log::producers::state::{Incoming, SequenceCheck};
+use crate::log::partition::config::{CompactionConfig, LogConfig, Retention};
+use crate::log::producers::state::{IncomingBatch, SequenceCheck};
 use crate::log::{Log, PartitionId};
-use crate::metadata::configs::in_force::TopicConfig;
+use crate::metadata::configs::effective::TopicConfig;
 use crate::metadata::image::Topic;
 use crate::metadata::is_internal;
 use crate::protocol::ErrorCode;
@@ -40,12 +40,12 @@ pub(crate) struct Partition {
     pub name: Rc<str>,
     /// Replication state. `None` in single-node mode and during startup.
     pub(super) replicated: Option<Box<Replicated>>,
-    home: Home,
-    role: Leader,
+    data_dir: DirAssignment,
+    role: LeaderState,
     rules: TopicRules,
     relaxed: bool,
     /// True if `cleanup.policy` includes `delete`.
-    deletes: bool,
+    allows_delete: bool,
     /// True for an internal topic, in which a coordinator stores its state.
     is_internal: bool,
 }
@@ -66,7 +66,7 @@ impl BatchRules {
 
     /// Returns true if validating the batch needs neither decompression nor compression, so its cost is proportional to
     /// its wire size.
-    pub(crate) fn checks_at_once(&self, part: &ProducePart) -> bool {
+    pub(crate) fn is_cheap_to_validate(&self, part: &ProducePart) -> bool {
         let codec = BatchView::parse(&part.records).ok().and_then(|batch| batch.attributes().codec());
         let compresses = self.topic.compression.is_some_and(|(target, _)| Some(target) != codec);
         !compresses && matches!(codec, None | Some(Codec::None))
@@ -89,7 +89,7 @@ impl BatchRules {
 
 /// The log position that must be reached before a produce or marker response is sent.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Awaited {
+pub(crate) struct CommitTarget {
     /// The partition that the batch was appended to.
     pub id: PartitionId,
     /// The leader epoch of the append. In another epoch, the same offsets may hold different records.
@@ -97,15 +97,15 @@ pub(crate) struct Awaited {
     /// The end offset of the batch, exclusive.
     pub end: i64,
     /// True if the batch must be committed on all in-sync replicas; false if local durability is enough.
-    pub on_all: bool,
+    pub acks_all: bool,
 }
 
 /// The result of trying to append a batch to a partition.
-pub(crate) enum Outcome {
+pub(crate) enum AppendOutcome {
     /// The batch is in the log. Holds its end offset, and the result to send once that offset is durable or committed.
     Appended(i64, Produced),
     /// The result can be sent immediately: the batch was rejected, or duplicates a committed one.
-    Answered(Produced),
+    Completed(Produced),
 }
 
 /// Derives the batch validation rules from a topic's configs.
@@ -134,7 +134,7 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
         bytes: config.retention_bytes,
         by_record_time: config.retention_by_record_time,
     };
-    let compaction = Compaction {
+    let compaction = CompactionConfig {
         min_dirty_ratio: config.min_cleanable_dirty_ratio,
         min_lag_ms: config.min_compaction_lag_ms,
         max_lag_ms: config.max_compaction_lag_ms,
@@ -142,14 +142,14 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
     };
     // Internal topics get neither compaction nor retention: their coordinators write snapshots and delete the older
     // records themselves. A broker-wide retention limit would otherwise delete live group state.
-    let (is_compacted, deletes) = (config.compact && !is_internal, config.delete && !is_internal);
+    let (is_compacted, allows_delete) = (config.compact && !is_internal, config.delete && !is_internal);
     LogConfig {
         segment_bytes: config.segment_bytes.max(1) as u64,
         // Only sealed segments are compacted, so roll within `max.compaction.lag.ms`.
         segment_ms: if is_compacted { config.segment_ms.min(config.max_compaction_lag_ms) } else { config.segment_ms },
         segment_jitter_ms: config.segment_jitter_ms,
         segment_index_bytes: config.segment_index_bytes.max(0) as usize,
-        retention: if deletes { retention } else { Retention::ALL },
+        retention: if allows_delete { retention } else { Retention::UNLIMITED },
         compaction: is_compacted.then_some(compaction),
     }
 }
@@ -157,17 +157,17 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
 impl Partition {
     /// Creates a partition that is not yet a leader. `log` must already be attached to the shard's producer state
     /// memory.
-    pub(crate) fn new(log: Log, home: Home, topic: &Topic, config: &TopicConfig) -> Partition {
+    pub(crate) fn new(log: Log, data_dir: DirAssignment, topic: &Topic, config: &TopicConfig) -> Partition {
         let memory = log.producer_memory();
         let mut partition = Partition {
             name: format!("{}-{}", topic.name, log.id.partition).into(),
             log: Rc::new(RefCell::new(log)),
             replicated: None,
-            home,
-            role: Leader::new(memory),
+            data_dir,
+            role: LeaderState::new(memory),
             rules: TopicRules::default(),
             relaxed: false,
-            deletes: true,
+            allows_delete: true,
             is_internal: is_internal(&topic.name),
         };
         partition.apply(config);
@@ -175,13 +175,13 @@ impl Partition {
     }
 
     /// Returns the partition's data directory assignment.
-    pub(crate) fn home(&self) -> &Home {
-        &self.home
+    pub(crate) fn data_dir(&self) -> &DirAssignment {
+        &self.data_dir
     }
 
     /// Updates the data directory assignment after the log has been moved.
-    pub(crate) fn move_home(&mut self, home: Home) {
-        self.home = home;
+    pub(crate) fn set_data_dir(&mut self, data_dir: DirAssignment) {
+        self.data_dir = data_dir;
     }
 
     /// Returns the topic's `max.message.bytes`.
@@ -193,14 +193,14 @@ impl Partition {
     pub(crate) fn apply(&mut self, config: &TopicConfig) {
         self.rules = topic_rules(config);
         self.relaxed = config.durability_relaxed;
-        self.deletes = config.delete;
+        self.allows_delete = config.delete;
         self.log.borrow_mut().configure(log_config(config, self.is_internal));
     }
 
     /// Makes this replica the leader for `epoch`.
-    pub(crate) fn lead(&mut self, epoch: i32) {
+    pub(crate) fn become_leader(&mut self, epoch: i32) {
         assert!(epoch >= self.role.epoch, "{}: the leader epoch must not decrease", self.name);
-        (self.role.epoch, self.role.leads) = (epoch, true);
+        (self.role.epoch, self.role.is_leader) = (epoch, true);
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
@@ -210,30 +210,34 @@ impl Partition {
     /// because markers appended as a follower would not invalidate them.
     pub(super) fn resign(&mut self) {
         self.close(ErrorCode::NotLeaderOrFollower);
-        self.role.verifications.void_all();
-        self.role.leads = false;
+        self.role.verifications.invalidate_all();
+        self.role.is_leader = false;
     }
 
     /// Returns the leader epoch if this replica is the leader.
-    pub(crate) fn leads_in(&self) -> Option<i32> {
-        self.role.leads.then_some(self.role.epoch)
+    pub(crate) fn epoch_if_leader(&self) -> Option<i32> {
+        self.role.is_leader.then_some(self.role.epoch)
     }
 
     /// Returns true if this replica is the leader and cannot have been replaced without knowing it.
-    pub(crate) fn serves(&self) -> bool {
-        self.role.leads && self.replicated.as_ref().is_none_or(|it| it.serves())
+    pub(crate) fn is_active_leader(&self) -> bool {
+        self.role.is_leader && self.replicated.as_ref().is_none_or(|it| it.is_active_leader())
     }
 
     /// Returns the current leader epoch if this replica may serve reads, as leader or follower.
-    pub(super) fn shows_in(&self) -> Option<i32> {
-        let follower = || self.replicated.as_ref().filter(|it| it.shows_as_follower(&self.log.borrow()));
-        self.leads_in().or_else(|| follower().map(|it| it.replica().epoch()))
+    pub(super) fn epoch_if_readable(&self) -> Option<i32> {
+        let follower = || self.replicated.as_ref().filter(|it| it.serves_follower_reads(&self.log.borrow()));
+        self.epoch_if_leader().or_else(|| follower().map(|it| it.replica().epoch()))
     }
 
     /// Returns true if this replica may tell a consumer that it has reached the end of the log. An isolated replica
     /// must not, or the consumer would wait on it forever.
-    pub(super) fn knows_end(&self) -> bool {
-        if self.role.leads { self.serves() } else { self.replicated.as_ref().is_some_and(|it| it.has_controller()) }
+    pub(super) fn can_report_end(&self) -> bool {
+        if self.role.is_leader {
+            self.is_active_leader()
+        } else {
+            self.replicated.as_ref().is_some_and(|it| it.has_controller())
+        }
     }
 
     /// Returns true if the ISR satisfies `min.insync.replicas`, so that records can be committed.
@@ -242,19 +246,19 @@ impl Partition {
     }
 
     /// Returns true if this broker is an assigned replica; false if the partition was reassigned away.
-    pub(crate) fn is_held(&self) -> bool {
-        self.replicated.as_ref().is_none_or(|it| it.is_held())
+    pub(crate) fn is_assigned(&self) -> bool {
+        self.replicated.as_ref().is_none_or(|it| it.is_assigned())
     }
 
     /// Returns the lowest durable log start offset among the in-sync replicas.
-    pub(crate) fn start_on_all(&self) -> i64 {
+    pub(crate) fn low_watermark(&self) -> i64 {
         let log = self.log.borrow();
-        self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().start_on_all(view(&log)))
+        self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().low_watermark(view(&log)))
     }
 
     /// Returns `OFFSET_NOT_AVAILABLE` while a new leader's high watermark may be lower than one that its predecessor
     /// exposed, else `NONE` (replication R17: clients never see the high watermark move back).
-    pub(crate) fn check_shown(&self) -> ErrorCode {
+    pub(crate) fn check_offsets_available(&self) -> ErrorCode {
         let is_behind = |it: &Replicated| it.replica().visible_end(view(&self.log.borrow())).is_none();
         if self.replicated.as_deref().is_some_and(is_behind) { ErrorCode::OffsetNotAvailable } else { ErrorCode::None }
     }
@@ -293,8 +297,8 @@ impl Partition {
 
     /// Returns true if `--max-disk` may delete this partition's oldest records. Internal and compact-only topics are
     /// exempt.
-    pub(crate) fn may_give_up(&self) -> bool {
-        self.deletes && !self.is_internal
+    pub(crate) fn allows_disk_limit_deletion(&self) -> bool {
+        self.allows_delete && !self.is_internal
     }
 
     /// Validates a DeleteRecords `offset` (−1 means the high watermark) and returns the new log start offset.
@@ -302,12 +306,12 @@ impl Partition {
     /// # Errors
     /// `POLICY_VIOLATION` if the cleanup policy does not include `delete`; `OFFSET_OUT_OF_RANGE` if the offset is
     /// beyond the high watermark; `NOT_LEADER_OR_FOLLOWER`.
-    pub(crate) fn start_to_be(&self, offset: i64) -> Result<i64, ErrorCode> {
-        if !self.deletes {
+    pub(crate) fn check_delete_offset(&self, offset: i64) -> Result<i64, ErrorCode> {
+        if !self.allows_delete {
             return Err(ErrorCode::PolicyViolation);
         }
-        let is_all = offset == -1 && self.check_shown() == ErrorCode::None;
-        self.own_start_to_be(if is_all { self.high_watermark() } else { offset })
+        let is_all = offset == -1 && self.check_offsets_available() == ErrorCode::None;
+        self.check_new_start(if is_all { self.high_watermark() } else { offset })
     }
 
     /// Validates `offset` as a new log start offset, ignoring the cleanup policy, and returns it.
@@ -315,11 +319,11 @@ impl Partition {
     /// # Errors
     /// `OFFSET_OUT_OF_RANGE` if it is negative or beyond the high watermark. `NOT_LEADER_OR_FOLLOWER` if this is not
     /// the leader, or is a new leader that cannot tell yet whether the offset is committed.
-    pub(crate) fn own_start_to_be(&self, offset: i64) -> Result<i64, ErrorCode> {
+    pub(crate) fn check_new_start(&self, offset: i64) -> Result<i64, ErrorCode> {
         let is_committed = (0..=self.high_watermark()).contains(&offset);
         // A new leader accepts offsets already known to be committed. If full disks block its followers, its high
         // watermark may not advance until something is deleted.
-        if !self.serves() || !is_committed && self.check_shown() != ErrorCode::None {
+        if !self.is_active_leader() || !is_committed && self.check_offsets_available() != ErrorCode::None {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         is_committed.then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
@@ -327,14 +331,14 @@ impl Partition {
 
     /// Checks a reader's leader `epoch` (KIP-320) and whether this replica may serve it. Returns `NONE` if so. A
     /// follower also reports stale and unknown epochs.
-    pub(super) fn check_reader(&self, epoch: i32, of_any_replica: bool) -> ErrorCode {
+    pub(super) fn check_reader(&self, epoch: i32, allow_follower: bool) -> ErrorCode {
         let own = self.replicated.as_ref().map_or(self.role.epoch, |it| it.replica().epoch());
-        let shows = if of_any_replica { self.shows_in() } else { self.leads_in() };
+        let readable_epoch = if allow_follower { self.epoch_if_readable() } else { self.epoch_if_leader() };
         match epoch {
-            _ if !self.is_held() => ErrorCode::NotLeaderOrFollower,
+            _ if !self.is_assigned() => ErrorCode::NotLeaderOrFollower,
             epoch if epoch != -1 && epoch < own => ErrorCode::FencedLeaderEpoch,
             epoch if epoch > own => ErrorCode::UnknownLeaderEpoch,
-            _ if shows.is_none() => ErrorCode::NotLeaderOrFollower,
+            _ if readable_epoch.is_none() => ErrorCode::NotLeaderOrFollower,
             _ => ErrorCode::None,
         }
     }
@@ -345,13 +349,13 @@ impl Partition {
     /// `KAFKA_STORAGE_ERROR` if the log is suspended, unwritable or on a full disk. `NOT_LEADER_OR_FOLLOWER` if this is
     /// not the active leader or the log is being truncated.
     pub(crate) fn batch_rules(&self) -> Result<BatchRules, ErrorCode> {
-        if !self.serves() {
+        if !self.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        if self.log.borrow().is_suspended() || self.log.borrow().is_broken() || self.home.is_full() {
+        if self.log.borrow().is_suspended() || self.log.borrow().is_broken() || self.data_dir.is_full() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if self.log.borrow().is_being_cut() {
+        if self.log.borrow().is_truncating() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         Ok(BatchRules { topic: self.rules.clone(), name: self.name.clone() })
@@ -359,46 +363,52 @@ impl Partition {
 
     /// Records that a batch was rejected with a retriable error, so that the producer's later batches cannot overtake
     /// its retry.
-    pub(crate) fn note_refused(&mut self, part: &ProducePart) {
+    pub(crate) fn record_rejection(&mut self, part: &ProducePart) {
         if let Ok(batch) = BatchView::parse(&part.records) {
-            self.role.refusals.note(batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
+            self.role.rejections.record(batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
         }
     }
 
     /// Converts a validation failure into a produce result.
-    pub(crate) fn refused(&self, refusal: Rejected) -> Produced {
-        tracing::debug!(partition = &*self.name, "rejected invalid batch: {}", refusal.detail);
+    pub(crate) fn rejected(&self, rejection: Rejected) -> Produced {
+        tracing::debug!(partition = &*self.name, "rejected invalid batch: {}", rejection.detail);
         Produced {
-            error: ErrorCode::from_code(refusal.reason.code()).expect("a validation failure must map to a Kafka error code"),
+            error: ErrorCode::from_code(rejection.reason.code())
+                .expect("a validation failure must map to a Kafka error code"),
             base_offset: -1,
             log_append_time_ms: -1,
-            log_start_offset: if refusal.tells_log_start { self.log.borrow().log_start_offset() } else { -1 },
-            record_errors: refusal
+            log_start_offset: if rejection.includes_log_start { self.log.borrow().log_start_offset() } else { -1 },
+            record_errors: rejection
                 .record_errors
                 .into_iter()
                 .map(|error| (error.batch_index, Some(error.message)))
                 .collect(),
-            error_message: refusal.message,
+            error_message: rejection.message,
         }
     }
 
     /// Reports that the producer's transaction is open in this partition, or else issues the guard that its first batch
     /// must carry.
-    pub(crate) fn verify_transaction(&mut self, wanted: &VerifyTransaction) -> Verification {
-        match self.log.borrow_mut().producers().has_open_transaction(wanted.producer_id, wanted.epoch) {
+    pub(crate) fn verify_transaction(&mut self, request: &VerifyTransaction) -> Verification {
+        match self.log.borrow_mut().producers().has_open_transaction(request.producer_id, request.epoch) {
             true => Verification::Open,
-            false => Verification::Ask(self.role.verifications.begin(wanted)),
+            false => Verification::NeedsCoordinator(self.role.verifications.begin(request)),
         }
     }
 
     /// Checks that a transactional batch continues an open transaction or is allowed to open one.
-    fn check_transaction(&self, log: &mut Log, batch: &Incoming, guard: Option<Guard>) -> Result<(), ErrorCode> {
+    fn check_transaction(
+        &self,
+        log: &mut Log,
+        batch: &IncomingBatch,
+        guard: Option<VerificationGuard>,
+    ) -> Result<(), ErrorCode> {
         let producers = log.producers();
         if !batch.transactional || producers.has_open_transaction(batch.producer_id, batch.epoch) {
             return Ok(());
         }
-        let known = producers.knows(batch.producer_id);
-        if producers.is_full_of_transactions() {
+        let known = producers.contains(batch.producer_id);
+        if producers.is_transaction_limit_reached() {
             // Kafka returns this retriable error while it cannot yet verify a transaction.
             return Err(ErrorCode::NotEnoughReplicas);
         }
@@ -410,9 +420,14 @@ impl Partition {
     /// # Errors
     /// `INVALID_PRODUCER_EPOCH`; `INVALID_TXN_STATE` if the transaction is not open here and the guard is invalid;
     /// `COORDINATOR_NOT_AVAILABLE` if there is no memory for another open transaction.
-    pub(crate) fn check_own(&mut self, producer_id: i64, epoch: i16, guard: Option<Guard>) -> Result<(), ErrorCode> {
+    pub(crate) fn check_coordinator_append(
+        &mut self,
+        producer_id: i64,
+        epoch: i16,
+        guard: Option<VerificationGuard>,
+    ) -> Result<(), ErrorCode> {
         let (first_sequence, last_sequence) = (NO_SEQUENCE, NO_SEQUENCE);
-        let incoming = Incoming { producer_id, epoch, first_sequence, last_sequence, transactional: true };
+        let incoming = IncomingBatch { producer_id, epoch, first_sequence, last_sequence, transactional: true };
         let mut log = self.log.borrow_mut();
         match log.producers().check(&incoming) {
             SequenceCheck::Reject(error) => Err(error),
@@ -442,8 +457,8 @@ impl Partition {
         journal: &Journal,
         part: &MarkerPart,
         now_ms: i64,
-    ) -> Result<Awaited, ErrorCode> {
-        if !self.serves() {
+    ) -> Result<CommitTarget, ErrorCode> {
+        if !self.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         if !self.has_enough_replicas() {
@@ -453,21 +468,26 @@ impl Partition {
         if log.is_suspended() || log.is_broken() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if log.is_being_cut() {
+        if log.is_truncating() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         log.producers().check_marker(&part.marker, part.bumped)?;
-        self.role.verifications.ended(part.marker.producer_id, part.marker.producer_epoch, part.bumped);
+        self.role.verifications.on_transaction_ended(part.marker.producer_id, part.marker.producer_epoch, part.bumped);
         let bytes = end_transaction_marker(&part.marker, now_ms);
         let view = BatchView::parse(&bytes).expect("a freshly encoded marker must parse");
         let end = log.append(journal, &view, self.role.epoch).end_offset;
-        Ok(Awaited { id: log.id, epoch: self.role.epoch, end, on_all: true })
+        Ok(CommitTarget { id: log.id, epoch: self.role.epoch, end, acks_all: true })
     }
 
     /// Checks the producer's sequence number and transaction state, then appends the batch. The caller must have
     /// ensured journal space.
-    pub(crate) fn append(&mut self, journal: &Journal, batch: &Validated<'_>, guard: Option<Guard>) -> Outcome {
-        assert!(self.role.leads, "{}: only the leader may assign offsets", self.name);
+    pub(crate) fn append(
+        &mut self,
+        journal: &Journal,
+        batch: &Validated<'_>,
+        guard: Option<VerificationGuard>,
+    ) -> AppendOutcome {
+        assert!(self.role.is_leader, "{}: only the leader may assign offsets", self.name);
         let committed_end = self.committed_end();
         let mut log = self.log.borrow_mut();
         let log_start_offset = log.log_start_offset();
@@ -480,41 +500,41 @@ impl Partition {
             error_message: None,
         };
         if let Some(producer) = &batch.producer {
-            let incoming = Incoming {
+            let incoming = IncomingBatch {
                 producer_id: producer.id,
                 epoch: producer.epoch,
                 first_sequence: producer.base_sequence,
                 last_sequence: producer.last_sequence,
                 transactional: batch.is_transactional,
             };
-            let refused = |error| Outcome::Answered(Produced { log_start_offset, ..Produced::refused(error) });
+            let rejected = |error| AppendOutcome::Completed(Produced { log_start_offset, ..Produced::rejected(error) });
             match log.producers().check(&incoming) {
                 SequenceCheck::Append => {
-                    if !log.producers().knows(producer.id)
-                        && let Some(error) = self.role.refusals.hold_back(&incoming)
+                    if !log.producers().contains(producer.id)
+                        && let Some(error) = self.role.rejections.hold_back(&incoming)
                     {
-                        return refused(error);
+                        return rejected(error);
                     }
                     if let Err(error) = self.check_transaction(&mut log, &incoming, guard) {
-                        return refused(error);
+                        return rejected(error);
                     }
-                    self.role.refusals.settled(producer.id);
+                    self.role.rejections.clear(producer.id);
                 }
                 SequenceCheck::Reject(gap @ ErrorCode::OutOfOrderSequenceNumber) => {
-                    return refused(self.role.refusals.hold_back(&incoming).unwrap_or(gap));
+                    return rejected(self.role.rejections.hold_back(&incoming).unwrap_or(gap));
                 }
-                SequenceCheck::Reject(error) => return refused(error),
+                SequenceCheck::Reject(error) => return rejected(error),
                 SequenceCheck::Duplicate(original) => {
                     // Kafka returns the original's timestamp for a duplicate, even with `CreateTime`.
-                    let answer = done(original.base_offset, original.timestamp);
-                    if planted!(DuplicateAnsweredEarly) {
-                        return Outcome::Answered(answer);
+                    let response = done(original.base_offset, original.timestamp);
+                    if planted!(DuplicateAcknowledgedEarly) {
+                        return AppendOutcome::Completed(response);
                     }
-                    let settled = original.last_offset < committed_end;
-                    return if settled {
-                        Outcome::Answered(answer)
+                    let is_committed = original.last_offset < committed_end;
+                    return if is_committed {
+                        AppendOutcome::Completed(response)
                     } else {
-                        Outcome::Appended(original.last_offset + 1, answer)
+                        AppendOutcome::Appended(original.last_offset + 1, response)
                     };
                 }
             }
@@ -522,33 +542,34 @@ impl Partition {
         let view = BatchView::parse(&batch.batch).expect("a validated batch must parse");
         let appended = log.append(journal, &view, self.role.epoch);
         if batch.is_transactional {
-            self.role.verifications.opened(view.producer_id());
+            self.role.verifications.on_transaction_opened(view.producer_id());
         }
-        Outcome::Appended(appended.end_offset, done(appended.base_offset, batch.log_append_time_ms.unwrap_or(-1)))
+        AppendOutcome::Appended(appended.end_offset, done(appended.base_offset, batch.log_append_time_ms.unwrap_or(-1)))
     }
 
     /// Appends a batch created by this broker. The caller must have ensured journal space.
-    pub(crate) fn append_own(&mut self, journal: &Journal, batch: &[u8]) {
-        assert!(self.role.leads, "{}: only the leader may assign offsets", self.name);
+    pub(crate) fn append_internal(&mut self, journal: &Journal, batch: &[u8]) {
+        assert!(self.role.is_leader, "{}: only the leader may assign offsets", self.name);
         let view = BatchView::parse(batch).expect("a batch encoded by the broker must parse");
         if view.attributes().is_transactional() {
-            self.role.verifications.opened(view.producer_id());
+            self.role.verifications.on_transaction_opened(view.producer_id());
         }
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
     /// Completes entry `part` of `pending` when the `awaited` position is reached, or fails it when that becomes
     /// impossible.
-    pub(crate) fn wait_committed(&mut self, awaited: Awaited, pending: &Rc<PendingProduce>, part: usize) {
-        let (Awaited { epoch, end, on_all, .. }, durable_end) = (awaited, self.log.borrow().durable_end_offset());
+    pub(crate) fn wait_committed(&mut self, awaited: CommitTarget, pending: &Rc<PendingProduce>, part: usize) {
+        let (CommitTarget { epoch, end, acks_all, .. }, durable_end) =
+            (awaited, self.log.borrow().durable_end_offset());
         match () {
-            () if self.leads_in() != Some(epoch) => pending.settle(part, Some(ErrorCode::NotLeaderOrFollower)),
-            () if end <= if on_all { self.committed_end() } else { durable_end } => pending.settle(part, None),
-            () if on_all && !self.has_enough_replicas() => {
-                pending.settle(part, Some(ErrorCode::NotEnoughReplicasAfterAppend))
+            () if self.epoch_if_leader() != Some(epoch) => pending.complete(part, Some(ErrorCode::NotLeaderOrFollower)),
+            () if end <= if acks_all { self.committed_end() } else { durable_end } => pending.complete(part, None),
+            () if acks_all && !self.has_enough_replicas() => {
+                pending.complete(part, Some(ErrorCode::NotEnoughReplicasAfterAppend))
             }
             () => {
-                let waiting = if on_all { &mut self.role.produces } else { &mut self.role.flushes };
+                let waiting = if acks_all { &mut self.role.produces } else { &mut self.role.flushes };
                 let at = waiting.iter().rposition(|other| other.0 <= end).map_or(0, |before| before + 1);
                 waiting.insert(at, (end, pending.clone(), part));
             }
@@ -556,14 +577,14 @@ impl Partition {
     }
 
     /// Fails with `error` all requests that are waiting for the in-sync replicas.
-    pub(super) fn refuse_uncommitted(&mut self, error: ErrorCode) {
-        self.role.produces.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
+    pub(super) fn reject_uncommitted(&mut self, error: ErrorCode) {
+        self.role.produces.drain(..).for_each(|(_, pending, part)| pending.complete(part, Some(error)));
     }
 
     /// Registers a reader to be woken by records at or above `seen_end`. Returns false, without registering, if such
     /// records are already visible or this replica cannot serve reads.
-    pub(crate) fn wait_news(&mut self, seen_end: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
-        if self.shows_in().is_none() || self.visible_end(read_committed) > seen_end {
+    pub(crate) fn register_reader(&mut self, seen_end: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
+        if self.epoch_if_readable().is_none() || self.visible_end(read_committed) > seen_end {
             return false;
         }
         let received = self.log.borrow().received_before(self.visible_end(read_committed));
@@ -577,11 +598,11 @@ impl Partition {
         for (waiting, reached) in [&mut self.role.produces, &mut self.role.flushes].into_iter().zip(ends) {
             while waiting.front().is_some_and(|(end, _, _)| *end <= reached) {
                 let (_, pending, part) = waiting.pop_front().expect("the queue was just checked to be non-empty");
-                pending.settle(part, None);
+                pending.complete(part, None);
             }
         }
         if !self.role.readers.is_empty() {
-            self.role.readers.show(|read_committed| {
+            self.role.readers.on_advance(|read_committed| {
                 let end = self.visible_end(read_committed);
                 (end, self.log.borrow().received_before(end))
             });
@@ -590,33 +611,34 @@ impl Partition {
 
     /// Fails all waiting producers with `error` and wakes all waiting readers.
     pub(crate) fn close(&mut self, error: ErrorCode) {
-        self.refuse_uncommitted(error);
-        self.role.flushes.drain(..).for_each(|(_, pending, part)| pending.settle(part, Some(error)));
-        self.role.readers.answer_all();
+        self.reject_uncommitted(error);
+        self.role.flushes.drain(..).for_each(|(_, pending, part)| pending.complete(part, Some(error)));
+        self.role.readers.complete_all();
     }
 
     /// Validates a read with Kafka's checks, in Kafka's order. Returns a result that has the partition's offsets or an
     /// error, but no records yet.
-    pub(crate) fn read_frame(&self, from: &ReadFrom) -> ReadPart {
-        let ReadFrom { current_leader_epoch, last_fetched_epoch, offset, of_any_replica, .. } = *from;
+    pub(crate) fn prepare_read(&self, from: &ReadFrom) -> ReadPart {
+        let ReadFrom { current_leader_epoch, last_fetched_epoch, offset, allow_follower, .. } = *from;
         let high_watermark = self.high_watermark();
         // A leader that may have been replaced can still serve committed records, but must not claim that there are no
         // more.
-        let cut_off = if offset >= high_watermark && !self.knows_end() {
+        let isolation_error = if offset >= high_watermark && !self.can_report_end() {
             ErrorCode::NotLeaderOrFollower
         } else {
             ErrorCode::None
         };
-        let errors = [self.check_reader(current_leader_epoch, of_any_replica), self.check_shown(), cut_off];
+        let errors =
+            [self.check_reader(current_leader_epoch, allow_follower), self.check_offsets_available(), isolation_error];
         if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
-            return ReadPart::refused(error);
+            return ReadPart::rejected(error);
         }
         let mut log = self.log.borrow_mut();
         let frame = ReadPart {
             high_watermark,
             last_stable_offset: log.last_stable_offset().min(high_watermark),
             log_start_offset: log.log_start_offset(),
-            ..ReadPart::refused(ErrorCode::None)
+            ..ReadPart::rejected(ErrorCode::None)
         };
         let (start, stable) = (frame.log_start_offset, frame.last_stable_offset);
         assert!(start <= stable && stable <= high_watermark, "{}: {start}, {stable}, {high_watermark}", self.name);
@@ -624,34 +646,34 @@ impl Partition {
             let end = log.log_end_offset();
             let (epoch, epoch_end) = log.epochs().end_of(last_fetched_epoch, end);
             if epoch < 0 {
-                return ReadPart::refused(ErrorCode::OffsetOutOfRange);
+                return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
             }
             if epoch < last_fetched_epoch || epoch_end < offset {
                 return ReadPart { diverging_epoch: Some((epoch, epoch_end)), ..frame };
             }
         }
         if offset > log.log_end_offset() || offset < log.log_start_offset() {
-            return ReadPart::refused(ErrorCode::OffsetOutOfRange);
+            return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
         }
         frame
     }
 
     /// Returns the largest leader epoch not above `leader_epoch`, and its end offset.
-    pub(crate) fn epoch_end(&self, current_leader_epoch: i32, leader_epoch: i32) -> EpochEnded {
+    pub(crate) fn epoch_end(&self, current_leader_epoch: i32, leader_epoch: i32) -> EpochEndResult {
         let error = self.check_reader(current_leader_epoch, false);
         if error != ErrorCode::None {
-            return EpochEnded { error, leader_epoch: -1, end_offset: -1 };
+            return EpochEndResult { error, leader_epoch: -1, end_offset: -1 };
         }
         // Use the durable end: a new leader's committed end may be below offsets that the reader has already consumed.
         let mut log = self.log.borrow_mut();
         let end = log.durable_end_offset();
         let (leader_epoch, end_offset) = log.epochs().end_of(leader_epoch, end);
-        EpochEnded { error, leader_epoch, end_offset }
+        EpochEndResult { error, leader_epoch, end_offset }
     }
 
     /// Resolves a special ListOffsets timestamp: −1 latest visible, −2 earliest, −4 earliest local, −5 latest tiered.
     /// Returns `None` for any value that needs a search of the log.
-    pub(crate) fn named_offset(&self, timestamp: i64, read_committed: bool) -> Option<ListedOffset> {
+    pub(crate) fn special_offset(&self, timestamp: i64, read_committed: bool) -> Option<ListedOffset> {
         let offset = match timestamp {
             -1 => self.visible_end(read_committed),
             -2 | -4 => self.log.borrow().log_start_offset(),
@@ -660,7 +682,7 @@ impl Partition {
         };
         let leader_epoch = match timestamp {
             -5 => -1,
-            -1 => self.shows_in().unwrap_or(-1),
+            -1 => self.epoch_if_readable().unwrap_or(-1),
             _ => self.log.borrow_mut().epochs().epoch_of(offset).unwrap_or(-1),
         };
         Some(ListedOffset { error: ErrorCode::None, timestamp: -1, offset, leader_epoch })
@@ -672,10 +694,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_for_all_topics_is_none_for_the_state_of_groups() {
+    fn retention_does_not_apply_to_internal_topics() {
         let config = TopicConfig { retention_bytes: 1_000, retention_ms: 1_000, ..TopicConfig::default() };
         assert!(config.delete, "the test needs cleanup.policy=delete, as on __share_group_state");
         assert_eq!(log_config(&config, false).retention.bytes, 1_000);
-        assert_eq!(log_config(&config, true).retention, Retention::ALL);
+        assert_eq!(log_config(&config, true).retention, Retention::UNLIMITED);
     }
 }

@@ -11,7 +11,7 @@ mod transactions;
 pub(super) mod verification;
 
 use super::message::Produced;
-use super::partition::Awaited;
+use super::partition::CommitTarget;
 
 /// The produce result for one partition, and the offset (if any) that must be committed before it is sent.
-type Appended = (Produced, Option<Awaited>);
+type Appended = (Produced, Option<CommitTarget>);

@@ -12,7 +12,7 @@ use std::rc::Rc;
 
 use super::message::{Produced, Reply};
 use super::reply::ReplyTo;
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::io::{Instant, Io};
 use crate::protocol::ErrorCode;
 
@@ -23,7 +23,7 @@ pub(crate) struct PendingProduce {
     waiting: RefCell<Vec<bool>>,
     remaining: Cell<usize>,
     /// Converts the results into the reply.
-    answer: fn(Vec<Produced>) -> Reply,
+    to_reply: fn(Vec<Produced>) -> Reply,
     waiter: Waiter,
 }
 
@@ -59,7 +59,7 @@ impl PendingProduce {
         waiting: Vec<bool>,
         reply: ReplyTo,
         purgatory: &Rc<Purgatory>,
-        answer: fn(Vec<Produced>) -> Reply,
+        to_reply: fn(Vec<Produced>) -> Reply,
     ) -> Rc<PendingProduce> {
         assert_eq!(results.len(), waiting.len(), "results and waiting flags must have the same length");
         let remaining = waiting.iter().filter(|waits| **waits).count();
@@ -68,10 +68,10 @@ impl PendingProduce {
             results,
             waiting,
             remaining: Cell::new(remaining),
-            answer,
+            to_reply,
             waiter: Waiter::new(reply, purgatory),
         });
-        pending.answer_if_settled();
+        pending.respond_if_complete();
         pending
     }
 
@@ -85,28 +85,28 @@ impl PendingProduce {
 
     /// Completes entry `part` with its prepared result, or with `error` if given. Completing the last entry sends the
     /// reply.
-    pub(crate) fn settle(&self, part: usize, error: Option<ErrorCode>) {
+    pub(crate) fn complete(&self, part: usize, error: Option<ErrorCode>) {
         if !std::mem::replace(&mut self.waiting.borrow_mut()[part], false) {
             return;
         }
         if let Some(error) = error {
-            self.results.borrow_mut()[part] = Produced::refused(error);
+            self.results.borrow_mut()[part] = Produced::rejected(error);
         }
         self.remaining.set(self.remaining.get() - 1);
-        self.answer_if_settled();
+        self.respond_if_complete();
     }
 
-    fn answer_if_settled(&self) {
+    fn respond_if_complete(&self) {
         if self.remaining.get() == 0
             && let Some(reply) = self.waiter.take()
         {
-            reply.send((self.answer)(self.results.take()));
+            reply.send((self.to_reply)(self.results.take()));
         }
     }
 
     fn time_out(&self) {
         let parts = self.waiting.borrow().len();
-        (0..parts).for_each(|part| self.settle(part, Some(ErrorCode::RequestTimedOut)));
+        (0..parts).for_each(|part| self.complete(part, Some(ErrorCode::RequestTimedOut)));
     }
 }
 
@@ -118,13 +118,13 @@ pub(crate) struct PendingAwait {
     /// Id of this wait, unique within the core.
     number: u64,
     /// The key under which the wait can be cancelled, if any.
-    asker: Option<Asker>,
+    request_key: Option<RequestKey>,
     /// The wait lists in which this reader is registered.
-    noted: RefCell<Vec<Rc<Readers>>>,
+    wait_lists: RefCell<Vec<Rc<Readers>>>,
 }
 
 /// Identifies a request by the index of the sending core and that core's request token.
-pub(crate) type Asker = (usize, u64);
+pub(crate) type RequestKey = (usize, u64);
 
 impl PendingAwait {
     /// Creates a wait that completes when `min_bytes` have arrived, or at `deadline`.
@@ -134,40 +134,40 @@ impl PendingAwait {
         deadline: Instant,
         purgatory: &Rc<Purgatory>,
     ) -> Rc<PendingAwait> {
-        let asker = reply.asker();
+        let request_key = reply.request_key();
         let number = purgatory.added.get();
         let waiter = Waiter::new(reply, purgatory);
         let missing = Cell::new(min_bytes);
-        let pending = Rc::new(PendingAwait { waiter, missing, number, asker, noted: RefCell::default() });
+        let pending = Rc::new(PendingAwait { waiter, missing, number, request_key, wait_lists: RefCell::default() });
         pending.waiter.deadline.set(Some(purgatory.add(deadline, Expiring::Await(pending.clone()))));
-        if let Some(asker) = asker {
-            purgatory.awaits.borrow_mut().insert(asker, pending.clone());
+        if let Some(request_key) = request_key {
+            purgatory.awaits.borrow_mut().insert(request_key, pending.clone());
         }
         pending
     }
 
     /// Returns true if the reply has been sent.
-    pub(crate) fn is_answered(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         let reply = self.waiter.reply.take();
-        let is_answered = reply.is_none();
+        let is_complete = reply.is_none();
         self.waiter.reply.set(reply);
-        is_answered
+        is_complete
     }
 
     /// Counts `bytes` of new records. Returns true once the requested minimum is reached.
-    fn has_enough_with(&self, bytes: u64) -> bool {
+    fn add_bytes(&self, bytes: u64) -> bool {
         self.missing.set(self.missing.get().saturating_sub(bytes));
         self.missing.get() == 0
     }
 
     /// Sends the reply and removes the reader from all wait lists. Does nothing if already completed.
-    pub(crate) fn answer(&self) {
+    pub(crate) fn complete(&self) {
         let Some(reply) = self.waiter.take() else { return };
-        for readers in self.noted.take() {
+        for readers in self.wait_lists.take() {
             readers.0.borrow_mut().remove(&self.number);
         }
-        if let Some(asker) = self.asker {
-            self.waiter.purgatory.awaits.borrow_mut().remove(&asker);
+        if let Some(request_key) = self.request_key {
+            self.waiter.purgatory.awaits.borrow_mut().remove(&request_key);
         }
         reply.send(Reply::Await);
     }
@@ -196,13 +196,13 @@ impl Readers {
         received: Option<u64>,
         pending: &Rc<PendingAwait>,
     ) {
-        if pending.is_answered() {
+        if pending.is_complete() {
             return;
         }
         let mut readers = self.0.borrow_mut();
         let reader = Reader { seen_end, read_committed, received, pending: pending.clone() };
         match readers.insert(pending.number, reader) {
-            None => pending.noted.borrow_mut().push(self.clone()),
+            None => pending.wait_lists.borrow_mut().push(self.clone()),
             // The request lists this partition twice, so use the lower offset.
             Some(before) => {
                 let reader = readers.get_mut(&pending.number).expect("the reader was just inserted");
@@ -214,9 +214,9 @@ impl Readers {
     /// Counts newly visible bytes for each reader and completes those that have reached their minimum.
     /// `end(read_committed)` returns the visible end offset for that isolation level and the cumulative byte count at
     /// that offset.
-    pub(crate) fn show(&self, end: impl Fn(bool) -> (i64, Option<u64>)) {
+    pub(crate) fn on_advance(&self, end: impl Fn(bool) -> (i64, Option<u64>)) {
         let ends = [OnceCell::new(), OnceCell::new()];
-        let is_answered = |reader: &mut Reader| {
+        let is_complete = |reader: &mut Reader| {
             let ends = &ends[usize::from(reader.read_committed)];
             let (visible, received) = *ends.get_or_init(|| end(reader.read_committed));
             if visible <= reader.seen_end {
@@ -225,19 +225,19 @@ impl Readers {
             reader.seen_end = visible;
             let before = std::mem::replace(&mut reader.received, received);
             let more = received.zip(before).map_or(u64::MAX, |(received, before)| received.saturating_sub(before));
-            reader.pending.has_enough_with(more)
+            reader.pending.add_bytes(more)
         };
         let mut readers = self.0.borrow_mut();
-        let told = readers.values_mut().filter_map(|reader| is_answered(reader).then(|| reader.pending.clone()));
-        let told: Vec<_> = told.collect();
+        let ready = readers.values_mut().filter_map(|reader| is_complete(reader).then(|| reader.pending.clone()));
+        let ready: Vec<_> = ready.collect();
         drop(readers);
-        told.iter().for_each(|pending| pending.answer());
+        ready.iter().for_each(|pending| pending.complete());
     }
 
     /// Completes the waits of all registered readers.
-    pub(crate) fn answer_all(&self) {
+    pub(crate) fn complete_all(&self) {
         let all: Vec<_> = self.0.borrow().values().map(|reader| reader.pending.clone()).collect();
-        all.iter().for_each(|pending| pending.answer());
+        all.iter().for_each(|pending| pending.complete());
     }
 
     /// Returns true if no reader is waiting.
@@ -256,9 +256,9 @@ enum Expiring {
 pub(crate) struct Purgatory {
     deadlines: RefCell<BTreeMap<Key, Expiring>>,
     /// The waiting readers that can be cancelled, by request key.
-    awaits: RefCell<BTreeMap<Asker, Rc<PendingAwait>>>,
+    awaits: RefCell<BTreeMap<RequestKey, Rc<PendingAwait>>>,
     added: Cell<u64>,
-    bell: Bell,
+    notify: Notify,
 }
 
 impl Purgatory {
@@ -270,16 +270,16 @@ impl Purgatory {
         deadlines.insert(key, waiter);
         drop(deadlines);
         if earliest {
-            self.bell.ring();
+            self.notify.notify();
         }
         key
     }
 
     /// Ends a reader's wait early because its reply is no longer needed. Does nothing if it has already completed.
-    pub(crate) fn cancel(&self, asker: Asker) {
-        let pending = self.awaits.borrow().get(&asker).cloned();
+    pub(crate) fn cancel(&self, request_key: RequestKey) {
+        let pending = self.awaits.borrow().get(&request_key).cloned();
         if let Some(pending) = pending {
-            pending.answer();
+            pending.complete();
         }
     }
 
@@ -291,11 +291,11 @@ impl Purgatory {
     /// Task that completes delayed requests at their deadlines. Never returns.
     pub(crate) async fn run(&self, io: &Io) {
         loop {
-            let rings = self.bell.rings();
+            let seen = self.notify.generation();
             let next = self.deadlines.borrow().first_key_value().map(|(key, _)| key.0);
             match next {
-                Some(next) => futures_lite::future::or(io.sleep_until(next), self.bell.rung_since(rings)).await,
-                None => self.bell.rung_since(rings).await,
+                Some(next) => futures_lite::future::or(io.sleep_until(next), self.notify.notified_since(seen)).await,
+                None => self.notify.notified_since(seen).await,
             }
             self.expire(io.now());
         }
@@ -310,7 +310,7 @@ impl Purgatory {
             match overdue {
                 None => return,
                 Some(Expiring::Produce(pending)) => pending.time_out(),
-                Some(Expiring::Await(pending)) => pending.answer(),
+                Some(Expiring::Await(pending)) => pending.complete(),
             }
         }
     }
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_is_noted_once_and_nowhere_when_it_is_answered() {
+    fn reader_is_registered_once_and_removed_on_completion() {
         let (purgatory, one, other) = (Rc::default(), Rc::<Readers>::default(), Rc::<Readers>::default());
         let (first, second) = (waits(&purgatory, 1), waits(&purgatory, 1));
         for seen in [7, 5, 6] {
@@ -335,34 +335,34 @@ mod tests {
         other.add(1, true, Some(0), &first);
         one.add(7, true, Some(0), &second);
         assert_eq!((one.0.borrow().len(), other.0.borrow().len(), purgatory.waiting()), (2, 1, 2));
-        one.show(|committed| (if committed { 0 } else { 5 }, Some(10)));
+        one.on_advance(|committed| (if committed { 0 } else { 5 }, Some(10)));
         assert_eq!(one.0.borrow().len(), 2);
-        one.show(|committed| (if committed { 0 } else { 6 }, Some(20)));
+        one.on_advance(|committed| (if committed { 0 } else { 6 }, Some(20)));
         assert_eq!((one.0.borrow().len(), other.0.borrow().len(), purgatory.waiting()), (1, 0, 1));
-        one.answer_all();
+        one.complete_all();
         assert!(one.is_empty());
         assert_eq!(purgatory.waiting(), 0);
         assert_eq!((Rc::strong_count(&first), Rc::strong_count(&second)), (1, 1));
     }
 
     #[test]
-    fn a_reader_that_wants_many_bytes_is_answered_when_all_partitions_have_brought_them() {
+    fn min_bytes_accumulates_across_partitions() {
         let (purgatory, one, other) = (Rc::default(), Rc::<Readers>::default(), Rc::<Readers>::default());
         let (all, committed) = (waits(&purgatory, 100), waits(&purgatory, 100));
         one.add(5, false, Some(1000), &all);
         other.add(5, false, Some(0), &all);
         one.add(5, true, Some(1000), &committed);
-        one.show(|committed| (if committed { 5 } else { 6 }, Some(1050)));
-        one.show(|committed| (if committed { 5 } else { 6 }, Some(1050)));
-        other.show(|committed| (if committed { 5 } else { 6 }, Some(49)));
-        assert!(!all.is_answered());
-        other.show(|committed| (if committed { 5 } else { 7 }, Some(50)));
-        assert!(all.is_answered() && !committed.is_answered());
-        one.show(|committed| (if committed { 6 } else { 7 }, Some(1100)));
-        assert!(committed.is_answered(), "bytes held back by a transaction must all count once it ends");
+        one.on_advance(|committed| (if committed { 5 } else { 6 }, Some(1050)));
+        one.on_advance(|committed| (if committed { 5 } else { 6 }, Some(1050)));
+        other.on_advance(|committed| (if committed { 5 } else { 6 }, Some(49)));
+        assert!(!all.is_complete());
+        other.on_advance(|committed| (if committed { 5 } else { 7 }, Some(50)));
+        assert!(all.is_complete() && !committed.is_complete());
+        one.on_advance(|committed| (if committed { 6 } else { 7 }, Some(1100)));
+        assert!(committed.is_complete(), "bytes held back by a transaction must all count once it ends");
         let late = waits(&purgatory, 100);
         one.add(6, true, None, &late);
-        one.show(|_| (7, Some(1101)));
-        assert!(late.is_answered(), "any new record must complete a wait whose byte position is unknown");
+        one.on_advance(|_| (7, Some(1101)));
+        assert!(late.is_complete(), "any new record must complete a wait whose byte position is unknown");
     }
 }

@@ -3,13 +3,13 @@
 use std::rc::Weak;
 
 use super::message::Reply;
-use super::purgatory::Asker;
+use super::purgatory::RequestKey;
 use crate::io::local;
 
 /// Delivers replies to the cores that sent the requests, so that a shard need not know about cores.
-pub(crate) trait Carrier {
+pub(crate) trait ReplyRouter {
     /// Delivers `reply` to core `to`, for the request identified by `token`.
-    fn carry(&self, to: usize, token: u64, reply: Reply);
+    fn deliver(&self, to: usize, token: u64, reply: Reply);
 }
 
 /// The destination of a shard's reply.
@@ -18,7 +18,7 @@ pub(crate) enum ReplyTo {
     Local(local::Sender<Reply>),
     /// A request identified by core index and token, reached through this core's router. The router is dropped at
     /// broker shutdown.
-    Remote(Weak<dyn Carrier>, usize, u64),
+    Remote(Weak<dyn ReplyRouter>, usize, u64),
 }
 
 impl ReplyTo {
@@ -26,16 +26,16 @@ impl ReplyTo {
     pub(crate) fn send(self, reply: Reply) {
         match self {
             ReplyTo::Local(sender) => sender.send(reply),
-            ReplyTo::Remote(carrier, to, token) => {
-                if let Some(carrier) = carrier.upgrade() {
-                    carrier.carry(to, token, reply);
+            ReplyTo::Remote(router, to, token) => {
+                if let Some(router) = router.upgrade() {
+                    router.deliver(to, token, reply);
                 }
             }
         }
     }
 
     /// Returns the requester's core index and token, or `None` for a local request.
-    pub(super) fn asker(&self) -> Option<Asker> {
+    pub(super) fn request_key(&self) -> Option<RequestKey> {
         match self {
             ReplyTo::Local(_) => None,
             ReplyTo::Remote(_, core, token) => Some((*core, *token)),

@@ -3,17 +3,17 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::produce::rejected_batches::Refusals;
+use super::produce::rejected_batches::Rejections;
 use super::produce::verification::Verifications;
 use super::purgatory::{PendingProduce, Readers};
 use crate::log::producers::cache::ProducerMemory;
 
 /// A partition leader's state other than the log.
-pub(super) struct Leader {
+pub(super) struct LeaderState {
     /// The epoch in which this replica is, or last was, the leader; −1 if it never was.
     pub epoch: i32,
     /// True if this replica is currently the leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// Waiting acks=all produces as (end offset to commit, request, part index), in offset order.
     pub produces: VecDeque<(i64, Rc<PendingProduce>, usize)>,
     /// Waiting acks=1 produces, in the same form as `produces`. They need only local durability.
@@ -23,20 +23,20 @@ pub(super) struct Leader {
     /// Verification guards issued to producers that are about to open a transaction.
     pub verifications: Verifications,
     /// Batches rejected with a retriable error, whose retries must not be overtaken.
-    pub refusals: Refusals,
+    pub rejections: Rejections,
 }
 
-impl Leader {
+impl LeaderState {
     /// Creates the state of a replica that is not yet a leader.
-    pub(super) fn new(memory: ProducerMemory) -> Leader {
-        Leader {
+    pub(super) fn new(memory: ProducerMemory) -> LeaderState {
+        LeaderState {
             epoch: -1,
-            leads: false,
+            is_leader: false,
             flushes: VecDeque::new(),
             produces: VecDeque::new(),
             readers: Rc::default(),
             verifications: Verifications::new(memory.clone()),
-            refusals: Refusals::new(memory),
+            rejections: Rejections::new(memory),
         }
     }
 }

@@ -24,15 +24,15 @@ use super::fetch::Fetcher;
 use super::message::PartitionId;
 use super::purgatory::Readers;
 use super::upcalls::{RequestRouter, Upcall};
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::io::{Class, Instant};
-use crate::limits::{SHARE_FAILED, SHARE_IDLE, SHARE_LOOK_AROUND};
+use crate::limits::{SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
 use crate::metadata::configs::resource_configs::{self, ResourceKind};
 use crate::protocol::ErrorCode;
-use crate::sharing::partition::{Rules, SharePartition};
+use crate::sharing::partition::{SharePartition, SharePartitionConfig};
 
 /// Granularity of lock expiry: an acquisition lock may last this much longer than configured.
-const LOCKS_END_WITHIN: Duration = Duration::from_millis(100);
+const LOCK_EXPIRY_GRANULARITY: Duration = Duration::from_millis(100);
 
 /// The share partitions of one core.
 pub(crate) struct Shares {
@@ -44,7 +44,7 @@ pub(crate) struct Shares {
     /// The lock deadline that the expiry task is sleeping for, if any, in monotonic milliseconds.
     armed_ms: Cell<Option<u64>>,
     /// Notified when a lock will expire before `armed_ms`.
-    bell: Bell,
+    notify: Notify,
 }
 
 struct Entry {
@@ -52,9 +52,9 @@ struct Entry {
     load: u64,
     state: State,
     waiters: Rc<Readers>,
-    used: Instant,
+    last_used: Instant,
     /// The offset at which a read last hit corruption, and when it first did so there.
-    damage: Option<(i64, Instant)>,
+    corruption: Option<(i64, Instant)>,
 }
 
 enum State {
@@ -66,7 +66,7 @@ enum State {
 
 impl Entry {
     fn wake(&mut self) {
-        self.waiters.answer_all();
+        self.waiters.complete_all();
     }
 }
 
@@ -79,23 +79,23 @@ impl Shares {
             entries: RefCell::default(),
             last_load: Cell::default(),
             armed_ms: Cell::default(),
-            bell: Bell::default(),
+            notify: Notify::default(),
         }
     }
 
-    fn with<T>(&self, id: PartitionId, group: &str, act: impl FnOnce(&mut Entry) -> T) -> Option<T> {
-        self.entries.borrow_mut().get_mut(&id)?.get_mut(group).map(act)
+    fn with<T>(&self, id: PartitionId, group: &str, action: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        self.entries.borrow_mut().get_mut(&id)?.get_mut(group).map(action)
     }
 
-    fn with_active<T>(&self, id: PartitionId, group: &str, act: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
+    fn with_active<T>(&self, id: PartitionId, group: &str, action: impl FnOnce(&mut SharePartition) -> T) -> Option<T> {
         self.with(id, group, |entry| match &mut entry.state {
-            State::Active(machine) => Some(act(machine)),
+            State::Active(machine) => Some(action(machine)),
             State::Loading | State::Failed(_) => None,
         })?
     }
 
     /// Unloads a share partition and wakes its waiting fetches so that they retry.
-    fn forget_one(&self, id: PartitionId, group: &str) {
+    fn unload(&self, id: PartitionId, group: &str) {
         let mut entries = self.entries.borrow_mut();
         let Some(groups) = entries.get_mut(&id) else { return };
         if let Some(mut entry) = groups.remove(group) {
@@ -114,9 +114,9 @@ impl Shares {
     }
 
     /// Makes sure that the lock expiry task wakes up for `deadline_ms`.
-    fn expect(&self, deadline_ms: Option<u64>) {
+    fn schedule_expiry(&self, deadline_ms: Option<u64>) {
         if deadline_ms.is_some_and(|deadline| self.armed_ms.get().is_none_or(|armed| deadline < armed)) {
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
@@ -129,16 +129,16 @@ impl Shares {
         active.min()
     }
 
-    fn keys(&self, of: impl Fn(&Entry) -> bool) -> Vec<(PartitionId, String)> {
+    fn keys(&self, filter: impl Fn(&Entry) -> bool) -> Vec<(PartitionId, String)> {
         let entries = self.entries.borrow();
         let all = entries.iter().flat_map(|(id, groups)| groups.iter().map(|(group, entry)| (*id, group, entry)));
-        all.filter(|(.., entry)| of(entry)).map(|(id, group, _)| (id, group.clone())).collect()
+        all.filter(|(.., entry)| filter(entry)).map(|(id, group, _)| (id, group.clone())).collect()
     }
 }
 
 /// A share group's effective settings: its group configs, falling back to the broker defaults.
 struct GroupRules {
-    rules: Rules,
+    rules: SharePartitionConfig,
     read_committed: bool,
 }
 
@@ -152,7 +152,7 @@ impl Shares {
         let lock_ms = resource_configs::number("share.record.lock.duration.ms", settings, &values);
         let isolation = settings.get("share.isolation.level").map(|level| level.trim());
         GroupRules {
-            rules: Rules {
+            rules: SharePartitionConfig {
                 max_deliveries: i16::try_from(number("group.share.delivery.count.limit")).unwrap_or(i16::MAX),
                 max_in_flight: number("group.share.partition.max.record.locks"),
                 lock_ms: u64::try_from(lock_ms).unwrap_or(0),
@@ -165,23 +165,25 @@ impl Shares {
 /// Lock expiry and unloading of idle share partitions.
 impl Shares {
     /// Task that expires acquisition locks and unloads idle share partitions. Never returns.
-    pub(super) async fn keep_share_locks(self: &Rc<Self>) {
-        let mut looked_around = self.context.io.now();
+    pub(super) async fn run_share_timers(self: &Rc<Self>) {
+        let mut last_idle_check = self.context.io.now();
         loop {
-            let seen = self.bell.rings();
+            let seen = self.notify.generation();
             let now = self.context.io.now();
             self.expire_share_locks(now.ms());
-            if now.since(looked_around) >= SHARE_LOOK_AROUND {
-                looked_around = now;
-                self.forget_idle_shares(now);
+            if now.since(last_idle_check) >= SHARE_EVICTION_INTERVAL {
+                last_idle_check = now;
+                self.unload_idle_shares(now);
             }
-            let around = looked_around + SHARE_LOOK_AROUND;
+            let next_idle_check = last_idle_check + SHARE_EVICTION_INTERVAL;
             let deadline_ms = self.next_deadline_ms();
             self.armed_ms.set(deadline_ms);
             let deadline = deadline_ms.map(|at| Instant(at.saturating_mul(1_000_000)));
             // Limit the wakeup rate, because each iteration scans all share partitions.
-            let until = deadline.map_or(around, |deadline| deadline.min(around)).max(now + LOCKS_END_WITHIN);
-            futures_lite::future::or(self.context.io.sleep_until(until), self.bell.rung_since(seen)).await;
+            let until = deadline
+                .map_or(next_idle_check, |deadline| deadline.min(next_idle_check))
+                .max(now + LOCK_EXPIRY_GRANULARITY);
+            futures_lite::future::or(self.context.io.sleep_until(until), self.notify.notified_since(seen)).await;
         }
     }
 
@@ -206,15 +208,15 @@ impl Shares {
         }
     }
 
-    fn forget_idle_shares(&self, now: Instant) {
+    fn unload_idle_shares(&self, now: Instant) {
         let is_idle = |entry: &Entry| match &entry.state {
-            State::Active(machine) => now.since(entry.used) >= SHARE_IDLE && machine.is_idle(),
+            State::Active(machine) => now.since(entry.last_used) >= SHARE_IDLE_TIMEOUT && machine.is_idle(),
             State::Loading => false,
             // Failed entries must expire too, because any client can name groups that do not exist.
-            State::Failed(_) => now.since(entry.used) >= SHARE_FAILED,
+            State::Failed(_) => now.since(entry.last_used) >= SHARE_LOAD_RETRY_DELAY,
         };
         for (id, group) in self.keys(|entry| is_idle(entry) && entry.waiters.is_empty()) {
-            self.forget_one(id, &group);
+            self.unload(id, &group);
         }
     }
 }

@@ -24,15 +24,15 @@ impl ProduceStats {
     }
 
     /// Records how long a produce request that arrived at `arrived_at` was queued. Returns the current time.
-    pub(super) fn count_wait(&self, came: Instant) -> Instant {
+    pub(super) fn record_queue_time(&self, arrived_at: Instant) -> Instant {
         let now = self.context.io.now();
-        self.context.io.stats().stages.queue.record(now.since(came));
+        self.context.io.stats().stages.queue.record(now.since(arrived_at));
         now
     }
 
     /// Records how long validating and appending a produce request took.
-    pub(super) fn count_append(&self, begun: Instant) {
-        self.context.io.stats().stages.append.record(self.context.io.now().since(begun));
+    pub(super) fn record_append_time(&self, started_at: Instant) {
+        self.context.io.stats().stages.append.record(self.context.io.now().since(started_at));
     }
 
     /// Records that offsets before `end` were acknowledged while only those before `durable_end` are durable.
@@ -46,7 +46,7 @@ impl ProduceStats {
     }
 
     /// Drops a removed partition from the count of unflushed records.
-    pub(super) fn count_gone(&self, id: PartitionId) {
+    pub(super) fn count_removed(&self, id: PartitionId) {
         self.unflushed.borrow_mut().forget(self.context.io.stats(), id);
     }
 }

@@ -17,13 +17,13 @@ pub(super) mod tails;
 use std::rc::Rc;
 
 use super::context::ShardContext;
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::limits::SegmentDescriptors;
-use crate::log::partition::open_files::Places;
+use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::cache::ProducerMemory;
 use data_dirs::DataDirs;
-use dirty_logs::Watched;
+use dirty_logs::DirtyLogs;
 use tails::Tails;
 
 /// The directories, open files and caches that the logs of one shard share.
@@ -31,16 +31,16 @@ pub(crate) struct LogStore {
     pub(super) data_dirs: DataDirs,
     /// Index of the data directory that holds the journal.
     pub(super) journal_dir: usize,
-    pub(super) opened: OpenSegments,
-    pub(super) places: Places,
+    pub(super) open_segments: OpenSegments,
+    pub(super) open_files: OpenFileSlots,
     pub(super) descriptors: SegmentDescriptors,
     pub(super) tails: Tails,
     pub(super) producers: ProducerMemory,
-    pub(super) watched: Watched,
+    pub(super) dirty_logs: DirtyLogs,
     /// Notified when a log start offset advances or a log is removed.
-    pub(super) started: Bell,
+    pub(super) log_start_advanced: Notify,
     /// Notified when a drain (a write of journaled records to their segments) finishes.
-    pub(super) drained: Bell,
+    pub(super) drained: Notify,
 }
 
 impl LogStore {
@@ -50,17 +50,17 @@ impl LogStore {
         journal_dir: usize,
         descriptors: SegmentDescriptors,
     ) -> LogStore {
-        let drained = Bell::default();
+        let drained = Notify::default();
         LogStore {
             data_dirs,
             journal_dir,
-            opened: OpenSegments::new(&descriptors, &context.accounts),
-            places: Places::new(descriptors.active, &context.accounts, drained.clone()),
+            open_segments: OpenSegments::new(&descriptors, &context.memory_budget),
+            open_files: OpenFileSlots::new(descriptors.active, &context.memory_budget, drained.clone()),
             descriptors,
             tails: Tails::new(context),
-            producers: ProducerMemory::new(context.io.clone(), &context.accounts),
-            watched: Watched::default(),
-            started: Bell::default(),
+            producers: ProducerMemory::new(context.io.clone(), &context.memory_budget),
+            dirty_logs: DirtyLogs::default(),
+            log_start_advanced: Notify::default(),
             drained,
         }
     }

@@ -60,11 +60,11 @@ impl<T: ?Sized> Clone for Upcall<T> {
 }
 
 impl Upcall<dyn RequestRouter> {
-    /// Sends a disk quota request to a shard of this broker. Returns [`DiskReply::Taken`] if no reply arrives.
+    /// Sends a disk quota request to a shard of this broker. Returns [`DiskReply::Done`] if no reply arrives.
     pub(super) async fn ask_of_disk(&self, shard: usize, request: DiskRequest) -> DiskReply {
         match self.get().ask(shard, Request::Disk(request)).await {
             Some(Reply::Disk(reply)) => reply,
-            _ => DiskReply::Taken,
+            _ => DiskReply::Done,
         }
     }
 }

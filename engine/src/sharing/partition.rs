@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::limits::{SHARE_PIECES, SHARE_SINGLES_AT_ONCE};
+use crate::limits::{MAX_SHARE_RANGES, SHARE_REDELIVERY_BATCH};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 
@@ -52,7 +52,7 @@ impl RecordState {
     }
 
     /// Returns the state that an acknowledgement type leads to: 0 gap, 1 accept, 2 release, 3 reject.
-    fn of_acknowledgement(kind: i8) -> Option<RecordState> {
+    fn from_acknowledge_type(kind: i8) -> Option<RecordState> {
         match kind {
             1 => Some(RecordState::Acknowledged),
             2 => Some(RecordState::Available),
@@ -64,7 +64,7 @@ impl RecordState {
 
 /// The delivery limits and lock duration of a share partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Rules {
+pub(crate) struct SharePartitionConfig {
     /// Maximum number of delivery attempts per record (`group.share.delivery.count.limit`).
     pub max_deliveries: i16,
     /// The number of in-flight records at which no new ones are acquired (`group.share.partition.max.record.locks`).
@@ -90,7 +90,7 @@ impl Span {
 
 /// The batches read from the log for one ShareFetch, and the request's limits.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Fetched<'a> {
+pub(crate) struct FetchedBatches<'a> {
     /// The offset at which the read started.
     pub offset: i64,
     /// The offset ranges of the batches read, in order.
@@ -126,7 +126,7 @@ pub struct Acknowledgement {
 /// A state change to persist. Report the result with [`SharePartition::on_write_succeeded`] or
 /// [`SharePartition::on_write_failed`].
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Write {
+pub(crate) struct StateWrite {
     /// The sequence number that identifies this write.
     pub number: u64,
     /// The state epoch of the share partition.
@@ -139,22 +139,31 @@ pub(crate) struct Write {
 
 /// The Kafka error code and message for rejected acknowledgements. A rejection changes no state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Refusal(pub ErrorCode, pub &'static str);
+pub(crate) struct AcknowledgeError(pub ErrorCode, pub &'static str);
 
-const NOT_IN_FLIGHT: Refusal = Refusal(
+const NOT_IN_FLIGHT: AcknowledgeError = AcknowledgeError(
     ErrorCode::InvalidRecordState,
     "Batch record not found. The request batch offsets are not found in the cache.",
 );
-const FIRST_PAST: Refusal =
-    Refusal(ErrorCode::InvalidRequest, "Batch record not found. The first offset in request is past acquired records.");
-const LAST_PAST: Refusal =
-    Refusal(ErrorCode::InvalidRequest, "Batch record not found. The last offset in request is past acquired records.");
-const NOT_ACQUIRED: Refusal =
-    Refusal(ErrorCode::InvalidRecordState, "The batch cannot be acknowledged. The batch is not in the acquired state.");
-const NOT_OWNER: Refusal = Refusal(ErrorCode::InvalidRecordState, "Member is not the owner of batch record");
-const TOO_MANY_PIECES: Refusal =
-    Refusal(ErrorCode::InvalidRequest, "The share partition would exceed the maximum number of in-flight offset ranges.");
-const BAD_KIND: Refusal = Refusal(ErrorCode::InvalidRequest, "Invalid acknowledge type.");
+const FIRST_PAST: AcknowledgeError = AcknowledgeError(
+    ErrorCode::InvalidRequest,
+    "Batch record not found. The first offset in request is past acquired records.",
+);
+const LAST_PAST: AcknowledgeError = AcknowledgeError(
+    ErrorCode::InvalidRequest,
+    "Batch record not found. The last offset in request is past acquired records.",
+);
+const NOT_ACQUIRED: AcknowledgeError = AcknowledgeError(
+    ErrorCode::InvalidRecordState,
+    "The batch cannot be acknowledged. The batch is not in the acquired state.",
+);
+const NOT_OWNER: AcknowledgeError =
+    AcknowledgeError(ErrorCode::InvalidRecordState, "Member is not the owner of batch record");
+const TOO_MANY_ENTRIES: AcknowledgeError = AcknowledgeError(
+    ErrorCode::InvalidRequest,
+    "The share partition would exceed the maximum number of in-flight offset ranges.",
+);
+const BAD_KIND: AcknowledgeError = AcknowledgeError(ErrorCode::InvalidRequest, "Invalid acknowledge type.");
 
 /// The delivery state, delivery count and lock shared by all records of an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,16 +177,16 @@ struct Status {
 }
 
 #[derive(Debug, Clone)]
-struct Piece {
+struct InFlightEntry {
     last: i64,
     status: Status,
     /// Whether the records are acquired one offset at a time. Set once the originally acquired range has been split.
-    single: bool,
+    per_offset: bool,
     /// The number of the write in progress, and the status to restore if that write fails.
     change: Option<(u64, Option<Status>)>,
 }
 
-impl Piece {
+impl InFlightEntry {
     fn is_available(&self) -> bool {
         self.status.state == RecordState::Available && self.change.is_none()
     }
@@ -185,11 +194,11 @@ impl Piece {
 
 /// Whether a state change counts the current delivery attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Count {
+enum DeliveryAttempt {
     /// The attempt counts. A record that reaches the delivery limit is archived.
-    Stands,
+    Counted,
     /// The attempt does not count, because the member could not process the record.
-    TakenBack,
+    NotCounted,
 }
 
 /// The state of one share partition.
@@ -199,14 +208,14 @@ pub(crate) struct SharePartition {
     start: i64,
     /// One past the highest offset ever acquired.
     next: i64,
-    pieces: BTreeMap<i64, Piece>,
+    entries: BTreeMap<i64, InFlightEntry>,
     /// Ranges acquired before a restart that have no persisted state, as first offset to last offset.
     gaps: BTreeMap<i64, i64>,
     last_change: u64,
     /// A time at or before the earliest lock deadline.
     earliest_ms: Option<u64>,
     /// Whether the start offset is persisted. A new group's start offset initially exists only in memory.
-    is_recorded: bool,
+    is_persisted: bool,
 }
 
 impl SharePartition {
@@ -215,20 +224,21 @@ impl SharePartition {
     pub(crate) fn load(
         state_epoch: i32,
         start: i64,
-        is_recorded: bool,
+        is_persisted: bool,
         batches: &[read_share_group_state::StateBatch],
     ) -> SharePartition {
-        let mut loaded = SharePartition { state_epoch, start, next: start, is_recorded, ..SharePartition::default() };
+        let mut partition =
+            SharePartition { state_epoch, start, next: start, is_persisted, ..SharePartition::default() };
         let mut sorted: Vec<_> =
             batches.iter().filter(|batch| (start..i64::MAX).contains(&batch.last_offset)).collect();
         sorted.sort_by_key(|batch| batch.first_offset);
         for batch in sorted {
-            let first = batch.first_offset.max(loaded.next);
+            let first = batch.first_offset.max(partition.next);
             if first > batch.last_offset {
                 continue;
             }
-            if first > loaded.next {
-                loaded.gaps.insert(loaded.next, first - 1);
+            if first > partition.next {
+                partition.gaps.insert(partition.next, first - 1);
             }
             let state = match RecordState::from_code(batch.delivery_state) {
                 RecordState::Acquired => RecordState::Available,
@@ -236,30 +246,34 @@ impl SharePartition {
             };
             let status =
                 Status { state, deliveries: batch.delivery_count, owner: None, connection: 0, deadline_ms: None };
-            loaded.pieces.insert(first, Piece { last: batch.last_offset, status, single: false, change: None });
-            loaded.next = batch.last_offset + 1;
+            partition
+                .entries
+                .insert(first, InFlightEntry { last: batch.last_offset, status, per_offset: false, change: None });
+            partition.next = batch.last_offset + 1;
         }
-        loaded.advance();
-        loaded
+        partition.advance();
+        partition
     }
 
     /// Returns the offset from which the next fetch should read.
     pub(crate) fn next_fetch_offset(&self) -> i64 {
-        let available = self.pieces.iter().find(|(_, piece)| piece.is_available()).map(|(first, _)| *first);
+        let available = self.entries.iter().find(|(_, entry)| entry.is_available()).map(|(first, _)| *first);
         let gap = self.gaps.keys().next().copied();
         available.into_iter().chain(gap).min().unwrap_or(self.next)
     }
 
     /// Returns true if records await redelivery, or the in-flight limit allows acquiring new ones.
-    pub(crate) fn can_acquire(&self, rules: &Rules) -> bool {
-        self.next_fetch_offset() != self.next || self.pieces.is_empty() || self.next - self.start < rules.max_in_flight
+    pub(crate) fn can_acquire(&self, config: &SharePartitionConfig) -> bool {
+        self.next_fetch_offset() != self.next
+            || self.entries.is_empty()
+            || self.next - self.start < config.max_in_flight
     }
 
     /// Returns true if the share partition can be unloaded: its state is persisted, and it has no locks or writes in
     /// progress.
     pub(crate) fn is_idle(&self) -> bool {
-        self.is_recorded
-            && self.pieces.values().all(|piece| piece.status.state != RecordState::Acquired && piece.change.is_none())
+        self.is_persisted
+            && self.entries.values().all(|entry| entry.status.state != RecordState::Acquired && entry.change.is_none())
     }
 
     /// Returns the earliest time at which [`SharePartition::expire`] may find an expired lock.
@@ -271,19 +285,25 @@ impl SharePartition {
 /// Acquiring records.
 impl SharePartition {
     /// Locks the available records in `fetched` for `member` and returns their ranges.
-    pub(crate) fn acquire(&mut self, now_ms: u64, member: &str, rules: &Rules, fetched: &Fetched<'_>) -> Vec<Acquired> {
+    pub(crate) fn acquire(
+        &mut self,
+        now_ms: u64,
+        member: &str,
+        config: &SharePartitionConfig,
+        fetched: &FetchedBatches<'_>,
+    ) -> Vec<Acquired> {
         let (Some(first), Some(last)) = (fetched.batches.first(), fetched.batches.last()) else { return Vec::new() };
         if fetched.max_records <= 0 {
             return Vec::new();
         }
-        self.pass_over(fetched.offset, first.first);
+        self.archive_missing(fetched.offset, first.first);
         let range = Span { first: first.first.max(self.start), last: last.last };
         let lock = Status {
             state: RecordState::Acquired,
             deliveries: 1,
             owner: Some(member.into()),
             connection: fetched.connection,
-            deadline_ms: Some(now_ms.saturating_add(rules.lock_ms)),
+            deadline_ms: Some(now_ms.saturating_add(config.lock_ms)),
         };
         let mut acquired = Vec::new();
         let mut taken = 0;
@@ -292,8 +312,8 @@ impl SharePartition {
                 break;
             }
             taken += match target {
-                Target::Piece(first) => {
-                    self.acquire_piece(first, range, fetched.max_records - taken, &lock, &mut acquired)
+                Target::Entry(first) => {
+                    self.acquire_entry(first, range, fetched.max_records - taken, &lock, &mut acquired)
                 }
                 Target::Gap(span) => {
                     let end = self.acquire_new(span, fetched, fetched.max_records - taken, &lock, &mut acquired);
@@ -301,13 +321,13 @@ impl SharePartition {
                     end - span.first + 1
                 }
                 Target::New(span) => {
-                    let in_flight = if self.pieces.is_empty() { 0 } else { self.next - self.start };
-                    let budget = (fetched.max_records - taken).min(rules.max_in_flight - in_flight);
+                    let in_flight = if self.entries.is_empty() { 0 } else { self.next - self.start };
+                    let budget = (fetched.max_records - taken).min(config.max_in_flight - in_flight);
                     if budget <= 0 {
                         break;
                     }
                     let end = self.acquire_new(span, fetched, budget, &lock, &mut acquired);
-                    if self.pieces.first_key_value().is_some_and(|(first, _)| *first == span.first) {
+                    if self.entries.first_key_value().is_some_and(|(first, _)| *first == span.first) {
                         self.start = span.first;
                     }
                     self.next = end + 1;
@@ -316,7 +336,7 @@ impl SharePartition {
             };
         }
         if !acquired.is_empty() {
-            self.expects(lock.deadline_ms);
+            self.track_deadline(lock.deadline_ms);
         }
         for hidden in fetched.hidden {
             self.archive_acquired(*hidden);
@@ -327,13 +347,13 @@ impl SharePartition {
 
     /// Returns the parts of `range` that can be acquired, in offset order.
     fn targets(&self, range: Span) -> Vec<Target> {
-        let pieces = self.overlapping(range).into_iter().filter(|first| self.pieces[first].is_available());
+        let entries = self.overlapping(range).into_iter().filter(|first| self.entries[first].is_available());
         let gaps = self.gaps.iter().map(|(first, last)| Span { first: *first, last: *last });
         let clipped = gaps.filter_map(|gap| {
             let span = Span { first: gap.first.max(range.first), last: gap.last.min(range.last) };
             (span.first <= span.last).then_some(Target::Gap(span))
         });
-        let mut targets: Vec<Target> = pieces.map(Target::Piece).chain(clipped).collect();
+        let mut targets: Vec<Target> = entries.map(Target::Entry).chain(clipped).collect();
         targets.sort_by_key(Target::first);
         if range.last >= self.next {
             targets.push(Target::New(Span { first: range.first.max(self.next), last: range.last }));
@@ -341,7 +361,7 @@ impl SharePartition {
         targets
     }
 
-    fn acquire_piece(
+    fn acquire_entry(
         &mut self,
         first: i64,
         range: Span,
@@ -349,16 +369,16 @@ impl SharePartition {
         lock: &Status,
         acquired: &mut Vec<Acquired>,
     ) -> i64 {
-        let Piece { last, single, .. } = self.pieces[&first];
+        let InFlightEntry { last, per_offset, .. } = self.entries[&first];
         let mut span = Span { first: first.max(range.first), last: last.min(range.last) };
-        if single {
-            span.last = span.last.min(span.first + budget.max(SHARE_SINGLES_AT_ONCE) - 1);
+        if per_offset {
+            span.last = span.last.min(span.first + budget.max(SHARE_REDELIVERY_BATCH) - 1);
         }
-        self.cut_out(span);
-        let piece = self.pieces.get_mut(&span.first).expect("the entry exists after splitting");
-        let deliveries = piece.status.deliveries.saturating_add(1);
-        piece.status = Status { deliveries, ..lock.clone() };
-        match piece.single {
+        self.split_at_span(span);
+        let entry = self.entries.get_mut(&span.first).expect("the entry exists after splitting");
+        let deliveries = entry.status.deliveries.saturating_add(1);
+        entry.status = Status { deliveries, ..lock.clone() };
+        match entry.per_offset {
             true => acquired
                 .extend((span.first..=span.last).map(|at| Acquired { span: Span { first: at, last: at }, deliveries })),
             false => acquired.push(Acquired { span, deliveries }),
@@ -371,7 +391,7 @@ impl SharePartition {
     fn acquire_new(
         &mut self,
         span: Span,
-        fetched: &Fetched<'_>,
+        fetched: &FetchedBatches<'_>,
         budget: i64,
         lock: &Status,
         acquired: &mut Vec<Acquired>,
@@ -396,24 +416,24 @@ impl SharePartition {
     }
 
     fn put_acquired(&mut self, span: Span, lock: &Status, acquired: &mut Vec<Acquired>) {
-        let piece = Piece { last: span.last, status: lock.clone(), single: false, change: None };
-        assert!(self.pieces.insert(span.first, piece).is_none(), "newly acquired offsets have no existing entry");
+        let entry = InFlightEntry { last: span.last, status: lock.clone(), per_offset: false, change: None };
+        assert!(self.entries.insert(span.first, entry).is_none(), "newly acquired offsets have no existing entry");
         acquired.push(Acquired { span, deliveries: lock.deliveries });
     }
 
     /// Archives the available records in `[from, to)`, which no longer exist in the log.
-    fn pass_over(&mut self, from: i64, to: i64) {
+    fn archive_missing(&mut self, from: i64, to: i64) {
         if from >= to {
             return;
         }
         let range = Span { first: from, last: to - 1 };
         for first in self.overlapping(range) {
-            let piece = &self.pieces[&first];
-            if piece.is_available() {
-                let span = Span { first: first.max(from), last: piece.last.min(range.last) };
-                self.cut_out(span);
-                let piece = self.pieces.get_mut(&span.first).expect("the entry exists after splitting");
-                piece.status.state = RecordState::Archived;
+            let entry = &self.entries[&first];
+            if entry.is_available() {
+                let span = Span { first: first.max(from), last: entry.last.min(range.last) };
+                self.split_at_span(span);
+                let entry = self.entries.get_mut(&span.first).expect("the entry exists after splitting");
+                entry.status.state = RecordState::Archived;
             }
         }
         for (first, last) in self.gaps.clone() {
@@ -432,12 +452,12 @@ impl SharePartition {
 
     /// Skips the unreadable offsets `[from, to)` as if they had been removed from the log.
     pub(crate) fn skip(&mut self, from: i64, to: i64) {
-        self.pass_over(from, to);
+        self.archive_missing(from, to);
         if (from..to).contains(&self.next) {
             let status =
                 Status { state: RecordState::Archived, deliveries: 0, owner: None, connection: 0, deadline_ms: None };
-            let piece = Piece { last: to - 1, status, single: false, change: None };
-            self.pieces.insert(self.next, piece);
+            let entry = InFlightEntry { last: to - 1, status, per_offset: false, change: None };
+            self.entries.insert(self.next, entry);
             self.next = to;
             self.advance();
         }
@@ -459,20 +479,20 @@ impl SharePartition {
     /// Archives just-acquired records that must not be delivered, such as markers and aborted records.
     fn archive_acquired(&mut self, range: Span) {
         for first in self.overlapping(range) {
-            let piece = &self.pieces[&first];
-            if piece.status.state != RecordState::Acquired || piece.change.is_some() {
+            let entry = &self.entries[&first];
+            if entry.status.state != RecordState::Acquired || entry.change.is_some() {
                 continue;
             }
-            let span = Span { first: first.max(range.first), last: piece.last.min(range.last) };
-            self.cut_out(span);
-            let status = &mut self.pieces.get_mut(&span.first).expect("the entry exists after splitting").status;
+            let span = Span { first: first.max(range.first), last: entry.last.min(range.last) };
+            self.split_at_span(span);
+            let status = &mut self.entries.get_mut(&span.first).expect("the entry exists after splitting").status;
             *status = Status { state: RecordState::Archived, owner: None, deadline_ms: None, ..status.clone() };
         }
     }
 }
 
 enum Target {
-    Piece(i64),
+    Entry(i64),
     Gap(Span),
     New(Span),
 }
@@ -480,7 +500,7 @@ enum Target {
 impl Target {
     fn first(&self) -> i64 {
         match self {
-            Target::Piece(first) => *first,
+            Target::Entry(first) => *first,
             Target::Gap(span) | Target::New(span) => span.first,
         }
     }
@@ -517,9 +537,9 @@ impl SharePartition {
     pub(crate) fn acknowledge(
         &mut self,
         member: &str,
-        rules: &Rules,
+        config: &SharePartitionConfig,
         acknowledgements: &[Acknowledgement],
-    ) -> Result<Option<Write>, Refusal> {
+    ) -> Result<Option<StateWrite>, AcknowledgeError> {
         let mut changes: Vec<(Span, RecordState)> = Vec::new();
         for acknowledgement in acknowledgements {
             let runs = runs(acknowledgement)?;
@@ -541,14 +561,14 @@ impl SharePartition {
             // The ranges overlap, so the second would find records that are no longer acquired.
             return Err(NOT_ACQUIRED);
         }
-        if self.pieces.len() + 2 * changes.len() > SHARE_PIECES {
-            return Err(TOO_MANY_PIECES);
+        if self.entries.len() + 2 * changes.len() > MAX_SHARE_RANGES {
+            return Err(TOO_MANY_ENTRIES);
         }
-        let mut write = self.begin();
+        let mut write = self.begin_write();
         for (span, state) in changes {
             for first in self.overlapping(span) {
-                let part = Span { first: first.max(span.first), last: self.pieces[&first].last.min(span.last) };
-                self.change(part, state, Count::Stands, rules, true, &mut write);
+                let part = Span { first: first.max(span.first), last: self.entries[&first].last.min(span.last) };
+                self.change(part, state, DeliveryAttempt::Counted, config, true, &mut write);
             }
         }
         Ok(finish(write))
@@ -556,59 +576,64 @@ impl SharePartition {
 
     /// Releases a departed member's records without counting the delivery. With `connection`, releases only records
     /// acquired through that connection, because the member may have reconnected.
-    pub(crate) fn release(&mut self, member: &str, connection: Option<u64>, rules: &Rules) -> Option<Write> {
-        let mut write = self.begin();
-        let is_own = |piece: &Piece| {
-            piece.status.state == RecordState::Acquired
-                && piece.change.is_none()
-                && piece.status.owner.as_deref() == Some(member)
-                && connection.is_none_or(|connection| piece.status.connection == connection)
+    pub(crate) fn release(
+        &mut self,
+        member: &str,
+        connection: Option<u64>,
+        config: &SharePartitionConfig,
+    ) -> Option<StateWrite> {
+        let mut write = self.begin_write();
+        let is_own = |entry: &InFlightEntry| {
+            entry.status.state == RecordState::Acquired
+                && entry.change.is_none()
+                && entry.status.owner.as_deref() == Some(member)
+                && connection.is_none_or(|connection| entry.status.connection == connection)
         };
         let own: Vec<Span> = self.spans(is_own);
         for span in own {
-            self.change(span, RecordState::Available, Count::TakenBack, rules, true, &mut write);
+            self.change(span, RecordState::Available, DeliveryAttempt::NotCounted, config, true, &mut write);
         }
         finish(write)
     }
 
     /// Releases records whose lock has expired, or archives them if they reached the delivery limit.
-    pub(crate) fn expire(&mut self, now_ms: u64, rules: &Rules) -> Option<Write> {
+    pub(crate) fn expire(&mut self, now_ms: u64, config: &SharePartitionConfig) -> Option<StateWrite> {
         if self.earliest_ms.is_none_or(|earliest| earliest > now_ms) {
             return None;
         }
-        let mut write = self.begin();
-        let is_late = |piece: &Piece| {
-            piece.status.state == RecordState::Acquired
-                && piece.change.is_none()
-                && piece.status.deadline_ms.is_some_and(|deadline| deadline <= now_ms)
+        let mut write = self.begin_write();
+        let is_expired = |entry: &InFlightEntry| {
+            entry.status.state == RecordState::Acquired
+                && entry.change.is_none()
+                && entry.status.deadline_ms.is_some_and(|deadline| deadline <= now_ms)
         };
-        let late: Vec<Span> = self.spans(is_late);
-        for span in late {
+        let expired: Vec<Span> = self.spans(is_expired);
+        for span in expired {
             // An expired lock is not restored if the write fails.
-            self.change(span, RecordState::Available, Count::Stands, rules, false, &mut write);
+            self.change(span, RecordState::Available, DeliveryAttempt::Counted, config, false, &mut write);
         }
         self.find_earliest();
         finish(write)
     }
 
     /// Completes write `number`, which is now durable, and advances the start offset.
-    pub(crate) fn written(&mut self, number: u64) {
-        self.is_recorded = true;
-        for piece in self.pieces.values_mut() {
-            if piece.change.as_ref().is_some_and(|(change, _)| *change == number) {
-                piece.change = None;
+    pub(crate) fn on_write_succeeded(&mut self, number: u64) {
+        self.is_persisted = true;
+        for entry in self.entries.values_mut() {
+            if entry.change.as_ref().is_some_and(|(change, _)| *change == number) {
+                entry.change = None;
             }
         }
         self.advance();
     }
 
     /// Rolls back the failed write `number`. Lock expiries stay in effect.
-    pub(crate) fn failed(&mut self, number: u64) {
-        for piece in self.pieces.values_mut() {
-            if piece.change.as_ref().is_some_and(|(change, _)| *change == number)
-                && let Some((_, Some(before))) = piece.change.take()
+    pub(crate) fn on_write_failed(&mut self, number: u64) {
+        for entry in self.entries.values_mut() {
+            if entry.change.as_ref().is_some_and(|(change, _)| *change == number)
+                && let Some((_, Some(before))) = entry.change.take()
             {
-                piece.status = before;
+                entry.status = before;
             }
         }
         self.find_earliest();
@@ -621,10 +646,10 @@ impl SharePartition {
             return;
         }
         for first in self.overlapping(Span { first: self.start, last: start - 1 }) {
-            let mut piece = self.pieces.remove(&first).expect("the overlapping entry exists");
-            if piece.last >= start {
-                piece.single = true;
-                self.pieces.insert(start, piece);
+            let mut entry = self.entries.remove(&first).expect("the overlapping entry exists");
+            if entry.last >= start {
+                entry.per_offset = true;
+                self.entries.insert(start, entry);
             }
         }
         for (first, last) in std::mem::take(&mut self.gaps) {
@@ -637,9 +662,9 @@ impl SharePartition {
         self.advance();
     }
 
-    fn begin(&mut self) -> Write {
+    fn begin_write(&mut self) -> StateWrite {
         self.last_change += 1;
-        Write {
+        StateWrite {
             number: self.last_change,
             state_epoch: self.state_epoch,
             // The start offset before this change. Kafka's persisted value also lags by one write, which its tools
@@ -653,19 +678,19 @@ impl SharePartition {
         &mut self,
         span: Span,
         state: RecordState,
-        count: Count,
-        rules: &Rules,
-        may_go_back: bool,
-        write: &mut Write,
+        count: DeliveryAttempt,
+        config: &SharePartitionConfig,
+        can_roll_back: bool,
+        write: &mut StateWrite,
     ) {
-        self.cut_out(span);
-        let piece = self.pieces.get_mut(&span.first).expect("the entry exists after splitting");
-        let before = piece.status.clone();
-        let is_spent = before.deliveries >= rules.max_deliveries && count == Count::Stands;
+        self.split_at_span(span);
+        let entry = self.entries.get_mut(&span.first).expect("the entry exists after splitting");
+        let before = entry.status.clone();
+        let is_spent = before.deliveries >= config.max_deliveries && count == DeliveryAttempt::Counted;
         let state = if state == RecordState::Available && is_spent { RecordState::Archived } else { state };
-        let deliveries = before.deliveries - i16::from(count == Count::TakenBack);
-        piece.status = Status { state, deliveries, owner: None, connection: 0, deadline_ms: None };
-        piece.change = Some((write.number, may_go_back.then_some(before)));
+        let deliveries = before.deliveries - i16::from(count == DeliveryAttempt::NotCounted);
+        entry.status = Status { state, deliveries, owner: None, connection: 0, deadline_ms: None };
+        entry.change = Some((write.number, can_roll_back.then_some(before)));
         write.batches.push(write_share_group_state::StateBatch {
             first_offset: span.first,
             last_offset: span.last,
@@ -675,12 +700,12 @@ impl SharePartition {
     }
 
     /// Checks that `span` is in flight, distinguishing the same three errors as Kafka.
-    fn check_in_flight(&self, span: Span) -> Result<(), Refusal> {
+    fn check_in_flight(&self, span: Span) -> Result<(), AcknowledgeError> {
         let has_moved = span.first < self.start && span.last >= self.start;
         let from = if has_moved { self.start } else { span.first };
-        let floor = self.pieces.range(..=from).next_back().map(|(first, _)| *first).ok_or(NOT_IN_FLIGHT)?;
-        let behind = self.pieces.range(floor..).take_while(|(first, _)| **first <= span.last).last();
-        match behind.map(|(_, piece)| piece.last) {
+        let floor = self.entries.range(..=from).next_back().map(|(first, _)| *first).ok_or(NOT_IN_FLIGHT)?;
+        let last_entry = self.entries.range(floor..).take_while(|(first, _)| **first <= span.last).last();
+        match last_entry.map(|(_, entry)| entry.last) {
             Some(last) if last < span.first => Err(FIRST_PAST),
             Some(last) if last < span.last => Err(LAST_PAST),
             Some(_) => Ok(()),
@@ -688,13 +713,13 @@ impl SharePartition {
         }
     }
 
-    fn check_owned(&self, span: Span, member: &str) -> Result<(), Refusal> {
+    fn check_owned(&self, span: Span, member: &str) -> Result<(), AcknowledgeError> {
         for first in self.overlapping(span) {
-            let piece = &self.pieces[&first];
-            if piece.status.state != RecordState::Acquired || piece.change.is_some() {
+            let entry = &self.entries[&first];
+            if entry.status.state != RecordState::Acquired || entry.change.is_some() {
                 return Err(NOT_ACQUIRED);
             }
-            if piece.status.owner.as_deref() != Some(member) {
+            if entry.status.owner.as_deref() != Some(member) {
                 return Err(NOT_OWNER);
             }
         }
@@ -703,9 +728,9 @@ impl SharePartition {
 }
 
 /// Splits an acknowledgement into ranges with the same target state.
-fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, RecordState)>, Refusal> {
+fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, RecordState)>, AcknowledgeError> {
     let Acknowledgement { span, kinds } = acknowledgement;
-    let states: Option<Vec<RecordState>> = kinds.iter().map(|kind| RecordState::of_acknowledgement(*kind)).collect();
+    let states: Option<Vec<RecordState>> = kinds.iter().map(|kind| RecordState::from_acknowledge_type(*kind)).collect();
     let states = states.filter(|states| !states.is_empty()).ok_or(BAD_KIND)?;
     if states.len() == 1 {
         return Ok(vec![(*span, states[0])]);
@@ -720,7 +745,7 @@ fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, RecordState)>, R
     Ok(runs)
 }
 
-fn finish(write: Write) -> Option<Write> {
+fn finish(write: StateWrite) -> Option<StateWrite> {
     (!write.batches.is_empty()).then_some(write)
 }
 
@@ -728,44 +753,44 @@ fn finish(write: Write) -> Option<Write> {
 impl SharePartition {
     /// Returns the first offsets of the entries that overlap `range`.
     fn overlapping(&self, range: Span) -> Vec<i64> {
-        let floor = self.pieces.range(..=range.first).next_back().filter(|(_, piece)| piece.last >= range.first);
+        let floor = self.entries.range(..=range.first).next_back().filter(|(_, entry)| entry.last >= range.first);
         let from = floor.map_or(range.first, |(first, _)| *first);
-        self.pieces.range(from..).take_while(|(first, _)| **first <= range.last).map(|(first, _)| *first).collect()
+        self.entries.range(from..).take_while(|(first, _)| **first <= range.last).map(|(first, _)| *first).collect()
     }
 
-    fn spans(&self, wanted: impl Fn(&Piece) -> bool) -> Vec<Span> {
-        let found = self.pieces.iter().filter(|(_, piece)| wanted(piece));
-        found.map(|(first, piece)| Span { first: *first, last: piece.last }).collect()
+    fn spans(&self, wanted: impl Fn(&InFlightEntry) -> bool) -> Vec<Span> {
+        let found = self.entries.iter().filter(|(_, entry)| wanted(entry));
+        found.map(|(first, entry)| Span { first: *first, last: entry.last }).collect()
     }
 
     /// Splits the entry that contains `span`, so that `span` becomes an entry of its own.
-    fn cut_out(&mut self, span: Span) {
-        let (first, whole) = self.pieces.range(..=span.first).next_back().expect("an entry contains the span");
+    fn split_at_span(&mut self, span: Span) {
+        let (first, whole) = self.entries.range(..=span.first).next_back().expect("an entry contains the span");
         let (first, whole) = (*first, whole.clone());
         assert!(span.first <= span.last && span.last <= whole.last, "the span lies within one entry");
         if (first, whole.last) == (span.first, span.last) {
             return;
         }
-        let part = |last| Piece { last, single: true, ..whole.clone() };
+        let part = |last| InFlightEntry { last, per_offset: true, ..whole.clone() };
         if first < span.first {
-            self.pieces.insert(first, part(span.first - 1));
+            self.entries.insert(first, part(span.first - 1));
         }
-        self.pieces.insert(span.first, part(span.last));
+        self.entries.insert(span.first, part(span.last));
         if whole.last > span.last {
-            self.pieces.insert(span.last + 1, part(whole.last));
+            self.entries.insert(span.last + 1, part(whole.last));
         }
     }
 
     /// Advances the start offset past acknowledged and archived records.
     fn advance(&mut self) {
-        while let Some((first, piece)) = self.pieces.first_key_value() {
-            let (first, last) = (*first, piece.last);
-            let is_behind_gap = self.gaps.first_key_value().is_some_and(|(gap, _)| *gap < first);
-            if is_behind_gap || piece.change.is_some() || !piece.status.state.is_final() {
+        while let Some((first, entry)) = self.entries.first_key_value() {
+            let (first, last) = (*first, entry.last);
+            let is_after_gap = self.gaps.first_key_value().is_some_and(|(gap, _)| *gap < first);
+            if is_after_gap || entry.change.is_some() || !entry.status.state.is_final() {
                 return;
             }
-            self.pieces.remove(&first);
-            let next = self.pieces.keys().next().copied().unwrap_or(self.next);
+            self.entries.remove(&first);
+            let next = self.entries.keys().next().copied().unwrap_or(self.next);
             let gap = self.gaps.keys().next().copied();
             let start = gap.map_or(next, |gap| gap.min(next)).max(last + 1);
             assert!(start >= self.start, "the start offset never decreases");
@@ -773,13 +798,13 @@ impl SharePartition {
         }
     }
 
-    fn expects(&mut self, deadline_ms: Option<u64>) {
+    fn track_deadline(&mut self, deadline_ms: Option<u64>) {
         self.earliest_ms = self.earliest_ms.into_iter().chain(deadline_ms).min();
     }
 
     fn find_earliest(&mut self) {
-        let deadlines = self.pieces.values().filter(|piece| piece.change.is_none());
-        self.earliest_ms = deadlines.filter_map(|piece| piece.status.deadline_ms).min();
+        let deadlines = self.entries.values().filter(|entry| entry.change.is_none());
+        self.earliest_ms = deadlines.filter_map(|entry| entry.status.deadline_ms).min();
     }
 }
 

@@ -10,8 +10,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::accounts::{Accounts, Class, Reservation};
 use crate::limits::SHARE_SESSION_PARTITION_BYTES;
+use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::protocol::{ErrorCode, Uuid};
 
 /// The epoch of a request that opens a share session.
@@ -33,13 +33,13 @@ pub struct SessionKey {
 
 /// The session-related fields of a ShareFetch request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Opening {
+pub struct ShareSessionRequest {
     /// The group and member that own the session.
     pub key: SessionKey,
     /// The session epoch of the request.
     pub epoch: i32,
     /// The partitions to add to the session.
-    pub wanted: Vec<Key>,
+    pub requested: Vec<Key>,
     /// The partitions to remove from the session.
     pub forgotten: Vec<Key>,
     /// Whether the request carries acknowledgements.
@@ -50,7 +50,7 @@ pub struct Opening {
 
 /// The action that a ShareFetch requires, according to its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Begun {
+pub enum ShareFetchAction {
     /// Process the acknowledgements, then [close](ShareSessions::close) the session.
     Final,
     /// Fetch from these partitions, in this order.
@@ -59,67 +59,67 @@ pub enum Begun {
 
 struct Session {
     /// The memory reserved for the session's partitions and ids.
-    held: Reservation,
+    reservation: Reservation,
     /// The bytes charged for the group id and member id.
-    names: usize,
+    id_bytes: usize,
     connection: u64,
     /// The connections and partitions of the member's replaced sessions. Their records are released when those
     /// connections close.
-    before: Vec<(u64, Vec<Key>)>,
+    previous: Vec<(u64, Vec<Key>)>,
     /// The epoch expected in the next request.
     epoch: i32,
     /// The partitions by serving position, lowest first.
-    turns: BTreeMap<u64, Key>,
+    by_position: BTreeMap<u64, Key>,
     /// Each partition's serving position, and whether the next response must include the partition.
-    places: BTreeMap<Key, (u64, bool)>,
-    next_turn: u64,
+    positions: BTreeMap<Key, (u64, bool)>,
+    next_position: u64,
 }
 
 impl Session {
     /// Adds or moves a partition to the end of the serving order.
-    fn push(&mut self, key: Key, must_name: bool) {
+    fn push(&mut self, key: Key, must_include: bool) {
         self.remove(key);
-        self.turns.insert(self.next_turn, key);
-        self.places.insert(key, (self.next_turn, must_name));
-        self.next_turn += 1;
+        self.by_position.insert(self.next_position, key);
+        self.positions.insert(key, (self.next_position, must_include));
+        self.next_position += 1;
     }
 
     /// Resizes the reservation to the session's current partitions. Returns false if memory is exhausted.
-    fn has_memory(&mut self, accounts: &Accounts) -> bool {
-        let before: usize = self.before.iter().map(|(_, partitions)| partitions.len()).sum();
-        let bytes = self.names + (self.places.len() + before) * SHARE_SESSION_PARTITION_BYTES;
-        let more = bytes.saturating_sub(self.held.bytes());
+    fn try_resize_reservation(&mut self, memory: &MemoryBudget) -> bool {
+        let previous: usize = self.previous.iter().map(|(_, partitions)| partitions.len()).sum();
+        let bytes = self.id_bytes + (self.positions.len() + previous) * SHARE_SESSION_PARTITION_BYTES;
+        let more = bytes.saturating_sub(self.reservation.bytes());
         if more > 0 {
-            return accounts.left(Class::ShareSessions) >= more && self.held.try_grow(more);
+            return memory.available(Class::ShareSessions) >= more && self.reservation.try_grow(more);
         }
-        self.held.shrink_to(bytes);
+        self.reservation.shrink_to(bytes);
         true
     }
 
     fn remove(&mut self, key: Key) {
-        if let Some((turn, _)) = self.places.remove(&key) {
-            self.turns.remove(&turn);
+        if let Some((position, _)) = self.positions.remove(&key) {
+            self.by_position.remove(&position);
         }
     }
 
     fn partitions(&self) -> Vec<Key> {
-        self.turns.values().copied().collect()
+        self.by_position.values().copied().collect()
     }
 }
 
 /// Maximum number of a member's previous connections that a session tracks until they close.
-const CONNECTIONS_KEPT: usize = 4;
+const MAX_PREVIOUS_CONNECTIONS: usize = 4;
 
 /// One core's cache of share sessions, limited in count and memory.
 pub struct ShareSessions {
     slots: usize,
-    accounts: Accounts,
+    memory: MemoryBudget,
     sessions: BTreeMap<SessionKey, Session>,
 }
 
 /// A summary of one partition's ShareFetch result, used to decide whether the response includes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Shown {
+pub struct ShareResultSummary {
     /// The topic id and partition index.
     pub key: Key,
     /// Whether the result contains records.
@@ -131,13 +131,13 @@ pub struct Shown {
 impl ShareSessions {
     /// Creates a cache of up to `slots` sessions (`group.share.max.share.sessions`), also limited by the core's memory
     /// budget.
-    pub fn new(slots: usize, accounts: Accounts) -> ShareSessions {
-        ShareSessions { slots, accounts, sessions: BTreeMap::new() }
+    pub fn new(slots: usize, memory: MemoryBudget) -> ShareSessions {
+        ShareSessions { slots, memory, sessions: BTreeMap::new() }
     }
 
     /// Returns the bytes reserved by a session, or 0 if it does not exist.
     pub fn bytes_of(&self, key: &SessionKey) -> usize {
-        self.sessions.get(key).map_or(0, |session| session.held.bytes())
+        self.sessions.get(key).map_or(0, |session| session.reservation.bytes())
     }
 
     /// Opens, continues or starts to close a session, depending on the epoch of a ShareFetch.
@@ -145,78 +145,78 @@ impl ShareSessions {
     /// # Errors
     /// SHARE_SESSION_NOT_FOUND, INVALID_SHARE_SESSION_EPOCH or SHARE_SESSION_LIMIT_REACHED. INVALID_REQUEST if the
     /// request that opens a session carries acknowledgements.
-    pub fn begin(&mut self, opening: Opening) -> Result<Begun, ErrorCode> {
-        match opening.epoch {
-            FINAL_EPOCH if self.sessions.contains_key(&opening.key) => Ok(Begun::Final),
+    pub fn begin(&mut self, request: ShareSessionRequest) -> Result<ShareFetchAction, ErrorCode> {
+        match request.epoch {
+            FINAL_EPOCH if self.sessions.contains_key(&request.key) => Ok(ShareFetchAction::Final),
             FINAL_EPOCH => Err(ErrorCode::ShareSessionNotFound),
-            INITIAL_EPOCH => self.create(opening),
-            _ => self.go_on(opening),
+            INITIAL_EPOCH => self.create(request),
+            _ => self.update(request),
         }
     }
 
-    fn create(&mut self, opening: Opening) -> Result<Begun, ErrorCode> {
-        if opening.acknowledges {
+    fn create(&mut self, request: ShareSessionRequest) -> Result<ShareFetchAction, ErrorCode> {
+        if request.acknowledges {
             return Err(ErrorCode::InvalidRequest);
         }
-        let mut before = self.sessions.remove(&opening.key).map_or_else(Vec::new, |mut replaced| {
+        let mut previous = self.sessions.remove(&request.key).map_or_else(Vec::new, |mut replaced| {
             let of_replaced = (replaced.connection, replaced.partitions());
-            replaced.before.push(of_replaced);
-            replaced.before
+            replaced.previous.push(of_replaced);
+            replaced.previous
         });
-        before.drain(..before.len().saturating_sub(CONNECTIONS_KEPT));
+        previous.drain(..previous.len().saturating_sub(MAX_PREVIOUS_CONNECTIONS));
         if self.sessions.len() >= self.slots {
             return Err(ErrorCode::ShareSessionLimitReached);
         }
         let epoch = next_epoch(INITIAL_EPOCH);
         let mut session = Session {
-            held: self.accounts.nothing(Class::ShareSessions),
-            names: 2 * (opening.key.group.len() + opening.key.member.len()),
-            connection: opening.connection,
-            before,
+            reservation: self.memory.empty_reservation(Class::ShareSessions),
+            id_bytes: 2 * (request.key.group.len() + request.key.member.len()),
+            connection: request.connection,
+            previous,
             epoch,
-            turns: BTreeMap::new(),
-            places: BTreeMap::new(),
-            next_turn: 0,
+            by_position: BTreeMap::new(),
+            positions: BTreeMap::new(),
+            next_position: 0,
         };
-        for key in opening.wanted {
-            if !session.places.contains_key(&key) {
+        for key in request.requested {
+            if !session.positions.contains_key(&key) {
                 session.push(key, false);
             }
         }
-        if !session.has_memory(&self.accounts) {
+        if !session.try_resize_reservation(&self.memory) {
             // Stop tracking the previous connections. Their records are released when the locks expire.
-            session.before.clear();
-            if !session.has_memory(&self.accounts) {
+            session.previous.clear();
+            if !session.try_resize_reservation(&self.memory) {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
         }
-        let wanted = session.partitions();
-        self.sessions.insert(opening.key, session);
-        Ok(Begun::Fetch(wanted))
+        let requested = session.partitions();
+        self.sessions.insert(request.key, session);
+        Ok(ShareFetchAction::Fetch(requested))
     }
 
-    fn go_on(&mut self, opening: Opening) -> Result<Begun, ErrorCode> {
-        let accounts = self.accounts.clone();
-        let session = self.advance(&opening.key, opening.epoch)?;
-        for key in opening.wanted {
-            if session.places.contains_key(&key) {
+    fn update(&mut self, request: ShareSessionRequest) -> Result<ShareFetchAction, ErrorCode> {
+        let memory = self.memory.clone();
+        let session = self.advance(&request.key, request.epoch)?;
+        for key in request.requested {
+            if session.positions.contains_key(&key) {
                 continue;
             }
             session.push(key, true);
-            if !session.has_memory(&accounts) {
+            if !session.try_resize_reservation(&memory) {
                 // Keep the session and its locks, but do not add this partition. The member may request it again.
                 session.remove(key);
                 break;
             }
         }
-        opening.forgotten.into_iter().for_each(|key| session.remove(key));
-        let mut wanted = session.partitions();
-        if !wanted.is_empty() {
+        request.forgotten.into_iter().for_each(|key| session.remove(key));
+        let mut requested = session.partitions();
+        if !requested.is_empty() {
             // Rotate, so that each request starts with a different partition.
-            let turn = usize::try_from(opening.epoch).unwrap_or(0) % wanted.len();
-            wanted.rotate_left(turn);
+            let position = usize::try_from(request.epoch).unwrap_or(0) % requested.len();
+            requested.rotate_left(position);
         }
-        Ok(Begun::Fetch(wanted))
+        Ok(ShareFetchAction::Fetch(requested))
     }
 
     fn advance(&mut self, key: &SessionKey, epoch: i32) -> Result<&mut Session, ErrorCode> {
@@ -244,19 +244,19 @@ impl ShareSessions {
 
     /// Updates the session with the results of a fetch at `epoch`. Returns, per result, whether the response includes
     /// it.
-    pub fn told(&mut self, key: &SessionKey, epoch: i32, shown: &[Shown]) -> Vec<bool> {
+    pub fn finish(&mut self, key: &SessionKey, epoch: i32, results: &[ShareResultSummary]) -> Vec<bool> {
         let session = match self.sessions.get_mut(key) {
             Some(session) if epoch != INITIAL_EPOCH => session,
-            _ => return vec![true; shown.len()],
+            _ => return vec![true; results.len()],
         };
-        let mut included = Vec::with_capacity(shown.len());
-        for part in shown {
-            let Some((_, must_name)) = session.places.get_mut(&part.key) else {
+        let mut included = Vec::with_capacity(results.len());
+        for part in results {
+            let Some((_, must_include)) = session.positions.get_mut(&part.key) else {
                 included.push(true);
                 continue;
             };
-            included.push(part.has_records || part.is_error || *must_name);
-            *must_name = part.is_error;
+            included.push(part.has_records || part.is_error || *must_include);
+            *must_include = part.is_error;
             if part.has_records {
                 session.push(part.key, part.is_error);
             }
@@ -275,8 +275,8 @@ impl ShareSessions {
         let mut ended = Vec::new();
         self.sessions.retain(|key, session| {
             let is_over = session.connection == connection;
-            let before = session.before.extract_if(.., |(before, _)| is_over || *before == connection);
-            ended.extend(before.map(|(before, partitions)| (key.clone(), before, partitions)));
+            let previous = session.previous.extract_if(.., |(previous, _)| is_over || *previous == connection);
+            ended.extend(previous.map(|(previous, partitions)| (key.clone(), previous, partitions)));
             if is_over {
                 ended.push((key.clone(), connection, session.partitions()));
             }
@@ -294,7 +294,7 @@ fn next_epoch(epoch: i32) -> i32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::limits::LEAST_MEMORY_PER_CORE;
+    use crate::limits::MIN_MEMORY_PER_CORE;
 
     fn key() -> SessionKey {
         SessionKey { group: "g".to_owned(), member: "m".to_owned() }
@@ -304,91 +304,107 @@ mod tests {
         (Uuid([7; 16]), index)
     }
 
-    fn opening(epoch: i32, wanted: &[i32], forgotten: &[i32]) -> Opening {
-        Opening {
+    fn request(epoch: i32, requested: &[i32], forgotten: &[i32]) -> ShareSessionRequest {
+        ShareSessionRequest {
             key: key(),
             epoch,
-            wanted: wanted.iter().copied().map(partition).collect(),
+            requested: requested.iter().copied().map(partition).collect(),
             forgotten: forgotten.iter().copied().map(partition).collect(),
             acknowledges: false,
             connection: 1,
         }
     }
 
-    fn shown(index: i32, has_records: bool, is_error: bool) -> Shown {
-        Shown { key: partition(index), has_records, is_error }
+    fn summary(index: i32, has_records: bool, is_error: bool) -> ShareResultSummary {
+        ShareResultSummary { key: partition(index), has_records, is_error }
     }
 
     #[test]
-    fn epochs_count_up_and_anything_else_is_refused() {
-        let mut sessions = ShareSessions::new(2, Accounts::new(LEAST_MEMORY_PER_CORE));
-        assert_eq!(sessions.begin(opening(1, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
-        assert_eq!(sessions.begin(opening(FINAL_EPOCH, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
-        let acknowledging = Opening { acknowledges: true, ..opening(0, &[0], &[]) };
+    fn epochs_must_be_consecutive() {
+        let mut sessions = ShareSessions::new(2, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        assert_eq!(sessions.begin(request(1, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
+        assert_eq!(sessions.begin(request(FINAL_EPOCH, &[], &[])), Err(ErrorCode::ShareSessionNotFound));
+        let acknowledging = ShareSessionRequest { acknowledges: true, ..request(0, &[0], &[]) };
         assert_eq!(sessions.begin(acknowledging), Err(ErrorCode::InvalidRequest));
-        assert_eq!(sessions.begin(opening(0, &[0, 1, 0], &[])), Ok(Begun::Fetch(vec![partition(0), partition(1)])));
-        assert_eq!(sessions.begin(opening(2, &[], &[])), Err(ErrorCode::InvalidShareSessionEpoch));
-        assert_eq!(sessions.begin(opening(1, &[], &[])), Ok(Begun::Fetch(vec![partition(1), partition(0)])));
+        assert_eq!(
+            sessions.begin(request(0, &[0, 1, 0], &[])),
+            Ok(ShareFetchAction::Fetch(vec![partition(0), partition(1)]))
+        );
+        assert_eq!(sessions.begin(request(2, &[], &[])), Err(ErrorCode::InvalidShareSessionEpoch));
+        assert_eq!(sessions.begin(request(1, &[], &[])), Ok(ShareFetchAction::Fetch(vec![partition(1), partition(0)])));
         assert_eq!(sessions.acknowledge(&key(), INITIAL_EPOCH), Err(ErrorCode::InvalidShareSessionEpoch));
         assert_eq!(sessions.acknowledge(&key(), 1), Err(ErrorCode::InvalidShareSessionEpoch));
         assert_eq!(sessions.acknowledge(&key(), 2), Ok(()));
-        assert_eq!(sessions.begin(opening(3, &[2], &[0])), Ok(Begun::Fetch(vec![partition(2), partition(1)])));
-        assert_eq!(sessions.begin(opening(FINAL_EPOCH, &[], &[])), Ok(Begun::Final));
+        assert_eq!(
+            sessions.begin(request(3, &[2], &[0])),
+            Ok(ShareFetchAction::Fetch(vec![partition(2), partition(1)]))
+        );
+        assert_eq!(sessions.begin(request(FINAL_EPOCH, &[], &[])), Ok(ShareFetchAction::Final));
         assert_eq!(sessions.close(&key()), Some(vec![partition(1), partition(2)]));
         assert_eq!(sessions.acknowledge(&key(), FINAL_EPOCH), Err(ErrorCode::ShareSessionNotFound));
         assert_eq!((next_epoch(0), next_epoch(i32::MAX)), (1, 1));
     }
 
     #[test]
-    fn sessions_are_bounded_and_end_with_their_connection() {
-        let mut sessions = ShareSessions::new(1, Accounts::new(LEAST_MEMORY_PER_CORE));
-        sessions.begin(opening(0, &[0], &[])).expect("a session slot is free");
+    fn sessions_are_limited_and_close_on_disconnect() {
+        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        sessions.begin(request(0, &[0], &[])).expect("a session slot is free");
         let other = SessionKey { group: "g".to_owned(), member: "n".to_owned() };
-        let full = sessions.begin(Opening { key: other.clone(), ..opening(0, &[0], &[]) });
+        let full = sessions.begin(ShareSessionRequest { key: other.clone(), ..request(0, &[0], &[]) });
         assert_eq!(full, Err(ErrorCode::ShareSessionLimitReached));
-        sessions.begin(opening(0, &[1], &[])).expect("a member can replace its own session");
+        sessions.begin(request(0, &[1], &[])).expect("a member can replace its own session");
         assert_eq!(sessions.disconnected(2), []);
         let both = [(key(), 1, vec![partition(0)]), (key(), 1, vec![partition(1)])];
         assert_eq!(sessions.disconnected(1), both);
-        sessions.begin(Opening { key: other, ..opening(0, &[0], &[]) }).expect("disconnecting freed the slot");
+        sessions
+            .begin(ShareSessionRequest { key: other, ..request(0, &[0], &[]) })
+            .expect("disconnecting freed the slot");
     }
 
     #[test]
-    fn later_answers_name_only_what_is_new() {
-        let mut sessions = ShareSessions::new(1, Accounts::new(LEAST_MEMORY_PER_CORE));
-        sessions.begin(opening(0, &[0, 1], &[])).expect("the session opens");
-        assert_eq!(sessions.told(&key(), 0, &[shown(0, false, false)]), [true]);
-        sessions.begin(opening(1, &[2], &[])).expect("the session continues");
-        let parts = [shown(0, false, false), shown(1, false, true), shown(2, false, false)];
-        assert_eq!(sessions.told(&key(), 1, &parts), [false, true, true]);
+    fn incremental_responses_omit_unchanged_partitions() {
+        let mut sessions = ShareSessions::new(1, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        sessions.begin(request(0, &[0, 1], &[])).expect("the session opens");
+        assert_eq!(sessions.finish(&key(), 0, &[summary(0, false, false)]), [true]);
+        sessions.begin(request(1, &[2], &[])).expect("the session continues");
+        let parts = [summary(0, false, false), summary(1, false, true), summary(2, false, false)];
+        assert_eq!(sessions.finish(&key(), 1, &parts), [false, true, true]);
         // A partition is included once more after its error clears.
-        let parts = [shown(0, true, false), shown(1, false, false), shown(2, false, false)];
-        assert_eq!(sessions.told(&key(), 2, &parts), [true, true, false]);
+        let parts = [summary(0, true, false), summary(1, false, false), summary(2, false, false)];
+        assert_eq!(sessions.finish(&key(), 2, &parts), [true, true, false]);
         assert_eq!(sessions.close(&key()), Some(vec![partition(1), partition(2), partition(0)]));
     }
 
     #[test]
-    fn sessions_keep_to_their_memory() {
-        let accounts = Accounts::new(LEAST_MEMORY_PER_CORE);
-        let mut sessions = ShareSessions::new(1000, accounts.clone());
-        let most = (accounts.limit(Class::ShareSessions) / SHARE_SESSION_PARTITION_BYTES) as i32;
-        let all: Vec<i32> = (0..=most).collect();
-        assert_eq!(sessions.begin(opening(0, &all, &[])), Err(ErrorCode::ShareSessionLimitReached));
-        sessions.begin(opening(0, &all[..10], &[])).expect("a small session fits in memory");
-        let Ok(Begun::Fetch(served)) = sessions.begin(opening(1, &all, &[])) else { panic!("expected the session to continue") };
-        assert!(served.len() > 10 && served.len() <= most as usize);
-        assert!(accounts.used(Class::ShareSessions) <= accounts.limit(Class::ShareSessions));
+    fn sessions_respect_memory_limit() {
+        let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+        let mut sessions = ShareSessions::new(1000, memory.clone());
+        let capacity = (memory.limit(Class::ShareSessions) / SHARE_SESSION_PARTITION_BYTES) as i32;
+        let all: Vec<i32> = (0..=capacity).collect();
+        assert_eq!(sessions.begin(request(0, &all, &[])), Err(ErrorCode::ShareSessionLimitReached));
+        sessions.begin(request(0, &all[..10], &[])).expect("a small session fits in memory");
+        let Ok(ShareFetchAction::Fetch(served)) = sessions.begin(request(1, &all, &[])) else {
+            panic!("expected the session to continue")
+        };
+        assert!(served.len() > 10 && served.len() <= capacity as usize);
+        assert!(memory.used(Class::ShareSessions) <= memory.limit(Class::ShareSessions));
         sessions.disconnected(1);
-        assert_eq!(accounts.used(Class::ShareSessions), 0);
+        assert_eq!(memory.used(Class::ShareSessions), 0);
     }
 
     #[test]
-    fn a_member_that_is_back_keeps_what_it_gets_by_its_new_connection() {
-        let mut sessions = ShareSessions::new(10, Accounts::new(LEAST_MEMORY_PER_CORE));
-        for (connection, wanted) in [(1, vec![partition(1)]), (2, vec![partition(2)])] {
-            let opening =
-                Opening { key: key(), epoch: 0, wanted, forgotten: Vec::new(), acknowledges: false, connection };
-            assert!(sessions.begin(opening).is_ok());
+    fn reconnected_member_keeps_new_session() {
+        let mut sessions = ShareSessions::new(10, MemoryBudget::new(MIN_MEMORY_PER_CORE));
+        for (connection, requested) in [(1, vec![partition(1)]), (2, vec![partition(2)])] {
+            let request = ShareSessionRequest {
+                key: key(),
+                epoch: 0,
+                requested,
+                forgotten: Vec::new(),
+                acknowledges: false,
+                connection,
+            };
+            assert!(sessions.begin(request).is_ok());
         }
         assert_eq!(sessions.disconnected(1), [(key(), 1, vec![partition(1)])]);
         assert_eq!(sessions.disconnected(1), []);

@@ -8,9 +8,9 @@
 //! The last two use plain values for clocks, networks and disks, so a seed takes milliseconds. `SEEDS=n` runs `n`
 //! seeds, starting at `SEED`. With `--features planted`, the models' planted bugs are injected into the engine.
 
+mod bootstrap;
 #[path = "../node/chance.rs"]
 mod chance;
-mod founding;
 mod quorum;
 mod replication;
 
@@ -35,12 +35,12 @@ fn seeds(count: u64) -> Range<u64> {
 }
 
 /// Runs each seed and yields those that panic.
-fn failing(seeds: Range<u64>, live: fn(u64)) -> impl Iterator<Item = u64> {
-    seeds.filter(move |seed| catch_unwind(|| live(*seed)).is_err())
+fn failing_seeds(seeds: Range<u64>, run_seed: fn(u64)) -> impl Iterator<Item = u64> {
+    seeds.filter(move |seed| catch_unwind(|| run_seed(*seed)).is_err())
 }
 
 /// Encodes a message as a frame and returns the decoded sender and message.
-fn through_a_frame<M: Field>(sender: &Sender, message: &M) -> (Sender, M) {
+fn frame_round_trip<M: Field>(sender: &Sender, message: &M) -> (Sender, M) {
     let frame = frame::encode(sender, message).concat();
     let (header, body) = frame.split_first_chunk().expect("a frame has a header");
     let header = Header::parse(header, usize::MAX).expect("the frame header is valid");
@@ -49,11 +49,11 @@ fn through_a_frame<M: Field>(sender: &Sender, message: &M) -> (Sender, M) {
 
 /// Plants each bug in turn and prints the seeds and scenarios that detect it. Panics if a bug goes undetected.
 #[cfg(feature = "planted")]
-fn assert_found(bugs: &[engine::planted::Bug], seeds: Range<u64>, live: fn(u64), scenarios: &[(&str, fn())]) {
+fn assert_found(bugs: &[engine::planted::Bug], seeds: Range<u64>, run_seed: fn(u64), scenarios: &[(&str, fn())]) {
     let mut missed: Vec<&engine::planted::Bug> = Vec::new();
     for bug in bugs.iter().filter(|bug| std::env::var("BUG").ok().is_none_or(|only| only == format!("{bug:?}"))) {
         engine::planted::plant(Some(*bug));
-        let found: Vec<u64> = failing(seeds.clone(), live).collect();
+        let found: Vec<u64> = failing_seeds(seeds.clone(), run_seed).collect();
         let seen: Vec<_> =
             scenarios.iter().filter(|(_, run)| catch_unwind(run).is_err()).map(|(name, _)| name).collect();
         engine::planted::plant(None);

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::controller::brokers::Doubts;
-use engine::controller::sessions::Timing;
-use engine::controller::{Bounds, ControllerReply, ControllerRequest, NewTopic};
+use engine::controller::brokers::SuspectLogs;
+use engine::controller::sessions::SessionTiming;
+use engine::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic};
 use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::link::frame::{self, Sender};
@@ -17,10 +17,10 @@ use engine::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
 use engine::metadata::{MetadataImage, Settings};
 use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
-use engine::quorum::rescue;
+use engine::quorum::unsafe_recovery;
 
-use crate::chance::Chance;
-use crate::{failing, ms, seeds};
+use crate::chance::Rng;
+use crate::{failing_seeds, ms, seeds};
 
 const PORT: u16 = 9093;
 
@@ -42,9 +42,9 @@ struct Cluster {
     /// The first metadata image observed at each offset.
     images: RefCell<BTreeMap<i64, Arc<MetadataImage>>>,
     /// Topics whose creation a controller has acknowledged. `blocks` holds the allocated producer id blocks.
-    made: Rc<RefCell<BTreeMap<String, Uuid>>>,
+    created: Rc<RefCell<BTreeMap<String, Uuid>>>,
     blocks: Rc<RefCell<BTreeSet<i64>>>,
-    asked: u64,
+    request_count: u64,
 }
 
 impl Cluster {
@@ -66,19 +66,19 @@ impl Cluster {
             nodes,
             listed,
             images: RefCell::default(),
-            made: Rc::default(),
+            created: Rc::default(),
             blocks: Rc::default(),
-            asked: 0,
+            request_count: 0,
         }
     }
 
     /// Starts a healthy three-node cluster with one topic replicated on all nodes.
-    fn whole(seed: u64) -> Cluster {
+    fn healthy(seed: u64) -> Cluster {
         let mut cluster = Cluster::new(seed, 3, Faults::none());
         (0..3).for_each(|id| cluster.start(id));
-        cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
-        cluster.ask(cluster.active().expect("a healthy cluster has an active controller"), 3);
-        cluster.wait_for("a topic", ms(200), |it| it.is_whole() && !it.made.borrow().is_empty());
+        cluster.wait_for("a cluster", ms(3_000), Cluster::is_healthy);
+        cluster.request_topic_and_ids(cluster.active().expect("a healthy cluster has an active controller"), 3);
+        cluster.wait_for("a topic", ms(200), |it| it.is_healthy() && !it.created.borrow().is_empty());
         cluster
     }
 
@@ -91,9 +91,9 @@ impl Cluster {
             listen: own,
             trust: Default::default(),
             settings: Settings::new(id as i32, BTreeMap::new()).expect("the default settings are valid"),
-            timing: Timing::default(),
-            bounds: Bounds { partitions: usize::MAX, setting_bytes: usize::MAX },
-            most_strangers: 64,
+            timing: SessionTiming::default(),
+            limits: MetadataLimits { partitions: usize::MAX, setting_bytes: usize::MAX },
+            max_unauthenticated: 64,
             snapshot_after_bytes: Some(500).filter(|_| self.world.seed().is_multiple_of(2)),
         };
         let endpoints =
@@ -104,8 +104,8 @@ impl Cluster {
             let (member, broker) =
                 (node.member.clone(), Broker { shards: 1, endpoints: endpoints.clone(), ..Broker::default() });
             io.spawn(Class::Foreground, async move {
-                member.register(broker, Doubts::default(), false).await;
-                member.be_ready().await;
+                member.register(broker, SuspectLogs::default(), false).await;
+                member.mark_ready().await;
             });
             let (run, error) = (node.member.clone().run(io, config.clone()), node.error.clone());
             async move { drop(error.replace(run.await.err().map(|error| error.to_string()))) }
@@ -114,20 +114,20 @@ impl Cluster {
 
     /// Sends a request to the controller through node `id`. The returned cell receives the reply.
     fn send(&self, id: usize, request: ControllerRequest) -> Rc<RefCell<Option<ControllerReply>>> {
-        let (io, told) = (self.world.io(self.nodes[id].machine, 0), Rc::new(RefCell::new(None)));
-        let (reply, of_task) = (self.nodes[id].member.ask(&io, request), told.clone());
-        io.spawn(Class::Foreground, async move { drop(of_task.replace(reply.await)) });
-        told
+        let (io, reply_slot) = (self.world.io(self.nodes[id].machine, 0), Rc::new(RefCell::new(None)));
+        let (reply, task_slot) = (self.nodes[id].member.request(&io, request), reply_slot.clone());
+        io.spawn(Class::Foreground, async move { drop(task_slot.replace(reply.await)) });
+        reply_slot
     }
 
     fn reply(&self, id: usize, request: ControllerRequest) -> ControllerReply {
-        let told = self.send(id, request);
-        self.wait_for("a reply", ms(15_000), |_| told.borrow().is_some());
-        told.take().expect("the reply has arrived")
+        let reply_slot = self.send(id, request);
+        self.wait_for("a reply", ms(15_000), |_| reply_slot.borrow().is_some());
+        reply_slot.take().expect("the reply has arrived")
     }
 
     /// Builds the request that adds node `id` as a voter, or removes it if it is a voter in the image of node `by`.
-    fn change_of_vote(&self, by: usize, id: usize) -> Option<ControllerRequest> {
+    fn toggle_voter_request(&self, by: usize, id: usize) -> Option<ControllerRequest> {
         let (image, id) = (self.nodes[by].member.image(), id as i32);
         if let Some(voter) = image.voters.get(&id) {
             return Some(ControllerRequest::RemoveVoter(id, voter.directory_id));
@@ -139,10 +139,10 @@ impl Cluster {
         ))
     }
 
-    fn change_vote(&self, by: usize, id: usize) -> Result<(), ErrorCode> {
-        let reply = self.reply(by, self.change_of_vote(by, id).expect("the node is registered"));
+    fn toggle_voter(&self, by: usize, id: usize) -> Result<(), ErrorCode> {
+        let reply = self.reply(by, self.toggle_voter_request(by, id).expect("the node is registered"));
         let ControllerReply::Done(result) = reply else { unreachable!("{reply:?}") };
-        result.map_err(|refusal| refusal.error)
+        result.map_err(|api_error| api_error.error)
     }
 
     fn running(&self) -> impl Iterator<Item = (usize, &Node)> {
@@ -154,18 +154,24 @@ impl Cluster {
     }
 
     /// Requests a new topic and a block of producer ids through node `id`.
-    fn ask(&mut self, id: usize, replication_factor: i16) {
-        self.asked += 1;
-        let topic =
-            NewTopic { name: format!("t{}", self.asked), partitions: 6, replication_factor, ..NewTopic::default() };
+    fn request_topic_and_ids(&mut self, id: usize, replication_factor: i16) {
+        self.request_count += 1;
+        let topic = NewTopic {
+            name: format!("t{}", self.request_count),
+            partitions: 6,
+            replication_factor,
+            ..NewTopic::default()
+        };
         let create = ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false };
         for request in [create, ControllerRequest::AllocateProducerIds { count: 1_000 }] {
-            let (io, made, blocks) = (self.world.io(self.nodes[id].machine, 0), self.made.clone(), self.blocks.clone());
-            let reply = self.nodes[id].member.ask(&io, request);
+            let (io, created, blocks) =
+                (self.world.io(self.nodes[id].machine, 0), self.created.clone(), self.blocks.clone());
+            let reply = self.nodes[id].member.request(&io, request);
             io.spawn(Class::Foreground, async move {
                 match reply.await {
                     Some(ControllerReply::CreateTopics(topics)) => {
-                        made.borrow_mut()
+                        created
+                            .borrow_mut()
                             .extend(topics.into_iter().filter_map(|it| Some((it.name, it.result.ok()?.id))));
                     }
                     Some(ControllerReply::AllocateProducerIds(Ok(block))) => {
@@ -182,16 +188,16 @@ impl Cluster {
     }
 
     /// Sends a validate-only CreateTopics request through node `id`.
-    fn check_a_topic(&self, id: usize) -> Result<(), ErrorCode> {
+    fn validate_topic(&self, id: usize) -> Result<(), ErrorCode> {
         let topic =
             NewTopic { name: "checked".to_owned(), partitions: 1, replication_factor: 1, ..NewTopic::default() };
         let reply = self.reply(id, ControllerRequest::CreateTopics { topics: vec![topic], validate_only: true });
         let ControllerReply::CreateTopics(topics) = reply else { unreachable!("{reply:?}") };
-        topics[0].result.as_ref().map(drop).map_err(|refusal| refusal.error)
+        topics[0].result.as_ref().map(drop).map_err(|api_error| api_error.error)
     }
 
     /// Checks that images with the same offset are equal across all nodes and restarts.
-    fn look(&self) {
+    fn check_images(&self) {
         for (_, node) in self.running() {
             let image = node.member.image();
             if node.seen_offset.replace(image.offset) != image.offset {
@@ -202,29 +208,32 @@ impl Cluster {
         }
     }
 
-    fn assert_keeps_its_word(&self, image: &MetadataImage) {
-        for (name, id) in self.made.borrow().iter() {
+    fn assert_acknowledged_changes_kept(&self, image: &MetadataImage) {
+        for (name, id) in self.created.borrow().iter() {
             assert_eq!(image.names.get(name), Some(id), "acknowledged topic {name} was lost");
         }
-        assert!(self.blocks.borrow().last().is_none_or(|last| *last < image.next_producer_id), "an acknowledged producer id block was lost");
+        assert!(
+            self.blocks.borrow().last().is_none_or(|last| *last < image.next_producer_id),
+            "an acknowledged producer id block was lost"
+        );
     }
 
     /// Runs until `condition` holds and returns the elapsed time. Panics after `max`.
-    fn wait_for(&self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
+    fn wait_for(&self, description: &str, max: Duration, condition: impl Fn(&Cluster) -> bool) -> Duration {
         let began = self.world.now();
-        while !has_come(self) {
+        while !condition(self) {
             let state = |node: &Node| {
                 let (image, error) = (node.member.image(), node.error.borrow().clone());
                 let fenced: Vec<_> = image.brokers.keys().filter(|id| image.is_fenced(**id)).collect();
                 format!("at {}, voters {:?}, fenced {fenced:?}, {error:?}", image.offset, image.voters.keys())
             };
             assert!(
-                self.world.now().since(began) < most,
-                "timed out waiting for {what}: {:?}",
+                self.world.now().since(began) < max,
+                "timed out waiting for {description}: {:?}",
                 self.nodes.iter().map(state).collect::<Vec<_>>()
             );
             self.world.run_for(ms(5));
-            self.look();
+            self.check_images();
         }
         self.world.now().since(began)
     }
@@ -235,7 +244,7 @@ impl Cluster {
     }
 
     /// Returns true if all nodes are running, unfenced and at the active controller's image.
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         let Some(image) = self.active().map(|id| self.nodes[id].member.image()) else { return false };
         let is_there =
             |(id, node): &(usize, &Node)| node.member.image().offset == image.offset && !image.is_fenced(*id as i32);
@@ -251,39 +260,39 @@ impl Cluster {
 }
 
 /// Runs one seed. Returns the number of topics created and the trace hash.
-fn live_and_count(seed: u64) -> (usize, u64) {
-    let mut chance = Chance::new(seed);
+fn run_and_count(seed: u64) -> (usize, u64) {
+    let mut rng = Rng::new(seed);
     let count = if seed % 4 == 3 { 5 } else { 3 };
     let mut cluster = Cluster::new(seed, count, Faults::swarm(seed, false));
     let changes_voters = seed % 3 == 1;
-    cluster.listed = if changes_voters { 1 + chance.below(3) as usize } else { count };
+    cluster.listed = if changes_voters { 1 + rng.below(3) as usize } else { count };
     for _ in 0..120 {
-        let any = chance.below(count as u64) as usize;
-        let id = cluster.active().filter(|_| chance.below(2) == 0).unwrap_or(any);
+        let any = rng.below(count as u64) as usize;
+        let id = cluster.active().filter(|_| rng.below(2) == 0).unwrap_or(any);
         let (machine, kind) =
-            (cluster.nodes[id].machine, [CrashKind::Kill, CrashKind::PowerLoss][chance.below(2) as usize]);
+            (cluster.nodes[id].machine, [CrashKind::Kill, CrashKind::PowerLoss][rng.below(2) as usize]);
         let is_running = cluster.world.is_running(machine);
         if is_running {
-            cluster.ask(id, 1 + chance.below(2) as i16);
+            cluster.request_topic_and_ids(id, 1 + rng.below(2) as i16);
         }
         // Crash shortly after the request, while its log entry is in flight.
-        let soon = Duration::from_micros(chance.below(3_000));
-        match chance.below(24) {
+        let soon = Duration::from_micros(rng.below(3_000));
+        match rng.below(24) {
             0..=2 if is_running => cluster.world.crash_after(machine, kind, soon),
             3 => cluster
                 .running()
                 .for_each(|(_, node)| cluster.world.crash_after(node.machine, CrashKind::TotalPowerLoss, soon)),
-            4 if is_running => cluster.world.pause(machine, ms(chance.below(3_000))),
-            5 if any != id => cluster.world.cut(machine, cluster.nodes[any].machine),
+            4 if is_running => cluster.world.pause(machine, ms(rng.below(3_000))),
+            5 if any != id => cluster.world.block_link(machine, cluster.nodes[any].machine),
             6..=8 => cluster.world.heal(),
             9..=14 if is_running && changes_voters => {
-                let whose = chance.below(count as u64) as usize;
-                cluster.change_of_vote(id, whose).map(|request| cluster.send(id, request));
+                let target = rng.below(count as u64) as usize;
+                cluster.toggle_voter_request(id, target).map(|request| cluster.send(id, request));
             }
             _ => {}
         }
-        cluster.run_for(ms(chance.below(500)));
-        for id in (0..count).filter(|_| chance.below(3) > 0) {
+        cluster.run_for(ms(rng.below(500)));
+        for id in (0..count).filter(|_| rng.below(3) > 0) {
             if !cluster.world.is_running(cluster.nodes[id].machine) {
                 cluster.start(id);
             }
@@ -300,132 +309,139 @@ fn live_and_count(seed: u64) -> (usize, u64) {
         });
         cluster.run_for(ms(3_000));
     }
-    cluster.wait_for("all nodes to recover", ms(30_000), Cluster::is_whole);
+    cluster.wait_for("all nodes to recover", ms(30_000), Cluster::is_healthy);
     let image = cluster.nodes[0].member.image();
-    cluster.assert_keeps_its_word(&image);
+    cluster.assert_acknowledged_changes_kept(&image);
     assert!(
         image.topics.values().flat_map(|topic| &topic.partitions).all(|state| state.leader >= 0),
         "every partition must have a leader, since no disk was lost"
     );
-    let made = cluster.made.borrow().len();
-    (made, cluster.world.trace_hash())
+    let created = cluster.created.borrow().len();
+    (created, cluster.world.trace_hash())
 }
 
-fn live(seed: u64) {
-    live_and_count(seed);
-}
-
-#[test]
-fn what_a_controller_has_answered_is_kept() {
-    assert_eq!(failing(seeds(24), live).collect::<Vec<_>>(), []);
+fn run_seed(seed: u64) {
+    run_and_count(seed);
 }
 
 #[test]
-fn a_seed_is_lived_the_same_twice_and_much_happens_in_it() {
-    let lives: Vec<_> = (0..4).map(live_and_count).collect();
-    assert_eq!(lives, (0..4).map(live_and_count).collect::<Vec<_>>());
-    assert!(lives.iter().map(|(made, _)| made).sum::<usize>() > 4 * 10, "{lives:?}");
+fn acknowledged_changes_survive_faults() {
+    assert_eq!(failing_seeds(seeds(24), run_seed).collect::<Vec<_>>(), []);
 }
 
 #[test]
-fn a_killed_node_is_replaced_long_before_its_lease_runs_out_and_comes_back() {
+fn runs_are_deterministic_and_make_progress() {
+    let runs: Vec<_> = (0..4).map(run_and_count).collect();
+    assert_eq!(runs, (0..4).map(run_and_count).collect::<Vec<_>>());
+    assert!(runs.iter().map(|(created, _)| created).sum::<usize>() > 4 * 10, "{runs:?}");
+}
+
+#[test]
+fn killed_node_fails_over_before_lease_expiry_and_rejoins() {
     for seed in 0..6 {
-        let mut cluster = Cluster::whole(seed);
-        let (is_controller, active) = (seed % 2 == 0, cluster.active().expect("a healthy cluster has an active controller"));
+        let mut cluster = Cluster::healthy(seed);
+        let (is_controller, active) =
+            (seed % 2 == 0, cluster.active().expect("a healthy cluster has an active controller"));
         let id = if is_controller { active } else { (active + 1) % 3 };
         cluster.run_for(ms(500));
         cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill);
         cluster.wait_for("leader failover", ms(if is_controller { 300 } else { 60 }), |it| it.has_replaced(id));
         cluster.start(id);
-        cluster.wait_for("the node to rejoin", ms(1_000), Cluster::is_whole);
+        cluster.wait_for("the node to rejoin", ms(1_000), Cluster::is_healthy);
     }
 }
 
 #[test]
-fn a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it() {
+fn acknowledged_change_survives_power_loss_and_failover() {
     for seed in 0..24 {
-        let mut cluster = Cluster::whole(seed);
+        let mut cluster = Cluster::healthy(seed);
         let old = cluster.active().expect("a healthy cluster has an active controller");
         cluster.world.set_faults(Faults { slow_disk: 0.5, ..Faults::none() });
-        cluster.ask(old, 1);
+        cluster.request_topic_and_ids(old, 1);
         // The CreateTopics reply waits until all brokers publish the topic; the producer id reply is sent immediately.
         assert!(cluster.world.run_until(ms(5_000), || cluster.blocks.borrow().len() == 2));
         cluster.nodes.iter().for_each(|node| cluster.world.crash(node.machine, CrashKind::TotalPowerLoss));
         cluster.world.set_faults(Faults::none());
         (0..3).filter(|id| *id != old).for_each(|id| cluster.start(id));
         assert!(cluster.world.run_until(ms(10_000), || cluster.active().is_some()));
-        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("a controller is active")].member.image());
+        cluster.assert_acknowledged_changes_kept(
+            &cluster.nodes[cluster.active().expect("a controller is active")].member.image(),
+        );
     }
 }
 
 #[test]
 fn a_paused_controller_is_replaced_within_its_lease_and_one_second() {
-    let cluster = Cluster::whole(1);
+    let cluster = Cluster::healthy(1);
     let id = cluster.active().expect("a healthy cluster has an active controller");
     cluster.world.pause(cluster.nodes[id].machine, ms(5_000));
     cluster.wait_for("leader failover", ms(3_000), |it| it.has_replaced(id));
     cluster.run_for(ms(3_000));
-    cluster.wait_for("the node to rejoin", ms(2_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(2_000), Cluster::is_healthy);
 }
 
 #[test]
-fn a_controller_that_is_cut_off_confirms_nothing_also_if_nothing_would_change() {
-    let cluster = Cluster::whole(1);
-    let (active, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("a healthy cluster has an active controller");
-    (0..3).filter(|id| *id != active).for_each(|id| cluster.world.cut(cluster.nodes[id].machine, machine));
-    assert_eq!(cluster.check_a_topic(active), Err(ErrorCode::RequestTimedOut));
+fn isolated_controller_does_not_confirm_no_op_requests() {
+    let cluster = Cluster::healthy(1);
+    let (active, machine) =
+        cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("a healthy cluster has an active controller");
+    (0..3).filter(|id| *id != active).for_each(|id| cluster.world.block_link(cluster.nodes[id].machine, machine));
+    assert_eq!(cluster.validate_topic(active), Err(ErrorCode::RequestTimedOut));
 }
 
 /// A removed voter gets no more Raft messages. It learns its successor's entries the way non-voters do.
 #[test]
-fn a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own() {
+fn removed_controller_does_not_acknowledge_overwritten_entry() {
     for seed in 0..4 {
-        let mut cluster = Cluster::whole(seed);
-        let (old, machine) = cluster.active().map(|id| (id, cluster.nodes[id].machine)).expect("a healthy cluster has an active controller");
+        let mut cluster = Cluster::healthy(seed);
+        let (old, machine) = cluster
+            .active()
+            .map(|id| (id, cluster.nodes[id].machine))
+            .expect("a healthy cluster has an active controller");
         let others = [(old + 1) % 3, (old + 2) % 3];
         for other in others.map(|id| cluster.nodes[id].machine) {
-            cluster.world.cut(machine, other);
-            cluster.world.cut(other, machine);
+            cluster.world.block_link(machine, other);
+            cluster.world.block_link(other, machine);
         }
-        cluster.ask(old, 1);
+        cluster.request_topic_and_ids(old, 1);
         cluster.run_for(ms(20));
         cluster.world.pause(machine, ms(20_000));
         cluster.run_for(ms(5_000));
-        assert_eq!(cluster.change_vote(others[0], old), Ok(()));
+        assert_eq!(cluster.toggle_voter(others[0], old), Ok(()));
         cluster.run_for(ms(10_000));
         cluster.world.heal();
         cluster.world.set_faults(Faults { network_delay: 0.3, network_delay_max: ms(100), ..Faults::none() });
         cluster.run_for(ms(10_000));
-        cluster.assert_keeps_its_word(&cluster.nodes[others[0]].member.image());
+        cluster.assert_acknowledged_changes_kept(&cluster.nodes[others[0]].member.image());
     }
 }
 
 #[test]
-fn a_node_without_a_founding_says_that_no_controller_answers() {
+fn requests_time_out_before_bootstrap() {
     let mut cluster = Cluster::new(1, 3, Faults::none());
     cluster.start(0);
-    assert_eq!(cluster.check_a_topic(0), Err(ErrorCode::RequestTimedOut));
+    assert_eq!(cluster.validate_topic(0), Err(ErrorCode::RequestTimedOut));
 }
 
 #[test]
 fn a_node_that_cannot_write_metadata_is_fenced_until_it_can() {
-    let mut cluster = Cluster::whole(1);
+    let mut cluster = Cluster::healthy(1);
     let active = cluster.active().expect("a healthy cluster has an active controller");
     let id = (active + 1) % 3;
     cluster.world.fill_disk(cluster.nodes[id].machine, 0);
     // Use up the space that the node's files have preallocated.
     for _ in 0..700 {
-        cluster.ask(active, 4);
+        cluster.request_topic_and_ids(active, 4);
         cluster.run_for(ms(10));
     }
     cluster.wait_for("leader failover", ms(5_000), |it| it.has_replaced(id));
     cluster.world.set_disk_capacity(cluster.nodes[id].machine, 1 << 30);
-    cluster.wait_for("the node to rejoin", ms(5_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(5_000), Cluster::is_healthy);
 }
 
 #[test]
-fn strangers_that_keep_connections_open_keep_no_peer_out() {
-    let mut cluster = Cluster::whole(1);
+fn unauthenticated_connections_do_not_block_peers() {
+    let mut cluster = Cluster::healthy(1);
     let id = (cluster.active().expect("a healthy cluster has an active controller") + 1) % 3;
     cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill);
     let addresses: Vec<_> =
@@ -439,12 +455,12 @@ fn strangers_that_keep_connections_open_keep_no_peer_out() {
     });
     cluster.wait_for("leader failover", ms(100), |it| it.has_replaced(id));
     cluster.start(id);
-    cluster.wait_for("the node to rejoin", ms(1_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(1_000), Cluster::is_healthy);
 }
 
 #[test]
-fn a_blank_disk_has_no_vote() {
-    let mut cluster = Cluster::whole(1);
+fn empty_disk_has_no_vote() {
+    let mut cluster = Cluster::healthy(1);
     (0..3).for_each(|id| cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill));
     for id in [0, 1] {
         cluster.nodes[id].directory = "/blank".to_owned();
@@ -464,19 +480,23 @@ fn a_blank_disk_has_no_vote() {
 #[test]
 fn an_older_copy_of_a_disk_has_no_vote() {
     for seed in 0..4 {
-        let mut cluster = Cluster::whole(seed);
+        let mut cluster = Cluster::healthy(seed);
         let active = cluster.active().expect("a healthy cluster has an active controller");
         let (copied, behind) = if seed < 2 { (active, (active + 1) % 3) } else { ((active + 1) % 3, (active + 2) % 3) };
         let machine = cluster.nodes[copied].machine;
         for (path, _) in cluster.world.files(machine) {
             let copy = std::path::Path::new("/copy").join(path.strip_prefix("/a").expect("all files are under /a"));
-            cluster.world.put_file(machine, &copy, &cluster.world.file_content(machine, &path).expect("the file exists"));
+            cluster.world.put_file(
+                machine,
+                &copy,
+                &cluster.world.file_content(machine, &path).expect("the file exists"),
+            );
         }
-        cluster.ask(active, 1);
+        cluster.request_topic_and_ids(active, 1);
         cluster.run_for(ms(6_000));
         cluster.world.crash(cluster.nodes[behind].machine, CrashKind::PowerLoss);
-        cluster.ask(active, 1);
-        cluster.wait_for("a topic", ms(3_000), |it| it.made.borrow().len() == 3);
+        cluster.request_topic_and_ids(active, 1);
+        cluster.wait_for("a topic", ms(3_000), |it| it.created.borrow().len() == 3);
         let running: Vec<_> = cluster.running().map(|(_, node)| node.machine).collect();
         running.into_iter().for_each(|machine| cluster.world.crash(machine, CrashKind::PowerLoss));
         cluster.nodes[copied].directory = "/copy".to_owned();
@@ -486,26 +506,28 @@ fn an_older_copy_of_a_disk_has_no_vote() {
         assert!(cluster.nodes[copied].error.take().is_some_and(|why| why.contains("older copy")));
         cluster.start(3 - copied - behind);
         cluster.wait_for("a controller", ms(5_000), |it| it.active().is_some());
-        cluster.assert_keeps_its_word(&cluster.nodes[cluster.active().expect("a controller is active")].member.image());
+        cluster.assert_acknowledged_changes_kept(
+            &cluster.nodes[cluster.active().expect("a controller is active")].member.image(),
+        );
     }
 }
 
 #[test]
 fn a_lost_disk_of_a_voter_is_replaced() {
     for seed in 0..4 {
-        let mut cluster = Cluster::whole(seed);
+        let mut cluster = Cluster::healthy(seed);
         for _ in 0..10 {
-            cluster.ask(0, 3);
+            cluster.request_topic_and_ids(0, 3);
             cluster.run_for(ms(50));
         }
         cluster.world.crash(cluster.nodes[2].machine, CrashKind::Kill);
         cluster.nodes[2].directory = "/blank".to_owned();
         cluster.start(2);
         cluster.run_for(ms(3_000));
-        cluster.wait_for("the node to rejoin as a broker", ms(5_000), Cluster::is_whole);
-        assert_eq!([cluster.change_vote(2, 2), cluster.change_vote(2, 2)], [Ok(()), Ok(())]);
+        cluster.wait_for("the node to rejoin as a broker", ms(5_000), Cluster::is_healthy);
+        assert_eq!([cluster.toggle_voter(2, 2), cluster.toggle_voter(2, 2)], [Ok(()), Ok(())]);
         cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
-        assert_eq!(cluster.check_a_topic(1), Ok(()), "the new voter must count towards the majority");
+        assert_eq!(cluster.validate_topic(1), Ok(()), "the new voter must count towards the majority");
     }
 }
 
@@ -514,51 +536,57 @@ fn one_voter_becomes_three_and_leaves() {
     for seed in 0..4 {
         let mut cluster = Cluster { listed: 1, ..Cluster::new(seed, 3, Faults::none()) };
         (0..3).for_each(|id| cluster.start(id));
-        cluster.wait_for("a cluster", ms(3_000), Cluster::is_whole);
-        assert_eq!(cluster.change_vote(0, 0), Err(ErrorCode::VoterNotFound), "the last voter must not be removed");
+        cluster.wait_for("a cluster", ms(3_000), Cluster::is_healthy);
+        assert_eq!(cluster.toggle_voter(0, 0), Err(ErrorCode::VoterNotFound), "the last voter must not be removed");
         cluster.world.pause(cluster.nodes[1].machine, ms(7_000));
         cluster.run_for(ms(6_000));
-        assert_eq!(cluster.change_vote(0, 1), Err(ErrorCode::RequestTimedOut), "an unresponsive node must not become a voter");
+        assert_eq!(
+            cluster.toggle_voter(0, 1),
+            Err(ErrorCode::RequestTimedOut),
+            "an unresponsive node must not become a voter"
+        );
         cluster.run_for(ms(3_000));
-        assert_eq!([1, 2, 0].map(|id| cluster.change_vote(0, id)), [Ok(()); 3]);
+        assert_eq!([1, 2, 0].map(|id| cluster.toggle_voter(0, id)), [Ok(()); 3]);
         cluster.world.crash(cluster.nodes[0].machine, CrashKind::Kill);
-        assert_eq!(cluster.check_a_topic(1), Ok(()));
+        assert_eq!(cluster.validate_topic(1), Ok(()));
     }
 }
 
 #[test]
-fn a_snapshot_bounds_the_log_and_brings_back_who_was_away() {
-    let mut cluster = Cluster::whole(0);
-    let (active, away) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("a healthy cluster has an active controller");
+fn snapshot_limits_log_size_and_catches_up_lagging_voter() {
+    let mut cluster = Cluster::healthy(0);
+    let (active, away) =
+        cluster.active().map(|id| (id, (id + 1) % 3)).expect("a healthy cluster has an active controller");
     cluster.world.crash(cluster.nodes[away].machine, CrashKind::Kill);
     for _ in 0..1_500 {
         cluster.reply(active, ControllerRequest::AllocateProducerIds { count: 1 });
     }
-    let longest = cluster.world.files(cluster.nodes[active].machine).into_iter().map(|(_, bytes)| bytes).max();
-    assert!(longest < Some(1_500 * 4096 / 2), "snapshots must limit the log size; largest file: {longest:?}");
+    let max = cluster.world.files(cluster.nodes[active].machine).into_iter().map(|(_, bytes)| bytes).max();
+    assert!(max < Some(1_500 * 4096 / 2), "snapshots must limit the log size; largest file: {max:?}");
     cluster.start(away);
-    cluster.wait_for("the node to rejoin", ms(2_000), Cluster::is_whole);
+    cluster.wait_for("the node to rejoin", ms(2_000), Cluster::is_healthy);
     cluster.world.crash(cluster.nodes[active].machine, CrashKind::Kill);
-    assert_eq!(cluster.check_a_topic(away), Ok(()), "the restarted node must vote again");
+    assert_eq!(cluster.validate_topic(away), Ok(()), "the restarted node must vote again");
 }
 
 #[test]
-fn a_request_that_is_sent_again_is_decided_once() {
-    let mut cluster = Cluster::whole(1);
-    let (active, asker) = cluster.active().map(|id| (id, (id + 1) % 3)).expect("a healthy cluster has an active controller");
-    cluster.ask(asker, 1);
+fn retried_request_is_applied_once() {
+    let mut cluster = Cluster::healthy(1);
+    let (active, requester) =
+        cluster.active().map(|id| (id, (id + 1) % 3)).expect("a healthy cluster has an active controller");
+    cluster.request_topic_and_ids(requester, 1);
     // Block the reply until the request has been retried.
-    cluster.world.cut(cluster.nodes[active].machine, cluster.nodes[asker].machine);
+    cluster.world.block_link(cluster.nodes[active].machine, cluster.nodes[requester].machine);
     cluster.run_for(ms(1_200));
     let given_out = cluster.nodes[active].member.image().next_producer_id;
     cluster.world.heal();
-    cluster.wait_for("the reply", ms(5_000), |it| it.made.borrow().len() == 2);
+    cluster.wait_for("the reply", ms(5_000), |it| it.created.borrow().len() == 2);
     assert_eq!((given_out, cluster.nodes[active].member.image().next_producer_id), (2_000, 2_000));
 }
 
 #[test]
-fn another_nodes_disk_is_refused() {
-    let mut cluster = Cluster::whole(1);
+fn disk_of_another_node_is_rejected() {
+    let mut cluster = Cluster::healthy(1);
     let (from, to) = (cluster.nodes[0].machine, cluster.nodes[1].machine);
     cluster.world.crash(to, CrashKind::Kill);
     for (path, _) in cluster.world.files(from) {
@@ -570,80 +598,84 @@ fn another_nodes_disk_is_refused() {
 }
 
 #[test]
-fn a_stranger_gets_nothing() {
-    let cluster = Cluster::whole(1);
+fn unknown_peer_gets_no_response() {
+    let cluster = Cluster::healthy(1);
     let of_another_cluster = Sender { cluster_id: Uuid([7; 16]), node_id: 1, ..Sender::default() };
     let (address, before) =
         (SocketAddr::new(cluster.world.address(cluster.nodes[0].machine), PORT), cluster.nodes[0].member.image());
-    let stranger = cluster.world.add_node();
-    for said in [vec![vec![0; 100].into()], frame::encode(&of_another_cluster, &(5u8, 1u64)), Vec::new()] {
-        let answered = cluster.world.block_on(stranger, |io| async move {
+    let outsider = cluster.world.add_node();
+    for payload in [vec![vec![0; 100].into()], frame::encode(&of_another_cluster, &(5u8, 1u64)), Vec::new()] {
+        let bytes_read = cluster.world.block_on(outsider, |io| async move {
             let stream = io.connect(address).await.expect("the node is listening");
-            stream.write(said).await.expect("the socket buffer has capacity");
+            stream.write(payload).await.expect("the socket buffer has capacity");
             stream.read(bytes::BytesMut::with_capacity(1)).await.0
         });
-        assert_eq!(answered.unwrap_or(0), 0, "the connection must be closed without a response");
+        assert_eq!(bytes_read.unwrap_or(0), 0, "the connection must be closed without a response");
     }
-    assert!(cluster.is_whole() && cluster.nodes[0].member.image() == before);
+    assert!(cluster.is_healthy() && cluster.nodes[0].member.image() == before);
 }
 
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    let scenario = a_reply_outlives_a_power_loss_at_once_after_it_and_the_controller_that_gave_it;
+    let scenario = acknowledged_change_survives_power_loss_and_failover;
     crate::assert_found(
-        &engine::planted::Bug::OF_QUORUM,
+        &engine::planted::Bug::QUORUM_BUGS,
         seeds(20),
-        live,
+        run_seed,
         &[
             ("power loss", scenario),
-            ("sent again", a_request_that_is_sent_again_is_decided_once),
-            ("woken", a_controller_that_wakes_without_a_vote_does_not_take_anothers_entry_for_its_own),
+            ("sent again", retried_request_is_applied_once),
+            ("woken", removed_controller_does_not_acknowledge_overwritten_entry),
             ("older copy", an_older_copy_of_a_disk_has_no_vote),
-            ("abandoned", a_founding_that_has_lost_its_disks_half_way_is_abandoned),
-            ("initiator's disk", a_founder_offers_nothing_that_it_has_not_stored),
+            ("abandoned", bootstrap_that_lost_its_majority_can_be_aborted),
+            ("initiator's disk", bootstrap_record_is_stored_before_it_is_offered),
         ],
     );
 }
 
 /// Runs `abort-bootstrap` on node 0, which must be stopped.
-fn abandon(cluster: &Cluster) -> Result<(), String> {
+fn abort_bootstrap(cluster: &Cluster) -> Result<(), String> {
     let machine = cluster.nodes[0].machine;
     cluster.world.start(machine, 1, |_| std::future::pending::<()>());
     let result =
-        cluster.world.block_on(machine, |io| async move { rescue::abandon_founding(&io, "/a".as_ref()).await });
+        cluster.world.block_on(machine, |io| async move { unsafe_recovery::abort_bootstrap(&io, "/a".as_ref()).await });
     cluster.world.crash(machine, CrashKind::PowerLoss);
     result.map_err(|error| error.to_string())
 }
 
 /// Runs until node `id` has stored a bootstrap record. Returns its directory id.
-fn let_join(cluster: &Cluster, id: usize) -> Uuid {
+fn wait_for_join(cluster: &Cluster, id: usize) -> Uuid {
     let member = cluster.nodes[id].member.clone();
     cluster.world.block_on(cluster.nodes[id].machine, |_| async move { member.joined().await.directory_id })
 }
 
 #[test]
-fn a_founding_that_has_lost_its_disks_half_way_is_abandoned() {
+fn bootstrap_that_lost_its_majority_can_be_aborted() {
     let mut cluster = Cluster::new(1, 3, Faults::none());
     (0..3).for_each(|id| cluster.start(id));
-    let (machine, directory_id) = (cluster.nodes[0].machine, let_join(&cluster, 0));
+    let (machine, directory_id) = (cluster.nodes[0].machine, wait_for_join(&cluster, 0));
     (0..3).for_each(|id| cluster.world.crash(cluster.nodes[id].machine, CrashKind::Kill));
-    assert!(abandon(&cluster).expect_err("the other voters may still return").contains("may still succeed"));
+    assert!(abort_bootstrap(&cluster).expect_err("the other voters may still return").contains("may still succeed"));
     (1..3).for_each(|id| cluster.nodes[id].directory = "/b".to_owned());
     (0..3).for_each(|id| cluster.start(id));
     cluster.world.run_for(ms(5_000));
     assert_eq!(cluster.active(), None);
     cluster.world.crash(machine, CrashKind::PowerLoss);
-    assert_eq!(abandon(&cluster), Ok(()));
+    assert_eq!(abort_bootstrap(&cluster), Ok(()));
     cluster.start(0);
-    cluster.wait_for("a cluster", ms(5_000), Cluster::is_whole);
-    assert_ne!(let_join(&cluster, 0), directory_id, "the directory id must change, or a delayed offer of the first bootstrap would match it");
+    cluster.wait_for("a cluster", ms(5_000), Cluster::is_healthy);
+    assert_ne!(
+        wait_for_join(&cluster, 0),
+        directory_id,
+        "the directory id must change, or a delayed offer of the first bootstrap would match it"
+    );
     cluster.world.crash(machine, CrashKind::PowerLoss);
-    assert!(abandon(&cluster).expect_err("the metadata log has entries").contains("has been at work"));
+    assert!(abort_bootstrap(&cluster).expect_err("the metadata log has entries").contains("has been at work"));
 }
 
 #[test]
-fn a_founder_offers_nothing_that_it_has_not_stored() {
+fn bootstrap_record_is_stored_before_it_is_offered() {
     let mut cluster = Cluster::new(1, 3, Faults::none());
     let machine = cluster.nodes[0].machine;
     cluster.start(0);
@@ -653,5 +685,5 @@ fn a_founder_offers_nothing_that_it_has_not_stored() {
     cluster.run_for(ms(5_000));
     assert_eq!(cluster.active(), None);
     cluster.world.fail_operations(machine, 0..0, libc::ENOMEM);
-    cluster.wait_for("a cluster", ms(10_000), Cluster::is_whole);
+    cluster.wait_for("a cluster", ms(10_000), Cluster::is_healthy);
 }

@@ -26,7 +26,7 @@ fn started(configs: &[(&str, &str)]) -> Broker {
 }
 
 #[test]
-fn each_part_is_judged_by_itself() {
+fn each_partition_is_validated_independently() {
     let broker = started(&[("max.message.bytes", "1000")]);
     let part = |id, records| ProducePart { id, records, guard: None };
     let mut broken = batch(0, b"broken").to_vec();
@@ -54,7 +54,7 @@ fn each_part_is_judged_by_itself() {
 }
 
 #[test]
-fn an_answer_is_one_of_stable_storage_unless_nobody_wants_that() {
+fn response_implies_durability_unless_acks_0_or_relaxed() {
     for (acks, configs, is_durable) in
         [(-1, &[][..], true), (1, &[][..], true), (0, &[][..], false), (-1, &[("durability", "relaxed")][..], false)]
     {
@@ -70,7 +70,7 @@ fn an_answer_is_one_of_stable_storage_unless_nobody_wants_that() {
 
 /// Batches recovered from the previous journal may be larger than the new journal's files.
 #[test]
-fn a_start_takes_over_what_other_cores_with_a_larger_journal_had() {
+fn restart_recovers_with_fewer_cores_and_smaller_journal() {
     const BATCHES: i64 = 12;
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
@@ -89,8 +89,8 @@ fn a_start_takes_over_what_other_cores_with_a_larger_journal_had() {
     for partition in 0..3 {
         assert_eq!(broker.offset_at(partition, -1, false).offset, BATCHES);
         for number in 0..BATCHES {
-            let parts = vec![broker.from(partition, number)];
-            let read = Read { read_committed: false, max_bytes: 1, first_whole: true, parts };
+            let parts = vec![broker.read_from(partition, number)];
+            let read = Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts };
             let part = broker.read_parts(read).remove(0);
             let records = part.records.concat();
             let records = engine::record::batches(&records).next().expect("a batch").expect("a complete batch");

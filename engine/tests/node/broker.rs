@@ -33,12 +33,12 @@ impl Broker {
     ) -> Broker {
         let core = TestNode::start(&world, node, config, |_| async {}).ready(&world);
         let broker = Broker { world, node, core };
-        broker.make_topic(partitions, configs);
+        broker.create_topic(partitions, configs);
         broker
     }
 
     /// Creates the topic `t` if it does not exist.
-    pub(crate) fn make_topic(&self, partitions: i32, configs: &[(&str, &str)]) {
+    pub(crate) fn create_topic(&self, partitions: i32, configs: &[(&str, &str)]) {
         let configs = configs.iter().map(|(name, value)| ((*name).to_owned(), Some((*value).to_owned()))).collect();
         let topic = NewTopic { name: "t".into(), partitions, replication_factor: 1, configs, ..NewTopic::default() };
         self.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
@@ -76,11 +76,11 @@ impl Broker {
     }
 
     /// Sends a request to shard 0 and waits for the reply.
-    pub(crate) fn ask(&self, request: Request) -> Reply {
-        self.ask_shard(0, request)
+    pub(crate) fn request(&self, request: Request) -> Reply {
+        self.request_on_shard(0, request)
     }
 
-    fn ask_shard(&self, shard: usize, request: Request) -> Reply {
+    fn request_on_shard(&self, shard: usize, request: Request) -> Reply {
         self.block_on(move |core| async move { core.request(shard, request).await.expect("a running node replies") })
     }
 
@@ -93,7 +93,7 @@ impl Broker {
     /// Appends batches to partitions that all belong to one shard.
     pub(crate) fn append(&self, acks: i16, parts: Vec<ProducePart>) -> Vec<Produced> {
         let shard = owner(parts[0].id, self.core.shards());
-        match self.ask_shard(shard, Request::Produce(self.produce_request(acks, parts))) {
+        match self.request_on_shard(shard, Request::Produce(self.produce_request(acks, parts))) {
             Reply::Produce(results) => results,
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -105,7 +105,7 @@ impl Broker {
     }
 
     /// Returns default read parameters for a partition, starting at `offset`.
-    pub(crate) fn from(&self, partition: i32, offset: i64) -> ReadFrom {
+    pub(crate) fn read_from(&self, partition: i32, offset: i64) -> ReadFrom {
         let id = self.id(partition);
         ReadFrom::new(id, offset, 1 << 20)
     }
@@ -113,7 +113,7 @@ impl Broker {
     /// Reads partitions that all belong to one shard.
     pub(crate) fn read_parts(&self, read: Read) -> Vec<ReadPart> {
         let shard = owner(read.parts[0].id, self.core.shards());
-        match self.ask_shard(shard, Request::Read(read)) {
+        match self.request_on_shard(shard, Request::Read(read)) {
             Reply::Read(parts) => parts,
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -123,7 +123,7 @@ impl Broker {
     pub(crate) fn verify(&self, partition: i32, producer: (i64, i16), first_sequence: i32) -> Verification {
         let (id, (producer_id, epoch)) = (self.id(partition), producer);
         let wanted = VerifyTransaction { id, producer_id, epoch, first_sequence, bumps_epoch: true };
-        match self.ask_shard(owner(id, self.core.shards()), Request::VerifyTransactions(vec![wanted])) {
+        match self.request_on_shard(owner(id, self.core.shards()), Request::VerifyTransactions(vec![wanted])) {
             Reply::VerifyTransactions(results) => results[0].expect("the partition is here"),
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -134,7 +134,7 @@ impl Broker {
         let (id, (producer_id, producer_epoch)) = (self.id(partition), producer);
         let marker = EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch: 0 };
         let parts = vec![MarkerPart { id, marker, bumped: true }];
-        match self.ask_shard(owner(id, self.core.shards()), Request::WriteMarkers(parts)) {
+        match self.request_on_shard(owner(id, self.core.shards()), Request::WriteMarkers(parts)) {
             Reply::WriteMarkers(results) => results[0],
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -143,8 +143,8 @@ impl Broker {
     /// Looks up an offset as ListOffsets does: by timestamp, or -1 for the latest and -2 for the earliest.
     pub(crate) fn offset_at(&self, partition: i32, timestamp: i64, read_committed: bool) -> ListedOffset {
         let id = self.id(partition);
-        let part = ListOffset { id, current_leader_epoch: -1, timestamp, read_committed, of_any_replica: false };
-        match self.ask_shard(owner(id, self.core.shards()), Request::ListOffsets(vec![part])) {
+        let part = ListOffset { id, current_leader_epoch: -1, timestamp, read_committed, allow_follower: false };
+        match self.request_on_shard(owner(id, self.core.shards()), Request::ListOffsets(vec![part])) {
             Reply::ListOffsets(mut listed) => listed.remove(0),
             other => panic!("unexpected reply: {other:?}"),
         }

@@ -31,7 +31,7 @@ fn append(broker: &Broker, number: i64) {
 }
 
 #[test]
-fn a_clock_that_steps_back_and_forward_again_makes_nothing_old() {
+fn clock_steps_do_not_expire_records() {
     for (first, then) in [(-2 * DAY_MS, 2 * DAY_MS), (2 * DAY_MS, -2 * DAY_MS)] {
         let world = Rc::new(World::new(1, Faults::none()));
         let node = world.add_node();
@@ -49,7 +49,7 @@ fn a_clock_that_steps_back_and_forward_again_makes_nothing_old() {
 /// Models a wrong hardware clock that time synchronization corrects soon after each start. Appends before the
 /// correction must not confirm the wrong time.
 #[test]
-fn a_clock_that_is_wrong_at_each_start_makes_nothing_old() {
+fn wrong_clock_at_each_start_does_not_expire_records() {
     for behind_first in [false, true] {
         let world = Rc::new(World::new(1, Faults::none()));
         let node = world.add_node();
@@ -76,7 +76,7 @@ fn a_clock_that_is_wrong_at_each_start_makes_nothing_old() {
 }
 
 #[test]
-fn a_short_life_with_a_clock_that_is_behind_makes_nothing_old() {
+fn short_run_with_clock_behind_does_not_expire_records() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let mut broker = start(&world, node);
@@ -93,8 +93,8 @@ fn a_short_life_with_a_clock_that_is_behind_makes_nothing_old() {
 
 /// No records are lost if the clock is corrected within an hour. After that, the broker trusts the clock.
 #[test]
-fn a_clock_that_is_wrong_since_before_the_start_makes_nothing_old_for_an_hour() {
-    for is_set_right in [true, false] {
+fn clock_jump_across_restart_is_trusted_after_an_hour() {
+    for is_corrected in [true, false] {
         let world = Rc::new(World::new(1, Faults::none()));
         let node = world.add_node();
         let broker = start(&world, node);
@@ -105,10 +105,10 @@ fn a_clock_that_is_wrong_since_before_the_start_makes_nothing_old_for_an_hour() 
         let broker = start(&world, node);
         world.run_for(Duration::from_mins(50));
         assert_eq!(broker.offset_at(0, -2, false).offset, 0);
-        if is_set_right {
+        if is_corrected {
             world.jump_wall_clock(node, -400 * DAY_MS);
         }
         world.run_for(Duration::from_hours(2));
-        assert_eq!(broker.offset_at(0, -2, false).offset, if is_set_right { 0 } else { 3 });
+        assert_eq!(broker.offset_at(0, -2, false).offset, if is_corrected { 0 } else { 3 });
     }
 }

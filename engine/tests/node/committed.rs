@@ -9,14 +9,14 @@ use engine::shard::message::ReadPart;
 /// Calls `visit` for each fetched batch that Kafka's consumer processes with `isolation.level=read_committed`, skipping
 /// markers and aborted batches. Includes empty batches that compaction kept for producer state. Returns the next fetch
 /// offset.
-pub(crate) fn each_committed(part: &ReadPart, mut offset: i64, mut see: impl FnMut(&BatchView<'_>)) -> i64 {
-    let mut to_come = part.aborted_transactions.clone();
-    to_come.sort_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
+pub(crate) fn each_committed(part: &ReadPart, mut offset: i64, mut visit: impl FnMut(&BatchView<'_>)) -> i64 {
+    let mut upcoming_aborts = part.aborted_transactions.clone();
+    upcoming_aborts.sort_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
     let mut aborted = BTreeSet::new();
     for batch in part.records.iter().flat_map(|bytes| batches(bytes)) {
         let batch = batch.expect("whole batches");
-        while to_come.last().is_some_and(|(_, first)| *first <= batch.last_offset()) {
-            aborted.extend(to_come.pop().map(|(id, _)| id));
+        while upcoming_aborts.last().is_some_and(|(_, first)| *first <= batch.last_offset()) {
+            aborted.extend(upcoming_aborts.pop().map(|(id, _)| id));
         }
         offset = batch.last_offset() + 1;
         let is_empty = batch.record_count() == 0;
@@ -25,7 +25,7 @@ pub(crate) fn each_committed(part: &ReadPart, mut offset: i64, mut see: impl FnM
                 aborted.remove(&batch.producer_id());
             }
         } else if is_empty || !batch.attributes().is_transactional() || !aborted.contains(&batch.producer_id()) {
-            see(&batch);
+            visit(&batch);
         }
     }
     offset

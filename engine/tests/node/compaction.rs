@@ -15,11 +15,11 @@ use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::metadata::Settings;
 use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, Codec, Unpacked};
-use engine::shard::message::{Guard, ProducePart, Read, Verification};
+use engine::record::{BatchBuilder, BatchFilter, Codec};
+use engine::shard::message::{ProducePart, Read, Verification, VerificationGuard};
 
 use crate::broker::Broker;
-use crate::chance::Chance;
+use crate::chance::Rng;
 use crate::committed::each_committed;
 use crate::test_node::TestNode;
 
@@ -75,19 +75,19 @@ fn a_small_log_is_compacted_too() {
     let first = broker.read_parts(Read {
         read_committed: false,
         max_bytes: 1 << 20,
-        first_whole: true,
-        parts: vec![broker.from(0, 0)],
+        min_one_batch: true,
+        parts: vec![broker.read_from(0, 0)],
     });
     let records = first[0].records.iter().flat_map(|bytes| engine::record::batches(bytes)).flatten();
     let left = records.filter(|batch| batch.base_offset() < 100).map(|batch| batch.record_count()).sum::<i32>();
     assert_eq!(left, 0, "compaction must remove all records of deleted keys");
 }
 
-struct Story {
+struct Workload {
     world: Rc<World>,
     node: NodeId,
     seed: u64,
-    chance: Chance,
+    rng: Rng,
     logs: BTreeMap<i32, Log>,
     /// Next sequence number by partition and producer id.
     sequences: BTreeMap<(i32, i64), i32>,
@@ -95,21 +95,21 @@ struct Story {
     epochs: BTreeMap<(i32, i64), i16>,
 }
 
-impl Story {
-    fn start(&self, life: u64) -> Broker {
+impl Workload {
+    fn start(&self, run: u64) -> Broker {
         let settings = [("log.retention.check.interval.ms", "100"), ("log.cleaner.backoff.ms", "50")];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let config = NodeConfig {
             settings: Settings::new(1, settings.into()).expect("valid settings"),
-            past_journal_bytes: [None, Some(400)][(self.seed % 2) as usize],
-            ..TestNode::config([1, 3, 2][((self.seed + life) % 3) as usize])
+            journal_bypass_bytes: [None, Some(400)][(self.seed % 2) as usize],
+            ..TestNode::config([1, 3, 2][((self.seed + run) % 3) as usize])
         };
         Broker::start(self.world.clone(), self.node, config, PARTITIONS, TOPIC)
     }
 
     fn append(&mut self, broker: &Broker) {
-        let partition = self.chance.below(PARTITIONS as u64) as i32;
-        let producer = (partition, self.chance.below(4) as i64);
+        let partition = self.rng.below(PARTITIONS as u64) as i32;
+        let producer = (partition, self.rng.below(4) as i64);
         let sequence = self.sequences.get(&producer).copied().unwrap_or(0);
         let batch = BatchBuilder::new().producer(producer.1, 0, sequence);
         let records = self.append_batch(broker, partition, batch, None, false);
@@ -118,13 +118,13 @@ impl Story {
 
     /// Runs a transaction of one to three batches, interleaved with other appends.
     fn transact(&mut self, broker: &Broker) {
-        let partition = self.chance.below(PARTITIONS as u64) as i32;
-        let (id, is_aborted) = (10 + self.chance.below(2) as i64, self.chance.below(2) == 0);
+        let partition = self.rng.below(PARTITIONS as u64) as i32;
+        let (id, is_aborted) = (10 + self.rng.below(2) as i64, self.rng.below(2) == 0);
         let epoch = self.epochs.get(&(partition, id)).copied().unwrap_or(0);
         let mut sequence = 0;
-        for _ in 0..1 + self.chance.below(3) {
+        for _ in 0..1 + self.rng.below(3) {
             let guard = match broker.verify(partition, (id, epoch), sequence) {
-                Verification::Ask(guard) => Some(guard),
+                Verification::NeedsCoordinator(guard) => Some(guard),
                 Verification::Open => None,
             };
             let batch = BatchBuilder::new().producer(id, epoch, sequence).transactional(true);
@@ -141,16 +141,16 @@ impl Story {
         broker: &Broker,
         partition: i32,
         batch: BatchBuilder,
-        guard: Option<Guard>,
+        guard: Option<VerificationGuard>,
         is_aborted: bool,
     ) -> i32 {
-        let mut batch = batch.codec(Codec::ALL[self.chance.below(5) as usize]);
+        let mut batch = batch.codec(Codec::ALL[self.rng.below(5) as usize]);
         let now_ms = broker.core.io().wall_clock_ms();
-        let records: Vec<Appended> = (0..1 + self.chance.below(20))
+        let records: Vec<Appended> = (0..1 + self.rng.below(20))
             .map(|_| {
-                let value = vec![self.chance.below(256) as u8; 1 + self.chance.below(40) as usize];
-                let value = Some(value).filter(|_| self.chance.below(6) > 0);
-                Appended { key: self.chance.below(24) as u8, value, at_ms: now_ms, is_aborted }
+                let value = vec![self.rng.below(256) as u8; 1 + self.rng.below(40) as usize];
+                let value = Some(value).filter(|_| self.rng.below(6) > 0);
+                Appended { key: self.rng.below(24) as u8, value, at_ms: now_ms, is_aborted }
             })
             .collect();
         records.iter().for_each(|record| batch.append(now_ms, Some(&[record.key]), record.value.as_deref(), &[]));
@@ -164,16 +164,19 @@ impl Story {
 
     /// Reads all committed records from offset `from` onwards.
     fn read(&self, broker: &Broker, partition: i32, from: i64) -> Log {
-        let (mut found, mut offset, mut unpacked) = (Log::new(), from, Unpacked::default());
+        let (mut found, mut offset, mut unpacked) = (Log::new(), from, BatchFilter::default());
         let mut last_sequences = BTreeMap::new();
         loop {
-            let parts = vec![broker.from(partition, offset)];
-            let read = Read { read_committed: true, max_bytes: 700, first_whole: true, parts };
+            let parts = vec![broker.read_from(partition, offset)];
+            let read = Read { read_committed: true, max_bytes: 700, min_one_batch: true, parts };
             let part = broker.read_parts(read).remove(0);
             assert_eq!(part.error, ErrorCode::None, "{partition} at {offset}");
             if part.records.iter().all(|records| records.is_empty()) {
                 let end = part.high_watermark;
-                assert!(offset == end || self.is_gone(partition, offset..end), "partition {partition}: the reader is stuck at offset {offset}");
+                assert!(
+                    offset == end || self.may_all_be_missing(partition, offset..end),
+                    "partition {partition}: the reader is stuck at offset {offset}"
+                );
                 let of_partition = self.sequences.range((partition, 0)..(partition + 1, 0));
                 for ((_, producer), next) in of_partition.filter(|_| from == 0) {
                     assert_eq!(last_sequences.get(producer), Some(&(next - 1)), "{partition}: producer {producer}");
@@ -184,36 +187,37 @@ impl Story {
             offset = each_committed(&part, from, |batch| {
                 assert!(batch.crc_ok() && batch.last_offset() >= from, "{partition}: a batch before {from}");
                 last_sequences.insert(batch.producer_id(), batch.last_sequence());
-                let see = |record: &engine::record::Record<'_>, at: i64| {
+                let visit = |record: &engine::record::Record<'_>, at: i64| {
                     let (key, value) = (record.key.expect("a key")[0], record.value.map(<[u8]>::to_vec));
                     if at >= from {
                         let at_ms = self.logs[&partition][&at].at_ms;
                         found.insert(at, Appended { key, value, at_ms, is_aborted: false });
                     }
                 };
-                futures_lite::future::block_on(unpacked.each(batch, 1 << 20, &async |_| {}, see)).expect("readable");
+                futures_lite::future::block_on(unpacked.for_each(batch, 1 << 20, &async |_| {}, visit))
+                    .expect("readable");
             });
         }
     }
 
     /// Returns true if compaction may remove every record in `offsets`.
-    fn is_gone(&self, partition: i32, offsets: std::ops::Range<i64>) -> bool {
+    fn may_all_be_missing(&self, partition: i32, offsets: std::ops::Range<i64>) -> bool {
         let log = &self.logs[&partition];
         log.range(offsets).all(|(offset, record)| self.may_be_missing(log, *offset, record, i64::MAX))
     }
 
     fn may_be_missing(&self, log: &Log, offset: i64, record: &Appended, now_ms: i64) -> bool {
         let is_superseded = log.range(offset + 1..).any(|(_, later)| later.key == record.key && !later.is_aborted);
-        let had_its_time = record.value.is_none() && now_ms.saturating_sub(record.at_ms) >= DELETE_RETENTION_MS;
-        is_superseded || had_its_time || record.is_aborted
+        let is_expired = record.value.is_none() && now_ms.saturating_sub(record.at_ms) >= DELETE_RETENTION_MS;
+        is_superseded || is_expired || record.is_aborted
     }
 
     /// Reads and validates a partition. Returns the number of appended records that the read did not return.
-    fn judge(&mut self, broker: &Broker, partition: i32) -> usize {
+    fn check(&mut self, broker: &Broker, partition: i32) -> usize {
         let Some(end) = self.logs.get(&partition).and_then(|log| log.last_key_value()).map(|(last, _)| last + 1) else {
             return 0;
         };
-        let from = if self.chance.below(2) == 0 { 0 } else { self.chance.below(end as u64) as i64 };
+        let from = if self.rng.below(2) == 0 { 0 } else { self.rng.below(end as u64) as i64 };
         let found = self.read(broker, partition, from);
         let (log, now_ms) = (&self.logs[&partition], broker.core.io().wall_clock_ms());
         let (mut latest, mut expected) = (BTreeMap::new(), BTreeMap::new());
@@ -239,65 +243,65 @@ impl Story {
 }
 
 /// Runs one seed. Returns the number of records appended and the total missing from reads.
-fn live(seed: u64) -> (usize, usize) {
+fn run_seed(seed: u64) -> (usize, usize) {
     let world = Rc::new(World::new(seed, Faults::none()));
     let node = world.add_node();
-    let mut story = Story {
+    let mut workload = Workload {
         world: world.clone(),
         node,
         seed,
-        chance: Chance::new(seed),
+        rng: Rng::new(seed),
         logs: BTreeMap::new(),
         sequences: BTreeMap::new(),
         epochs: BTreeMap::new(),
     };
     let mut missing = 0;
-    for life in 0..5 {
-        let broker = story.start(life);
+    for run in 0..5 {
+        let broker = workload.start(run);
         for _ in 0..60 {
-            match story.chance.below(9) {
-                0..6 => story.append(&broker),
-                8 => story.transact(&broker),
-                6 => world.run_for(Duration::from_millis(story.chance.below(150))),
+            match workload.rng.below(9) {
+                0..6 => workload.append(&broker),
+                8 => workload.transact(&broker),
+                6 => world.run_for(Duration::from_millis(workload.rng.below(150))),
                 _ => {
-                    let partition = story.chance.below(PARTITIONS as u64) as i32;
-                    missing += story.judge(&broker, partition);
+                    let partition = workload.rng.below(PARTITIONS as u64) as i32;
+                    missing += workload.check(&broker, partition);
                 }
             }
         }
-        match story.chance.below(3) {
+        match workload.rng.below(3) {
             0 => broker.stop(),
             1 => world.crash(node, CrashKind::PowerLoss),
             _ => world.crash(node, CrashKind::Kill),
         }
     }
-    let broker = story.start(5);
+    let broker = workload.start(5);
     world.run_for(Duration::from_secs(4));
-    missing += (0..PARTITIONS).map(|partition| story.judge(&broker, partition)).sum::<usize>();
-    (story.logs.values().map(Log::len).sum(), missing)
+    missing += (0..PARTITIONS).map(|partition| workload.check(&broker, partition)).sum::<usize>();
+    (workload.logs.values().map(Log::len).sum(), missing)
 }
 
 /// A producer deletes a key in a transaction after compaction has processed its earlier aborted transaction.
 #[test]
-fn what_is_committed_after_an_abort_counts() {
+fn commit_after_compacted_abort_takes_effect() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
-    let mut story = Story {
+    let mut workload = Workload {
         world: world.clone(),
         node,
         // Large batches bypass the journal.
         seed: 1,
-        chance: Chance::new(1),
+        rng: Rng::new(1),
         logs: BTreeMap::new(),
         sequences: BTreeMap::new(),
         epochs: BTreeMap::new(),
     };
-    let broker = story.start(0);
+    let broker = workload.start(0);
     let mut append = |producer: (i64, i16), sequence, key: u8, value: Option<&[u8]>| {
         let (is_transactional, now_ms) = (producer.0 == 10, broker.core.io().wall_clock_ms());
         let guard =
             is_transactional.then(|| broker.verify(0, producer, sequence)).and_then(|verified| match verified {
-                Verification::Ask(guard) => Some(guard),
+                Verification::NeedsCoordinator(guard) => Some(guard),
                 Verification::Open => None,
             });
         let mut batch = BatchBuilder::new().producer(producer.0, producer.1, sequence).transactional(is_transactional);
@@ -307,7 +311,7 @@ fn what_is_committed_after_an_abort_counts() {
         assert_eq!(result.error, ErrorCode::None);
         let value = value.map(<[u8]>::to_vec);
         let record = Appended { key, value, at_ms: now_ms, is_aborted: is_transactional && key != 1 };
-        story.logs.entry(0).or_default().insert(result.base_offset, record);
+        workload.logs.entry(0).or_default().insert(result.base_offset, record);
         // Wait, so that the next append rolls the segment and makes it eligible for compaction.
         world.run_for(Duration::from_millis(400));
     };
@@ -318,14 +322,14 @@ fn what_is_committed_after_an_abort_counts() {
     append((10, 1), 0, 1, None);
     assert_eq!(broker.write_marker(0, (10, 2), true), ErrorCode::None);
     (3..12).for_each(|sequence| append((1, 0), sequence, 3, Some(&[3; 500])));
-    let missing = story.judge(&broker, 0);
+    let missing = workload.check(&broker, 0);
     assert!(missing > 3, "compaction removed only {missing} records");
 }
 
 /// Compaction skips a batch that is too large to decompress in memory. Later tombstones must be kept until that batch
 /// is compacted, or its deleted keys would reappear.
 #[test]
-fn what_was_too_large_to_be_gone_through_does_not_come_back() {
+fn deleted_key_in_oversized_batch_does_not_reappear() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |memory_bytes| {
@@ -333,7 +337,7 @@ fn what_was_too_large_to_be_gone_through_does_not_come_back() {
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let settings = Settings::new(1, settings.into()).expect("valid settings");
         // Large batches bypass the journal.
-        let config = NodeConfig { memory_bytes, settings, past_journal_bytes: Some(400), ..TestNode::config(1) };
+        let config = NodeConfig { memory_bytes, settings, journal_bypass_bytes: Some(400), ..TestNode::config(1) };
         Broker::start(world.clone(), node, config, 1, TOPIC)
     };
     let append = |broker: &Broker, records: &[(u8, Option<&[u8]>)]| {
@@ -353,17 +357,17 @@ fn what_was_too_large_to_be_gone_through_does_not_come_back() {
     broker.stop();
     let broker = start(1 << 30);
     (0..3).for_each(|_| fill(&broker));
-    let (mut latest, mut offset, mut unpacked) = (BTreeMap::new(), 0, Unpacked::default());
+    let (mut latest, mut offset, mut unpacked) = (BTreeMap::new(), 0, BatchFilter::default());
     while offset < broker.offset_at(0, -1, false).offset {
-        let parts = vec![broker.from(0, offset)];
-        let read = Read { read_committed: true, max_bytes: 1 << 20, first_whole: true, parts };
+        let parts = vec![broker.read_from(0, offset)];
+        let read = Read { read_committed: true, max_bytes: 1 << 20, min_one_batch: true, parts };
         let part = broker.read_parts(read).remove(0);
         assert_eq!(part.error, ErrorCode::None);
         offset = each_committed(&part, offset, |batch| {
-            let see = |record: &engine::record::Record<'_>, _| {
+            let visit = |record: &engine::record::Record<'_>, _| {
                 latest.insert(record.key.expect("a key")[0], record.value.map(<[u8]>::len));
             };
-            futures_lite::future::block_on(unpacked.each(batch, 64 << 20, &async |_| {}, see)).expect("readable");
+            futures_lite::future::block_on(unpacked.for_each(batch, 64 << 20, &async |_| {}, visit)).expect("readable");
         });
     }
     assert_eq!(latest.get(&1).copied().flatten(), None, "a deleted key reappeared");
@@ -372,7 +376,7 @@ fn what_was_too_large_to_be_gone_through_does_not_come_back() {
 
 /// Retention deletes segments faster than a compaction pass can read the log.
 #[test]
-fn a_log_that_is_also_deleted_is_compacted_and_keeps_no_files() {
+fn compaction_with_retention_leaks_no_files() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let settings = [
@@ -407,7 +411,7 @@ fn a_log_that_is_also_deleted_is_compacted_and_keeps_no_files() {
 fn compacted_logs_have_the_latest_value_of_each_key() {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(50));
-    let all = (first..first + seeds).map(live).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
+    let all = (first..first + seeds).map(run_seed).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
     println!("{} records over {seeds} seeds, {} missing from reads", all.0, all.1);
     assert!(all.1 > all.0 / 2, "compaction removed too few records");
 }
@@ -424,8 +428,8 @@ fn planted_bugs_are_found() {
         Bug::AbortOutlivesMarker,
     ] {
         plant(Some(bug));
-        let found = (0..20).filter(|seed| std::panic::catch_unwind(|| live(*seed)).is_err()).count()
-            + usize::from(std::panic::catch_unwind(what_is_committed_after_an_abort_counts).is_err());
+        let found = (0..20).filter(|seed| std::panic::catch_unwind(|| run_seed(*seed)).is_err()).count()
+            + usize::from(std::panic::catch_unwind(commit_after_compacted_abort_takes_effect).is_err());
         plant(None);
         println!("{bug:?}: {found} of 20");
         assert!(found > 0, "{bug:?} goes unnoticed");

@@ -28,25 +28,25 @@ struct History {
     sent: u64,
 }
 
-struct Run {
+struct CrashTest {
     world: World,
     node: NodeId,
     history: Rc<RefCell<History>>,
 }
 
-impl Run {
+impl CrashTest {
     /// Starts the node and its producers. A producer stops at its first error.
     fn start(&self, shards: usize) -> TestNode {
         // For two seeds out of three, some or all batches bypass the journal.
-        let past_journal_bytes = [None, Some(400), Some(1)][(self.world.seed() % 3) as usize];
-        let config = NodeConfig { past_journal_bytes, ..TestNode::config(shards) };
+        let journal_bypass_bytes = [None, Some(400), Some(1)][(self.world.seed() % 3) as usize];
+        let config = NodeConfig { journal_bypass_bytes, ..TestNode::config(shards) };
         let history = self.history.clone();
         TestNode::start(&self.world, self.node, config, move |core| {
             let history = history.clone();
             async move {
-                make_topic(&core).await;
+                create_topic(&core).await;
                 for partition in 0..PARTITIONS {
-                    let client = produce_for_ever(core.io().clone(), core.clone(), history.clone(), partition);
+                    let client = produce_forever(core.io().clone(), core.clone(), history.clone(), partition);
                     core.io().spawn(engine::io::Class::Foreground, client);
                 }
             }
@@ -54,7 +54,7 @@ impl Run {
     }
 }
 
-async fn make_topic(core: &Core) {
+async fn create_topic(core: &Core) {
     let topic = NewTopic { name: "t".into(), partitions: PARTITIONS, replication_factor: 1, ..NewTopic::default() };
     core.controller(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false }).await;
 }
@@ -63,7 +63,7 @@ fn partition_id(core: &Core, partition: i32) -> Option<PartitionId> {
     Some(PartitionId { topic_id: core.image().topic("t")?.id, partition })
 }
 
-async fn produce_for_ever(io: Io, core: Core, history: Rc<RefCell<History>>, partition: i32) {
+async fn produce_forever(io: Io, core: Core, history: Rc<RefCell<History>>, partition: i32) {
     let Some(id) = partition_id(&core, partition) else { return };
     loop {
         let number = history.borrow().sent;
@@ -89,7 +89,7 @@ async fn read_all(core: Core, partition: i32) -> BTreeMap<i64, String> {
     loop {
         let offset = values.last_key_value().map_or(0, |(offset, _)| offset + 1);
         let from = ReadFrom::new(id, offset, 1 << 20);
-        let read = Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts: vec![from] };
+        let read = Read { read_committed: false, max_bytes: 1 << 20, min_one_batch: true, parts: vec![from] };
         let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), Request::Read(read)).await else {
             panic!("a running node replies");
         };
@@ -114,17 +114,17 @@ fn collect(bytes: &Bytes, values: &mut BTreeMap<i64, String>) {
 
 /// Runs one seed, changing the core count at each restart. Returns the number of acknowledged records and the trace
 /// hash.
-fn live(seed: u64, crashes: u64) -> (usize, u64) {
+fn run_seed(seed: u64, crashes: u64) -> (usize, u64) {
     let mut faults = Faults::swarm(seed, false);
     faults.no_space = 0.0;
     let world = World::new(seed, faults);
     let node = world.add_node();
-    let run = Run { world, node, history: Rc::default() };
-    for life in 0..crashes {
-        let ready = run.start([1, 3, 2][((seed + life) % 3) as usize]);
-        run.world.run_for(Duration::from_millis(200 + (seed * 31 + life * 977) % 1500));
+    let run = CrashTest { world, node, history: Rc::default() };
+    for restart in 0..crashes {
+        let ready = run.start([1, 3, 2][((seed + restart) % 3) as usize]);
+        run.world.run_for(Duration::from_millis(200 + (seed * 31 + restart * 977) % 1500));
         drop(ready);
-        let kind = if (seed + life).is_multiple_of(2) { CrashKind::PowerLoss } else { CrashKind::Kill };
+        let kind = if (seed + restart).is_multiple_of(2) { CrashKind::PowerLoss } else { CrashKind::Kill };
         run.world.crash(run.node, kind);
         run.world.run_for(Duration::from_secs(40));
     }
@@ -156,14 +156,14 @@ fn live(seed: u64, crashes: u64) -> (usize, u64) {
 fn acknowledged_records_survive_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    let acknowledged: usize = (first..first + seeds).map(|seed| live(seed, 3).0).sum();
+    let acknowledged: usize = (first..first + seeds).map(|seed| run_seed(seed, 3).0).sum();
     println!("{acknowledged} acknowledged records over {seeds} seeds");
     assert!(acknowledged > 0);
 }
 
 #[test]
 fn the_same_seed_gives_the_same_trace() {
-    assert_eq!(live(7, 2), live(7, 2));
+    assert_eq!(run_seed(7, 2), run_seed(7, 2));
 }
 
 /// Returns the simulated restart time after a kill, averaged over five seeds.
@@ -172,12 +172,15 @@ fn restart_time(shards: usize) -> Duration {
     let of_seed = |seed| {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
-        let run = Run { world, node, history: Rc::default() };
+        let run = CrashTest { world, node, history: Rc::default() };
         let mut took = Duration::ZERO;
         for _ in 0..2 {
             let began = run.world.now();
             let ready = run.start(shards);
-            assert!(run.world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: the node must start");
+            assert!(
+                run.world.run_until(Duration::from_secs(60), || ready.core().is_some()),
+                "seed {seed}: the node must start"
+            );
             took = run.world.now().since(began);
             run.world.crash(node, CrashKind::Kill);
         }
@@ -204,7 +207,7 @@ async fn remove_tree(io: &Io, dir: &Path) {
     io.remove_dir(dir).await.expect("the empty directory can be removed");
 }
 
-fn partition_directories(run: &Run) -> usize {
+fn partition_directories(run: &CrashTest) -> usize {
     let listed = run.world.block_on(run.node, |io| async move { io.read_dir(Path::new("/data")).await });
     run.world.crash(run.node, CrashKind::Kill);
     listed.expect("readable").into_iter().filter(|entry| entry.name.starts_with("t-")).count()
@@ -212,11 +215,11 @@ fn partition_directories(run: &Run) -> usize {
 
 /// If an operator deletes the journal or metadata directory, the broker must not delete the partitions as well.
 #[test]
-fn records_are_not_removed_when_what_names_them_is_lost() {
+fn partitions_are_kept_when_journal_or_metadata_is_lost() {
     for lost in ["@journal", "@metadata"] {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
-        let run = Run { world, node, history: Rc::default() };
+        let run = CrashTest { world, node, history: Rc::default() };
         let core = run.start(2);
         run.world.run_for(Duration::from_secs(3));
         let running = core.core().expect("the node is ready");
@@ -235,11 +238,11 @@ fn records_are_not_removed_when_what_names_them_is_lost() {
 
 /// The journal is the only evidence of records that are not yet in a segment.
 #[test]
-fn a_start_without_a_journal_is_refused_as_soon_as_there_are_topics() {
+fn startup_fails_without_journal_once_topics_exist() {
     for lost in ["@journal", "@journal/0", "@journal/1"] {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
-        let run = Run { world, node, history: Rc::default() };
+        let run = CrashTest { world, node, history: Rc::default() };
         let core = run.start(2);
         let is_ready = || core.core().is_some() && !run.history.borrow().acknowledged.is_empty();
         assert!(run.world.run_until(Duration::from_secs(10), is_ready));

@@ -19,7 +19,7 @@ fn config(dirs: &[&str], retired_dirs: usize) -> NodeConfig {
     NodeConfig { data_dirs: dirs.iter().map(PathBuf::from).collect(), retired_dirs, ..TestNode::config(2) }
 }
 
-fn put_in_all(broker: &Broker, numbers: std::ops::Range<i64>) {
+fn append_to_all(broker: &Broker, numbers: std::ops::Range<i64>) {
     for number in numbers {
         for partition in 0..PARTITIONS {
             let mut batch = BatchBuilder::new();
@@ -29,12 +29,12 @@ fn put_in_all(broker: &Broker, numbers: std::ops::Range<i64>) {
     }
 }
 
-fn assert_all_is_there(broker: &Broker, end: i64) {
+fn assert_all_readable(broker: &Broker, end: i64) {
     for partition in 0..PARTITIONS {
         assert_eq!(broker.offset_at(partition, -1, false).offset, end);
         for offset in 0..end {
-            let parts = vec![broker.from(partition, offset)];
-            let read = Read { read_committed: false, max_bytes: 1, first_whole: true, parts };
+            let parts = vec![broker.read_from(partition, offset)];
+            let read = Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts };
             let part = broker.read_parts(read).remove(0);
             assert_eq!((part.error, part.records.is_empty()), (ErrorCode::None, false), "{partition} at {offset}");
         }
@@ -51,77 +51,81 @@ fn partitions_in(world: &World, node: NodeId, dir: &str) -> usize {
 }
 
 #[test]
-fn a_disk_is_emptied_and_taken_out() {
+fn disk_is_retired_and_removed() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |dirs: &[&str], retired| Broker::start(world.clone(), node, config(dirs, retired), PARTITIONS, &[]);
     let broker = start(&["/one", "/two"], 0);
-    put_in_all(&broker, 0..5);
+    append_to_all(&broker, 0..5);
     broker.stop();
-    assert_eq!(["/one", "/two"].map(|dir| partitions_in(&world, node, dir)), [3, 3], "partitions must be spread evenly");
+    assert_eq!(
+        ["/one", "/two"].map(|dir| partitions_in(&world, node, dir)),
+        [3, 3],
+        "partitions must be spread evenly"
+    );
 
-    let alone = TestNode::start(&world, node, config(&["/one"], 0), |_| async {});
+    let with_one_dir = TestNode::start(&world, node, config(&["/one"], 0), |_| async {});
     world.run_for(Duration::from_secs(60));
-    assert!(alone.core().is_none(), "the node must not start with a data directory missing");
+    assert!(with_one_dir.core().is_none(), "the node must not start with a data directory missing");
     world.crash(node, CrashKind::Kill);
 
     let broker = start(&["/one", "/two"], 1);
-    put_in_all(&broker, 5..10);
+    append_to_all(&broker, 5..10);
     world.run_for(Duration::from_secs(10));
-    assert_all_is_there(&broker, 10);
-    put_in_all(&broker, 10..12);
+    assert_all_readable(&broker, 10);
+    append_to_all(&broker, 10..12);
     drop(broker);
     world.crash(node, CrashKind::PowerLoss);
     assert_eq!(partitions_in(&world, node, "/two"), 0, "the retired directory must hold no partitions");
 
     let broker = start(&["/one"], 0);
-    assert_all_is_there(&broker, 12);
+    assert_all_readable(&broker, 12);
 }
 
 /// After an interrupted startup, the new journals may hold none or only part of the retired disk's journal.
 #[test]
-fn a_disk_is_not_taken_out_after_a_start_that_was_cut_off_before_it_had_its_journal() {
-    let mut refused = 0;
-    for (cut_after, shards) in (0..60).flat_map(|step| [(step * 4, 2), (step * 4, 3)]) {
-        let world = Rc::new(World::new(cut_after, Faults::none()));
+fn disk_cannot_be_removed_after_interrupted_journal_recovery() {
+    let mut rejected = 0;
+    for (crash_after, shards) in (0..60).flat_map(|step| [(step * 4, 2), (step * 4, 3)]) {
+        let world = Rc::new(World::new(crash_after, Faults::none()));
         let node = world.add_node();
         let config = |dirs, retired, shards| NodeConfig { shards, journal_bytes: 2 << 20, ..config(dirs, retired) };
         let broker = Broker::start(world.clone(), node, config(&["/one", "/old", "/two"], 0, 2), PARTITIONS, &[]);
-        put_in_all(&broker, 0..1);
+        append_to_all(&broker, 0..1);
         world.crash(node, CrashKind::Kill);
-        let until = world.disk_operations(node) + 60 + cut_after;
+        let until = world.disk_operations(node) + 60 + crash_after;
         TestNode::start(&world, node, config(&["/one", "/two", "/old"], 1, shards), |_| async {});
         world.run_until(Duration::from_secs(1), || world.disk_operations(node) >= until);
         world.crash(node, CrashKind::Kill);
         let without = TestNode::start(&world, node, config(&["/one", "/two"], 0, shards), |_| async {});
         world.run_until(Duration::from_secs(5), || without.core().is_some());
         match without.core() {
-            Some(core) => assert_all_is_there(&Broker { world, node, core }, 1),
-            None => refused += 1,
+            Some(core) => assert_all_readable(&Broker { world, node, core }, 1),
+            None => rejected += 1,
         }
     }
-    assert!(refused > 10, "{refused}");
+    assert!(rejected > 10, "{rejected}");
 }
 
 #[test]
-fn a_start_that_adds_a_disk_may_be_cut_off_anywhere() {
-    for cut_after in (20..120).step_by(2) {
-        let world = Rc::new(World::new(cut_after, Faults::none()));
+fn adding_a_disk_is_crash_safe() {
+    for crash_after in (20..120).step_by(2) {
+        let world = Rc::new(World::new(crash_after, Faults::none()));
         let node = world.add_node();
         let config = |dirs| NodeConfig { journal_bytes: 2 << 20, ..config(dirs, 0) };
         let broker = Broker::start(world.clone(), node, config(&["/one", "/two"]), PARTITIONS, &[]);
-        put_in_all(&broker, 0..1);
+        append_to_all(&broker, 0..1);
         broker.stop();
-        let (all, until) = (config(&["/one", "/two", "/new"]), world.disk_operations(node) + cut_after);
+        let (all, until) = (config(&["/one", "/two", "/new"]), world.disk_operations(node) + crash_after);
         TestNode::start(&world, node, all.clone(), |_| async {});
         world.run_until(Duration::from_secs(1), || world.disk_operations(node) >= until);
         world.crash(node, CrashKind::Kill);
-        assert_all_is_there(&Broker::start(world, node, all, PARTITIONS, &[]), 1);
+        assert_all_readable(&Broker::start(world, node, all, PARTITIONS, &[]), 1);
     }
 }
 
 #[test]
-fn a_disk_with_a_journal_is_missed_whatever_an_emptied_one_remembers() {
+fn missing_journal_disk_is_detected_despite_stale_retired_disk() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let config = |dirs, shards| NodeConfig { shards, ..config(dirs, 0) };
@@ -133,7 +137,7 @@ fn a_disk_with_a_journal_is_missed_whatever_an_emptied_one_remembers() {
         &[],
     )
     .stop();
-    put_in_all(&Broker::start(world.clone(), node, config(&["/one", "/two"], 2), PARTITIONS, &[]), 0..1);
+    append_to_all(&Broker::start(world.clone(), node, config(&["/one", "/two"], 2), PARTITIONS, &[]), 0..1);
     world.crash(node, CrashKind::Kill);
     let without = TestNode::start(&world, node, config(&["/one", "/spare"], 2), |_| async {});
     assert!(!world.run_until(Duration::from_secs(10), || without.core().is_some()));
@@ -141,7 +145,7 @@ fn a_disk_with_a_journal_is_missed_whatever_an_emptied_one_remembers() {
 
 /// The stale partitions on the returning disk would be mistaken for newer than their replacements.
 #[test]
-fn a_disk_that_was_away_while_others_went_on_does_not_come_back_with_what_it_had() {
+fn stale_disk_is_rejected_after_its_loss_was_accepted() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |dirs: &[&str], accept_loss| {
@@ -151,14 +155,14 @@ fn a_disk_that_was_away_while_others_went_on_does_not_come_back_with_what_it_had
         started.core().map(|core| Broker { world: world.clone(), node, core })
     };
     let broker = start(&["/one", "/two"], false).expect("a new broker");
-    broker.make_topic(PARTITIONS, &[]);
-    put_in_all(&broker, 0..5);
+    broker.create_topic(PARTITIONS, &[]);
+    append_to_all(&broker, 0..5);
     broker.stop();
     let broker = start(&["/one"], true).expect("the loss is accepted");
     // Partitions of the missing disk were recreated empty.
     let ends: Vec<i64> = (0..PARTITIONS).map(|partition| broker.offset_at(partition, -1, false).offset).collect();
     assert_eq!(ends.iter().filter(|end| **end == 5).count(), 3, "{ends:?}");
-    put_in_all(&broker, 5..7);
+    append_to_all(&broker, 5..7);
     broker.stop();
     for accept_loss in [false, true] {
         assert!(start(&["/one", "/two"], accept_loss).is_none());
@@ -191,7 +195,7 @@ fn the_disk_with_the_metadata_log_is_not_emptied() {
 }
 
 #[test]
-fn a_partition_stays_where_it_is_if_the_other_disk_has_too_little_room() {
+fn move_is_rejected_without_space_on_target() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, config(&["/one", "/two"], 0), 1, &[]);
@@ -216,11 +220,11 @@ fn a_partition_stays_where_it_is_if_the_other_disk_has_too_little_room() {
 }
 
 #[test]
-fn a_partition_goes_where_it_is_told_and_says_where_it_is() {
+fn partition_moves_and_reports_its_directory() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, config(&["/one", "/two", "/old"], 1), PARTITIONS, &[]);
-    put_in_all(&broker, 0..5);
+    append_to_all(&broker, 0..5);
     let move_to = |id: PartitionId, to| {
         let shard = owner(id, 2);
         let moved =
@@ -228,19 +232,19 @@ fn a_partition_goes_where_it_is_told_and_says_where_it_is() {
         let Some(Reply::MoveLogs(moved)) = moved else { panic!("unexpected reply type") };
         moved[0]
     };
-    let homes = || {
+    let assignments = || {
         let sizes = (0..2).flat_map(|shard| {
             let sizes = broker.block_on(move |core| async move { core.request(shard, Request::LogSizes).await });
             let Some(Reply::LogSizes(sizes)) = sizes else { panic!("unexpected reply type") };
             sizes
         });
-        let mut homes = vec![usize::MAX; PARTITIONS as usize];
+        let mut assignments = vec![usize::MAX; PARTITIONS as usize];
         sizes.filter(|size| size.id.topic_id == broker.id(0).topic_id).for_each(|size| {
             assert_eq!(size.copy, None, "{:?}", size.id);
             assert!(size.bytes >= 100_000);
-            homes[size.id.partition as usize] = size.data_dir;
+            assignments[size.id.partition as usize] = size.data_dir;
         });
-        homes
+        assignments
     };
     for partition in 0..PARTITIONS {
         assert_eq!(move_to(broker.id(partition), partition as usize % 2), ErrorCode::None);
@@ -249,8 +253,8 @@ fn a_partition_goes_where_it_is_told_and_says_where_it_is() {
     let unknown = PartitionId { partition: PARTITIONS, ..broker.id(0) };
     assert_eq!(move_to(unknown, 0), ErrorCode::ReplicaNotAvailable);
     world.run_for(Duration::from_secs(10));
-    assert_eq!(homes(), [0, 1, 0, 1, 0, 1]);
-    assert_all_is_there(&broker, 5);
+    assert_eq!(assignments(), [0, 1, 0, 1, 0, 1]);
+    assert_all_readable(&broker, 5);
 }
 
 /// Data must not count as durable after a failed flush, including the flush that seals a segment for a move.
@@ -262,7 +266,7 @@ fn a_move_that_meets_an_error_loses_nothing() {
         let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[]);
         let broker = start();
         // Append enough that some data is in the segment but not flushed.
-        put_in_all(&broker, 0..40);
+        append_to_all(&broker, 0..40);
         let id = broker.id(0);
         let to = usize::from(partitions_in(&world, node, "/two/t-0") == 0);
         let now = world.disk_operations(node);
@@ -271,13 +275,13 @@ fn a_move_that_meets_an_error_loses_nothing() {
         world.run_for(Duration::from_secs(3));
         world.fail_operations(node, 0..0, 0);
         broker.stop();
-        assert_all_is_there(&start(), 40);
+        assert_all_readable(&start(), 40);
     }
 }
 
 /// Otherwise one lost file would make it impossible to empty its disk.
 #[test]
-fn a_partition_moves_without_what_it_has_lost() {
+fn partition_with_lost_segment_can_move() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, config(&["/one", "/two"], 0), 1, &[("segment.ms", "1000")]);
@@ -300,8 +304,8 @@ fn a_partition_moves_without_what_it_has_lost() {
     let broker = Broker::start(world.clone(), node, config(&["/one", "/two"], 0), 1, &[]);
     let errors: Vec<ErrorCode> = (0..5)
         .map(|offset| {
-            let parts = vec![broker.from(0, offset)];
-            broker.read_parts(Read { read_committed: false, max_bytes: 1, first_whole: true, parts })[0].error
+            let parts = vec![broker.read_from(0, offset)];
+            broker.read_parts(Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts })[0].error
         })
         .collect();
     let lost = |offset| if offset == 2 { ErrorCode::CorruptMessage } else { ErrorCode::None };
@@ -310,12 +314,12 @@ fn a_partition_moves_without_what_it_has_lost() {
 
 /// Such a directory can be left over from a topic deletion or restored by an operator.
 #[test]
-fn the_directory_of_an_earlier_topic_of_that_name_is_not_taken_for_the_newer_one() {
+fn directory_with_old_topic_id_is_ignored() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[]);
     let broker = start();
-    put_in_all(&broker, 0..5);
+    append_to_all(&broker, 0..5);
     broker.stop();
     let is_on_one = world.files(node).iter().any(|(path, _)| path.starts_with("/one/t-0"));
     let namesake = Path::new(if is_on_one { "/two/t-0" } else { "/one/t-0" });
@@ -326,42 +330,47 @@ fn the_directory_of_an_earlier_topic_of_that_name_is_not_taken_for_the_newer_one
         b"version: 0\ntopic_id: XB3yobTybOnxAAAAAAAAAA\nmoves: 2",
     );
     world.put_file(node, &segment, b"other records");
-    assert_all_is_there(&start(), 5);
+    assert_all_readable(&start(), 5);
     assert!(world.file_content(node, &segment).is_some(), "the earlier topic's segment must be kept");
 }
 
 #[test]
-fn a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one() {
+fn leftover_move_source_is_ignored() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |retired| Broker::start(world.clone(), node, config(&["/one", "/two"], retired), PARTITIONS, &[]);
     let broker = start(0);
-    put_in_all(&broker, 0..5);
+    append_to_all(&broker, 0..5);
     broker.stop();
     let paths = world.files(node).into_iter().filter(|(path, _)| path.to_string_lossy().starts_with("/two/t-"));
-    let left: Vec<_> = paths.map(|(path, _)| (world.file_content(node, &path).expect("the file exists"), path)).collect();
+    let left: Vec<_> =
+        paths.map(|(path, _)| (world.file_content(node, &path).expect("the file exists"), path)).collect();
     let broker = start(1);
     world.run_for(Duration::from_secs(10));
-    put_in_all(&broker, 5..10);
+    append_to_all(&broker, 5..10);
     broker.stop();
     left.iter().for_each(|(content, path)| world.put_file(node, path, content));
-    assert_all_is_there(&start(0), 10);
+    assert_all_readable(&start(0), 10);
 }
 
 /// A startup that did not find a partition's directory may have created a second one on another disk.
 #[test]
-fn of_two_directories_none_is_removed_that_has_the_only_copy_of_a_segment() {
+fn duplicate_directory_with_unique_segment_is_kept() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[("segment.ms", "1")]);
     let broker = start();
-    put_in_all(&broker, 0..9);
+    append_to_all(&broker, 0..9);
     broker.stop();
     let [here, there] = if partitions_in(&world, node, "/one/t-0") == 1 { ["/one", "/two"] } else { ["/two", "/one"] };
     let path = |dir: &str, name: &str| Path::new(dir).join("t-0").join(name);
     let first = "00000000000000000000.log";
     for name in ["partition.metadata", first] {
-        world.put_file(node, &path(there, name), &world.file_content(node, &path(here, name)).expect("the file exists"));
+        world.put_file(
+            node,
+            &path(there, name),
+            &world.file_content(node, &path(here, name)).expect("the file exists"),
+        );
     }
     world.lose_file(node, &path(here, first)).expect("the file exists");
     let broker = start();
@@ -371,12 +380,12 @@ fn of_two_directories_none_is_removed_that_has_the_only_copy_of_a_segment() {
 }
 
 #[test]
-fn an_operators_copy_of_a_partition_is_neither_taken_for_it_nor_removed_with_it() {
+fn manual_backup_is_neither_loaded_nor_deleted() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[]);
     let broker = start();
-    put_in_all(&broker, 0..5);
+    append_to_all(&broker, 0..5);
     broker.stop();
     let originals =
         world.files(node).into_iter().filter(|(path, _)| path.parent().is_some_and(|dir| dir.ends_with("t-0")));
@@ -389,7 +398,7 @@ fn an_operators_copy_of_a_partition_is_neither_taken_for_it_nor_removed_with_it(
         dated.push(by_date);
     }
     let broker = start();
-    assert_all_is_there(&broker, 5);
+    assert_all_readable(&broker, 5);
     broker.delete_topic();
     broker.stop();
     start();
@@ -397,7 +406,7 @@ fn an_operators_copy_of_a_partition_is_neither_taken_for_it_nor_removed_with_it(
 }
 
 #[test]
-fn moves_of_two_cores_do_not_fill_a_disk_that_has_room_for_one() {
+fn concurrent_moves_do_not_overfill_target() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |dirs: &[&str]| Broker::start(world.clone(), node, config(dirs, 0), 2, &[]);
@@ -411,23 +420,23 @@ fn moves_of_two_cores_do_not_fill_a_disk_that_has_room_for_one() {
     world.fill_disk_at(node, Path::new("/two"), 90_000_000);
     let is_copy = |path: &PathBuf| path.starts_with("/two") && !path.starts_with("/two/@journal");
     let used = || world.files(node).iter().filter(|(path, _)| is_copy(path)).map(|(_, len)| len).sum::<u64>();
-    let (before, mut most) = (used(), 0);
+    let (before, mut max) = (used(), 0);
     for id in [0, 1].map(|partition| broker.id(partition)) {
         let moved = broker
             .block_on(move |core| async move { core.request(owner(id, 2), Request::MoveLogs(vec![(id, 1)])).await });
         assert!(matches!(moved, Some(Reply::MoveLogs(moved)) if moved == [ErrorCode::None]));
     }
     world.run_until(Duration::from_secs(10), || {
-        most = most.max(used().saturating_sub(before));
+        max = max.max(used().saturating_sub(before));
         false
     });
-    assert!((50_000_000..80_000_000).contains(&most), "the moves used {most} bytes");
+    assert!((50_000_000..80_000_000).contains(&max), "the moves used {max} bytes");
     assert_eq!([0, 1].map(|partition| broker.offset_at(partition, -1, false).offset), [60, 60]);
 }
 
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    let case = a_directory_that_a_move_has_left_behind_is_not_taken_for_the_newer_one;
+    let case = leftover_move_source_is_ignored;
     crate::assert_found(&[(engine::planted::Bug::OlderDirectoryWins, case)]);
 }

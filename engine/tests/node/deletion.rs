@@ -19,7 +19,7 @@ fn fill(broker: &Broker, batches: i64) {
 }
 
 #[test]
-fn records_are_given_up_for_good() {
+fn record_deletion_is_durable() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, TestNode::config(1), 1, &[]);
@@ -27,7 +27,7 @@ fn records_are_given_up_for_good() {
     let delete = |broker: &Broker, offset| {
         let deadline = broker.core.io().now() + Duration::from_secs(30);
         let parts = vec![(broker.id(0), offset)];
-        match broker.ask(Request::DeleteRecords(DeleteRecords { deadline, parts })) {
+        match broker.request(Request::DeleteRecords(DeleteRecords { deadline, parts })) {
             Reply::DeleteRecords(deleted) => (deleted[0].error, deleted[0].low_watermark),
             other => panic!("unexpected reply: {other:?}"),
         }
@@ -39,15 +39,19 @@ fn records_are_given_up_for_good() {
     world.crash(node, CrashKind::PowerLoss);
     let broker = Broker::start(world, node, TestNode::config(1), 1, &[]);
     assert_eq!(broker.offset_at(0, -2, false).offset, 4);
-    let read =
-        |offset| Read { read_committed: false, max_bytes: 1, first_whole: true, parts: vec![broker.from(0, offset)] };
+    let read = |offset| Read {
+        read_committed: false,
+        max_bytes: 1,
+        min_one_batch: true,
+        parts: vec![broker.read_from(0, offset)],
+    };
     assert_eq!(broker.read_parts(read(3))[0].error, ErrorCode::OffsetOutOfRange);
     assert_eq!(broker.read_parts(read(4))[0].error, ErrorCode::None);
     assert_eq!(delete(&broker, -1), (ErrorCode::None, 10));
 }
 
 #[test]
-fn a_deleted_topic_is_gone_at_once_and_its_name_free() {
+fn deleted_topic_can_be_recreated_immediately() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, TestNode::config(1), 1, &[]);
@@ -63,7 +67,7 @@ fn a_deleted_topic_is_gone_at_once_and_its_name_free() {
     let part = || ProducePart { id: old, records: batch(0, b"late"), guard: None };
     assert_eq!(broker.append(-1, vec![part()])[0].error, ErrorCode::NotLeaderOrFollower);
 
-    broker.make_topic(1, &[]);
+    broker.create_topic(1, &[]);
     assert_ne!(broker.id(0), old);
     assert_eq!(broker.offset_at(0, -1, false).offset, 0, "the recreated topic must be empty");
     fill(&broker, 3);

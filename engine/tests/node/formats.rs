@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use engine::io::sim::{Faults, World};
 
 use crate::test_node::TestNode;
-use crate::written::{Left, Partition, compacted, config, left, look};
+use crate::written::{DiskSnapshot, Partition, compacted, config, read_partition, write_snapshot};
 
 const EXPECTED: &str = "EXPECTED";
 
@@ -23,17 +23,17 @@ fn fixtures() -> PathBuf {
 }
 
 /// Saves a node's files and expected records as a fixture.
-fn keep(directory: &Path, left: &Left) {
+fn save_fixture(directory: &Path, snapshot: &DiskSnapshot) {
     let mut expected = String::new();
-    for (path, content) in &left.files {
+    for (path, content) in &snapshot.files {
         let path = path.strip_prefix("/data").expect("all files are in the data directory");
         let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        let kept = directory.join(path);
-        fs::create_dir_all(kept.parent().expect("the path has a parent")).expect("a directory");
-        fs::write(kept, &content[..used]).expect("a file");
+        let target = directory.join(path);
+        fs::create_dir_all(target.parent().expect("the path has a parent")).expect("a directory");
+        fs::write(target, &content[..used]).expect("a file");
         writeln!(expected, "file {} {}", content.len(), path.display()).expect("writing to a String cannot fail");
     }
-    for (partition, known) in left.partitions.iter().enumerate() {
+    for (partition, known) in snapshot.partitions.iter().enumerate() {
         for (base_offset, (crc, end)) in &known.batches {
             writeln!(expected, "batch {partition} {base_offset} {end} {crc}").expect("writing to a String cannot fail");
         }
@@ -46,8 +46,8 @@ fn keep(directory: &Path, left: &Left) {
 }
 
 /// Loads a fixture.
-fn kept(directory: &Path) -> Left {
-    let mut left = Left { files: BTreeMap::new(), older: BTreeMap::new(), partitions: Vec::new() };
+fn load_fixture(directory: &Path) -> DiskSnapshot {
+    let mut snapshot = DiskSnapshot { files: BTreeMap::new(), older: BTreeMap::new(), partitions: Vec::new() };
     let expected = fs::read_to_string(directory.join(EXPECTED)).expect("the fixture has an EXPECTED file");
     for line in expected.lines() {
         let words: Vec<_> = line.split(' ').collect();
@@ -55,14 +55,14 @@ fn kept(directory: &Path) -> Left {
         if words[0] == "file" {
             let mut content = fs::read(directory.join(words[2])).expect("a file that is listed");
             content.resize(number(1) as usize, 0);
-            left.files.insert(Path::new("/data").join(words[2]), content);
+            snapshot.files.insert(Path::new("/data").join(words[2]), content);
             continue;
         }
         let partition = number(1) as usize;
-        if left.partitions.len() <= partition {
-            left.partitions.push(Partition::default());
+        if snapshot.partitions.len() <= partition {
+            snapshot.partitions.push(Partition::default());
         }
-        let known = &mut left.partitions[partition];
+        let known = &mut snapshot.partitions[partition];
         match words[0] {
             "batch" => drop(known.batches.insert(number(2), (number(4) as u32, number(3)))),
             "committed" => drop(known.committed.insert(number(2), words[3].to_owned())),
@@ -70,35 +70,35 @@ fn kept(directory: &Path) -> Left {
             other => panic!("{other} is unknown"),
         }
     }
-    left
+    snapshot
 }
 
 #[test]
 fn directories_of_every_format_open() {
     if let Ok(format) = std::env::var("FORMAT") {
-        keep(&fixtures().join(format!("{format}-stopped")), &left(1, true, 3_000));
-        keep(&fixtures().join(format!("{format}-killed")), &left(1, false, 3_000));
-        keep(&fixtures().join(format!("{format}-compacted")), &compacted(left(1, true, 3_000)));
+        save_fixture(&fixtures().join(format!("{format}-stopped")), &write_snapshot(1, true, 3_000));
+        save_fixture(&fixtures().join(format!("{format}-killed")), &write_snapshot(1, false, 3_000));
+        save_fixture(&fixtures().join(format!("{format}-compacted")), &compacted(write_snapshot(1, true, 3_000)));
     }
     let mut identities = Vec::new();
     for directory in fs::read_dir(fixtures()).expect("the fixtures directory exists") {
         let directory = directory.expect("a directory").path();
-        let left = kept(&directory);
+        let snapshot = load_fixture(&directory);
         let world = World::new(2, Faults::none());
         let node = world.add_node();
-        left.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
+        snapshot.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
         let core = TestNode::start(&world, node, config(), |_| async {}).ready(&world);
-        assert!(!left.partitions.is_empty());
-        for (partition, known) in left.partitions.into_iter().enumerate() {
-            let (asked, expected) = (core.clone(), known.clone());
-            let seen = world.block_on(node, |_| look(asked, partition as i32, expected));
-            let of = format!("partition {partition} of {}", directory.display());
-            assert!(seen.lost.is_empty(), "{of}");
-            assert!(known.batches.iter().all(|(offset, (crc, _))| seen.batches.get(offset) == Some(crc)), "{of}");
-            assert_eq!(seen.committed, known.committed, "{of}");
+        assert!(!snapshot.partitions.is_empty());
+        for (partition, known) in snapshot.partitions.into_iter().enumerate() {
+            let (reader, expected) = (core.clone(), known.clone());
+            let seen = world.block_on(node, |_| read_partition(reader, partition as i32, expected));
+            let label = format!("partition {partition} of {}", directory.display());
+            assert!(seen.lost.is_empty(), "{label}");
+            assert!(known.batches.iter().all(|(offset, (crc, _))| seen.batches.get(offset) == Some(crc)), "{label}");
+            assert_eq!(seen.committed, known.committed, "{label}");
         }
-        identities.push(left.files[Path::new("/data/@lock")].clone());
+        identities.push(snapshot.files[Path::new("/data/@lock")].clone());
     }
-    let today = left(1, true, 300).files[Path::new("/data/@lock")].clone();
+    let today = write_snapshot(1, true, 300).files[Path::new("/data/@lock")].clone();
     assert!(identities.contains(&today), "the current format must have a fixture");
 }

@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::coordinator::group::{GroupReply, GroupRequest};
-use engine::coordinator::{self, Kind};
+use engine::coordinator::{self, CoordinatorKind};
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::node::coordinators::{ask, make_topic};
+use engine::node::coordinators::{call, ensure_topic};
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -41,7 +41,7 @@ fn start_with(
 
 impl Broker {
     /// Appends a 10 kB record with a timestamp of `number` seconds.
-    fn put_at(&self, partition: i32, number: i64) -> ErrorCode {
+    fn append_at(&self, partition: i32, number: i64) -> ErrorCode {
         let mut batch = BatchBuilder::new();
         batch.append(number * 1000, None, Some(&[1; 10_000]), &[]);
         self.append_one(self.id(partition), &batch)
@@ -49,7 +49,7 @@ impl Broker {
 }
 
 /// Fills the disk and checks that appends fail until retention deletes segments.
-fn retention_makes_room(is_restarted: bool, producers: i64) {
+fn check_retention_frees_space(is_restarted: bool, producers: i64) {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let mut broker = start_with(world.clone(), node, 1, 1 << 20, 256 << 20);
@@ -60,11 +60,11 @@ fn retention_makes_room(is_restarted: bool, producers: i64) {
     }
     let mut number = 0;
     while number < 150 {
-        assert_eq!(broker.put_at((number % 3) as i32, number), ErrorCode::None);
+        assert_eq!(broker.append_at((number % 3) as i32, number), ErrorCode::None);
         number += 1;
     }
     world.fill_disk(node, 0);
-    while broker.put_at((number % 3) as i32, number) == ErrorCode::None {
+    while broker.append_at((number % 3) as i32, number) == ErrorCode::None {
         number += 1;
         assert!(number < 1000, "a full disk must reject appends");
     }
@@ -74,29 +74,29 @@ fn retention_makes_room(is_restarted: bool, producers: i64) {
         broker = start_with(world.clone(), node, 1, 1 << 20, 256 << 20);
     }
     world.run_for(Duration::from_secs(10));
-    assert_ne!(broker.put_at(0, number), ErrorCode::None, "appends must fail until space is freed");
+    assert_ne!(broker.append_at(0, number), ErrorCode::None, "appends must fail until space is freed");
     broker.set_topic_config("retention.bytes", "100000");
     world.run_for(Duration::from_secs(30));
     for partition in 0..PARTITIONS {
-        assert_eq!(broker.put_at(partition, number), ErrorCode::None, "appends must resume once space is free");
+        assert_eq!(broker.append_at(partition, number), ErrorCode::None, "appends must resume once space is free");
     }
 }
 
 #[test]
-fn retention_makes_room_on_a_full_disk() {
-    retention_makes_room(false, 0);
+fn retention_frees_space_on_full_disk() {
+    check_retention_frees_space(false, 0);
 }
 
 #[test]
-fn retention_makes_room_on_a_disk_that_was_full_at_the_start() {
-    retention_makes_room(true, 0);
+fn retention_frees_space_after_restart_on_full_disk() {
+    check_retention_frees_space(true, 0);
 }
 
 /// A checkpoint stores about 200 bytes per producer, in two copies.
 #[test]
-fn retention_makes_room_on_a_full_disk_where_checkpoints_are_large() {
+fn retention_frees_space_with_large_checkpoints() {
     for is_restarted in [false, true] {
-        retention_makes_room(is_restarted, 14_000);
+        check_retention_frees_space(is_restarted, 14_000);
     }
 }
 
@@ -131,12 +131,12 @@ fn reserves(world: &World, node: engine::io::sim::NodeId) -> Vec<u64> {
 
 /// Each interrupted startup begins a journal for the added core. Those files must not accumulate.
 #[test]
-fn starts_that_are_killed_leave_no_more_each_time() {
+fn interrupted_startups_do_not_accumulate_files() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let mut broker = start(world.clone(), node, 1, 8 << 20);
     for partition in 0..PARTITIONS {
-        assert_eq!(broker.put_at(partition, 0), ErrorCode::None);
+        assert_eq!(broker.append_at(partition, 0), ErrorCode::None);
     }
     drop(broker);
     world.crash(node, CrashKind::Kill);
@@ -163,7 +163,7 @@ fn starts_that_are_killed_leave_no_more_each_time() {
 }
 
 #[test]
-fn each_core_has_the_next_starts_room_after_one_on_a_full_disk() {
+fn startup_reserve_is_restored_on_full_disk() {
     for seed in 0..20 {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
@@ -172,7 +172,7 @@ fn each_core_has_the_next_starts_room_after_one_on_a_full_disk() {
         assert_eq!(whole.len(), 2);
         world.fill_disk(node, 1 << 20);
         let mut number = 0;
-        while broker.put_at((number % 3) as i32, number) == ErrorCode::None {
+        while broker.append_at((number % 3) as i32, number) == ErrorCode::None {
             number += 1;
             assert!(number < 1000, "a full disk must reject appends");
         }
@@ -181,8 +181,8 @@ fn each_core_has_the_next_starts_room_after_one_on_a_full_disk() {
             world.crash(node, CrashKind::Kill);
             broker = start(world.clone(), node, 2, 8 << 20);
             // Since the disk filled, a journal may have grown by one file and a checkpoint by a few blocks.
-            let lacks = whole.iter().zip(reserves(&world, node)).map(|(whole, left)| whole - left).max();
-            assert!(lacks < Some(3 << 19), "seed {seed}, start {start_number}: {lacks:?}");
+            let shortfall = whole.iter().zip(reserves(&world, node)).map(|(whole, left)| whole - left).max();
+            assert!(shortfall < Some(3 << 19), "seed {seed}, start {start_number}: {shortfall:?}");
         }
     }
 }
@@ -199,12 +199,12 @@ impl Broker {
         };
         let request = coordinator::Request::Group(GroupRequest::Commit { request, version: 9 });
         let group = group.to_owned();
-        let reply = self.block_on(|core| async move { ask(&core, Kind::Group, &group, request).await });
+        let reply = self.block_on(|core| async move { call(&core, CoordinatorKind::Group, &group, request).await });
         match reply.expect("a running node replies") {
             coordinator::Reply::Group(GroupReply::Commit(response)) => {
                 ErrorCode::from_code(response.topics[0].partitions[0].error_code).expect("a known error")
             }
-            coordinator::Reply::Refused(error) => error,
+            coordinator::Reply::Rejected(error) => error,
             other => panic!("unexpected reply: {other:?}"),
         }
     }
@@ -218,7 +218,7 @@ fn groups_go_on_committing_on_a_full_disk() {
         world.set_disk_capacity(node, 200 << 20);
         let start = || {
             let broker = start_with(world.clone(), node, 2, 32 << 20, 64 << 20);
-            let made = broker.block_on(|core| async move { make_topic(&core, Kind::Group).await });
+            let made = broker.block_on(|core| async move { ensure_topic(&core, CoordinatorKind::Group).await });
             assert!(matches!(made, Ok(Ok(()))), "the internal topic is there");
             broker
         };
@@ -227,12 +227,12 @@ fn groups_go_on_committing_on_a_full_disk() {
         let mut large = BatchBuilder::new();
         large.append(0, None, Some(&[1; 400_000]), &[]);
         let ids = [0, 1, 2].map(|partition| broker.id(partition));
-        let taken = (0..1000).take_while(|at| broker.append_one(ids[at % 3], &large) == ErrorCode::None).count();
-        assert!((100..1000).contains(&taken), "{taken} batches fill the disk");
+        let accepted = (0..1000).take_while(|at| broker.append_one(ids[at % 3], &large) == ErrorCode::None).count();
+        assert!((100..1000).contains(&accepted), "{accepted} batches fill the disk");
         for start_number in 0..4 {
             for number in 0..5000 {
-                let told = broker.commit(&format!("group {}", number % 20), number);
-                assert_eq!(told, ErrorCode::None, "seed {seed}, start {start_number}, commit {number}");
+                let result = broker.commit(&format!("group {}", number % 20), number);
+                assert_eq!(result, ErrorCode::None, "seed {seed}, start {start_number}, commit {number}");
             }
             drop(broker);
             world.crash(node, CrashKind::Kill);
@@ -249,7 +249,7 @@ fn start_on_two_disks(world: &Rc<World>, node: engine::io::sim::NodeId) -> Broke
     let data_dirs = DISKS.map(Into::into).to_vec();
     let config = NodeConfig { data_dirs, journal_bytes: 32 << 20, ..TestNode::config(2) };
     let broker = Broker::start(world.clone(), node, config, 8, &[]);
-    let made = broker.block_on(|core| async move { make_topic(&core, Kind::Group).await });
+    let made = broker.block_on(|core| async move { ensure_topic(&core, CoordinatorKind::Group).await });
     assert!(matches!(made, Ok(Ok(()))), "the internal topic is there");
     broker
 }
@@ -267,20 +267,20 @@ impl Broker {
         ids
     }
 
-    fn put_large(&self, id: PartitionId) -> ErrorCode {
+    fn append_large(&self, id: PartitionId) -> ErrorCode {
         let mut large = BatchBuilder::new();
         large.append(0, None, Some(&[1; 400_000]), &[]);
         self.append_one(id, &large)
     }
 
-    fn left_on(&self, disk: &'static str) -> u64 {
+    fn free_bytes_on(&self, disk: &'static str) -> u64 {
         let space = self.block_on(|core| async move { core.io().disk_space(Path::new(disk)).await });
         space.expect("no faults").bytes_available
     }
 }
 
 #[test]
-fn producers_fill_no_disk_of_several_to_its_end() {
+fn producers_leave_headroom_on_each_disk() {
     for seed in 0..4 {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
@@ -289,13 +289,17 @@ fn producers_fill_no_disk_of_several_to_its_end() {
         let mut broker = start_on_two_disks(&world, node);
         let [others, ids] = broker.by_disk();
         assert_eq!((others.len(), ids.len()), (4, 4), "partitions must be spread evenly");
-        let taken = (0..).take_while(|at| broker.put_large(ids[at % 4]) == ErrorCode::None).count();
-        assert!((200..750).contains(&taken), "{taken} batches fill a disk");
-        let left = broker.left_on(DISKS[1]);
+        let accepted = (0..).take_while(|at| broker.append_large(ids[at % 4]) == ErrorCode::None).count();
+        assert!((200..750).contains(&accepted), "{accepted} batches fill a disk");
+        let left = broker.free_bytes_on(DISKS[1]);
         assert!(left > disk_bytes / 100, "only {left} bytes remain for the broker's own writes");
         for round in 0..3 {
             for at in 0..20 {
-                assert_eq!(broker.put_large(others[at % 4]), ErrorCode::None, "the other disk must still accept appends");
+                assert_eq!(
+                    broker.append_large(others[at % 4]),
+                    ErrorCode::None,
+                    "the other disk must still accept appends"
+                );
             }
             for number in 0..2000 {
                 assert_eq!(
@@ -314,7 +318,7 @@ fn producers_fill_no_disk_of_several_to_its_end() {
 
 /// Partitions on the full disk must not block checkpoints, or the journal would fill up.
 #[test]
-fn a_disk_that_others_fill_holds_up_only_the_partitions_there() {
+fn externally_filled_disk_blocks_only_its_partitions() {
     for seed in 0..4 {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
@@ -326,32 +330,33 @@ fn a_disk_that_others_fill_holds_up_only_the_partitions_there() {
         let (others, ids): (Vec<_>, Vec<_>) =
             (others.iter().filter(is_free).collect(), ids.iter().filter(is_free).collect());
         // Create segments whose indexes no checkpoint has written yet.
-        (0..4).for_each(|at| assert_eq!(broker.put_large(*ids[at % ids.len()]), ErrorCode::None));
+        (0..4).for_each(|at| assert_eq!(broker.append_large(*ids[at % ids.len()]), ErrorCode::None));
         world.run_for(Duration::from_secs(1));
         world.fill_disk_at(node, Path::new(DISKS[1]), 0);
-        let taken = (0..200).take_while(|at| broker.put_large(*ids[at % ids.len()]) == ErrorCode::None).count();
-        assert!(taken < 200, "the disk is full");
+        let accepted = (0..200).take_while(|at| broker.append_large(*ids[at % ids.len()]) == ErrorCode::None).count();
+        assert!(accepted < 200, "the disk is full");
         // Write many times the journal's capacity.
         for number in 0..400 {
-            let told = broker.put_large(*others[number % others.len()]);
-            assert_eq!(told, ErrorCode::None, "seed {seed}, batch {number}");
+            let result = broker.append_large(*others[number % others.len()]);
+            assert_eq!(result, ErrorCode::None, "seed {seed}, batch {number}");
         }
         world.fill_disk_at(node, Path::new(DISKS[1]), 1 << 30);
         world.run_for(Duration::from_secs(10));
-        assert_eq!(broker.put_large(*ids[0]), ErrorCode::None, "appends must resume once space is free");
+        assert_eq!(broker.append_large(*ids[0]), ErrorCode::None, "appends must resume once space is free");
     }
 }
 
 /// Appends waiting on a full disk must not block appends to another disk until they time out.
 #[test]
-fn who_waits_for_room_on_one_disk_holds_up_nobody_on_another() {
+fn backpressure_on_one_disk_does_not_delay_another() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     DISKS.iter().for_each(|disk| world.mount_disk(node, Path::new(disk), 300 << 20));
     let broker = start_on_two_disks(&world, node);
     let [others, ids] = broker.by_disk();
-    while broker.put_large(ids[0]) == ErrorCode::None {}
-    let of_core = |ids: &[PartitionId]| *ids.iter().find(|id| owner(**id, 2) == 0).expect("core 0 has a partition on each disk");
+    while broker.append_large(ids[0]) == ErrorCode::None {}
+    let of_core =
+        |ids: &[PartitionId]| *ids.iter().find(|id| owner(**id, 2) == 0).expect("core 0 has a partition on each disk");
     let (other, full) = (of_core(&others), of_core(&ids));
     let began = world.now();
     for _ in 0..20 {
@@ -360,7 +365,7 @@ fn who_waits_for_room_on_one_disk_holds_up_nobody_on_another() {
         let parts = vec![ProducePart { id: full, records: large.finish().into(), guard: None }];
         let produce = broker.produce_request(-1, parts);
         broker.block_on(move |core| async move { drop(core.request(0, Request::Produce(produce))) });
-        assert_eq!(broker.put_large(other), ErrorCode::None);
+        assert_eq!(broker.append_large(other), ErrorCode::None);
     }
     let took = world.now().since(began);
     assert!(took < Duration::from_secs(3), "{took:?}");

@@ -2,28 +2,28 @@
 //! the responses and crash recovery.
 
 mod appends;
+mod backpressure;
 mod broker;
 mod chance;
 mod clock;
 mod committed;
 mod compaction;
-mod copies;
+mod corruption;
 mod crash;
-mod damage;
 mod data_dirs;
 mod deletion;
-mod disk_bound;
+mod disk_limit;
 mod formats;
 mod full_disk;
-mod life;
+mod idle_partitions;
+mod lifecycle;
+mod maintenance;
 mod reads;
-mod room;
 mod segments;
-mod slow_lane;
+mod slow_path;
 mod test_node;
 mod transaction_coordinator;
 mod transactions;
-mod upkeep;
 mod waiters;
 mod written;
 

@@ -15,7 +15,7 @@ const BATCHES: i64 = 5;
 
 /// Reads `parts` and returns the number of batches for each.
 fn read(broker: &Broker, max_bytes: usize, first_whole: bool, parts: Vec<ReadFrom>) -> Vec<usize> {
-    let parts = broker.read_parts(Read { read_committed: false, max_bytes, first_whole, parts });
+    let parts = broker.read_parts(Read { read_committed: false, max_bytes, min_one_batch: first_whole, parts });
     let count = |records: Vec<bytes::Bytes>| {
         let records = records.concat();
         let all = batches(&records);
@@ -24,24 +24,28 @@ fn read(broker: &Broker, max_bytes: usize, first_whole: bool, parts: Vec<ReadFro
     parts.into_iter().map(|part| count(part.records)).collect()
 }
 
-fn judge(broker: &Broker) {
+fn check_reads(broker: &Broker) {
     let size = batch(0, &[0; 1000]).len();
-    let all = |partition| broker.from(partition, 0);
+    let all = |partition| broker.read_from(partition, 0);
     assert_eq!(read(broker, 1 << 20, true, vec![all(0), all(1)]), [5, 5]);
     assert_eq!(read(broker, 1, true, vec![all(0), all(1)]), [1, 0], "only the first batch may exceed the size limit");
     assert_eq!(read(broker, 1, false, vec![all(0), all(1)]), [0, 0]);
     assert_eq!(read(broker, 7 * size, true, vec![all(1), all(0)]), [5, 2], "all partitions share the size limit");
     let little = ReadFrom { max_bytes: 2 * size, ..all(0) };
-    assert_eq!(read(broker, 1 << 20, true, vec![little, broker.from(1, 3)]), [2, 2]);
-    assert_eq!(read(broker, 1 << 20, true, vec![broker.from(0, BATCHES), all(1)]), [0, 5], "an empty partition must not affect the next one");
+    assert_eq!(read(broker, 1 << 20, true, vec![little, broker.read_from(1, 3)]), [2, 2]);
+    assert_eq!(
+        read(broker, 1 << 20, true, vec![broker.read_from(0, BATCHES), all(1)]),
+        [0, 5],
+        "an empty partition must not affect the next one"
+    );
 
     let error = |from: ReadFrom| {
         let parts = vec![from];
-        broker.read_parts(Read { read_committed: false, max_bytes: 1, first_whole: true, parts }).remove(0)
+        broker.read_parts(Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts }).remove(0)
     };
-    assert_eq!(error(broker.from(0, BATCHES + 1)).error, ErrorCode::OffsetOutOfRange);
+    assert_eq!(error(broker.read_from(0, BATCHES + 1)).error, ErrorCode::OffsetOutOfRange);
     assert_eq!(error(ReadFrom { current_leader_epoch: 3, ..all(0) }).error, ErrorCode::UnknownLeaderEpoch);
-    let ahead = error(ReadFrom { last_fetched_epoch: 0, ..broker.from(0, BATCHES + 1) });
+    let ahead = error(ReadFrom { last_fetched_epoch: 0, ..broker.read_from(0, BATCHES + 1) });
     assert_eq!((ahead.error, ahead.diverging_epoch), (ErrorCode::None, Some((0, BATCHES))));
 
     let at = |timestamp| {
@@ -54,7 +58,7 @@ fn judge(broker: &Broker) {
 }
 
 #[test]
-fn reads_keep_to_their_bounds_wherever_the_records_are() {
+fn reads_respect_limits_in_memory_and_on_disk() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = Broker::start(world.clone(), node, TestNode::config(1), 2, &[]);
@@ -63,9 +67,9 @@ fn reads_keep_to_their_bounds_wherever_the_records_are() {
             |partition| ProducePart { id: broker.id(partition), records: batch(number * 10, &[0; 1000]), guard: None };
         broker.append(-1, vec![part(0), part(1)]);
     }
-    judge(&broker);
+    check_reads(&broker);
     broker.stop();
-    judge(&Broker::start(world, node, TestNode::config(1), 2, &[]));
+    check_reads(&Broker::start(world, node, TestNode::config(1), 2, &[]));
 }
 
 /// Starts a node with `batches` batches per partition, all in segments. Also returns a closure that counts its disk
@@ -89,17 +93,17 @@ fn a_search_by_time_reads_no_part_of_the_log_twice() {
     let (broker, operations) = drained(1, 300);
     let before = operations();
     assert_eq!(broker.offset_at(0, 2990, false).offset, 299);
-    let asked = operations() - before;
-    assert!(asked < 50, "{asked} disk operations");
+    let operation_count = operations() - before;
+    assert!(operation_count < 50, "{operation_count} disk operations");
 }
 
 #[test]
-fn what_does_not_fit_any_more_is_not_looked_for_on_the_disk() {
+fn full_response_skips_further_disk_reads() {
     let (broker, operations) = drained(60, 1);
     let before = operations();
-    let parts = (0..60).map(|partition| broker.from(partition, 0)).collect();
+    let parts = (0..60).map(|partition| broker.read_from(partition, 0)).collect();
     let found = read(&broker, batch(0, &[0; 100]).len() * 3 / 2, true, parts);
     assert_eq!(found.iter().sum::<usize>(), 1);
-    let asked = operations() - before;
-    assert!(asked < 100, "{asked} disk operations");
+    let operation_count = operations() - before;
+    assert!(operation_count < 100, "{operation_count} disk operations");
 }

@@ -78,9 +78,9 @@ fn wait(broker: &Broker, ms: u64) {
 fn offsets(broker: &Broker) -> Result<Vec<i64>, ErrorCode> {
     let (mut found, mut offset) = (Vec::new(), broker.offset_at(0, -2, false).offset);
     loop {
-        let parts = vec![broker.from(0, offset)];
+        let parts = vec![broker.read_from(0, offset)];
         let part =
-            broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts }).remove(0);
+            broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, min_one_batch: true, parts }).remove(0);
         if part.records.is_empty() {
             return if part.error == ErrorCode::None { Ok(found) } else { Err(part.error) };
         }
@@ -100,7 +100,7 @@ fn files(world: &World, node: NodeId, extension: &str) -> Vec<PathBuf> {
 }
 
 /// Flips a bit in the second segment.
-fn damage_second(world: &World, node: NodeId) {
+fn corrupt_second_segment(world: &World, node: NodeId) {
     let path = &files(world, node, "log")[1];
     let mut content = world.file_content(node, path).expect("the file exists");
     content[1000] ^= 1;
@@ -122,7 +122,7 @@ fn records_without_a_timestamp_are_as_old_as_their_receipt() {
 }
 
 #[test]
-fn a_trickle_does_not_keep_old_records_young() {
+fn slow_appends_do_not_delay_retention() {
     let broker = started(&[], &[("retention.ms", "3000"), ("segment.ms", "1000")]);
     for _ in 0..100 {
         append(&broker, b"a", Some(b"v"));
@@ -165,21 +165,21 @@ fn neither_timestamps_nor_a_tiny_index_make_a_segment_of_each_batch() {
 }
 
 #[test]
-fn what_comes_after_somebody_has_removed_the_active_segment_is_kept() {
+fn appends_survive_external_deletion_of_active_segment() {
     let broker = started(&[], &[]);
     append_large(&broker, b"a");
     wait(&broker, 1_000);
     broker.world.lose_file(broker.node, &files(&broker.world, broker.node, "log")[0]).expect("the file exists");
     append_large(&broker, b"b");
     let broker = restarted(broker, config(&[]), |_, _| {});
-    let parts = vec![broker.from(0, 0), broker.from(0, 1)];
-    let read = broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, first_whole: true, parts });
+    let parts = vec![broker.read_from(0, 0), broker.read_from(0, 1)];
+    let read = broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, min_one_batch: true, parts });
     assert_eq!((read[0].error, read[1].error), (ErrorCode::CorruptMessage, ErrorCode::None));
     assert!(read[1].records.concat().len() > LARGE.len());
 }
 
 #[test]
-fn retention_leaves_what_others_have_put_beside_a_segment() {
+fn retention_keeps_unknown_files() {
     let broker = started(&[], &[("retention.ms", "3000")]);
     append_large(&broker, b"a");
     wait(&broker, 1_000);
@@ -190,7 +190,7 @@ fn retention_leaves_what_others_have_put_beside_a_segment() {
 }
 
 #[test]
-fn compaction_goes_on_where_retention_never_looks() {
+fn compaction_runs_with_retention_checks_disabled() {
     let broker = started(&[("log.retention.check.interval.ms", "9223372036854775807")], &COMPACT);
     append_large(&broker, b"aab");
     wait(&broker, 400_000);
@@ -232,7 +232,7 @@ fn large_keys_take_no_more_memory_than_small_ones() {
 }
 
 #[test]
-fn small_segments_are_merged_across_those_of_which_nothing_is_left() {
+fn small_segments_are_merged_across_empty_ones() {
     let broker = started(&[], &COMPACT);
     for number in 0..10 {
         append(&broker, &[number], Some(b"stays"));
@@ -245,11 +245,11 @@ fn small_segments_are_merged_across_those_of_which_nothing_is_left() {
 
 /// Compaction K2: a pass records its range before it removes anything, so a later truncation cannot lose a key.
 #[test]
-fn a_log_is_not_cut_where_a_pass_has_noted_keys() {
+fn truncation_during_compaction_loses_no_key() {
     let broker = started(&[SLOW_CLEANER], &COMPACT);
     append_large(&broker, b"aab");
     wait(&broker, 2_800);
-    let Reply::Truncate(ends) = broker.ask(Request::Truncate(vec![(broker.id(0), 1)])) else {
+    let Reply::Truncate(ends) = broker.request(Request::Truncate(vec![(broker.id(0), 1)])) else {
         panic!("unexpected reply type")
     };
     wait(&broker, 20_000);
@@ -260,10 +260,10 @@ fn a_log_is_not_cut_where_a_pass_has_noted_keys() {
 
 /// Compaction K8: a pass never goes beyond a corrupt range.
 #[test]
-fn compaction_does_not_hide_damage() {
+fn compaction_does_not_hide_corruption() {
     let broker = started(&[], &COMPACT);
     append_large(&broker, b"abac");
-    let broker = restarted(broker, config(&[]), damage_second);
+    let broker = restarted(broker, config(&[]), corrupt_second_segment);
     wait(&broker, 5_000);
     assert_eq!((offsets(&broker), uncleanable(&broker)), (Err(ErrorCode::CorruptMessage), 1));
 }
@@ -271,7 +271,7 @@ fn compaction_does_not_hide_damage() {
 /// Compaction K2 and K3: a tombstone stays until the value it deletes is removed. Here the tombstone is at offset 2 and
 /// the value at 0.
 #[test]
-fn tombstones_behind_a_batch_that_is_too_large_stay_until_there_is_memory_for_it() {
+fn tombstones_stay_until_oversized_batch_is_compacted() {
     let broker = started(&[], &COMPACT);
     let mut batch = BatchBuilder::new().codec(Codec::Zstd);
     batch.append(broker.core.io().wall_clock_ms(), Some(b"deleted"), Some(&vec![0; 12 << 20]), &[]);
@@ -283,41 +283,50 @@ fn tombstones_behind_a_batch_that_is_too_large_stay_until_there_is_memory_for_it
     assert_eq!((offsets(&broker), uncleanable(&broker)), (Ok(vec![0, 1, 2, 3]), 1));
     let broker = restarted(broker, NodeConfig { memory_bytes: 1 << 30, ..config(&[]) }, |_, _| {});
     wait(&broker, 1_500);
-    assert_eq!(offsets(&broker), Ok(vec![1, 2, 3]), "tombstone retention must start only once the deleted value is removed");
+    assert_eq!(
+        offsets(&broker),
+        Ok(vec![1, 2, 3]),
+        "tombstone retention must start only once the deleted value is removed"
+    );
     wait(&broker, 10_000);
     assert_eq!((offsets(&broker), uncleanable(&broker)), (Ok(vec![1, 3]), 0));
 }
 
 #[test]
-fn a_search_by_time_does_not_pass_over_damage() {
+fn timestamp_lookup_does_not_skip_corruption() {
     let broker = started(&[], &[SMALL_SEGMENTS]);
     [100, 200, 300].into_iter().for_each(|timestamp| append_at(&broker, timestamp, b"a", Some(&LARGE)));
-    let broker = restarted(broker, config(&[]), damage_second);
+    let broker = restarted(broker, config(&[]), corrupt_second_segment);
     assert_eq!([50, 150, 250].map(|timestamp| broker.offset_at(0, timestamp, false).offset), [0, 1, 2]);
 }
 
 /// Three pages hold a whole number of entries, so that each of the misplaced ones passes its checksum.
 #[test]
-fn an_index_with_a_misplaced_page_is_made_again() {
+fn index_with_misplaced_page_is_rebuilt() {
     let broker = started(&[], &[("segment.bytes", "10000000")]);
     (0..310).for_each(|_| append(&broker, b"a", Some(&LARGE[..33_000])));
     let mut whole = Vec::new();
     let broker = restarted(broker, config(&[]), |world, node| {
         let path = &files(world, node, "index")[0];
         whole = world.file_content(node, path).expect("the file exists");
-        let mut harmed = whole.clone();
-        harmed.copy_within(..whole.len() - 3 * 4096, 3 * 4096);
-        world.put_file(node, path, &harmed);
+        let mut corrupted = whole.clone();
+        corrupted.copy_within(..whole.len() - 3 * 4096, 3 * 4096);
+        world.put_file(node, path, &corrupted);
     });
     assert_eq!(offsets(&broker), Ok((0..310).collect()));
     wait(&broker, 10_000);
     let (world, node) = (&broker.world, broker.node);
-    assert!(world.file_content(node, &files(world, node, "index")[0]) == Some(whole), "the scrub must store the rebuilt index");
+    assert!(
+        world.file_content(node, &files(world, node, "index")[0]) == Some(whole),
+        "the scrub must store the rebuilt index"
+    );
 }
 
 /// Appends a record in a transaction of its own, which stays open.
 fn append_in_transaction(broker: &Broker, producer_id: i64, key: &[u8]) {
-    let Verification::Ask(guard) = broker.verify(0, (producer_id, 0), 0) else { panic!("the producer must have no open transaction") };
+    let Verification::NeedsCoordinator(guard) = broker.verify(0, (producer_id, 0), 0) else {
+        panic!("the producer must have no open transaction")
+    };
     let mut batch = BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
     batch.append(broker.core.io().wall_clock_ms(), Some(key), Some(b"v"), &[]);
     let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard: Some(guard) };
@@ -326,7 +335,7 @@ fn append_in_transaction(broker: &Broker, producer_id: i64, key: &[u8]) {
 
 /// Compaction K2: a pass stops at the last stable offset.
 #[test]
-fn what_is_not_decided_supersedes_nothing() {
+fn open_transaction_supersedes_nothing() {
     let broker = started(&[], &COMPACT);
     append(&broker, b"a", Some(b"stays"));
     append_in_transaction(&broker, 1, b"a");
@@ -339,7 +348,7 @@ fn what_is_not_decided_supersedes_nothing() {
 
 /// Compaction K1 to K3 and K9: the compaction bounds that other replicas rely on are correct and durable.
 #[test]
-fn the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power() {
+fn compaction_bounds_survive_power_loss() {
     let broker = started(&[], &COMPACT);
     append(&broker, b"a", Some(b"v"));
     append(&broker, b"a", None);
@@ -353,18 +362,18 @@ fn the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power() {
     }
     assert!(offsets(&broker).is_ok_and(|found| found.ends_with(&[12, 13]) && !found.contains(&11)));
     broker.world.crash(broker.node, CrashKind::PowerLoss);
-    let said = broker.world.block_on(broker.node, |io| async move {
-        let mut said = String::new();
-        let mut show = |line: inspect::Line| said = line.to_string();
+    let output = broker.world.block_on(broker.node, |io| async move {
+        let mut output = String::new();
+        let mut show = |line: inspect::ReportLine| output = line.to_string();
         inspect::partitions(&io, &["/data".into()], &mut show).await.expect("a disk that works");
-        said
+        output
     });
     // The tombstone was at 1, the markers of the abort and of the commit at 3 and 5.
-    assert!(said.contains("holesBelow: 14 tombstonesRemovedBelow: 4 "), "{said}");
+    assert!(output.contains("holesBelow: 14 tombstonesRemovedBelow: 4 "), "{output}");
 }
 
 #[test]
-fn a_pass_removes_nothing_once_its_topic_is_to_keep_all() {
+fn disabling_compaction_cancels_running_pass() {
     let broker = started(&[SLOW_CLEANER], &COMPACT);
     append_large(&broker, b"aaab");
     wait(&broker, 2_000);
@@ -374,7 +383,7 @@ fn a_pass_removes_nothing_once_its_topic_is_to_keep_all() {
 }
 
 #[test]
-fn a_pass_needs_room_for_what_it_leaves_alone() {
+fn compaction_needs_space_only_for_retained_records() {
     let broker = started(&[], &[("segment.bytes", "30000000")]);
     (0..6).for_each(|_| append_large(&broker, b"abcdefghij"));
     wait(&broker, 1_000);
@@ -386,7 +395,7 @@ fn a_pass_needs_room_for_what_it_leaves_alone() {
 
 /// Compaction removes the second segment entirely and leaves the first and third unchanged.
 #[test]
-fn a_transaction_index_is_made_again_across_a_segment_that_compaction_has_removed() {
+fn transaction_index_is_rebuilt_across_removed_segment() {
     let broker = started(&[], &COMPACT);
     append_in_transaction(&broker, 1, b"committed");
     append_large(&broker, b"abbc");
@@ -399,13 +408,13 @@ fn a_transaction_index_is_made_again_across_a_segment_that_compaction_has_remove
         assert!(!indexes.is_empty());
         indexes.iter().for_each(|path| world.lose_file(node, path).expect("the file exists"));
     });
-    let parts = vec![broker.from(0, 0)];
-    let read = broker.read_parts(Read { read_committed: true, max_bytes: 1 << 20, first_whole: true, parts });
+    let parts = vec![broker.read_from(0, 0)];
+    let read = broker.read_parts(Read { read_committed: true, max_bytes: 1 << 20, min_one_batch: true, parts });
     assert_eq!((read[0].error, offsets(&broker).map(|found| found.contains(&2))), (ErrorCode::None, Ok(false)));
 }
 
 #[test]
-fn a_pass_that_a_deletion_calls_off_has_not_failed() {
+fn pass_cancelled_by_topic_deletion_is_not_a_failure() {
     let broker = started(&[SLOW_CLEANER], &COMPACT);
     append_large(&broker, b"aab");
     wait(&broker, 2_800);
@@ -416,14 +425,14 @@ fn a_pass_that_a_deletion_calls_off_has_not_failed() {
 
 /// Truncation T2: a truncation stays in effect even if its commit group is corrupt.
 #[test]
-fn a_cut_counts_although_its_group_of_the_journal_is_destroyed() {
+fn truncation_survives_corrupt_commit_group() {
     let broker = started(&[], &[]);
     let (world, node) = (broker.world.clone(), broker.node);
     (0..3).for_each(|_| append(&broker, b"a", Some(b"v")));
     wait(&broker, 1_000);
     let path = &files(&world, node, "journal")[0];
     let before = world.file_content(node, path).expect("the file exists");
-    broker.ask(Request::Truncate(vec![(broker.id(0), 1)]));
+    broker.request(Request::Truncate(vec![(broker.id(0), 1)]));
     let checkpoints = world.files(node).into_iter().filter(|(path, _)| path.to_string_lossy().contains("checkpoint"));
     let older: Vec<_> = checkpoints.map(|(path, _)| (world.file_content(node, &path), path)).collect();
     wait(&broker, 1_000);
@@ -431,15 +440,19 @@ fn a_cut_counts_although_its_group_of_the_journal_is_destroyed() {
     // Simulate a kill before the checkpoint that follows a truncation.
     older.iter().for_each(|(content, path)| world.put_file(node, path, content.as_deref().expect("the file exists")));
     let mut journal = world.file_content(node, path).expect("the file exists");
-    let cut = before.iter().zip(&journal).position(|(then, now)| then != now).expect("the truncation was written to this journal file");
-    journal[cut..cut + 512].fill(0);
+    let truncation = before
+        .iter()
+        .zip(&journal)
+        .position(|(then, now)| then != now)
+        .expect("the truncation was written to this journal file");
+    journal[truncation..truncation + 512].fill(0);
     world.put_file(node, path, &journal);
     assert_eq!(offsets(&Broker::start(world, node, config(&[]), 1, &[])), Ok(vec![0]));
 }
 
 /// Truncation T4, T6 and T10: a truncation is atomic, and durable once acknowledged.
 #[test]
-fn a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut() {
+fn truncation_is_atomic_under_power_loss() {
     let mut ends = BTreeMap::new();
     for seed in 0..200 {
         let world = Rc::new(World::new(seed, Faults::none()));
@@ -452,20 +465,23 @@ fn a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut() {
         append(&broker, b"a", Some(&LARGE[..9_000]));
         let broker = restarted(broker, small_journal(1), |_, _| {});
         let (core, request) = (broker.core.clone(), Request::Truncate(vec![(broker.id(0), 2 + seed as i64 % 2 * 3)]));
-        let is_answered = Rc::new(Cell::new(false));
-        let answered = is_answered.clone();
+        let is_acknowledged = Rc::new(Cell::new(false));
+        let acknowledged = is_acknowledged.clone();
         broker
             .core
             .io()
-            .spawn(Class::Foreground, async move { answered.set(core.request(0, request).await.is_some()) });
-        world.run_until(Duration::from_micros(seed * 15), || is_answered.get());
+            .spawn(Class::Foreground, async move { acknowledged.set(core.request(0, request).await.is_some()) });
+        world.run_until(Duration::from_micros(seed * 15), || is_acknowledged.get());
         world.crash(node, CrashKind::PowerLoss);
         let found = offsets(&Broker::start(world, node, small_journal(1), 1, &[])).expect("the log has no corruption");
-        let is_cut = found.len() as u64 == 2 + seed % 2 * 3;
-        assert!(is_cut || found.len() == 6 && !is_answered.get(), "seed {seed}: {found:?}");
-        *ends.entry(is_cut).or_insert(0) += 1;
+        let is_truncated = found.len() as u64 == 2 + seed % 2 * 3;
+        assert!(is_truncated || found.len() == 6 && !is_acknowledged.get(), "seed {seed}: {found:?}");
+        *ends.entry(is_truncated).or_insert(0) += 1;
     }
-    assert!(ends.len() == 2 && ends.values().all(|count| *count >= 10), "power losses must occur both before and after the truncation: {ends:?}");
+    assert!(
+        ends.len() == 2 && ends.values().all(|count| *count >= 10),
+        "power losses must occur both before and after the truncation: {ends:?}"
+    );
 }
 
 fn small_journal(shards: usize) -> NodeConfig {
@@ -474,12 +490,12 @@ fn small_journal(shards: usize) -> NodeConfig {
 
 /// Truncation T6: a truncation stays in effect after its journal file is recycled.
 #[test]
-fn a_cut_outlives_its_file_of_the_journal() {
+fn truncation_survives_journal_recycling() {
     let world = Rc::new(World::new(1, Faults::none()));
     let broker = Broker::start(world.clone(), world.add_node(), small_journal(1), 2, &[]);
     (0..3).for_each(|_| append(&broker, b"a", Some(&LARGE[..60_000])));
     let broker = restarted(broker, small_journal(1), |_, _| {});
-    broker.ask(Request::Truncate(vec![(broker.id(0), 1)]));
+    broker.request(Request::Truncate(vec![(broker.id(0), 1)]));
     let mut batch = BatchBuilder::new();
     batch.append(1, None, Some(&LARGE[..60_000]), &[]);
     (0..100).for_each(|_| assert_eq!(broker.append_one(broker.id(1), &batch), ErrorCode::None));
@@ -489,7 +505,7 @@ fn a_cut_outlives_its_file_of_the_journal() {
 
 /// Truncation T8: the newer owner epoch wins. Here startup finds an old core's journal that could not be removed.
 #[test]
-fn the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off() {
+fn stale_journal_does_not_restore_truncated_records() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |shards| Broker::start(world.clone(), node, small_journal(shards), 2, &[]);
@@ -501,7 +517,7 @@ fn the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off() {
     let mut left = written::files(&world, node);
     left.retain(|path, _| path.starts_with("/data/@journal/1"));
     let broker = start(1);
-    broker.ask(Request::Truncate(vec![(broker.id(0), 1), (broker.id(1), 1)]));
+    broker.request(Request::Truncate(vec![(broker.id(0), 1), (broker.id(1), 1)]));
     broker.stop();
     left.iter().for_each(|(path, content)| world.put_file(node, path, content));
     let broker = start(1);
@@ -512,23 +528,23 @@ fn the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off() {
 #[test]
 fn planted_bugs_are_found() {
     use engine::planted::Bug;
-    let of_power = a_loss_of_power_at_any_moment_of_a_cut_leaves_the_log_whole_or_cut;
-    let of_bounds = the_bounds_of_compaction_say_what_has_gone_and_outlive_the_power;
+    let of_power = truncation_is_atomic_under_power_loss;
+    let of_bounds = compaction_bounds_survive_power_loss;
     crate::assert_found(&[
-        (Bug::HolesAfterThePass, a_log_is_not_cut_where_a_pass_has_noted_keys),
-        (Bug::CleanOverDamage, compaction_does_not_hide_damage),
-        (Bug::SettledEarly, tombstones_behind_a_batch_that_is_too_large_stay_until_there_is_memory_for_it),
-        (Bug::CleanAboveStable, what_is_not_decided_supersedes_nothing),
+        (Bug::HolesAfterThePass, truncation_during_compaction_loses_no_key),
+        (Bug::CleanOverCorruption, compaction_does_not_hide_corruption),
+        (Bug::SettledEarly, tombstones_stay_until_oversized_batch_is_compacted),
+        (Bug::CleanAboveStable, open_transaction_supersedes_nothing),
         (Bug::OffsetsChanged, more_keys_than_there_is_memory_for_take_several_passes),
-        (Bug::GoneNotDurable, of_bounds),
+        (Bug::TombstoneRemovalNotDurable, of_bounds),
         (Bug::AbortNotCounted, of_bounds),
         (Bug::CommitCounted, of_bounds),
         (Bug::HolesAtTheBound, of_bounds),
-        (Bug::LostCutIgnored, a_cut_counts_although_its_group_of_the_journal_is_destroyed),
-        (Bug::SegmentsCutEarly, of_power),
-        (Bug::CutCountsBeforeDurable, of_power),
+        (Bug::LostTruncationIgnored, truncation_survives_corrupt_commit_group),
+        (Bug::SegmentsTruncatedEarly, of_power),
+        (Bug::TruncationCountsBeforeDurable, of_power),
         (Bug::RestApart, of_power),
-        (Bug::CutRecycledEarly, a_cut_outlives_its_file_of_the_journal),
-        (Bug::OwnershipIgnored, the_journal_of_a_core_that_is_gone_brings_back_nothing_that_was_cut_off),
+        (Bug::TruncationRecycledEarly, truncation_survives_journal_recycling),
+        (Bug::OwnerEpochIgnored, stale_journal_does_not_restore_truncated_records),
     ]);
 }

@@ -11,10 +11,10 @@ use engine::metadata::Settings;
 use engine::node::{Core, NodeConfig, node_mailboxes, start};
 
 /// Enables log output if `CORELOG_LOG` holds a filter.
-fn speak() {
-    static SPEAKS: Once = Once::new();
+fn init_logging() {
+    static INIT: Once = Once::new();
     let Ok(levels) = std::env::var("CORELOG_LOG") else { return };
-    SPEAKS.call_once(|| tracing_subscriber::fmt().with_env_filter(levels).with_ansi(false).init());
+    INIT.call_once(|| tracing_subscriber::fmt().with_env_filter(levels).with_ansi(false).init());
 }
 
 /// A handle to a simulated node, valid until the node crashes.
@@ -36,7 +36,7 @@ impl TestNode {
             memory_bytes: 64 << 20,
             settings: Settings::new(1, BTreeMap::new()).expect("the defaults are valid"),
             accept_loss: false,
-            past_journal_bytes: None,
+            journal_bypass_bytes: None,
             snapshot_after_bytes: None,
             descriptors: None,
             max_disk: None,
@@ -52,7 +52,7 @@ impl TestNode {
         config: NodeConfig,
         begin: impl Fn(Core) -> F + 'static,
     ) -> TestNode {
-        speak();
+        init_logging();
         let (config, begin, this) = (Arc::new(config), Rc::new(begin), TestNode::default());
         let mut mailboxes: Vec<_> = node_mailboxes(&config).into_iter().map(Some).collect();
         world.start(node, config.shards + 1, |io| {
@@ -92,7 +92,10 @@ impl TestNode {
 
     /// Runs the simulation until the node is ready, and returns core 0.
     pub(crate) fn ready(&self, world: &World) -> Core {
-        assert!(world.run_until(Duration::from_secs(60), || self.core().is_some()), "the node did not become ready within 60 s");
+        assert!(
+            world.run_until(Duration::from_secs(60), || self.core().is_some()),
+            "the node did not become ready within 60 s"
+        );
         self.core().expect("the node is ready")
     }
 }

@@ -17,7 +17,7 @@ use engine::node::{Core, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{
-    Guard, ListOffset, PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, Verification,
+    ListOffset, PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, Verification, VerificationGuard,
     VerifyTransaction, owner,
 };
 
@@ -31,7 +31,7 @@ const TIMEOUT_MS: i32 = 3000;
 
 /// A transaction's outcome as its client knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum TxnOutcome {
     /// The client got no successful EndTxn response.
     Unknown,
     Committed,
@@ -41,7 +41,7 @@ enum Fate {
 #[derive(Default)]
 struct History {
     /// Each transaction's outcome and written values, by transaction number.
-    transactions: BTreeMap<u64, (Fate, BTreeSet<String>)>,
+    transactions: BTreeMap<u64, (TxnOutcome, BTreeSet<String>)>,
     last_id: i64,
 }
 
@@ -63,7 +63,7 @@ impl Client {
         let request = Request::Coordinate(id, coordinator::Request::Transaction(request));
         match self.core.request(owner(id, self.core.shards()), request).await {
             Some(Reply::Coordinate(coordinator::Reply::Transaction(reply))) => Ok(reply),
-            Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
+            Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
             other => panic!("unexpected reply: {other:?}"),
         }
     }
@@ -97,13 +97,18 @@ impl Client {
         PartitionId { topic_id: self.core.image().topic("t").expect("the topic exists").id, partition: index }
     }
 
-    async fn ask(&self, id: PartitionId, request: Request) -> Reply {
+    async fn request(&self, id: PartitionId, request: Request) -> Reply {
         self.core.request(owner(id, self.core.shards()), request).await.expect("a running node replies")
     }
 
     /// Adds a partition to the transaction and returns the verification guard, if one is needed. With transaction
     /// version 1, the client adds the partition and the broker verifies it. With version 2, the broker adds it.
-    async fn guard(&self, producer: Producer, sequence: i32, index: i32) -> Result<Option<Guard>, ErrorCode> {
+    async fn guard(
+        &self,
+        producer: Producer,
+        sequence: i32,
+        index: i32,
+    ) -> Result<Option<VerificationGuard>, ErrorCode> {
         if !self.bumps_epoch {
             self.add(producer, index, false).await?;
         }
@@ -111,10 +116,11 @@ impl Client {
         let Producer { id: producer_id, epoch } = producer;
         let wanted =
             VerifyTransaction { id, producer_id, epoch, first_sequence: sequence, bumps_epoch: self.bumps_epoch };
-        let Reply::VerifyTransactions(verified) = self.ask(id, Request::VerifyTransactions(vec![wanted])).await else {
+        let Reply::VerifyTransactions(verified) = self.request(id, Request::VerifyTransactions(vec![wanted])).await
+        else {
             panic!("unexpected reply type")
         };
-        let Verification::Ask(guard) = verified[0]? else { return Ok(None) };
+        let Verification::NeedsCoordinator(guard) = verified[0]? else { return Ok(None) };
         self.add(producer, index, !self.bumps_epoch).await?;
         Ok(Some(guard))
     }
@@ -146,7 +152,7 @@ impl Client {
         let part = ProducePart { id: self.partition(index), records: batch.finish().into(), guard };
         let deadline = self.io.now() + Duration::from_secs(10);
         let produce = Request::Produce(Produce { acks: -1, version: 12, origin: (0, 0), deadline, parts: vec![part] });
-        let Reply::Produce(results) = self.ask(self.partition(index), produce).await else {
+        let Reply::Produce(results) = self.request(self.partition(index), produce).await else {
             panic!("unexpected reply type")
         };
         assert_ne!(results[0].error, ErrorCode::InvalidTxnState, "{} was verified for {value}", self.name);
@@ -172,11 +178,17 @@ impl Client {
         sequences: &mut [i32; PARTITIONS as usize],
     ) -> Result<Producer, ErrorCode> {
         let number = self.history.borrow().transactions.len() as u64;
-        self.history.borrow_mut().transactions.insert(number, (Fate::Unknown, BTreeSet::new()));
+        self.history.borrow_mut().transactions.insert(number, (TxnOutcome::Unknown, BTreeSet::new()));
         for record in 0..1 + self.io.random_u64() % 4 {
             let index = (self.io.random_u64() % PARTITIONS as u64) as i32;
             let value = format!("{number}/{record}/{index}");
-            self.history.borrow_mut().transactions.get_mut(&number).expect("the transaction is in the history").1.insert(value.clone());
+            self.history
+                .borrow_mut()
+                .transactions
+                .get_mut(&number)
+                .expect("the transaction is in the history")
+                .1
+                .insert(value.clone());
             self.write(producer, sequences[index as usize], index, &value).await?;
             sequences[index as usize] += 1;
         }
@@ -204,8 +216,8 @@ impl Client {
             result = self.producer(end()).await;
         }
         let next = result?;
-        let fate = if committed { Fate::Committed } else { Fate::Aborted };
-        self.history.borrow_mut().transactions.get_mut(&number).expect("the transaction is in the history").0 = fate;
+        let outcome = if committed { TxnOutcome::Committed } else { TxnOutcome::Aborted };
+        self.history.borrow_mut().transactions.get_mut(&number).expect("the transaction is in the history").0 = outcome;
         Ok(next)
     }
 }
@@ -244,7 +256,7 @@ async fn ends(core: &Core, id: PartitionId) -> (i64, i64) {
         current_leader_epoch: -1,
         timestamp: -1,
         read_committed,
-        of_any_replica: false,
+        allow_follower: false,
     };
     let request = Request::ListOffsets(vec![part(true), part(false)]);
     let Some(Reply::ListOffsets(listed)) = core.request(owner(id, core.shards()), request).await else {
@@ -264,7 +276,7 @@ async fn read_committed(core: Core) -> BTreeSet<String> {
         while offset < high_watermark {
             let from = ReadFrom::new(id, offset, 1000);
             let read =
-                Request::Read(Read { read_committed: true, max_bytes: 1000, first_whole: true, parts: vec![from] });
+                Request::Read(Read { read_committed: true, max_bytes: 1000, min_one_batch: true, parts: vec![from] });
             let Some(Reply::Read(parts)) = core.request(owner(id, core.shards()), read).await else {
                 panic!("a running node replies");
             };
@@ -279,16 +291,19 @@ async fn read_committed(core: Core) -> BTreeSet<String> {
 }
 
 /// Runs one seed with three crashes. Returns the numbers of unknown, committed and aborted transactions.
-fn live(seed: u64) -> [usize; 3] {
+fn run_seed(seed: u64) -> [usize; 3] {
     let world = World::new(seed, Faults::none());
     let node = world.add_node();
     let history: Shared = Rc::new(RefCell::new(History { last_id: 1000, ..History::default() }));
-    for life in 0..3u64 {
-        let ready = start_node(&world, node, &history, [1, 3, 2][((seed + life) % 3) as usize], true);
-        assert!(world.run_until(Duration::from_secs(60), || ready.core().is_some()), "seed {seed}: the node must start");
-        world.run_for(Duration::from_millis(300 + (seed * 131 + life * 977) % 9000));
+    for run in 0..3u64 {
+        let ready = start_node(&world, node, &history, [1, 3, 2][((seed + run) % 3) as usize], true);
+        assert!(
+            world.run_until(Duration::from_secs(60), || ready.core().is_some()),
+            "seed {seed}: the node must start"
+        );
+        world.run_for(Duration::from_millis(300 + (seed * 131 + run * 977) % 9000));
         drop(ready);
-        world.crash(node, if (seed + life).is_multiple_of(2) { CrashKind::PowerLoss } else { CrashKind::Kill });
+        world.crash(node, if (seed + run).is_multiple_of(2) { CrashKind::PowerLoss } else { CrashKind::Kill });
         world.run_for(Duration::from_secs(40));
     }
     let ready = start_node(&world, node, &history, 2, false);
@@ -296,31 +311,31 @@ fn live(seed: u64) -> [usize; 3] {
     // No client returns, so open transactions must end by timeout.
     world.run_for(Duration::from_millis(TIMEOUT_MS as u64 + 2000));
     let core = ready.core().expect("the node is ready");
-    let shown = world.block_on(node, |_| read_committed(core));
+    let visible = world.block_on(node, |_| read_committed(core));
     let mut counts = [0; 3];
     let mut expected = 0;
-    for (number, (fate, values)) in &history.borrow().transactions {
-        let there = values.iter().filter(|value| shown.contains(*value)).count();
+    for (number, (outcome, values)) in &history.borrow().transactions {
+        let there = values.iter().filter(|value| visible.contains(*value)).count();
         let whole = there == values.len();
-        match fate {
-            Fate::Committed => assert!(whole, "seed {seed}: {number} is committed, {there} of {values:?}"),
-            Fate::Aborted => assert_eq!(there, 0, "seed {seed}: {number} is aborted: {values:?}"),
-            Fate::Unknown => assert!(whole || there == 0, "seed {seed}: {number} is torn: {there} of {values:?}"),
+        match outcome {
+            TxnOutcome::Committed => assert!(whole, "seed {seed}: {number} is committed, {there} of {values:?}"),
+            TxnOutcome::Aborted => assert_eq!(there, 0, "seed {seed}: {number} is aborted: {values:?}"),
+            TxnOutcome::Unknown => assert!(whole || there == 0, "seed {seed}: {number} is torn: {there} of {values:?}"),
         }
         expected += there;
-        counts[*fate as usize] += 1;
+        counts[*outcome as usize] += 1;
     }
-    assert_eq!(shown.len(), expected, "seed {seed}: unexpected values are visible");
+    assert_eq!(visible.len(), expected, "seed {seed}: unexpected values are visible");
     counts
 }
 
 #[test]
-fn transactions_are_whole_or_not_there_over_crashes() {
+fn transactions_are_atomic_across_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     let mut sum = [0; 3];
     for seed in first..first + seeds {
-        let counts = live(seed);
+        let counts = run_seed(seed);
         (0..3).for_each(|at| sum[at] += counts[at]);
     }
     println!("{} committed, {} aborted, {} unknown over {seeds} seeds", sum[1], sum[2], sum[0]);

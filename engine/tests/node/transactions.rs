@@ -16,7 +16,8 @@ use engine::node::NodeConfig;
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 use engine::shard::message::{
-    Await, EndTransactionMarker, Guard, MarkerPart, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
+    Await, EndTransactionMarker, MarkerPart, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
+    VerificationGuard,
 };
 
 use crate::broker::Broker;
@@ -43,7 +44,7 @@ fn start_compacted(world: Rc<World>, node: NodeId) -> Broker {
 }
 
 impl Broker {
-    fn produce(&self, producer: &Producer, value: &str, guard: Option<Guard>) -> (ErrorCode, i64) {
+    fn produce(&self, producer: &Producer, value: &str, guard: Option<VerificationGuard>) -> (ErrorCode, i64) {
         let mut batch = BatchBuilder::new()
             .producer(producer.id, producer.epoch, producer.sequence)
             .transactional(producer.transactional);
@@ -61,8 +62,8 @@ impl Broker {
     }
 
     fn try_read(&self, offset: i64, read_committed: bool) -> ReadPart {
-        let from = ReadFrom { max_bytes: 90_000, ..self.from(0, offset) };
-        self.read_parts(Read { read_committed, max_bytes: 90_000, first_whole: true, parts: vec![from] }).remove(0)
+        let from = ReadFrom { max_bytes: 90_000, ..self.read_from(0, offset) };
+        self.read_parts(Read { read_committed, max_bytes: 90_000, min_one_batch: true, parts: vec![from] }).remove(0)
     }
 
     fn latest(&self, read_committed: bool) -> i64 {
@@ -101,24 +102,18 @@ struct Model {
     committed: BTreeMap<i64, String>,
     end: i64,
     written: u64,
-    chance: u64,
+    rng: u64,
 }
 
 impl Model {
     fn new(seed: u64) -> Model {
         let producer = |id| Producer { id, epoch: 0, sequence: 0, transactional: id != 5, open: BTreeMap::new() };
-        Model {
-            producers: (1..=5).map(producer).collect(),
-            committed: BTreeMap::new(),
-            end: 0,
-            written: 0,
-            chance: seed,
-        }
+        Model { producers: (1..=5).map(producer).collect(), committed: BTreeMap::new(), end: 0, written: 0, rng: seed }
     }
 
     fn draw(&mut self, bound: u64) -> u64 {
-        self.chance = self.chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.chance >> 33) % bound
+        self.rng = self.rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (self.rng >> 33) % bound
     }
 
     fn last_stable_offset(&self) -> i64 {
@@ -139,7 +134,7 @@ impl Model {
         let producer = self.producers[at].clone();
         let guard =
             match producer.transactional.then(|| broker.verify(0, (producer.id, producer.epoch), producer.sequence)) {
-                Some(Verification::Ask(guard)) => {
+                Some(Verification::NeedsCoordinator(guard)) => {
                     assert!(producer.open.is_empty(), "an open transaction must not need verification");
                     assert_eq!(broker.produce(&producer, &value, None).0, ErrorCode::InvalidTxnState);
                     Some(guard)
@@ -176,7 +171,7 @@ impl Model {
         self.end += 1;
     }
 
-    fn judge(&self, broker: &Broker) {
+    fn check(&self, broker: &Broker) {
         let stable = self.last_stable_offset();
         assert_eq!(broker.latest(true), stable);
         assert_eq!(broker.latest(false), self.end);
@@ -187,38 +182,38 @@ impl Model {
     }
 }
 
-fn live(seed: u64) {
+fn run_seed(seed: u64) {
     let world = Rc::new(World::new(seed, Faults::none()));
     let node = world.add_node();
     let mut model = Model::new(seed);
-    for life in 0..4 {
+    for run in 0..4 {
         let broker =
             if seed.is_multiple_of(2) { start(world.clone(), node) } else { start_compacted(world.clone(), node) };
-        model.judge(&broker);
+        model.check(&broker);
         for _ in 0..120 {
             model.step(&broker);
         }
-        model.judge(&broker);
+        model.check(&broker);
         world.run_for(Duration::from_secs(seed % 2));
-        model.judge(&broker);
-        if life % 2 == 0 {
+        model.check(&broker);
+        if run % 2 == 0 {
             world.crash(node, CrashKind::PowerLoss);
         } else {
             broker.stop();
         }
         world.run_for(Duration::from_secs(40));
     }
-    let is_written_anew = |path: &std::path::Path| path.with_extension("").extension().is_some();
+    let is_rewritten = |path: &std::path::Path| path.with_extension("").extension().is_some();
     let compacted =
-        world.files(node).iter().filter(|(path, _)| path.starts_with("/data/t-0") && is_written_anew(path)).count();
+        world.files(node).iter().filter(|(path, _)| path.starts_with("/data/t-0") && is_rewritten(path)).count();
     assert_eq!(compacted > 0, seed % 2 == 1, "seed {seed}: {compacted} files were rewritten");
 }
 
 #[test]
-fn committed_records_alone_are_shown_over_crashes() {
+fn only_committed_records_are_visible_across_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(4);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    (first..first + seeds).for_each(live);
+    (first..first + seeds).for_each(run_seed);
 }
 
 /// Returns the contents of all files whose path ends with `ending`.
@@ -253,7 +248,7 @@ fn remove(world: &World, node: NodeId, paths: Vec<PathBuf>) {
 }
 
 #[test]
-fn a_lost_index_is_made_again_as_it_was() {
+fn lost_transaction_index_is_rebuilt_identically() {
     for seed in 0..4 {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
@@ -265,11 +260,11 @@ fn a_lost_index_is_made_again_as_it_was() {
             0 => remove(&world, node, before.keys().cloned().collect()),
             _ => before.keys().for_each(|path| drop((0..400).map(|_| world.flip_bit(node, path)).collect::<Vec<_>>())),
         }
-        let harmed = files(&world, node, ".txnindex");
-        assert!(before.iter().all(|(path, content)| harmed.get(path) != Some(content)));
+        let corrupted = files(&world, node, ".txnindex");
+        assert!(before.iter().all(|(path, content)| corrupted.get(path) != Some(content)));
 
         let broker = start(world.clone(), node);
-        model.judge(&broker);
+        model.check(&broker);
         let sealed = before.keys().rev().skip(1);
         for path in sealed {
             assert!(world.file_content(node, path).as_ref() == before.get(path), "seed {seed}: {}", path.display());
@@ -280,12 +275,12 @@ fn a_lost_index_is_made_again_as_it_was() {
         let (path, content) = before.last_key_value().expect("there are several indexes");
         let entries = content.iter().rposition(|byte| *byte != 0).expect("the index has entries");
         assert!(after[path][..=entries] == content[..=entries], "seed {seed}");
-        model.judge(&start(world, node));
+        model.check(&start(world, node));
     }
 }
 
 #[test]
-fn where_records_are_lost_too_no_aborted_one_is_shown() {
+fn corruption_never_exposes_aborted_records() {
     for seed in 0..100 {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
@@ -298,27 +293,30 @@ fn where_records_are_lost_too_no_aborted_one_is_shown() {
         remove(&world, node, indexes);
 
         let broker = start(world, node);
-        let (mut shown, mut refused, mut offset) = (BTreeMap::new(), BTreeSet::new(), 0);
+        let (mut visible, mut rejected, mut offset) = (BTreeMap::new(), BTreeSet::new(), 0);
         while offset < model.last_stable_offset() {
             let part = broker.try_read(offset, true);
             match part.error {
-                ErrorCode::None => offset = consume_committed(&part, offset, &mut shown),
+                ErrorCode::None => offset = consume_committed(&part, offset, &mut visible),
                 error => {
                     assert_eq!(error, ErrorCode::CorruptMessage);
-                    refused.insert(offset);
+                    rejected.insert(offset);
                     offset += 1;
                 }
             }
         }
-        assert!(!refused.is_empty(), "seed {seed}: the corruption must be detected");
-        let last_refused = *refused.last().expect("at least one read failed");
-        for (offset, value) in &shown {
+        assert!(!rejected.is_empty(), "seed {seed}: the corruption must be detected");
+        let last_rejected = *rejected.last().expect("at least one read failed");
+        for (offset, value) in &visible {
             assert_eq!(model.committed.get(offset), Some(value), "seed {seed}: {offset} was not committed");
         }
-        let missing = |(offset, _): &(&i64, &String)| !shown.contains_key(offset) && !refused.contains(offset);
+        let missing = |(offset, _): &(&i64, &String)| !visible.contains_key(offset) && !rejected.contains(offset);
         let lost = model.committed.range(..model.last_stable_offset()).find(missing);
         assert_eq!(lost, None, "seed {seed}: a committed record was skipped without an error");
-        assert!(shown.keys().any(|offset| *offset > last_refused), "seed {seed}: records after the corruption must be readable");
+        assert!(
+            visible.keys().any(|offset| *offset > last_rejected),
+            "seed {seed}: records after the corruption must be readable"
+        );
     }
 }
 
@@ -334,15 +332,15 @@ fn a_reader_of_committed_records_waits_for_the_marker() {
         let wait = Await { deadline, min_bytes: 1, read_committed, parts: vec![(broker.id(0), seen)] };
         broker.block_on(|core| async move {
             let io = core.io().clone();
-            let news = async {
+            let woken = async {
                 core.request(0, Request::Await(wait)).await;
                 true
             };
-            let patience = async {
+            let timeout = async {
                 io.sleep(Duration::from_secs(1)).await;
                 false
             };
-            futures_lite::future::or(news, patience).await
+            futures_lite::future::or(woken, timeout).await
         })
     };
     assert!(wait(false, 0), "the record is on stable storage");
@@ -354,16 +352,19 @@ fn a_reader_of_committed_records_waits_for_the_marker() {
 /// Half of the producer state memory is for transactions that cannot be evicted. That includes ended transactions whose
 /// markers are only in the journal.
 #[test]
-fn transactions_that_have_ended_make_room_for_others_though_nothing_else_comes() {
+fn ended_transactions_release_memory_on_idle_broker() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let broker = start(world.clone(), node);
     let open = |id: i64| {
         let producer = Producer { id, epoch: 0, sequence: 0, transactional: true, open: BTreeMap::new() };
-        let Verification::Ask(guard) = broker.verify(0, (id, 0), 0) else { panic!("the producer must have no open transaction") };
+        let Verification::NeedsCoordinator(guard) = broker.verify(0, (id, 0), 0) else {
+            panic!("the producer must have no open transaction")
+        };
         broker.produce(&producer, &format!("k-{:0200}", id), Some(guard)).0
     };
-    let count = (0..100_000).find(|id| open(*id) != ErrorCode::None).expect("the number of open transactions is limited");
+    let count =
+        (0..100_000).find(|id| open(*id) != ErrorCode::None).expect("the number of open transactions is limited");
     assert!(count > 1000, "{count}");
     // Drain the records to a segment while their transactions are open.
     let other = Producer { id: -1, epoch: -1, sequence: -1, transactional: false, open: BTreeMap::new() };
@@ -375,7 +376,7 @@ fn transactions_that_have_ended_make_room_for_others_though_nothing_else_comes()
         marker: EndTransactionMarker { committed: true, producer_id, producer_epoch: 1, coordinator_epoch: 0 },
         bumped: true,
     };
-    let Reply::WriteMarkers(ended) = broker.ask(Request::WriteMarkers((0..count).map(marker).collect())) else {
+    let Reply::WriteMarkers(ended) = broker.request(Request::WriteMarkers((0..count).map(marker).collect())) else {
         panic!("unexpected reply type")
     };
     assert!(ended.iter().all(|error| *error == ErrorCode::None));
@@ -395,7 +396,7 @@ fn planted_bugs_are_found() {
     ] {
         let found = (0..4).filter(|seed| {
             plant(Some(bug));
-            let result = std::panic::catch_unwind(|| live(*seed));
+            let result = std::panic::catch_unwind(|| run_seed(*seed));
             plant(None);
             result.is_err()
         });

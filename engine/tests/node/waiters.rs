@@ -13,8 +13,8 @@ const SHARDS: usize = 3;
 const PARTITIONS: i32 = 12;
 
 /// Returns the numbers of waiting requests and outstanding replies across all shards.
-fn left(cores: &[Core]) -> (usize, usize) {
-    (cores.iter().map(Core::waiting).sum(), cores.iter().map(Core::replies_under_way).sum())
+fn outstanding(cores: &[Core]) -> (usize, usize) {
+    (cores.iter().map(Core::waiting).sum(), cores.iter().map(Core::pending_replies).sum())
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn an_abandoned_wait_is_forgotten_by_every_core() {
         });
         started.ready(&world);
         world.run_for(Duration::from_secs(1));
-        assert_eq!(left(&started.cores()), (0, 0), "seed {seed}");
+        assert_eq!(outstanding(&started.cores()), (0, 0), "seed {seed}");
     }
 }
 

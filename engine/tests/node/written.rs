@@ -35,16 +35,16 @@ pub(crate) struct Partition {
 }
 
 /// The files of a stopped node and the expected contents of its partitions.
-pub(crate) struct Left {
+pub(crate) struct DiskSnapshot {
     pub(crate) files: BTreeMap<PathBuf, Vec<u8>>,
     /// An earlier version of the files, used to simulate stale pages.
     pub(crate) older: BTreeMap<PathBuf, Vec<u8>>,
     pub(crate) partitions: Vec<Partition>,
 }
 
-impl Left {
+impl DiskSnapshot {
     /// Creates a simulation with one stopped node that has these files.
-    pub(crate) fn on_disk(&self, seed: u64) -> (Rc<World>, NodeId) {
+    pub(crate) fn restore(&self, seed: u64) -> (Rc<World>, NodeId) {
         let world = Rc::new(World::new(seed, Faults::none()));
         let node = world.add_node();
         self.files.iter().for_each(|(path, content)| world.put_file(node, path, content));
@@ -65,7 +65,7 @@ pub(crate) fn files(world: &World, node: NodeId) -> BTreeMap<PathBuf, Vec<u8>> {
 
 impl Broker {
     /// Sends a request to the shard that owns `partition`.
-    fn ask_owner(&self, partition: i32, request: Request) -> Reply {
+    fn request_on_owner(&self, partition: i32, request: Request) -> Reply {
         let shard = owner(self.id(partition), self.core.shards());
         self.block_on(move |core| async move { core.request(shard, request).await.expect("a running node replies") })
     }
@@ -82,12 +82,12 @@ impl Broker {
             let id = self.id(partition);
             let wanted = VerifyTransaction { id, producer_id, epoch: 0, first_sequence: sequence, bumps_epoch: false };
             let Reply::VerifyTransactions(verified) =
-                self.ask_owner(partition, Request::VerifyTransactions(vec![wanted]))
+                self.request_on_owner(partition, Request::VerifyTransactions(vec![wanted]))
             else {
                 panic!("unexpected reply type")
             };
-            if let Ok(Verification::Ask(asked)) = verified[0] {
-                guard = Some(asked);
+            if let Ok(Verification::NeedsCoordinator(issued)) = verified[0] {
+                guard = Some(issued);
             }
         }
         batch.append(i64::from(number) * 100, Some(&[(number % KEYS) as u8]), Some(value.as_bytes()), &[]);
@@ -101,7 +101,7 @@ impl Broker {
     fn end_transaction(&self, partition: i32, producer_id: i64, committed: bool) {
         let marker = EndTransactionMarker { committed, producer_id, producer_epoch: 0, coordinator_epoch: 0 };
         let part = MarkerPart { id: self.id(partition), marker, bumped: false };
-        let Reply::WriteMarkers(results) = self.ask_owner(partition, Request::WriteMarkers(vec![part])) else {
+        let Reply::WriteMarkers(results) = self.request_on_owner(partition, Request::WriteMarkers(vec![part])) else {
             panic!("unexpected reply type")
         };
         assert_eq!(results[0], ErrorCode::None);
@@ -131,7 +131,7 @@ fn write(partition: i32, broker: &Broker, large: usize, known: &mut Partition, n
 }
 
 /// Writes all partitions, stops or kills the node, and returns its disk. Every third record has about `large` bytes.
-pub(crate) fn left(seed: u64, is_clean: bool, large: usize) -> Left {
+pub(crate) fn write_snapshot(seed: u64, is_clean: bool, large: usize) -> DiskSnapshot {
     let world = Rc::new(World::new(seed, Faults::none()));
     let node = world.add_node();
     // The node stops before its first compaction pass; see [`compacted`].
@@ -155,44 +155,47 @@ pub(crate) fn left(seed: u64, is_clean: bool, large: usize) -> Left {
             world.crash(node, CrashKind::Kill);
         }
     }
-    Left { files: files(&world, node), older, partitions }
+    DiskSnapshot { files: files(&world, node), older, partitions }
 }
 
 /// Returns the disk after appending `batches` small batches per partition and killing the node. Those batches are only
 /// in the journals.
-pub(crate) fn with_news(mut left: Left, batches: i32) -> Left {
-    let (world, node) = left.on_disk(1);
+pub(crate) fn with_undrained_batches(mut snapshot: DiskSnapshot, batches: i32) -> DiskSnapshot {
+    let (world, node) = snapshot.restore(1);
     let broker = Broker::start(world.clone(), node, config(), PARTITIONS, &[]);
-    for (partition, known) in left.partitions.iter_mut().enumerate() {
+    for (partition, known) in snapshot.partitions.iter_mut().enumerate() {
         write(partition as i32, &broker, 2_000, known, BATCHES..BATCHES + batches);
     }
     world.run_for(Duration::from_millis(200));
     world.crash(node, CrashKind::Kill);
-    Left { files: files(&world, node), older: left.files, ..left }
+    DiskSnapshot { files: files(&world, node), older: snapshot.files, ..snapshot }
 }
 
 /// Returns the disk after compaction and a clean stop.
-pub(crate) fn compacted(mut left: Left) -> Left {
-    let (world, node) = left.on_disk(1);
+pub(crate) fn compacted(mut snapshot: DiskSnapshot) -> DiskSnapshot {
+    let (world, node) = snapshot.restore(1);
     let soon =
         ["log.cleaner.backoff.ms", "log.retention.check.interval.ms"].map(|name| (name.to_owned(), "100".into()));
     let config = NodeConfig { settings: Settings::new(1, soon.into()).expect("valid settings"), ..config() };
     let broker = Broker::start(world.clone(), node, config, PARTITIONS, &[]);
     world.run_for(Duration::from_secs(5));
-    for (partition, known) in left.partitions.iter_mut().enumerate() {
-        let seen = broker.block_on(|core| look(core, partition as i32, known.clone()));
+    for (partition, known) in snapshot.partitions.iter_mut().enumerate() {
+        let seen = broker.block_on(|core| read_partition(core, partition as i32, known.clone()));
         known.batches.retain(|offset, _| seen.batches.contains_key(offset));
         known.committed.retain(|offset, _| seen.committed.contains_key(offset));
         // Marker timestamps keep partition 0 from rolling more segments.
-        assert!(partition == 0 || (KEYS..BATCHES).contains(&(known.batches.len() as i32)), "compaction must remove some records");
+        assert!(
+            partition == 0 || (KEYS..BATCHES).contains(&(known.batches.len() as i32)),
+            "compaction must remove some records"
+        );
     }
     broker.stop();
-    Left { files: files(&world, node), ..left }
+    DiskSnapshot { files: files(&world, node), ..snapshot }
 }
 
 /// The result of reading a whole partition.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct ObservedPartition {
     pub(crate) batches: BTreeMap<i64, u32>,
     pub(crate) lost: BTreeSet<i64>,
     /// Whether the log ends before the expected offset. The missing offsets are in `lost`.
@@ -203,7 +206,7 @@ pub(crate) struct Seen {
 async fn read(core: &Core, partition: i32, offset: i64, read_committed: bool) -> ReadPart {
     let id = PartitionId { topic_id: core.image().topic("t").expect("the topic exists").id, partition };
     let from = ReadFrom::new(id, offset, 100_000);
-    let read = Read { read_committed, max_bytes: 100_000, first_whole: true, parts: vec![from] };
+    let read = Read { read_committed, max_bytes: 100_000, min_one_batch: true, parts: vec![from] };
     match core.request(owner(id, core.shards()), Request::Read(read)).await {
         Some(Reply::Read(mut parts)) => parts.remove(0),
         other => panic!("unexpected reply: {other:?}"),
@@ -211,8 +214,8 @@ async fn read(core: &Core, partition: i32, offset: i64, read_committed: bool) ->
 }
 
 /// Reads a partition up to its expected end, stepping through corrupt ranges one offset at a time.
-pub(crate) async fn look(core: Core, partition: i32, known: Partition) -> Seen {
-    let mut seen = Seen::default();
+pub(crate) async fn read_partition(core: Core, partition: i32, known: Partition) -> ObservedPartition {
+    let mut seen = ObservedPartition::default();
     let mut offset = 0;
     while offset < known.end {
         let part = read(&core, partition, offset, false).await;

@@ -67,7 +67,9 @@ fn rust_field_doc(out: &mut String, item: &Item, field: &Field) {
     };
     match field.nullable {
         Some(range) if range == field.versions => doc.push_str("; may be null"),
-        Some(range) => write!(doc, "; may be null in version {}", doc_range(range)).expect("writing to a String cannot fail"),
+        Some(range) => {
+            write!(doc, "; may be null in version {}", doc_range(range)).expect("writing to a String cannot fail")
+        }
         None => {}
     }
     if let Some(tag) = field.tag {
@@ -183,9 +185,9 @@ fn read_value(item: &Item, message: &Message, ty: &Type, nullable: bool) -> Stri
         }
         Type::Struct(name) => format!("{}::read(d, version)", message.find(name).name),
         Type::Array(element) => {
-            let least = message.min_size_ever(element, item);
+            let min = message.min_size_ever(element, item);
             let read = read_value(item, message, element, false);
-            format!("d.{prefix}array(flexible, {least}, |d| {read})")
+            format!("d.{prefix}array(flexible, {min}, |d| {read})")
         }
     }
 }

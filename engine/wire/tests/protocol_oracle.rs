@@ -120,8 +120,8 @@ macro_rules! round_trip {
         let bytes = e.finish_contiguous().unwrap_or_else(|e| panic!("{}: {e}", $case));
         {
             let mut d = Decoder::new(&bytes);
-            let again = $type::decode(&mut d, $version);
-            assert_eq!(again.as_ref(), Ok(&$message), "{}", $case);
+            let decoded_again = $type::decode(&mut d, $version);
+            assert_eq!(decoded_again.as_ref(), Ok(&$message), "{}", $case);
             assert_eq!(d.finish(), Ok(()), "{}", $case);
         }
         bytes
@@ -224,13 +224,13 @@ macro_rules! read_back_data {
 every_data!(read_back_data);
 
 /// Checks that truncated prefixes of a valid message fail to decode, and that random mutations do not panic.
-fn damage(mut bytes: Vec<u8>, r: &mut Random, decodes: impl Fn(&[u8]) -> bool) {
-    for cut in 0..bytes.len().min(64) {
-        assert!(!decodes(&bytes[..cut]), "a message truncated to {cut} of {} bytes must not decode", bytes.len());
+fn check_corrupted(mut bytes: Vec<u8>, r: &mut Random, decodes: impl Fn(&[u8]) -> bool) {
+    for len in 0..bytes.len().min(64) {
+        assert!(!decodes(&bytes[..len]), "a message truncated to {len} of {} bytes must not decode", bytes.len());
     }
     for _ in 0..32.min(bytes.len()) {
-        let place = r.below(bytes.len());
-        bytes[place] = r.bits() as u8;
+        let index = r.below(bytes.len());
+        bytes[index] = r.bits() as u8;
         decodes(&bytes);
     }
 }
@@ -247,13 +247,13 @@ macro_rules! damage_all {
                     let mut e = Encoder::new();
                     $request::arbitrary(r, version).encode(&mut e, version);
                     let bytes = e.finish_contiguous().expect("the request must encode");
-                    damage(bytes.into(), r, |bytes| {
+                    check_corrupted(bytes.into(), r, |bytes| {
                         $request::decode(&mut Decoder::new(bytes), version).is_ok()
                     });
                     let mut e = Encoder::new();
                     $response::arbitrary(r, version).encode(&mut e, version);
                     let bytes = e.finish_contiguous().expect("the response must encode");
-                    damage(bytes.into(), r, |bytes| {
+                    check_corrupted(bytes.into(), r, |bytes| {
                         $response::decode(&mut Decoder::new(bytes), version).is_ok()
                     });
                 }
@@ -333,7 +333,7 @@ fn decoding_copies_neither_strings_nor_records() {
 }
 
 #[test]
-fn a_short_produce_that_claims_two_billion_topics_is_refused() {
+fn huge_declared_array_length_is_rejected() {
     use wire::protocol::messages::ProduceRequest;
     // A null transactional id, acks, a timeout, and an array length with no elements after it.
     let bytes = [0xff, 0xff, 0, 1, 0, 0, 0, 100, 0x7f, 0xff, 0xff, 0xff];

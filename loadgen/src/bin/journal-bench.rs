@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use engine::io::buffer::{BLOCK, Buffer};
-use engine::io::local::{Bell, Sender, oneshot};
+use engine::io::local::{Notify, Sender, oneshot};
 use engine::io::uring::{self, CoreSpec};
 use engine::io::{Class, File, Io, OpenMode};
 use engine::log::PartitionId;
@@ -135,12 +135,12 @@ fn measure(settings: &Settings, layout: Layout, partitions: usize) -> Result<Out
     let dir = settings.dir.join(format!("{}-{}", std::process::id(), layout.name()));
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let result = Arc::new(Mutex::new(None));
-    let (place, settings, data) = (result.clone(), settings.clone(), dir.clone());
+    let (slot, settings, data) = (result.clone(), settings.clone(), dir.clone());
     let started = uring::run(vec![CoreSpec::new("journal-bench", None, Duration::ZERO)], move |io| {
-        let (place, settings, data) = (place.clone(), settings.clone(), data.clone());
+        let (slot, settings, data) = (slot.clone(), settings.clone(), data.clone());
         async move {
             let outcome = on_core(&io, &settings, &data, layout, partitions).await;
-            *place.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+            *slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
         }
     });
     std::fs::remove_dir_all(&dir).with_context(|| format!("cannot remove {}", dir.display()))?;
@@ -161,19 +161,19 @@ async fn on_core(io: &Io, settings: &Settings, dir: &Path, layout: Layout, parti
             if let Err(error) = commit_repeatedly(&io, &commits, &meter, partition, bytes).await {
                 meter.error.borrow_mut().get_or_insert(error);
             }
-            meter.left.set(meter.left.get() - 1);
-            meter.ended.ring();
+            meter.running.set(meter.running.get() - 1);
+            meter.ended.notify();
         });
     }
     io.sleep(Duration::from_secs_f64(settings.warmup)).await;
-    let (begun, own, machine) = (io.now(), own_ticks()?, machine_ticks()?);
+    let (started_at, own, machine) = (io.now(), process_cpu_seconds()?, machine_cpu_seconds()?);
     meter.counting.set(true);
     io.sleep(Duration::from_secs_f64(settings.seconds)).await;
     meter.counting.set(false);
-    let seconds = io.now().since(begun).as_secs_f64();
-    let (cpu_s, machine_cpu_s) = (own_ticks()? - own, machine_ticks()? - machine);
+    let seconds = io.now().since(started_at).as_secs_f64();
+    let (cpu_s, machine_cpu_s) = (process_cpu_seconds()? - own, machine_cpu_seconds()? - machine);
     meter.stop.set(true);
-    meter.ended.until(|| (meter.left.get() == 0).then_some(())).await;
+    meter.ended.wait_until(|| (meter.running.get() == 0).then_some(())).await;
     let failed = meter.error.borrow_mut().take();
     failed.map_or(Ok(()), Err)?;
     let latencies_ns = meter.latencies_ns.borrow().clone();
@@ -187,8 +187,8 @@ struct Meter {
     counting: Cell<bool>,
     stop: Cell<bool>,
     /// Number of partition tasks still running.
-    left: Cell<usize>,
-    ended: Bell,
+    running: Cell<usize>,
+    ended: Notify,
     error: RefCell<Option<anyhow::Error>>,
 }
 
@@ -198,8 +198,8 @@ impl Meter {
             latencies_ns: RefCell::new(Histogram::new_with_bounds(1_000, 600_000_000_000, 3)?),
             counting: Cell::new(false),
             stop: Cell::new(false),
-            left: Cell::new(partitions),
-            ended: Bell::default(),
+            running: Cell::new(partitions),
+            ended: Notify::default(),
             error: RefCell::new(None),
         })
     }
@@ -239,7 +239,7 @@ impl JournalCommits {
     async fn begin(io: &Io, dir: &Path, partitions: usize) -> Result<JournalCommits> {
         let mut ready = Vec::new();
         for number in 0..JOURNAL_FILES_READY {
-            ready.push(written_file(io, &dir.join(file_name(number)), JOURNAL_FILE_BYTES).await?);
+            ready.push(prewritten_file(io, &dir.join(file_name(number)), JOURNAL_FILE_BYTES).await?);
         }
         let mut id = [0; 16];
         id[..8].copy_from_slice(&io.random_u64().to_le_bytes());
@@ -247,15 +247,15 @@ impl JournalCommits {
         let config = JournalConfig { dir: dir.to_owned(), file_bytes: JOURNAL_FILE_BYTES };
         let failure = DiskFailure::default();
         let journal = Journal::new(io.clone(), config, start, ready, JOURNAL_FILES_READY, failure.clone());
-        journal.begin().await?;
+        journal.start().await?;
         let waiting = Rc::new(RefCell::new(Vec::new()));
         waiting.borrow_mut().resize_with(partitions, || None);
-        io.spawn(Class::Foreground, settle(journal.clone(), waiting.clone()));
+        io.spawn(Class::Foreground, notify_durable(journal.clone(), waiting.clone()));
         Ok(JournalCommits { journal, failure, waiting, offsets: RefCell::new(vec![0; partitions]) })
     }
 
     async fn commit(&self, partition: usize, payload: &[u8]) -> Result<()> {
-        self.journal.room(payload.len()).await;
+        self.journal.wait_for_capacity(payload.len()).await;
         let (sender, durable) = oneshot();
         self.waiting.borrow_mut()[partition] = Some(sender);
         self.journal.append(self.next_entry(partition), payload, |_| {});
@@ -268,11 +268,11 @@ impl JournalCommits {
         Entry {
             kind: EntryKind::Append,
             id: PartitionId { topic_id: Uuid([7; 16]), partition: partition as i32 },
-            ownership: 1,
+            owner_epoch: 1,
             base_offset: *offset - 1,
             end_offset: *offset,
             received_s: 0,
-            cut: 0,
+            truncations: 0,
             length: 0,
             crc: 0,
         }
@@ -281,7 +281,7 @@ impl JournalCommits {
 
 /// Wakes the partitions in each durable commit group. Releases old journal files right away, since the benchmark never
 /// reads them.
-async fn settle(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>) {
+async fn notify_durable(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>) {
     loop {
         let durable = journal.next_durable().await;
         for entry in &durable.group.entries {
@@ -289,7 +289,7 @@ async fn settle(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>)
             sender.expect("every journal entry has a waiting partition").send(());
         }
         journal.release_before(durable.file_sequence);
-        journal.dealt_with();
+        journal.notify_applied();
     }
 }
 
@@ -300,7 +300,7 @@ impl FileCommits {
     async fn begin(io: &Io, dir: &Path, partitions: usize) -> Result<FileCommits> {
         let mut files = Vec::new();
         for partition in 0..partitions {
-            files.push((written_file(io, &dir.join(format!("{partition}.log")), PARTITION_FILE_BYTES).await?, 0));
+            files.push((prewritten_file(io, &dir.join(format!("{partition}.log")), PARTITION_FILE_BYTES).await?, 0));
         }
         Ok(FileCommits(RefCell::new(files)))
     }
@@ -324,7 +324,7 @@ impl FileCommits {
 }
 
 /// Creates a file of `size` bytes, fills it with zeros and flushes it.
-async fn written_file(io: &Io, path: &Path, size: u64) -> Result<File> {
+async fn prewritten_file(io: &Io, path: &Path, size: u64) -> Result<File> {
     let file = io.open(path, OpenMode::Create).await.with_context(|| format!("cannot open {}", path.display()))?;
     file.allocate(0, size).await?;
     let zeros = Buffer::zeroed(256 * BLOCK).freeze();
@@ -339,14 +339,14 @@ async fn written_file(io: &Io, path: &Path, size: u64) -> Result<File> {
 }
 
 /// Returns this process's CPU time in seconds, including io_uring workers (utime and stime, fields 14 and 15).
-fn own_ticks() -> Result<f64> {
+fn process_cpu_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").context("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat has no command name field")?;
     sum(fields.split_whitespace().skip(11).take(2))
 }
 
 /// Returns the machine's busy CPU time in seconds: user, nice, system, irq and softirq.
-fn machine_ticks() -> Result<f64> {
+fn machine_cpu_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat").context("/proc/stat")?;
     let line = stat.lines().next().context("/proc/stat is empty")?;
     let fields: Vec<&str> = line.split_whitespace().collect();

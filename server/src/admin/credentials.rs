@@ -30,19 +30,22 @@ pub(crate) struct Password {
 impl Credentials {
     pub(crate) fn read(path: &Path) -> Result<Credentials, String> {
         let configs = properties::parse(&read_file(path)?)?;
-        let (scope, of_file) = (Scope::of_all(&configs), |why| format!("Invalid client configuration {}: {why}", path.display()));
-        let protocol = scope.text("security.protocol").map_or(Some(Protocol::Plaintext), Protocol::named);
-        let protocol = protocol.ok_or_else(|| of_file("security.protocol must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned()))?;
+        let (scope, file_error) =
+            (Scope::global(&configs), |reason| format!("Invalid client configuration {}: {reason}", path.display()));
+        let protocol = scope.text("security.protocol").map_or(Some(Protocol::Plaintext), Protocol::from_name);
+        let protocol = protocol.ok_or_else(|| {
+            file_error("security.protocol must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned())
+        })?;
         let tls = protocol.has_tls().then(|| tls::client_config(&Stores::read(&scope)?).map(Arc::new));
         let remedy = "SASL requires a sasl.mechanism of PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512, and a sasl.jaas.config \
              with username and password";
         let sasl = protocol.has_sasl().then(|| password(&scope).ok_or(remedy.to_owned()));
-        Ok(Credentials { tls: tls.transpose().map_err(of_file)?, sasl: sasl.transpose().map_err(of_file)? })
+        Ok(Credentials { tls: tls.transpose().map_err(file_error)?, sasl: sasl.transpose().map_err(file_error)? })
     }
 }
 
 fn password(scope: &Scope<'_>) -> Option<Password> {
-    let mechanism = Mechanism::named(scope.text("sasl.mechanism")?).filter(|it| *it != Mechanism::OAuthBearer)?;
+    let mechanism = Mechanism::from_name(scope.text("sasl.mechanism")?).filter(|it| *it != Mechanism::OAuthBearer)?;
     let mut options = jaas_options(scope.text("sasl.jaas.config")?)?;
     let is_token = options.get("tokenauth").is_some_and(|is| is == "true");
     Some(Password { mechanism, user: options.remove("username")?, password: options.remove("password")?, is_token })

@@ -25,13 +25,13 @@ use crate::handlers::quorum::METADATA_TOPIC;
 use crate::security::sasl::Mechanism;
 use crate::security::sasl::scram::Login;
 
-const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a response. Longer than the time a broker waits for the controller.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(20);
-const LARGEST_ANSWER: usize = 1 << 30;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// A node counts as down if its last contact is at least this many milliseconds older than the active controller's own
 /// timestamp.
-const SILENT_MS: i64 = 2_000;
+const UNRESPONSIVE_AFTER_MS: i64 = 2_000;
 
 /// An admin connection to one broker.
 pub(crate) struct Admin {
@@ -47,7 +47,7 @@ pub(crate) struct Quorum {
     pub leader: i32,
     pub term: i32,
     /// The high watermark of the metadata log: one past the last committed offset.
-    pub end: i64,
+    pub end_offset: i64,
     pub nodes: Vec<QuorumNode>,
 }
 
@@ -56,9 +56,9 @@ pub(crate) struct QuorumNode {
     pub id: i32,
     pub directory_id: Uuid,
     pub is_voter: bool,
-    pub is_heard: bool,
+    pub is_responsive: bool,
     /// One past the last metadata offset that the node has applied.
-    pub end: i64,
+    pub end_offset: i64,
     /// The inter-node address, which is reported only for voters.
     pub address: Option<String>,
 }
@@ -70,14 +70,18 @@ impl Quorum {
 
     /// Returns the live observer entry of node `id`, ignoring stale entries for its earlier disks.
     pub(crate) fn observer(&self, id: i32) -> Option<&QuorumNode> {
-        self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_heard)
+        self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_responsive)
     }
 
-    fn of(response: &DescribeQuorumResponse<'_>) -> Result<Quorum, String> {
-        outcome(response.error_code, response.error_message.as_deref())?;
-        let state =
-            response.topics.iter().flat_map(|topic| &topic.partitions).next().ok_or("The DescribeQuorum response contains no quorum state.")?;
-        outcome(state.error_code, state.error_message.as_deref())?;
+    fn from_response(response: &DescribeQuorumResponse<'_>) -> Result<Quorum, String> {
+        check_error(response.error_code, response.error_message.as_deref())?;
+        let state = response
+            .topics
+            .iter()
+            .flat_map(|topic| &topic.partitions)
+            .next()
+            .ok_or("The DescribeQuorum response contains no quorum state.")?;
+        check_error(state.error_code, state.error_message.as_deref())?;
         let now_ms = state.current_voters.iter().map(|it| it.last_fetch_timestamp).max().unwrap_or(0);
         let address = |id| {
             let listener = response.nodes.iter().find(|node| node.node_id == id)?.listeners.first()?;
@@ -87,13 +91,13 @@ impl Quorum {
             id: it.replica_id,
             directory_id: it.replica_directory_id,
             is_voter,
-            is_heard: it.last_fetch_timestamp >= 0 && now_ms - it.last_fetch_timestamp < SILENT_MS,
-            end: it.log_end_offset,
+            is_responsive: it.last_fetch_timestamp >= 0 && now_ms - it.last_fetch_timestamp < UNRESPONSIVE_AFTER_MS,
+            end_offset: it.log_end_offset,
             address: address(it.replica_id),
         };
         let voters = state.current_voters.iter().map(|it| node(it, true));
         let nodes = voters.chain(state.observers.iter().map(|it| node(it, false))).collect();
-        Ok(Quorum { leader: state.leader_id, term: state.leader_epoch, end: state.high_watermark, nodes })
+        Ok(Quorum { leader: state.leader_id, term: state.leader_epoch, end_offset: state.high_watermark, nodes })
     }
 }
 
@@ -114,8 +118,8 @@ impl Admin {
     }
 
     fn log_in(&mut self, Password { mechanism, user, password, is_token }: &Password) -> Result<(), String> {
-        self.ask(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, 1, |response| {
-            outcome(response.error_code, None)
+        self.send(&SaslHandshakeRequest { mechanism: mechanism.name().into() }, 1, |response| {
+            check_error(response.error_code, None)
         })?;
         let Mechanism::Scram(mechanism) = *mechanism else {
             return self.token(format!("\0{user}\0{password}").into()).map(drop);
@@ -123,26 +127,29 @@ impl Admin {
         let mut nonce = [0; 16];
         aws_lc_rs::rand::fill(&mut nonce).map_err(|_| "The system random number generator failed.")?;
         let login = Login::new(mechanism, user, *is_token, &Uuid(nonce).to_string());
-        let stranger = format!("SCRAM authentication failed: the broker at {} did not prove that it knows the password.", self.address);
-        let (last, verifier) = login.last(&self.token(login.first())?, password).ok_or(&stranger)?;
-        if self.token(last)? == verifier { Ok(()) } else { Err(stranger) }
+        let unverified = format!(
+            "SCRAM authentication failed: the broker at {} did not prove that it knows the password.",
+            self.address
+        );
+        let (last, verifier) = login.last(&self.token(login.first())?, password).ok_or(&unverified)?;
+        if self.token(last)? == verifier { Ok(()) } else { Err(unverified) }
     }
 
     fn token(&mut self, token: Vec<u8>) -> Result<Vec<u8>, String> {
-        self.ask(&SaslAuthenticateRequest { auth_bytes: token.into() }, 2, |response| {
-            outcome(response.error_code, response.error_message.as_deref()).map(|()| response.auth_bytes.to_vec())
+        self.send(&SaslAuthenticateRequest { auth_bytes: token.into() }, 2, |response| {
+            check_error(response.error_code, response.error_message.as_deref()).map(|()| response.auth_bytes.to_vec())
         })
     }
 
     /// Sends `request`, waits for the response and converts it with `read`.
-    pub(crate) fn ask<'a, R: Request<'a>, T>(
+    pub(crate) fn send<'a, R: Request<'a>, T>(
         &mut self,
         request: &R,
         version: i16,
         read: impl FnOnce(R::Response<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
         let frame = request_frame(version, 0, Some("corelog"), request).map_err(|error| error.to_string())?;
-        let answer = self.exchange(&frame.concat());
+        let response = self.exchange(&frame.concat());
         let failed = |error: &dyn std::fmt::Display| {
             format!(
                 "No valid Kafka response from {}: {error}. If the listener uses TLS or SASL, check \
@@ -150,8 +157,8 @@ impl Admin {
                 self.address
             )
         };
-        let answer = answer.map_err(|error| failed(&error))?;
-        let mut decoder = Decoder::new(&answer);
+        let response = response.map_err(|error| failed(&error))?;
+        let mut decoder = Decoder::new(&response);
         ResponseHeader::decode(&mut decoder, R::API_KEY, version).map_err(|error| failed(&error))?;
         read(Message::decode(&mut decoder, version).map_err(|error| failed(&error))?)
     }
@@ -160,7 +167,7 @@ impl Admin {
         self.stream.write_all(request)?;
         let (mut arrived, mut buffer) = (BytesMut::new(), [0; 16 << 10]);
         loop {
-            if let Some(frame) = next_frame(&mut arrived, LARGEST_ANSWER).map_err(io::Error::other)? {
+            if let Some(frame) = next_frame(&mut arrived, MAX_RESPONSE_BYTES).map_err(io::Error::other)? {
                 return Ok(frame);
             }
             match self.stream.read(&mut buffer)? {
@@ -173,7 +180,7 @@ impl Admin {
     pub(crate) fn quorum(&mut self) -> Result<Quorum, String> {
         let partitions = vec![RequestPartitionData { partition_index: 0 }];
         let topics = vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions }];
-        self.ask(&DescribeQuorumRequest { topics }, 2, |response| Quorum::of(&response))
+        self.send(&DescribeQuorumRequest { topics }, 2, |response| Quorum::from_response(&response))
     }
 
     /// Sends AddRaftVoter. Without `address`, the controller uses the address from the node's broker registration.
@@ -182,34 +189,34 @@ impl Admin {
         let listener = |(host, port): (String, u16)| Listener { name: "CONTROLLER".into(), host: host.into(), port };
         let request = AddRaftVoterRequest {
             cluster_id: None,
-            timeout_ms: ANSWER_PATIENCE.as_millis() as i32,
+            timeout_ms: RESPONSE_TIMEOUT.as_millis() as i32,
             voter_id: node.id,
             voter_directory_id: node.directory_id,
             listeners: address.map(parse).transpose()?.into_iter().map(listener).collect(),
         };
-        self.ask(&request, 0, |response| outcome(response.error_code, response.error_message.as_deref()))
+        self.send(&request, 0, |response| check_error(response.error_code, response.error_message.as_deref()))
     }
 
     pub(crate) fn remove_voter(&mut self, node: &QuorumNode) -> Result<(), String> {
         let request =
             RemoveRaftVoterRequest { cluster_id: None, voter_id: node.id, voter_directory_id: node.directory_id };
-        self.ask(&request, 0, |response| outcome(response.error_code, response.error_message.as_deref()))
+        self.send(&request, 0, |response| check_error(response.error_code, response.error_message.as_deref()))
     }
 }
 
 fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>> {
     let mut result = Err(io::Error::other("the host name resolves to no address"));
     for address in address.to_socket_addrs()? {
-        result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_PATIENCE));
+        result = result.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
     }
     let stream = result?;
-    stream.set_read_timeout(Some(ANSWER_PATIENCE))?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let Some(config) = &credentials.tls else { return Ok(Box::new(stream)) };
     let name = ServerName::try_from(host_and_port(address).unwrap_or_default().0).map_err(io::Error::other)?;
     Ok(Box::new(StreamOwned::new(ClientConnection::new(config.clone(), name).map_err(io::Error::other)?, stream)))
 }
 
-pub(crate) fn outcome(code: i16, message: Option<&str>) -> Result<(), String> {
+pub(crate) fn check_error(code: i16, message: Option<&str>) -> Result<(), String> {
     let name =
         || format!("The broker returned {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name));
     if code == 0 { Ok(()) } else { Err(message.filter(|message| !message.is_empty()).map_or_else(name, str::to_owned)) }

@@ -15,13 +15,13 @@ use crate::security::stores::read_text;
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Validity of a generated CA certificate, in days.
-const AUTHORITY_DAYS: u32 = 3650;
+const CA_VALIDITY_DAYS: u32 = 3650;
 /// How far a certificate's start of validity is backdated, to tolerate clock skew.
 const BACKDATED: Duration = Duration::from_secs(3600);
 
 /// Arguments of `corelog cert`.
 #[derive(Debug, Args)]
-pub struct Wanted {
+pub struct CertArgs {
     /// Output directory. A CA (ca.pem and ca.key) is created there unless one exists. Nodes and clients do not need
     /// ca.key
     #[arg(value_name = "DIR")]
@@ -34,7 +34,7 @@ pub struct Wanted {
     #[arg(long, value_name = "NAME")]
     client: Vec<String>,
     /// Validity of the node and client certificates, in days
-    #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS)))]
+    #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=i64::from(CA_VALIDITY_DAYS)))]
     days: u32,
 }
 
@@ -43,37 +43,41 @@ pub struct Wanted {
 ///
 /// # Errors
 /// If a name or the existing CA is invalid, or a file cannot be written.
-pub fn make(wanted: &Wanted) -> Result<(), String> {
+pub fn generate(args: &CertArgs) -> Result<(), String> {
     let is_name = |name: &str| {
         name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:_-@".contains(&byte))
             && (1..=64).contains(&name.len())
     };
-    let mut names =
-        wanted.node.iter().flat_map(|hosts| hosts.split(',')).chain(wanted.client.iter().map(String::as_str));
+    let mut names = args.node.iter().flat_map(|hosts| hosts.split(',')).chain(args.client.iter().map(String::as_str));
     if let Some(name) = names.find(|name| !is_name(name)) {
         return Err(format!("\"{name}\" is not a valid certificate name; use up to 64 letters, digits and . : _ - @"));
     }
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&wanted.dir);
-    made.map_err(|error| format!("Cannot create {}: {error}", wanted.dir.display()))?;
-    let (authority, authority_pem) = authority(&wanted.dir)?;
-    for hosts in &wanted.node {
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
+    created.map_err(|error| format!("Cannot create {}: {error}", args.dir.display()))?;
+    let (ca, ca_pem) = load_or_create_ca(&args.dir)?;
+    for hosts in &args.node {
         let hosts: Vec<&str> = hosts.split(',').collect();
-        let mut params = params(hosts[0], &[&hosts[..], &[NODE_NAME]].concat(), wanted.days)?;
+        let mut params = params(hosts[0], &[&hosts[..], &[NODE_NAME]].concat(), args.days)?;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
-        issue(&wanted.dir.join(format!("node-{}.pem", hosts[0])), &params, &authority, "node key and certificate for --tls-cert")?;
+        issue(
+            &args.dir.join(format!("node-{}.pem", hosts[0])),
+            &params,
+            &ca,
+            "node key and certificate for --tls-cert",
+        )?;
     }
-    for name in &wanted.client {
-        let mut params = params(name, &[], wanted.days)?;
+    for name in &args.client {
+        let mut params = params(name, &[], args.days)?;
         params.extended_key_usages = vec![ClientAuth];
         let (key, certificate) =
-            issue(&wanted.dir.join(format!("client-{name}.pem")), &params, &authority, &format!("User:CN={name}"))?;
+            issue(&args.dir.join(format!("client-{name}.pem")), &params, &ca, &format!("User:CN={name}"))?;
         let stores = [
             ("keystore.key", key),
             ("keystore.certificate.chain", certificate),
-            ("truststore.certificates", authority_pem.clone()),
+            ("truststore.certificates", ca_pem.clone()),
         ];
         let stores = stores.map(|(name, pem)| format!("ssl.{name}={}\n", pem.trim().replace('\n', "\\n"))).concat();
-        let path = wanted.dir.join(format!("client-{name}.properties"));
+        let path = args.dir.join(format!("client-{name}.properties"));
         write(&path, &format!("security.protocol=SSL\nssl.keystore.type=PEM\nssl.truststore.type=PEM\n{stores}"))?;
         println!("{}: client configuration for --command-config and Java clients", path.display());
     }
@@ -81,16 +85,20 @@ pub fn make(wanted: &Wanted) -> Result<(), String> {
 }
 
 /// Loads the CA in `dir`, creating it if absent. Returns the issuer and its certificate as PEM.
-fn authority(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String), String> {
+fn load_or_create_ca(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String), String> {
     let (certificate, key) = (dir.join("ca.pem"), dir.join("ca.key"));
     if !certificate.exists() && !key.exists() {
-        let mut params = params("Corelog authority", &[], AUTHORITY_DAYS)?;
+        let mut params = params("Corelog authority", &[], CA_VALIDITY_DAYS)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pair = KeyPair::generate().map_err(failed)?;
         write(&key, &pair.serialize_pem())?;
         write(&certificate, &params.self_signed(&pair).map_err(failed)?.pem())?;
-        println!("{}: CA certificate for --tls-ca and all clients, valid until {}", certificate.display(), params.not_after.date());
+        println!(
+            "{}: CA certificate for --tls-ca and all clients, valid until {}",
+            certificate.display(),
+            params.not_after.date()
+        );
         println!("{}: CA private key; keep it secret and do not copy it to the nodes", key.display());
     }
     let (certificate, key) = (read_text(&certificate)?, read_text(&key)?);
@@ -119,13 +127,13 @@ fn params(name: &str, hosts: &[&str], days: u32) -> Result<CertificateParams, St
 fn issue(
     path: &Path,
     params: &CertificateParams,
-    authority: &Issuer<'_, KeyPair>,
-    what: &str,
+    ca: &Issuer<'_, KeyPair>,
+    description: &str,
 ) -> Result<(String, String), String> {
     let key = KeyPair::generate().map_err(failed)?;
-    let (certificate, key) = (params.signed_by(&key, authority).map_err(failed)?.pem(), key.serialize_pem());
+    let (certificate, key) = (params.signed_by(&key, ca).map_err(failed)?.pem(), key.serialize_pem());
     write(path, &format!("{key}{certificate}"))?;
-    println!("{}: {what}, valid until {}", path.display(), params.not_after.date());
+    println!("{}: {description}, valid until {}", path.display(), params.not_after.date());
     Ok((key, certificate))
 }
 

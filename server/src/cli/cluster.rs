@@ -1,7 +1,7 @@
 //! The `corelog cluster` and `corelog metadata` subcommands.
 //!
 //! Commands for a running cluster use Kafka's admin APIs ([`admin`]), so Kafka's tools can do the same. Recovery
-//! commands work offline on the disk of a stopped node ([`engine::quorum::rescue`]).
+//! commands work offline on the disk of a stopped node ([`engine::quorum::unsafe_recovery`]).
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
@@ -9,21 +9,21 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use engine::io::Io;
 use engine::node::claim_metadata;
-use engine::quorum::rescue::{self, Survivor};
+use engine::quorum::unsafe_recovery::{self, Survivor};
 
-use super::connect::Bootstrap;
+use super::connect::ConnectArgs;
 use super::status;
 use crate::admin::{Admin, Quorum, QuorumNode};
-use crate::cli::log::on_own_core;
+use crate::cli::log::run_with_io;
 
 /// The subcommands of `corelog cluster`.
 #[derive(Debug, Subcommand)]
-pub enum OfCluster {
+pub enum ClusterCommand {
     /// Show the nodes, the active controller, and any under-replicated or leaderless partitions
     Status {
         /// How to connect to the cluster.
         #[command(flatten)]
-        bootstrap: Bootstrap,
+        bootstrap: ConnectArgs,
         /// Print the status as one JSON object
         #[arg(long)]
         json: bool,
@@ -32,32 +32,32 @@ pub enum OfCluster {
     AddController {
         /// The node to add.
         #[command(flatten)]
-        node: Node,
+        node: RunningNode,
         /// The node's inter-node address (its --cluster-advertise). Required if the node is not a broker
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
     },
     /// Remove a voter from the controller quorum
-    RemoveController(Node),
+    RemoveController(RunningNode),
     /// Restore a controller's quorum vote after its disk was replaced. Start the node on the empty disk first
-    ReplaceDisk(Node),
+    ReplaceDisk(RunningNode),
     /// Reset a stopped node after a failed attempt to form a new cluster. Use only if the node's log says that the
     /// bootstrap cannot succeed
-    AbortBootstrap(Stopped),
+    AbortBootstrap(StoppedNode),
     /// Mark a stopped node as restored from a snapshot or backup, before starting it. The node loses its quorum vote
     /// (see replace-disk) and leaves every ISR until it has caught up
-    MarkRestored(Stopped),
+    MarkRestored(StoppedNode),
 }
 
 /// The subcommands of `corelog metadata`.
 #[derive(Debug, Subcommand)]
-pub enum OfMetadata {
+pub enum MetadataCommand {
     /// Make a stopped controller the only voter after a majority of the controllers is permanently lost. Acknowledged
     /// changes may be lost
     ForceStandalone {
         /// The surviving controller.
         #[command(flatten)]
-        node: Stopped,
+        node: StoppedNode,
         /// Confirm with the cluster id instead of typing it at the prompt
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
@@ -66,16 +66,16 @@ pub enum OfMetadata {
 
 /// Arguments that identify a node of a running cluster.
 #[derive(Debug, Args)]
-pub struct Node {
+pub struct RunningNode {
     /// The node's id
     id: i32,
     #[command(flatten)]
-    bootstrap: Bootstrap,
+    bootstrap: ConnectArgs,
 }
 
 /// Arguments that identify a stopped node.
 #[derive(Debug, Clone, Args)]
-pub struct Stopped {
+pub struct StoppedNode {
     /// The node's data directory. If it has several, list them all
     #[arg(required = true, value_name = "DIR")]
     data_dirs: Vec<PathBuf>,
@@ -85,22 +85,24 @@ pub struct Stopped {
 ///
 /// # Errors
 /// A message for the operator that explains the failure.
-pub fn cluster(command: OfCluster) -> Result<(), String> {
+pub fn cluster(command: ClusterCommand) -> Result<(), String> {
     match command {
-        OfCluster::Status { bootstrap, json } => status::show(&bootstrap, json),
-        OfCluster::AddController { node, address } => add_controller(&node, address.as_deref()),
-        OfCluster::RemoveController(node) => remove_controller(&node),
-        OfCluster::ReplaceDisk(node) => replace_disk(&node),
-        OfCluster::AbortBootstrap(node) => on_own_core(async move |io| {
+        ClusterCommand::Status { bootstrap, json } => status::show(&bootstrap, json),
+        ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
+        ClusterCommand::RemoveController(node) => remove_controller(&node),
+        ClusterCommand::ReplaceDisk(node) => replace_disk(&node),
+        ClusterCommand::AbortBootstrap(node) => run_with_io(async move |io| {
             let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
-            rescue::abandon_founding(&io, &directory).await.map_err(|error| error.to_string())?;
-            println!("This node has been reset. Start it with the same options; the nodes in --controllers will \
-                 bootstrap the cluster again.");
+            unsafe_recovery::abort_bootstrap(&io, &directory).await.map_err(|error| error.to_string())?;
+            println!(
+                "This node has been reset. Start it with the same options; the nodes in --controllers will \
+                 bootstrap the cluster again."
+            );
             Ok(())
         }),
-        OfCluster::MarkRestored(node) => on_own_core(async move |io| {
+        ClusterCommand::MarkRestored(node) => run_with_io(async move |io| {
             let (_locks, directory) = claim_metadata(&io, &node.data_dirs).await.map_err(|error| error.to_string())?;
-            let id = rescue::mark_restored(&io, &directory).await.map_err(|error| error.to_string())?;
+            let id = unsafe_recovery::mark_restored(&io, &directory).await.map_err(|error| error.to_string())?;
             println!(
                 "Start node {id} with the same options, and it will catch up. If it is a controller, then \
                  run `corelog cluster replace-disk {id}`.\nThis requires a majority of voters that are not \
@@ -115,57 +117,63 @@ pub fn cluster(command: OfCluster) -> Result<(), String> {
 ///
 /// # Errors
 /// A message for the operator that explains the failure.
-pub fn metadata(OfMetadata::ForceStandalone { node, confirm }: OfMetadata) -> Result<(), String> {
-    on_own_core(async move |io| force_standalone(&io, &node, confirm).await)
+pub fn metadata(MetadataCommand::ForceStandalone { node, confirm }: MetadataCommand) -> Result<(), String> {
+    run_with_io(async move |io| force_standalone(&io, &node, confirm).await)
 }
 
-fn add_controller(node: &Node, address: Option<&str>) -> Result<(), String> {
+fn add_controller(node: &RunningNode, address: Option<&str>) -> Result<(), String> {
     let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
     if quorum.voter(id).is_some() {
-        return Err(format!("Node {id} is already a voter; if its disk was replaced, use `corelog cluster replace-disk`"));
+        return Err(format!(
+            "Node {id} is already a voter; if its disk was replaced, use `corelog cluster replace-disk`"
+        ));
     }
-    let hint =
-        if address.is_none() { " If the node is not a broker, pass its --cluster-advertise address as --address" } else { "" };
-    admin.add_voter(running(&quorum, id)?, address).map_err(|why| format!("{why}{hint}"))?;
-    tell_voters(&mut admin)
+    let hint = if address.is_none() {
+        " If the node is not a broker, pass its --cluster-advertise address as --address"
+    } else {
+        ""
+    };
+    admin.add_voter(running_observer(&quorum, id)?, address).map_err(|reason| format!("{reason}{hint}"))?;
+    print_voters(&mut admin)
 }
 
-fn remove_controller(node: &Node) -> Result<(), String> {
+fn remove_controller(node: &RunningNode) -> Result<(), String> {
     let mut admin = node.bootstrap.connect()?;
     let quorum = admin.quorum()?;
-    admin.remove_voter(dispensable(&quorum, node.id)?)?;
-    tell_voters(&mut admin)
+    admin.remove_voter(removable_voter(&quorum, node.id)?)?;
+    print_voters(&mut admin)
 }
 
 /// Transfers a controller's vote to its new disk. The old voter is removed first, because it will never respond again
 /// and would count against the majority.
-fn replace_disk(node: &Node) -> Result<(), String> {
+fn replace_disk(node: &RunningNode) -> Result<(), String> {
     let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
-    let old = dispensable(&quorum, id)?;
-    if old.is_heard {
+    let old = removable_voter(&quorum, id)?;
+    if old.is_responsive {
         return Err(format!("Node {id} is running on the disk that holds its vote; there is nothing to replace"));
     }
-    let new = running(&quorum, id)?;
+    let new = running_observer(&quorum, id)?;
     admin.remove_voter(old)?;
-    let half_done =
-        |why| format!("{why} The old disk's vote has been removed; run `corelog cluster add-controller {id}` to finish");
+    let half_done = |reason| {
+        format!("{reason} The old disk's vote has been removed; run `corelog cluster add-controller {id}` to finish")
+    };
     admin.add_voter(new, old.address.as_deref()).map_err(half_done)?;
-    tell_voters(&mut admin)
+    print_voters(&mut admin)
 }
 
-fn running(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
+fn running_observer(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
     quorum
         .observer(id)
         .ok_or(format!("Node {id} is not replicating the cluster metadata; start it with this cluster's --controllers"))
 }
 
 /// Returns voter `id` if it is safe to remove, meaning that a majority of the other voters is up.
-fn dispensable(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
+fn removable_voter(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
     let voter = quorum.voter(id).ok_or(format!("Node {id} is not a voter"))?;
     let others = || quorum.nodes.iter().filter(|node| node.is_voter && node.id != id);
-    match 2 * others().filter(|node| node.is_heard).count() > others().count() {
+    match 2 * others().filter(|node| node.is_responsive).count() > others().count() {
         true => Ok(voter),
         false => Err(format!(
             "Removing node {id} would leave no majority of the voters running; first add a voter, or start \
@@ -174,13 +182,13 @@ fn dispensable(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
     }
 }
 
-fn tell_voters(admin: &mut Admin) -> Result<(), String> {
+fn print_voters(admin: &mut Admin) -> Result<(), String> {
     let voters: Vec<i32> = admin.quorum()?.nodes.iter().filter(|node| node.is_voter).map(|node| node.id).collect();
     println!("The voters are {voters:?}.");
     Ok(())
 }
 
-async fn force_standalone(io: &Io, node: &Stopped, confirm: Option<String>) -> Result<(), String> {
+async fn force_standalone(io: &Io, node: &StoppedNode, confirm: Option<String>) -> Result<(), String> {
     let (_locks, directory) = claim_metadata(io, &node.data_dirs).await.map_err(|error| error.to_string())?;
     let survivor = Survivor::open(io, &directory).await.map_err(|error| error.to_string())?;
     let (image, id) = (survivor.image(), survivor.node_id());

@@ -9,7 +9,7 @@ use crate::admin::credentials::Credentials;
 
 /// Options for connecting to a running cluster.
 #[derive(Debug, Args)]
-pub struct Bootstrap {
+pub struct ConnectArgs {
     /// Brokers to connect to; the first reachable one is used
     #[arg(long, short, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:9092")]
     bootstrap_server: Vec<String>,
@@ -18,7 +18,7 @@ pub struct Bootstrap {
     command_config: Option<PathBuf>,
 }
 
-impl Bootstrap {
+impl ConnectArgs {
     pub(super) fn credentials(&self) -> Result<Credentials, String> {
         self.command_config.as_deref().map_or(Ok(Credentials::default()), Credentials::read)
     }

@@ -10,16 +10,16 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use engine::inspect::{self, Line, Value};
+use engine::inspect::{self, ReportLine, Value};
 use engine::io::Io;
 use engine::io::uring::{self, CoreSpec};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-use crate::config::shown;
+use crate::config::format_dirs;
 
 /// The subcommands of `corelog log`.
 #[derive(Debug, Subcommand)]
-pub enum Look {
+pub enum LogCommand {
     /// Show the state of each partition as of the latest checkpoint
     Inspect(Directories),
     /// Read all data and report any corruption. Exits with status 1 if problems are found
@@ -57,7 +57,7 @@ pub struct Files {
 }
 
 /// Serializes an output line as a JSON object, preserving the field order.
-struct Json<'a>(&'a Line);
+struct Json<'a>(&'a ReportLine);
 
 impl Serialize for Json<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -76,18 +76,18 @@ impl Serialize for Json<'_> {
 }
 
 /// Prints lines to standard output as text or JSON.
-struct Shown {
+struct Printer {
     out: BufWriter<io::Stdout>,
     json: bool,
 }
 
-impl Shown {
-    fn new(json: bool) -> Shown {
-        Shown { out: BufWriter::new(io::stdout()), json }
+impl Printer {
+    fn new(json: bool) -> Printer {
+        Printer { out: BufWriter::new(io::stdout()), json }
     }
 
     /// Prints one line. Exits the process if the write fails, for example on a closed pipe.
-    fn show(&mut self, line: &Line) {
+    fn print(&mut self, line: &ReportLine) {
         let written = match self.json {
             true => serde_json::to_writer(&mut self.out, &Json(line))
                 .map_err(io::Error::from)
@@ -99,7 +99,7 @@ impl Shown {
         }
     }
 
-    fn say(&mut self, text: &str) {
+    fn print_text(&mut self, text: &str) {
         if !self.json && writeln!(self.out, "{text}").is_err() {
             std::process::exit(1);
         }
@@ -110,21 +110,21 @@ impl Shown {
 ///
 /// # Errors
 /// A message that names the file or directory that cannot be read.
-pub fn run(look: Look) -> Result<ExitCode, String> {
-    on_own_core(async move |io| run_on(&io, &look).await)
+pub fn run(command: LogCommand) -> Result<ExitCode, String> {
+    run_with_io(async move |io| run_on(&io, &command).await)
 }
 
 /// Runs `work` on a temporary single-core runtime, for commands that need an `Io`.
 ///
 /// # Errors
 /// If `work` fails or the runtime cannot start.
-pub fn on_own_core<T: Send + 'static>(
+pub fn run_with_io<T: Send + 'static>(
     work: impl AsyncFnOnce(Io) -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     let (work, outcome) = (Arc::new(Mutex::new(Some(work))), Arc::new(Mutex::new(None)));
-    let (core, of_core) = (CoreSpec::new("corelog-tool", None, Duration::ZERO), outcome.clone());
+    let (core, core_outcome) = (CoreSpec::new("corelog-tool", None, Duration::ZERO), outcome.clone());
     let main = move |io: Io| {
-        let (work, outcome) = (work.lock().expect("the work lock is not poisoned").take(), of_core.clone());
+        let (work, outcome) = (work.lock().expect("the work lock is not poisoned").take(), core_outcome.clone());
         async move {
             let done = work.expect("only one core runs the command")(io).await;
             *outcome.lock().expect("the result lock is not poisoned") = Some(done);
@@ -135,28 +135,28 @@ pub fn on_own_core<T: Send + 'static>(
     done.unwrap_or_else(|| Err("The command was interrupted".to_owned()))
 }
 
-async fn run_on(io: &Io, look: &Look) -> Result<ExitCode, String> {
-    match look {
-        Look::Inspect(Directories { data_dirs, json }) => {
-            tell_of_broker(data_dirs);
-            let mut lines = Shown::new(*json);
-            let partitions = inspect::partitions(io, data_dirs, &mut |line| lines.show(&line)).await;
-            partitions.map(|()| ExitCode::SUCCESS).map_err(cannot_read(shown(data_dirs)))
+async fn run_on(io: &Io, command: &LogCommand) -> Result<ExitCode, String> {
+    match command {
+        LogCommand::Inspect(Directories { data_dirs, json }) => {
+            warn_if_in_use(data_dirs);
+            let mut printer = Printer::new(*json);
+            let partitions = inspect::partitions(io, data_dirs, &mut |line| printer.print(&line)).await;
+            partitions.map(|()| ExitCode::SUCCESS).map_err(cannot_read(format_dirs(data_dirs)))
         }
-        Look::Checkpoint(Directories { data_dirs, json }) => {
-            let mut lines = Shown::new(*json);
-            let checkpoints = inspect::checkpoints(io, data_dirs, &mut |line| lines.show(&line)).await;
-            checkpoints.map(|()| ExitCode::SUCCESS).map_err(cannot_read(shown(data_dirs)))
+        LogCommand::Checkpoint(Directories { data_dirs, json }) => {
+            let mut printer = Printer::new(*json);
+            let checkpoints = inspect::checkpoints(io, data_dirs, &mut |line| printer.print(&line)).await;
+            checkpoints.map(|()| ExitCode::SUCCESS).map_err(cannot_read(format_dirs(data_dirs)))
         }
-        Look::Verify(Directories { data_dirs, json }) => verify(io, data_dirs, *json).await,
-        Look::Dump(Files { files, no_records, json }) => {
-            let mut shown = Shown::new(*json);
+        LogCommand::Verify(Directories { data_dirs, json }) => verify(io, data_dirs, *json).await,
+        LogCommand::Dump(Files { files, no_records, json }) => {
+            let mut printer = Printer::new(*json);
             for file in files {
-                shown.say(&format!("Dumping {}", file.display()));
+                printer.print_text(&format!("Dumping {}", file.display()));
                 if let Some(base_offset) = inspect::base_offset(file) {
-                    shown.say(&format!("Log starting offset: {base_offset}"));
+                    printer.print_text(&format!("Log starting offset: {base_offset}"));
                 }
-                let dumped = inspect::dump(io, file, !no_records, &mut |line| shown.show(&line)).await;
+                let dumped = inspect::dump(io, file, !no_records, &mut |line| printer.print(&line)).await;
                 dumped.map_err(cannot_read(file.display().to_string()))?;
             }
             Ok(ExitCode::SUCCESS)
@@ -169,44 +169,46 @@ fn cannot_read(path: String) -> impl FnOnce(io::Error) -> String {
 }
 
 async fn verify(io: &Io, data_dirs: &[PathBuf], json: bool) -> Result<ExitCode, String> {
-    let is_in_use = tell_of_broker(data_dirs);
-    let mut lines = Shown::new(json);
-    let (is_watched, mut percent) = (io::stderr().is_terminal(), u64::MAX);
+    let is_in_use = warn_if_in_use(data_dirs);
+    let mut printer = Printer::new(json);
+    let (is_terminal, mut percent) = (io::stderr().is_terminal(), u64::MAX);
     let mut progress = |read: u64, all: u64| {
         let now = read * 100 / all.max(1);
-        if is_watched && now != percent {
+        if is_terminal && now != percent {
             percent = now;
             eprint!("\r{now:>3}% of {} MiB", all >> 20);
         }
     };
-    let found = inspect::verify(io, data_dirs, is_in_use, &mut progress, &mut |line| lines.show(&line)).await;
-    if is_watched {
+    let found = inspect::verify(io, data_dirs, is_in_use, &mut progress, &mut |line| printer.print(&line)).await;
+    if is_terminal {
         eprint!("\r\x1b[K");
     }
-    let found = found.map_err(cannot_read(shown(data_dirs)))?;
-    lines.say(&match found {
-        0 => format!("{}: no corruption found.", shown(data_dirs)),
-        found => format!("{}: {found} problem(s) found.", shown(data_dirs)),
+    let found = found.map_err(cannot_read(format_dirs(data_dirs)))?;
+    printer.print_text(&match found {
+        0 => format!("{}: no corruption found.", format_dirs(data_dirs)),
+        found => format!("{}: {found} problem(s) found.", format_dirs(data_dirs)),
     });
     Ok(if found == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints a notice and returns true if a running broker has locked any of the directories.
-fn tell_of_broker(data_dirs: &[PathBuf]) -> bool {
-    let Some(process) = data_dirs.iter().find_map(|data_dir| broker_of(data_dir)) else { return false };
-    eprintln!("A broker is using this directory (process {process}); data written after its last checkpoint is skipped.");
+fn warn_if_in_use(data_dirs: &[PathBuf]) -> bool {
+    let Some(process) = data_dirs.iter().find_map(|data_dir| lock_holder(data_dir)) else { return false };
+    eprintln!(
+        "A broker is using this directory (process {process}); data written after its last checkpoint is skipped."
+    );
     true
 }
 
 /// Returns the id of the process that has locked the directory, without trying to take the lock.
 #[expect(clippy::disallowed_methods, reason = "/proc/locks is not a data file")]
-fn broker_of(data_dir: &Path) -> Option<u32> {
+fn lock_holder(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("@lock")).ok()?.ino();
     let locks = String::from_utf8(std::fs::read("/proc/locks").ok()?).ok()?;
     // 1: FLOCK ADVISORY WRITE <process> <major>:<minor>:<inode> 0 EOF
     locks.lines().find_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let is_it = fields.get(5)?.rsplit(':').next()?.parse() == Ok(inode);
-        fields.get(4)?.parse().ok().filter(|_| is_it)
+        let is_match = fields.get(5)?.rsplit(':').next()?.parse() == Ok(inode);
+        fields.get(4)?.parse().ok().filter(|_| is_match)
     })
 }

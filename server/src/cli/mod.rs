@@ -8,9 +8,9 @@ mod status;
 
 use clap::{Parser, Subcommand};
 
-use self::cert::Wanted;
-use self::cluster::{OfCluster, OfMetadata};
-use self::log::Look;
+use self::cert::CertArgs;
+use self::cluster::{ClusterCommand, MetadataCommand};
+use self::log::LogCommand;
 use crate::config::Serve;
 
 const EXAMPLES: &str = "Examples:
@@ -48,13 +48,13 @@ pub enum Command {
     Serve(Box<Serve>),
     /// Inspect the files in a data directory (read-only)
     #[command(subcommand)]
-    Log(Look),
+    Log(LogCommand),
     /// Show cluster status and manage the controller quorum
     #[command(subcommand)]
-    Cluster(OfCluster),
+    Cluster(ClusterCommand),
     /// Recover the controller quorum, for example after losing a majority of the controllers
     #[command(subcommand)]
-    Metadata(OfMetadata),
+    Metadata(MetadataCommand),
     /// Create a certificate authority (CA) and TLS certificates for nodes and clients
-    Cert(Wanted),
+    Cert(CertArgs),
 }

@@ -11,11 +11,11 @@ use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
 use serde::Serialize;
 
-use super::connect::Bootstrap;
-use crate::admin::{Admin, Quorum, outcome};
+use super::connect::ConnectArgs;
+use crate::admin::{Admin, Quorum, check_error};
 
 /// Maximum number of unhealthy partitions listed in the table.
-const MOST_SHOWN: usize = 20;
+const MAX_LISTED_PARTITIONS: usize = 20;
 /// The config resource type code for topics.
 const TOPIC: i8 = 2;
 
@@ -61,31 +61,34 @@ struct Partition {
 
 type Nodes = BTreeMap<i32, Node>;
 
-pub(super) fn show(bootstrap: &Bootstrap, json: bool) -> Result<(), String> {
+pub(super) fn show(bootstrap: &ConnectArgs, json: bool) -> Result<(), String> {
     let (mut admin, mut status, mut nodes) = (bootstrap.connect()?, Status::default(), Nodes::new());
     status.add_brokers(&mut admin, &mut nodes)?;
     status.add_partitions(&mut admin, &mut nodes)?;
     status.count_under_min_isr(&mut admin)?;
     match admin.quorum() {
         Ok(quorum) => status.add_quorum(&quorum, &mut nodes),
-        Err(why) => eprintln!("corelog: cannot describe the controller quorum, so this status may be stale: {why}"),
+        Err(reason) => {
+            eprintln!("corelog: cannot describe the controller quorum, so this status may be stale: {reason}")
+        }
     }
     for node in nodes.values_mut().filter(|node| node.state == "up") {
         node.replica_lag = node.address.clone().and_then(|address| replica_lag(address, bootstrap).ok());
     }
     status.nodes = nodes.into_values().collect();
-    let text = if json { serde_json::to_string(&status).expect("the status is serializable as JSON") } else { status.table() };
+    let text =
+        if json { serde_json::to_string(&status).expect("the status is serializable as JSON") } else { status.table() };
     // Ignore write errors, such as a closed pipe.
     writeln!(io::stdout(), "{text}").ok();
     Ok(())
 }
 
-fn replica_lag(address: String, bootstrap: &Bootstrap) -> Result<i64, String> {
-    Admin::connect(&[address], &bootstrap.credentials()?)?.ask(
+fn replica_lag(address: String, bootstrap: &ConnectArgs) -> Result<i64, String> {
+    Admin::connect(&[address], &bootstrap.credentials()?)?.send(
         &DescribeLogDirsRequest { topics: None },
         4,
         |response| {
-            outcome(response.error_code, None)?;
+            check_error(response.error_code, None)?;
             let replicas = response.results.iter().flat_map(|dir| &dir.topics).flat_map(|topic| &topic.partitions);
             Ok(replicas.filter(|replica| !replica.is_future_key).map(|replica| replica.offset_lag).sum())
         },
@@ -94,8 +97,8 @@ fn replica_lag(address: String, bootstrap: &Bootstrap) -> Result<i64, String> {
 
 impl Status {
     fn add_brokers(&mut self, admin: &mut Admin, nodes: &mut Nodes) -> Result<(), String> {
-        admin.ask(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() }, 2, |response| {
-            outcome(response.error_code, response.error_message.as_deref())?;
+        admin.send(&DescribeClusterRequest { include_fenced_brokers: true, ..Default::default() }, 2, |response| {
+            check_error(response.error_code, response.error_message.as_deref())?;
             self.cluster_id = response.cluster_id.to_string();
             for broker in response.brokers {
                 let node = Node {
@@ -114,7 +117,7 @@ impl Status {
 
     fn add_partitions(&mut self, admin: &mut Admin, nodes: &mut Nodes) -> Result<(), String> {
         let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
-        admin.ask(&request, 12, |response| {
+        admin.send(&request, 12, |response| {
             for topic in response.topics {
                 for it in topic.partitions {
                     self.partitions += 1;
@@ -122,11 +125,11 @@ impl Status {
                     for replica in &it.replica_nodes {
                         nodes.entry(*replica).and_modify(|node| node.replicas += 1);
                     }
-                    let (is_short, leader) =
+                    let (is_under_replicated, leader) =
                         (it.isr_nodes.len() < it.replica_nodes.len(), Some(it.leader_id).filter(|id| *id >= 0));
-                    self.under_replicated += usize::from(is_short);
+                    self.under_replicated += usize::from(is_under_replicated);
                     self.leaderless += usize::from(leader.is_none());
-                    self.unhealthy_partitions.extend((is_short || leader.is_none()).then(|| Partition {
+                    self.unhealthy_partitions.extend((is_under_replicated || leader.is_none()).then(|| Partition {
                         topic: topic.name.as_deref().unwrap_or_default().to_owned(),
                         partition: it.partition_index,
                         leader,
@@ -144,35 +147,40 @@ impl Status {
     }
 
     fn count_under_min_isr(&mut self, admin: &mut Admin) -> Result<(), String> {
-        let mut least: BTreeMap<&str, usize> =
+        let mut min_isr: BTreeMap<&str, usize> =
             self.unhealthy_partitions.iter().map(|it| (it.topic.as_str(), 1)).collect();
         let resource = |topic: &&str| DescribeConfigsResource {
             resource_type: TOPIC,
             resource_name: topic.to_string().into(),
             configuration_keys: Some(vec!["min.insync.replicas".into()]),
         };
-        let request = DescribeConfigsRequest { resources: least.keys().map(resource).collect(), ..Default::default() };
-        admin.ask(&request, 4, |response| {
+        let request =
+            DescribeConfigsRequest { resources: min_isr.keys().map(resource).collect(), ..Default::default() };
+        admin.send(&request, 4, |response| {
             for result in response.results {
                 let value = result.configs.first().and_then(|config| config.value.as_deref()?.parse().ok());
-                least.get_mut(&*result.resource_name).into_iter().zip(value).for_each(|(least, value)| *least = value);
+                min_isr
+                    .get_mut(&*result.resource_name)
+                    .into_iter()
+                    .zip(value)
+                    .for_each(|(min_isr, value)| *min_isr = value);
             }
             Ok(())
         })?;
-        let is_under = |it: &&Partition| it.isr.len() < least[it.topic.as_str()].min(it.replicas.len());
+        let is_under = |it: &&Partition| it.isr.len() < min_isr[it.topic.as_str()].min(it.replicas.len());
         self.under_min_isr = self.unhealthy_partitions.iter().filter(is_under).count();
         Ok(())
     }
 
     fn add_quorum(&mut self, quorum: &Quorum, nodes: &mut Nodes) {
         (self.controller, self.controller_epoch) = (Some(quorum.leader), Some(quorum.term));
-        self.metadata_offset = Some(quorum.end - 1);
-        for it in quorum.nodes.iter().filter(|it| it.is_voter || it.is_heard) {
-            let state = if it.is_heard { "up" } else { "unresponsive" };
+        self.metadata_offset = Some(quorum.end_offset - 1);
+        for it in quorum.nodes.iter().filter(|it| it.is_voter || it.is_responsive) {
+            let state = if it.is_responsive { "up" } else { "unresponsive" };
             let node = nodes.entry(it.id).or_insert_with(|| Node { id: it.id, state, ..Node::default() });
-            let is_replaced = !it.is_heard && quorum.observer(it.id).is_some();
+            let is_replaced = !it.is_responsive && quorum.observer(it.id).is_some();
             node.roles.extend(it.is_voter.then_some(if is_replaced { "controller(lost disk)" } else { "controller" }));
-            node.metadata_lag = it.is_heard.then(|| (quorum.end - it.end).max(0));
+            node.metadata_lag = it.is_responsive.then(|| (quorum.end_offset - it.end_offset).max(0));
         }
     }
 
@@ -205,11 +213,14 @@ impl Status {
             };
             parts.push(columns(
                 ["PARTITION", "LEADER", "EPOCH", "REPLICAS", "ISR"],
-                self.unhealthy_partitions.iter().take(MOST_SHOWN).map(row),
+                self.unhealthy_partitions.iter().take(MAX_LISTED_PARTITIONS).map(row),
             ));
         }
-        if self.unhealthy_partitions.len() > MOST_SHOWN {
-            parts.push(format!("And {} more; use --json to list them all.", self.unhealthy_partitions.len() - MOST_SHOWN));
+        if self.unhealthy_partitions.len() > MAX_LISTED_PARTITIONS {
+            parts.push(format!(
+                "And {} more; use --json to list them all.",
+                self.unhealthy_partitions.len() - MAX_LISTED_PARTITIONS
+            ));
         }
         parts.join("\n\n")
     }

@@ -53,16 +53,18 @@ impl Serve {
             ));
         }
         let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {
-            format!("Node {node_id} is not in --controllers; set its address for inter-node connections with \
-                 --cluster-listen HOST:PORT.")
+            format!(
+                "Node {node_id} is not in --controllers; set its address for inter-node connections with \
+                 --cluster-listen HOST:PORT."
+            )
         })?)?;
         let endpoint = |listener: &str, (host, port)| Endpoint { listener: listener.to_owned(), host, port };
-        let for_nodes = endpoint(
+        let cluster_endpoint = endpoint(
             CLUSTER_LISTENER,
             listeners::advertised("--cluster-advertise", self.cluster_advertise.as_deref().or(listed), listen)?,
         );
         let endpoints: Vec<Endpoint> =
-            listeners.iter().map(|it| it.advertised.clone()).chain([for_nodes.clone()]).collect();
+            listeners.iter().map(|it| it.advertised.clone()).chain([cluster_endpoint.clone()]).collect();
         listeners.retain(|_| is_broker);
         let mut controller_endpoint = None;
         if let Some((name, given)) = self.controller_listen.as_deref().map(listeners::split) {
@@ -74,17 +76,17 @@ impl Serve {
                  SASL_SSL."
             ))?;
             let named = host_and_port(&given).filter(|_| !address.ip().is_unspecified());
-            let advertised = endpoint(CONTROLLER_LISTENER, named.unwrap_or((for_nodes.host, address.port())));
+            let advertised = endpoint(CONTROLLER_LISTENER, named.unwrap_or((cluster_endpoint.host, address.port())));
             controller_endpoint = Some(advertised.clone());
             listeners.push(ListenerConfig { advertised, address, protocol, endpoint_type: EndpointType::Controller });
         }
         if listen.port() == 0 || listeners.iter().any(|it| it.advertised.port == 0) {
-            return Err(
-                "A cluster node advertises its ports before it binds them; use fixed ports, not 0.".to_owned()
-            );
+            return Err("A cluster node advertises its ports before it binds them; use fixed ports, not 0.".to_owned());
         }
         if listeners.iter().any(|it| it.address == listen) {
-            return Err(format!("A client listener and the inter-node listener both use {listen}; give --listen another port."));
+            return Err(format!(
+                "A client listener and the inter-node listener both use {listen}; give --listen another port."
+            ));
         }
         Ok((
             Some(ClusterConfig { controllers, listen, trust: Default::default(), endpoints, controller_endpoint }),
@@ -114,8 +116,10 @@ fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
             format!("\"{item}\" in --controllers is not ID@HOST:PORT, for example 1@node1.example.org:9093.")
         })?;
         if controllers.values().any(|other| other == address) || controllers.insert(id, address.to_owned()).is_some() {
-            return Err(format!("The id or address of {item} appears twice in --controllers; each node needs its own id and \
-                 address."));
+            return Err(format!(
+                "The id or address of {item} appears twice in --controllers; each node needs its own id and \
+                 address."
+            ));
         }
     }
     Ok(controllers)

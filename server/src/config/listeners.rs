@@ -18,17 +18,19 @@ pub(super) fn split(listener: &str) -> (Option<String>, String) {
         Some((name, address)) => (Some(name.to_ascii_uppercase()), address),
         None => (None, listener.trim()),
     };
-    let is_of_all = address.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
-    (name, if is_of_all { format!("0.0.0.0{address}") } else { address.to_owned() })
+    let is_wildcard = address.strip_prefix(':').is_some_and(|port| port.parse::<u16>().is_ok());
+    (name, if is_wildcard { format!("0.0.0.0{address}") } else { address.to_owned() })
 }
 
 /// Returns the security protocol of listener `name`: its entry in `listener.security.protocol.map`, or else the
 /// protocol with that name.
 pub(super) fn protocol_of(name: &str, configs: &Configs) -> Option<Protocol> {
-    let map = Scope::of_all(configs).list("listener.security.protocol.map");
-    let mapped =
-        map.iter().filter_map(|entry| entry.split_once(':')).find(|(of, _)| of.trim().eq_ignore_ascii_case(name));
-    Protocol::named(mapped.map_or(name, |(_, protocol)| protocol))
+    let map = Scope::global(configs).list("listener.security.protocol.map");
+    let mapped = map
+        .iter()
+        .filter_map(|entry| entry.split_once(':'))
+        .find(|(listener_name, _)| listener_name.trim().eq_ignore_ascii_case(name));
+    Protocol::from_name(mapped.map_or(name, |(_, protocol)| protocol))
 }
 
 /// Builds the broker's client listeners. `resolve` converts `HOST:PORT` to the socket address to bind.
@@ -41,7 +43,7 @@ pub(super) fn read(
     let name_of = |name: Option<String>| name.unwrap_or_else(|| Protocol::Plaintext.name().to_owned());
     // With a single listener, an unnamed advertised address refers to that listener.
     let only = if let [only] = listen { split(only).0 } else { None };
-    let mut told: BTreeMap<String, String> =
+    let mut advertised_by_name: BTreeMap<String, String> =
         advertise.iter().map(|it| split(it)).map(|(name, at)| (name_of(name.or(only.clone())), at)).collect();
     let mut listeners: Vec<ListenerConfig> = Vec::new();
     for (name, given) in listen.iter().map(|it| split(it)) {
@@ -61,18 +63,21 @@ pub(super) fn read(
             ));
         }
         let protocol = protocol_of(&name, configs).ok_or_else(|| {
-            format!("The listener {name} has no security protocol; name it PLAINTEXT, SSL, SASL_PLAINTEXT or \
-                 SASL_SSL, or set listener.security.protocol.map={name}:SSL.")
+            format!(
+                "The listener {name} has no security protocol; name it PLAINTEXT, SSL, SASL_PLAINTEXT or \
+                 SASL_SSL, or set listener.security.protocol.map={name}:SSL."
+            )
         })?;
         // Advertise the host name unresolved, because TLS clients check it against the certificate.
         let as_given = host_and_port(&given).map(|_| given).filter(|_| protocol.has_tls());
-        let (host, port) = advertised("--advertise", told.remove(&name).or(as_given).as_deref(), address)?;
+        let (host, port) =
+            advertised("--advertise", advertised_by_name.remove(&name).or(as_given).as_deref(), address)?;
         listeners.push(ListenerConfig {
             advertised: Endpoint { listener: name, host, port },
             ..ListenerConfig::new(protocol, address)
         });
     }
-    match told.keys().next() {
+    match advertised_by_name.keys().next() {
         Some(name) => Err(format!("{name} is advertised, but there is no such listener; add it with --listen.")),
         None => Ok(listeners),
     }

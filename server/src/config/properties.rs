@@ -17,11 +17,11 @@ const VOTERS: &str = "controller.quorum.voters";
 const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 
 /// Prefixes of settings that control access, except for those matching [`IGNORABLE_PREFIXES`].
-const OF_SECURITY: [&str; 7] =
+const SECURITY_PREFIXES: [&str; 7] =
     ["ssl.", "sasl.", "security.", "authorizer.", "principal.", "create.topic.policy.", "alter.config.policy."];
 
 /// Prefixes of security settings that are safe to ignore, because they configure the broker's own outgoing connections.
-const HARMLESS: [&str; 12] = [
+const IGNORABLE_PREFIXES: [&str; 12] = [
     "sasl.client.",
     "sasl.kerberos.",
     "sasl.login.",
@@ -52,35 +52,34 @@ pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
 impl Serve {
     /// Fills unset flags from a `server.properties` file, and leaves in `file` only the broker configs that take
     /// effect.
-    pub(super) fn take_properties(&mut self, file: &mut Configs) -> Result<(), String> {
+    pub(super) fn apply_properties(&mut self, file: &mut Configs) -> Result<(), String> {
         let dirs = [file.remove("log.dirs"), file.remove("log.dir")].into_iter().flatten().next();
         if let Some(dirs) = dirs.filter(|_| self.data_dir.is_empty()) {
             self.data_dir = dirs.split(',').map(|dir| dir.trim().into()).collect();
         }
         // The warning below would otherwise log a private key line by line.
         if file.keys().any(|name| name.starts_with("-----")) {
-            return Err(
-                "The configuration file has a multi-line PEM value whose lines are parsed as separate \
-                 settings; end each line except the last with \\.".to_owned()
-            );
+            return Err("The configuration file has a multi-line PEM value whose lines are parsed as separate \
+                 settings; end each line except the last with \\."
+                .to_owned());
         }
-        self.take_quorum(file)?;
-        let mut idle = Vec::new();
+        self.apply_quorum_properties(file)?;
+        let mut ignored = Vec::new();
         for name in file.keys() {
-            let meant = broker_configs::of_listener(name).unwrap_or(name);
-            let begins_as = |beginnings: &[&str]| beginnings.iter().any(|beginning| meant.starts_with(beginning));
+            let base_name = broker_configs::strip_listener_prefix(name).unwrap_or(name);
+            let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| base_name.starts_with(prefix));
             // Settings of the GSSAPI mechanism, which is not supported.
-            let is_of_kerberos = meant.starts_with("gssapi.");
+            let is_kerberos = base_name.starts_with("gssapi.");
             match () {
-                () if config_docs::acts(meant) || meant == "principal.builder.class" => {}
+                () if config_docs::has_effect(base_name) || base_name == "principal.builder.class" => {}
                 () if broker_configs::is_known(name)
-                    || !begins_as(&OF_SECURITY)
-                    || begins_as(&HARMLESS)
-                    || is_of_kerberos =>
+                    || !has_prefix(&SECURITY_PREFIXES)
+                    || has_prefix(&IGNORABLE_PREFIXES)
+                    || is_kerberos =>
                 {
-                    idle.push(name.clone())
+                    ignored.push(name.clone())
                 }
-                () if file[name].is_empty() => idle.push(name.clone()),
+                () if file[name].is_empty() => ignored.push(name.clone()),
                 () => {
                     return Err(format!(
                         "{name} is not supported, and ignoring it could allow more than intended; remove it \
@@ -89,11 +88,12 @@ impl Serve {
                 }
             }
         }
-        file.retain(|name, _| !idle.contains(name));
-        if !idle.is_empty() {
+        file.retain(|name, _| !ignored.contains(name));
+        if !ignored.is_empty() {
             // A key that does not look like a config name may be a secret that ended up on its own line.
-            let shown =
-                Vec::from_iter(idle.iter().map(|name| if name.contains('.') { name.as_str() } else { "(redacted)" }));
+            let shown = Vec::from_iter(
+                ignored.iter().map(|name| if name.contains('.') { name.as_str() } else { "(redacted)" }),
+            );
             tracing::warn!("these settings in the configuration file have no effect: {}", shown.join(", "));
         }
         Ok(())
@@ -101,14 +101,14 @@ impl Serve {
 
     /// Translates Kafka's KRaft settings to the cluster flags. Kafka's controller listener becomes the inter-node
     /// listener, which also carries replication.
-    fn take_quorum(&mut self, file: &mut Configs) -> Result<(), String> {
+    fn apply_quorum_properties(&mut self, file: &mut Configs) -> Result<(), String> {
         let names = file.remove("controller.listener.names").unwrap_or_default().to_ascii_uppercase();
-        let is_of_controllers =
+        let is_controller_listener =
             |listener: &&str| split(listener).0.is_some_and(|name| names.split(',').any(|own| own.trim() == name));
         let mut take = |key: &str| {
             let all = file.remove(key).unwrap_or_default();
             let (own, others): (Vec<&str>, Vec<&str>) =
-                all.split(',').filter(|it| !it.trim().is_empty()).partition(is_of_controllers);
+                all.split(',').filter(|it| !it.trim().is_empty()).partition(is_controller_listener);
             file.extend((!others.is_empty()).then(|| (key.to_owned(), others.join(","))));
             own.first().map(|listener| split(listener).1)
         };
@@ -129,10 +129,12 @@ impl Serve {
         self.wants_secure_nodes =
             listeners.any(|name| protocol_of(name.trim(), file).is_some_and(|it| it != Protocol::Plaintext));
         // The inter-node listener inherits the controller listener's keystore and truststore.
-        let own = Scope::of(names.split(',').next().unwrap_or_default().trim(), file).own();
+        let own = Scope::for_listener(names.split(',').next().unwrap_or_default().trim(), file).most_specific();
         let stores = crate::security::stores::CONFIGS.iter().filter(|name| !name.ends_with(".type"));
         let stores: Vec<_> = stores
-            .filter_map(|name| Some((broker_configs::prefix_of(CLUSTER_LISTENER) + name, own.text(name)?.to_owned())))
+            .filter_map(|name| {
+                Some((broker_configs::listener_prefix(CLUSTER_LISTENER) + name, own.text(name)?.to_owned()))
+            })
             .collect();
         file.extend(stores);
         fill(&mut self.cluster_listen, listen);

@@ -10,8 +10,8 @@
 //!   only after all earlier ones have completed.
 //! - A request's memory is reserved as its bytes arrive and released when it completes.
 
+mod eviction;
 mod reader;
-mod room;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -19,189 +19,193 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::accounts::{self, Reservation};
-use engine::io::local::Bell;
+use engine::io::local::Notify;
 use engine::io::{Class, Instant, Stream};
+use engine::memory::{self, Reservation};
 use engine::node::Accepted;
 use engine::protocol::frame::FrameError;
 use futures_lite::future;
 
 use crate::broker::{Broker, connection_bytes};
-use crate::call::{Answer, Call, HangUp, Overlap, copy_out, reserve_now};
-use crate::client::{Client, Presence};
-use crate::dispatch::{self, Pending};
-use crate::memory::with_memory;
+use crate::client::{Client, ClientState};
+use crate::dispatch::{self, PendingResponse};
+use crate::request::{Concurrency, ConnectionError, RequestContext, Response, copy_out, try_reserve_response};
+use crate::response_memory::with_memory;
 use crate::security::authentication::{self, Authenticator};
 use crate::{handlers, limits, listener};
-use reader::{Body, Reader};
-pub use room::{janitor, make_room};
+pub use eviction::{evict_slow_readers, reap_connections};
+use reader::{FrameReader, PartialRequest};
 
 /// A connection's state, shared by its reader, its writer and its requests.
 pub struct Connection {
     broker: Rc<Broker>,
     /// All connections of this core.
-    all: Rc<Connections>,
+    connections: Rc<Connections>,
     stream: Stream,
     client: Rc<Client>,
-    window: RefCell<Window>,
+    window: RefCell<RequestWindow>,
     /// Notified when `window` changes.
-    changed: Bell,
+    changed: Notify,
     /// When data was last received or sent.
-    active: Cell<Instant>,
+    last_active: Cell<Instant>,
     /// When the current socket write began; `None` if no write is in progress.
     writing_since: Cell<Option<Instant>>,
     /// When the writer began waiting for the oldest response or for its memory; `None` if it is not waiting.
     awaiting_since: Cell<Option<Instant>>,
     /// The memory reservations of the responses being written.
-    written_from: RefCell<Vec<Reservation>>,
+    write_reservations: RefCell<Vec<Reservation>>,
     /// Data queued after the current socket write.
     unwritten: RefCell<VecDeque<Bytes>>,
     /// Whether `unwritten` has been copied out of shared buffers.
     has_own_memory: Cell<bool>,
     /// Progress of the partially received request, if any.
-    body: Cell<Option<Body>>,
+    partial_request: Cell<Option<PartialRequest>>,
     /// For a received request that cannot start yet: its size in bytes and when it began waiting.
     parked: Cell<Option<(usize, Instant)>>,
     /// Size in bytes of the most recently started request.
-    last_started: Cell<usize>,
+    last_request_bytes: Cell<usize>,
     /// Whether the connection has been evicted to free memory for others.
-    is_cut: Cell<bool>,
+    is_evicted: Cell<bool>,
     /// End of the quota throttle period, during which no requests are read.
     muted_until: Cell<Instant>,
 }
 
 /// The in-flight requests of a connection, oldest first.
-struct Window {
-    queue: VecDeque<Started>,
+struct RequestWindow {
+    queue: VecDeque<InFlightRequest>,
     /// Number of requests started but not completed, including one that the writer may have taken from `queue`.
-    unanswered: usize,
-    unanswered_bytes: usize,
+    in_flight: usize,
+    in_flight_bytes: usize,
     /// The concurrency class of the in-flight requests, if there are any.
-    overlap: Overlap,
-    reader_gone: bool,
-    writer_gone: bool,
+    concurrency: Concurrency,
+    reader_done: bool,
+    writer_done: bool,
 }
 
 /// An in-flight request: its pending response and its size in bytes.
-struct Started {
-    pending: Pending,
+struct InFlightRequest {
+    pending: PendingResponse,
     bytes: usize,
 }
 
 /// The reason a connection is closed.
-pub(crate) enum End {
+pub(crate) enum CloseReason {
     /// The peer disconnected, or the broker shut the connection down.
     Closed,
     /// A request was rejected, for example as malformed or unsupported.
-    Refused(HangUp),
+    Rejected(ConnectionError),
     /// A frame had an invalid length prefix.
     Frame(FrameError),
 }
 
 /// Authenticates an accepted connection and serves its requests until it closes.
-pub async fn serve(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, accepted: Accepted) {
+pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Stream, accepted: Accepted) {
     let client =
-        Client::new(accepted.peer, broker.config.security.listeners[accepted.listener].clone(), all.next_number());
-    let mut held = broker.core.accounts().nothing(accounts::Class::Connections);
-    held.hold(connection_bytes(client.listener.tls.is_some()));
+        Client::new(accepted.peer, broker.config.security.listeners[accepted.listener].clone(), connections.next_id());
+    let mut reservation = broker.core.memory_budget().empty_reservation(memory::Class::Connections);
+    reservation.force_resize(connection_bytes(client.listener.tls.is_some()));
     // Boxed, so that the handshake state does not occupy memory for the connection's whole lifetime.
-    if let Some((stream, authenticator)) = Box::pin(authentication::begin(&broker, &client, stream)).await {
-        serve_requests(Rc::new(Connection::new(broker.clone(), all, stream, client)), authenticator).await;
+    if let Some((stream, authenticator)) = Box::pin(authentication::establish(&broker, &client, stream)).await {
+        serve_requests(Rc::new(Connection::new(broker.clone(), connections, stream, client)), authenticator).await;
     }
-    listener::on_end(&broker, accepted);
+    listener::on_close(&broker, accepted);
 }
 
 async fn serve_requests(connection: Rc<Connection>, authenticator: Option<Box<Authenticator>>) {
-    let Connection { broker, all, .. } = &*connection;
-    all.add(&connection);
+    let Connection { broker, connections, .. } = &*connection;
+    connections.add(&connection);
     if !broker.is_stopping() {
-        broker.io().spawn(Class::Foreground, write_answers(connection.clone()));
-        let end = connection.read_requests(authenticator).await;
-        connection.report(&end);
-        connection.client.go(Presence::Leaving);
-        connection.window.borrow_mut().reader_gone = true;
-        connection.changed.ring();
-        connection.changed.until(|| connection.window.borrow().writer_gone.then_some(())).await;
+        broker.io().spawn(Class::Foreground, write_responses(connection.clone()));
+        let close_reason = connection.read_requests(authenticator).await;
+        connection.report(&close_reason);
+        connection.client.advance_state(ClientState::Closing);
+        connection.window.borrow_mut().reader_done = true;
+        connection.changed.notify();
+        connection.changed.wait_until(|| connection.window.borrow().writer_done.then_some(())).await;
     }
     connection.stream.shutdown();
-    handlers::share_fetch::disconnected(broker, connection.client.number);
-    all.remove(connection.client.number);
+    handlers::share_fetch::disconnected(broker, connection.client.connection_id);
+    connections.remove(connection.client.connection_id);
 }
 
 impl Connection {
-    fn new(broker: Rc<Broker>, all: Rc<Connections>, stream: Stream, client: Client) -> Connection {
-        let window = Window {
+    fn new(broker: Rc<Broker>, connections: Rc<Connections>, stream: Stream, client: Client) -> Connection {
+        let window = RequestWindow {
             queue: VecDeque::new(),
-            unanswered: 0,
-            unanswered_bytes: 0,
-            overlap: Overlap::Barrier,
-            reader_gone: false,
-            writer_gone: false,
+            in_flight: 0,
+            in_flight_bytes: 0,
+            concurrency: Concurrency::Barrier,
+            reader_done: false,
+            writer_done: false,
         };
-        let active = Cell::new(broker.io().now());
-        let (window, changed) = (RefCell::new(window), Bell::default());
+        let last_active = Cell::new(broker.io().now());
+        let (window, changed) = (RefCell::new(window), Notify::default());
         let client = Rc::new(client);
         Connection {
             broker,
-            all,
+            connections,
             stream,
             client,
             window,
             changed,
-            active,
+            last_active,
             writing_since: Cell::new(None),
             awaiting_since: Cell::new(None),
-            written_from: RefCell::default(),
+            write_reservations: RefCell::default(),
             unwritten: RefCell::default(),
             has_own_memory: Cell::default(),
-            body: Cell::new(None),
+            partial_request: Cell::new(None),
             parked: Cell::new(None),
-            last_started: Cell::new(0),
-            is_cut: Cell::new(false),
+            last_request_bytes: Cell::new(0),
+            is_evicted: Cell::new(false),
             muted_until: Cell::default(),
         }
     }
 
-    fn report(&self, end: &End) {
-        self.count(end);
-        match end {
-            End::Closed | End::Refused(HangUp::Gone) => tracing::trace!(peer = %self.client.peer, "connection closed"),
-            End::Refused(refusal) => self.complain(&refusal.to_string()),
-            End::Frame(error) => self.complain(&error.to_string()),
+    fn report(&self, close_reason: &CloseReason) {
+        self.count(close_reason);
+        match close_reason {
+            CloseReason::Closed | CloseReason::Rejected(ConnectionError::Disconnected) => {
+                tracing::trace!(peer = %self.client.peer, "connection closed")
+            }
+            CloseReason::Rejected(error) => self.warn_closed(&error.to_string()),
+            CloseReason::Frame(error) => self.warn_closed(&error.to_string()),
         }
     }
 
-    fn count(&self, end: &End) {
-        let refusals = &self.broker.io().stats().refusals;
-        match end {
-            End::Closed => {}
-            End::Frame(_) => refusals.size.add(1),
-            End::Refused(refusal) => refusal.count(refusals),
+    fn count(&self, close_reason: &CloseReason) {
+        let rejections = &self.broker.io().stats().rejections;
+        match close_reason {
+            CloseReason::Closed => {}
+            CloseReason::Frame(_) => rejections.size.add(1),
+            CloseReason::Rejected(error) => error.count(rejections),
         }
     }
 
     /// Logs why the connection is being closed. Limited to one line per second per core, so that clients cannot fill
     /// the disk.
-    fn complain(&self, why: &str) {
-        if let Some(unsaid) = self.all.may_complain(self.broker.io().now()) {
-            tracing::warn!(peer = %self.client.peer, unsaid, "connection closed: {why}");
+    fn warn_closed(&self, reason: &str) {
+        if let Some(suppressed) = self.connections.try_warn(self.broker.io().now()) {
+            tracing::warn!(peer = %self.client.peer, suppressed, "connection closed: {reason}");
         }
     }
 
-    async fn read_requests(self: &Rc<Self>, mut authenticator: Option<Box<Authenticator>>) -> End {
-        let mut reader = Reader::new(self);
+    async fn read_requests(self: &Rc<Self>, mut authenticator: Option<Box<Authenticator>>) -> CloseReason {
+        let mut reader = FrameReader::new(self);
         loop {
             self.unmuted().await;
             let sasl =
                 self.client.listener.sasl.as_ref().filter(|_| authenticator.as_ref().is_some_and(|it| it.is_new()));
-            reader.is_of_stranger = sasl.is_some();
-            let most = sasl.map_or(self.broker.limits.request_bytes, |sasl| sasl.request_bytes.min(limits::SEAT_BYTES));
-            let (frame, held) = match reader.next(most).await {
+            reader.is_unauthenticated = sasl.is_some();
+            let max = sasl.map_or(self.broker.limits.request_bytes, |sasl| {
+                sasl.max_request_bytes.min(limits::HANDSHAKE_SLOT_BYTES)
+            });
+            let (frame, reservation) = match reader.next(max).await {
                 Ok(next) => next,
-                Err(end) => return end,
+                Err(close_reason) => return close_reason,
             };
-            if let Err(end) = self.start(frame, held, authenticator.as_deref_mut()).await {
-                return end;
+            if let Err(close_reason) = self.start(frame, reservation, authenticator.as_deref_mut()).await {
+                return close_reason;
             }
         }
     }
@@ -209,37 +213,39 @@ impl Connection {
     async fn start(
         self: &Rc<Self>,
         frame: Bytes,
-        held: Reservation,
+        reservation: Reservation,
         authenticator: Option<&mut Authenticator>,
-    ) -> Result<(), End> {
+    ) -> Result<(), CloseReason> {
         let (broker, bytes) = (&self.broker, frame.len());
         let pending = match authenticator {
-            Some(authenticator) if authenticator.wants_raw_token() => {
-                self.admit(Overlap::Barrier, bytes).await?;
-                Pending::Answered(Some(Box::pin(authenticator.raw_token(broker, &self.client, &frame)).await))
+            Some(authenticator) if authenticator.expects_raw_token() => {
+                self.admit(Concurrency::Barrier, bytes).await?;
+                PendingResponse::Ready(Some(
+                    Box::pin(authenticator.handle_raw_token(broker, &self.client, &frame)).await,
+                ))
             }
             authenticator => {
                 let (client, quotas) = (self.client.clone(), broker.quotas.clone());
-                let call =
-                    Call::open(frame, held, client, quotas, broker.limits.request_elements).map_err(End::Refused)?;
-                self.admit(call.overlap(), bytes).await?;
+                let context = RequestContext::open(frame, reservation, client, quotas, broker.limits.request_elements)
+                    .map_err(CloseReason::Rejected)?;
+                self.admit(context.concurrency(), bytes).await?;
                 self.unmuted().await;
-                match authenticator.filter(|authenticator| !authenticator.lets_pass(&call, broker.io().now())) {
-                    Some(authenticator) => Box::pin(authenticator.answer(broker, &call))
+                match authenticator.filter(|authenticator| !authenticator.permits(&context, broker.io().now())) {
+                    Some(authenticator) => Box::pin(authenticator.reply(broker, &context))
                         .await
-                        .map(|answer| Pending::Answered(Some(answer))),
-                    None => dispatch::start(broker, call).await,
+                        .map(|response| PendingResponse::Ready(Some(response))),
+                    None => dispatch::start(broker, context).await,
                 }
-                .map_err(End::Refused)?
+                .map_err(CloseReason::Rejected)?
             }
         };
         self.mute(pending.throttle());
         let mut window = self.window.borrow_mut();
-        window.unanswered += 1;
-        window.unanswered_bytes += bytes;
-        window.queue.push_back(Started { pending, bytes });
+        window.in_flight += 1;
+        window.in_flight_bytes += bytes;
+        window.queue.push_back(InFlightRequest { pending, bytes });
         drop(window);
-        self.changed.ring();
+        self.changed.notify();
         Ok(())
     }
 
@@ -247,9 +253,9 @@ impl Connection {
     /// backpressure slows the client.
     async fn unmuted(&self) {
         let io = self.broker.io();
-        while io.now() < self.muted_until.get() && self.client.presence() == Presence::Here {
-            let seen = self.changed.rings();
-            let changed = future::or(self.client.left(), self.changed.rung_since(seen));
+        while io.now() < self.muted_until.get() && self.client.state() == ClientState::Connected {
+            let seen = self.changed.generation();
+            let changed = future::or(self.client.closing(), self.changed.notified_since(seen));
             future::or(io.sleep_until(self.muted_until.get()), changed).await;
         }
     }
@@ -263,67 +269,69 @@ impl Connection {
     }
 
     /// Waits until a request of `bytes` bytes may run alongside those in flight. Fails if the connection closes first.
-    async fn admit(&self, overlap: Overlap, bytes: usize) -> Result<(), End> {
+    async fn admit(&self, concurrency: Concurrency, bytes: usize) -> Result<(), CloseReason> {
         let admitted = || {
             let mut window = self.window.borrow_mut();
-            if window.writer_gone || self.is_cut.get() {
-                return Some(Err(End::Closed));
+            if window.writer_done || self.is_evicted.get() {
+                return Some(Err(CloseReason::Closed));
             }
-            window.admits(overlap, bytes).then(|| {
-                window.overlap = overlap;
+            window.admits(concurrency, bytes).then(|| {
+                window.concurrency = concurrency;
                 Ok(())
             })
         };
         self.parked.set(Some((bytes, self.broker.io().now())));
-        let admitted = self.changed.until(admitted).await;
+        let admitted = self.changed.wait_until(admitted).await;
         self.parked.set(None);
-        self.last_started.set(bytes);
+        self.last_request_bytes.set(bytes);
         admitted
     }
 
     /// Returns false after the memory pressure interval, or earlier if the connection's state changes. Raced against a
     /// wait for memory to trigger periodic checks.
-    async fn waited(&self) -> bool {
-        let rung = self.changed.rung_since(self.changed.rings());
-        future::or(self.broker.io().sleep(limits::MEMORY_PATIENCE), rung).await;
+    async fn memory_wait_tick(&self) -> bool {
+        let notified = self.changed.notified_since(self.changed.generation());
+        future::or(self.broker.io().sleep(limits::EVICTION_DELAY), notified).await;
         false
     }
 
     /// Waits for the response to the oldest request. Returns `None` once the reader has stopped and no requests remain.
-    async fn oldest_answer(&self) -> Option<Answer> {
+    async fn oldest_response(&self) -> Option<Response> {
         let oldest = || {
             let mut window = self.window.borrow_mut();
             match window.queue.pop_front() {
                 Some(started) => Some(Some(started)),
-                None => window.reader_gone.then_some(None),
+                None => window.reader_done.then_some(None),
             }
         };
-        let mut started = self.changed.until(oldest).await?;
+        let mut started = self.changed.wait_until(oldest).await?;
         self.awaiting_since.set(Some(self.broker.io().now()));
-        let answer = started.pending.answer().await;
-        let answer = match self.holds(accounts::Class::Answers) {
+        let response = started.pending.response().await;
+        let response = match self.holds(memory::Class::Responses) {
             // Waiting could deadlock: later responses hold memory that is released only after this one is sent. Fall
             // back to the interim reservation.
-            true => reserve_now(self.broker.core.accounts(), answer).unwrap_or_else(|answer| answer),
-            false => with_memory(&self.broker, &self.client, answer).await,
+            true => {
+                try_reserve_response(self.broker.core.memory_budget(), response).unwrap_or_else(|response| response)
+            }
+            false => with_memory(&self.broker, &self.client, response).await,
         };
         self.awaiting_since.set(None);
-        self.answered(started.bytes);
-        Some(answer)
+        self.complete_request(started.bytes);
+        Some(response)
     }
 
     /// Returns the response to the oldest request if it is ready and its memory can be reserved without waiting.
-    async fn ready_answer(&self) -> Option<Answer> {
+    async fn ready_response(&self) -> Option<Response> {
         let mut started = self.window.borrow_mut().queue.pop_front()?;
-        match future::poll_once(started.pending.answer()).await {
-            Some(answer) => match reserve_now(self.broker.core.accounts(), answer) {
-                Ok(answer) => {
-                    self.answered(started.bytes);
-                    Some(answer)
+        match future::poll_once(started.pending.response()).await {
+            Some(response) => match try_reserve_response(self.broker.core.memory_budget(), response) {
+                Ok(response) => {
+                    self.complete_request(started.bytes);
+                    Some(response)
                 }
-                Err(answer) => {
-                    let pending = Pending::Answered(Some(answer));
-                    self.window.borrow_mut().queue.push_front(Started { pending, ..started });
+                Err(response) => {
+                    let pending = PendingResponse::Ready(Some(response));
+                    self.window.borrow_mut().queue.push_front(InFlightRequest { pending, ..started });
                     None
                 }
             },
@@ -335,17 +343,17 @@ impl Connection {
     }
 
     /// Returns true if any response being written or queued holds memory of `class`.
-    fn holds(&self, class: accounts::Class) -> bool {
-        self.written_from.borrow().iter().any(|held| held.holds(class))
+    fn holds(&self, class: memory::Class) -> bool {
+        self.write_reservations.borrow().iter().any(|reservation| reservation.holds(class))
             || self.window.borrow_mut().queue.iter_mut().any(|started| started.pending.holds(class))
     }
 
-    fn answered(&self, bytes: usize) {
+    fn complete_request(&self, bytes: usize) {
         let mut window = self.window.borrow_mut();
-        window.unanswered -= 1;
-        window.unanswered_bytes -= bytes;
+        window.in_flight -= 1;
+        window.in_flight_bytes -= bytes;
         drop(window);
-        self.changed.ring();
+        self.changed.notify();
     }
 
     /// Writes `chunks` in pieces of limited size. The stall timeouts apply to each piece separately.
@@ -359,8 +367,8 @@ impl Connection {
             let written = self.stream.write(piece).await;
             let began = self.writing_since.take().expect("writing_since was set before the write");
             written?;
-            self.active.set(self.broker.io().now());
-            self.broker.io().stats().stages.respond.record(self.active.get().since(began));
+            self.last_active.set(self.broker.io().now());
+            self.broker.io().stats().stages.respond.record(self.last_active.get().since(began));
         }
     }
 
@@ -376,62 +384,65 @@ impl Connection {
     }
 }
 
-impl Window {
-    fn admits(&self, overlap: Overlap, bytes: usize) -> bool {
-        if self.unanswered == 0 {
+impl RequestWindow {
+    fn admits(&self, concurrency: Concurrency, bytes: usize) -> bool {
+        if self.in_flight == 0 {
             return true;
         }
-        let most = match overlap {
-            Overlap::Barrier => return false,
-            Overlap::Produce => limits::REQUESTS_IN_FLIGHT,
-            Overlap::Fetch => limits::FETCHES_IN_FLIGHT,
+        let max = match concurrency {
+            Concurrency::Barrier => return false,
+            Concurrency::Produce => limits::MAX_REQUESTS_IN_FLIGHT,
+            Concurrency::Fetch => limits::MAX_FETCHES_IN_FLIGHT,
         };
-        overlap == self.overlap
-            && self.unanswered < most
-            && self.unanswered_bytes + bytes <= limits::REQUEST_BYTES_IN_FLIGHT
+        concurrency == self.concurrency
+            && self.in_flight < max
+            && self.in_flight_bytes + bytes <= limits::MAX_REQUEST_BYTES_IN_FLIGHT
     }
 }
 
 /// The writer task: sends responses in order until none remain, a write fails, or a response closes the connection.
-async fn write_answers(connection: Rc<Connection>) {
-    while let Some(first) = connection.oldest_answer().await {
+async fn write_responses(connection: Rc<Connection>) {
+    while let Some(first) = connection.oldest_response().await {
         let mut bytes = first.bytes();
         let mut close = first.close;
         let mut chunks = first.chunks;
-        connection.written_from.borrow_mut().extend(first.held.into_iter().chain(first.meanwhile));
+        connection
+            .write_reservations
+            .borrow_mut()
+            .extend(first.reservation.into_iter().chain(first.interim_reservation));
         // Mute before the reader sees that the request has completed, so that no later request escapes the throttle.
         connection.mute(first.throttle);
         while !close && bytes < limits::WRITE_BATCH_BYTES {
-            let Some(more) = connection.ready_answer().await else { break };
+            let Some(more) = connection.ready_response().await else { break };
             bytes += more.bytes();
             close = more.close;
             connection.mute(more.throttle);
             chunks.extend(more.chunks);
-            connection.written_from.borrow_mut().extend(more.held);
+            connection.write_reservations.borrow_mut().extend(more.reservation);
         }
         let written = connection.write(chunks).await;
-        connection.written_from.borrow_mut().clear();
+        connection.write_reservations.borrow_mut().clear();
         if close || written.is_err() {
             break;
         }
     }
-    connection.client.go(Presence::Gone);
+    connection.client.advance_state(ClientState::Disconnected);
     if connection.stream.has_tls() {
-        let goodbye = async { drop(connection.stream.say_goodbye().await) };
-        future::or(goodbye, connection.broker.io().sleep(limits::GOODBYE_PATIENCE)).await;
+        let close_notify = async { drop(connection.stream.send_close_notify().await) };
+        future::or(close_notify, connection.broker.io().sleep(limits::CLOSE_NOTIFY_TIMEOUT)).await;
     }
-    connection.window.borrow_mut().writer_gone = true;
+    connection.window.borrow_mut().writer_done = true;
     connection.stream.shutdown();
-    connection.changed.ring();
+    connection.changed.notify();
 }
 
-/// Removes up to [`limits::WRITE_BYTES`] bytes from the front of `chunks`. Returns `None` if `chunks` is empty.
+/// Removes up to [`limits::MAX_WRITE_BYTES`] bytes from the front of `chunks`. Returns `None` if `chunks` is empty.
 fn next_piece(chunks: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
     let mut piece = Vec::with_capacity(chunks.len().min(64));
-    let mut room = limits::WRITE_BYTES;
-    while let Some(chunk) = chunks.front_mut().filter(|_| room > 0) {
-        let part = chunk.split_to(room.min(chunk.len()));
-        room -= part.len();
+    let mut remaining = limits::MAX_WRITE_BYTES;
+    while let Some(chunk) = chunks.front_mut().filter(|_| remaining > 0) {
+        let part = chunk.split_to(remaining.min(chunk.len()));
+        remaining -= part.len();
         piece.push(part);
         if chunk.is_empty() {
             chunks.pop_front();
@@ -445,19 +456,19 @@ fn next_piece(chunks: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
 pub struct Connections {
     open: RefCell<BTreeMap<u64, Weak<Connection>>>,
     next: Cell<u64>,
-    complained: Cell<Option<Instant>>,
+    last_warning_at: Cell<Option<Instant>>,
     /// When slow senders were last considered for eviction.
-    cut_bodies_at: Cell<Option<Instant>>,
-    unsaid: Cell<u64>,
+    last_eviction_at: Cell<Option<Instant>>,
+    suppressed: Cell<u64>,
 }
 
 impl Connections {
-    fn next_number(&self) -> u64 {
+    fn next_id(&self) -> u64 {
         self.next.replace(self.next.get() + 1)
     }
 
     fn add(&self, connection: &Rc<Connection>) {
-        self.open.borrow_mut().insert(connection.client.number, Rc::downgrade(connection));
+        self.open.borrow_mut().insert(connection.client.connection_id, Rc::downgrade(connection));
     }
 
     fn remove(&self, number: u64) {
@@ -473,7 +484,8 @@ impl Connections {
     /// bytes yet.
     fn read_ahead(&self, broker: &Broker) -> usize {
         // Together, the connections may read ahead as much as the limit for ordinary requests.
-        (broker.core.accounts().limit(accounts::Class::Received) / self.count().max(1)).max(*limits::READ_BYTES.start())
+        (broker.core.memory_budget().limit(memory::Class::Requests) / self.count().max(1))
+            .max(*limits::READ_BYTES.start())
     }
 
     fn list(&self) -> Vec<Rc<Connection>> {
@@ -488,14 +500,14 @@ impl Connections {
     }
 
     /// Limits warnings to one per second. If one may be logged now, returns how many were suppressed since the last.
-    fn may_complain(&self, now: Instant) -> Option<u64> {
-        let soon = self.complained.get().is_some_and(|last| now.since(last) < Duration::from_secs(1));
+    fn try_warn(&self, now: Instant) -> Option<u64> {
+        let soon = self.last_warning_at.get().is_some_and(|last| now.since(last) < Duration::from_secs(1));
         if soon {
-            self.unsaid.set(self.unsaid.get() + 1);
+            self.suppressed.set(self.suppressed.get() + 1);
             return None;
         }
-        self.complained.set(Some(now));
-        Some(self.unsaid.take())
+        self.last_warning_at.set(Some(now));
+        Some(self.suppressed.take())
     }
 }
 
@@ -506,9 +518,9 @@ mod tests {
     use super::*;
 
     /// A buffer whose release can be observed through a weak reference.
-    struct Watched(Vec<u8>, #[allow(dead_code, reason = "held for its reference count")] Arc<()>);
+    struct TrackedBuffer(Vec<u8>, #[allow(dead_code, reason = "held for its reference count")] Arc<()>);
 
-    impl AsRef<[u8]> for Watched {
+    impl AsRef<[u8]> for TrackedBuffer {
         fn as_ref(&self) -> &[u8] {
             &self.0
         }
@@ -516,34 +528,34 @@ mod tests {
 
     fn shared(byte: u8, len: usize) -> (Bytes, Weak<()>) {
         let alive = Arc::new(());
-        let told = Arc::downgrade(&alive);
-        (Bytes::from_owner(Watched(vec![byte; 4 * len], alive)).slice(len..2 * len), told)
+        let weak = Arc::downgrade(&alive);
+        (Bytes::from_owner(TrackedBuffer(vec![byte; 4 * len], alive)).slice(len..2 * len), weak)
     }
 
     #[test]
-    fn what_waits_to_be_written_is_cut_into_pieces_and_keeps_no_shared_memory_once_it_is_copied() {
-        let (first, first_buffer) = shared(1, limits::WRITE_BYTES / 2);
-        let (second, second_buffer) = shared(2, limits::WRITE_BYTES);
+    fn queued_data_is_split_and_copying_releases_shared_buffers() {
+        let (first, first_buffer) = shared(1, limits::MAX_WRITE_BYTES / 2);
+        let (second, second_buffer) = shared(2, limits::MAX_WRITE_BYTES);
         let mut chunks = VecDeque::from([first, second]);
         let piece = next_piece(&mut chunks).expect("there is a first piece");
-        assert_eq!(piece.iter().map(Bytes::len).collect::<Vec<_>>(), [limits::WRITE_BYTES / 2; 2]);
-        assert_eq!(copy_out(&mut chunks), limits::WRITE_BYTES / 2);
+        assert_eq!(piece.iter().map(Bytes::len).collect::<Vec<_>>(), [limits::MAX_WRITE_BYTES / 2; 2]);
+        assert_eq!(copy_out(&mut chunks), limits::MAX_WRITE_BYTES / 2);
         drop(piece);
         assert_eq!((first_buffer.strong_count(), second_buffer.strong_count()), (0, 0));
         let rest = next_piece(&mut chunks).expect("there is a second piece");
-        assert_eq!(rest, [vec![2; limits::WRITE_BYTES / 2]]);
+        assert_eq!(rest, [vec![2; limits::MAX_WRITE_BYTES / 2]]);
         assert_eq!(next_piece(&mut chunks), None);
     }
 
     #[test]
-    fn an_answer_that_nobody_has_asked_for_yet_is_copied_once() {
+    fn queued_response_is_copied_once() {
         let (chunk, buffer) = shared(3, 100);
         let (sender, receiver) = engine::io::local::oneshot();
-        let mut pending = Pending::Task(receiver);
+        let mut pending = PendingResponse::Task(receiver);
         assert_eq!(pending.copy_out(), 0, "the response is not ready yet");
-        sender.send(Answer { chunks: vec![chunk], has_own_memory: false, ..Answer::nothing() });
+        sender.send(Response { chunks: vec![chunk], has_own_memory: false, ..Response::empty() });
         assert_eq!((pending.copy_out(), pending.copy_out()), (100, 0));
         assert_eq!(buffer.strong_count(), 0);
-        assert_eq!(future::block_on(pending.answer()).chunks, [vec![3; 100]]);
+        assert_eq!(future::block_on(pending.response()).chunks, [vec![3; 100]]);
     }
 }

@@ -7,16 +7,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::accounts::{self, Reservation};
 use engine::io::Instant;
-use engine::protocol::frame::{PREFIX_BYTES, announced_size, next_frame};
+use engine::memory::{self, Reservation};
+use engine::protocol::frame::{PREFIX_BYTES, declared_size, next_frame};
 use futures_lite::future;
 
-use super::{Connection, End};
+use super::{CloseReason, Connection};
 use crate::limits;
 
 /// Reads length-prefixed frames from a connection.
-pub(super) struct Reader<'a> {
+pub(super) struct FrameReader<'a> {
     connection: &'a Rc<Connection>,
     buffer: BytesMut,
     /// Size of the next read in bytes; adapts to the traffic.
@@ -29,31 +29,41 @@ pub(super) struct Reader<'a> {
     began: Instant,
     /// Whether the client has yet to authenticate. Its handshake slot then covers its frames, so it cannot take request
     /// memory from authenticated clients.
-    pub(super) is_of_stranger: bool,
+    pub(super) is_unauthenticated: bool,
 }
 
-impl<'a> Reader<'a> {
-    pub(super) fn new(connection: &'a Rc<Connection>) -> Reader<'a> {
-        let (buffer, was_filled, held, began, is_of_stranger) = Default::default();
-        Reader { connection, buffer, size: *limits::READ_BYTES.start(), was_filled, held, began, is_of_stranger }
+impl<'a> FrameReader<'a> {
+    pub(super) fn new(connection: &'a Rc<Connection>) -> FrameReader<'a> {
+        let (buffer, was_filled, held, began, is_unauthenticated) = Default::default();
+        FrameReader {
+            connection,
+            buffer,
+            size: *limits::READ_BYTES.start(),
+            was_filled,
+            held,
+            began,
+            is_unauthenticated,
+        }
     }
 
     /// Reads the next frame, of at most `max` bytes, and returns it with its memory reservation.
-    pub(super) async fn next(&mut self, max: usize) -> Result<(Bytes, Reservation), End> {
+    pub(super) async fn next(&mut self, max: usize) -> Result<(Bytes, Reservation), CloseReason> {
         let connection = self.connection;
         loop {
-            let Some(size) = announced_size(&self.buffer, max).map_err(End::Frame)? else {
+            let Some(size) = declared_size(&self.buffer, max).map_err(CloseReason::Frame)? else {
                 self.fill(None).await?;
                 continue;
             };
             let arrived = self.buffer.len() - PREFIX_BYTES;
             if arrived >= size {
-                self.hold(size, size).await?;
-                let last = connection.active.get();
-                let first = if connection.body.get().is_some() { self.began } else { last };
+                self.reserve(size, size).await?;
+                let last = connection.last_active.get();
+                let first = if connection.partial_request.get().is_some() { self.began } else { last };
                 connection.broker.io().stats().stages.receive.record(last.since(first));
-                connection.body.set(None);
-                let frame = next_frame(&mut self.buffer, max).map_err(End::Frame)?.expect("the whole frame is in the buffer");
+                connection.partial_request.set(None);
+                let frame = next_frame(&mut self.buffer, max)
+                    .map_err(CloseReason::Frame)?
+                    .expect("the whole frame is in the buffer");
                 let held = self.held.take().expect("memory was reserved for the frame");
                 if self.buffer.is_empty() {
                     // The empty remainder would pin the whole allocation, and the client may be throttled for minutes.
@@ -61,9 +71,9 @@ impl<'a> Reader<'a> {
                 }
                 return Ok((frame, held));
             }
-            if connection.body.get().is_none() {
-                self.began = connection.active.get();
-                connection.body.set(Some(Body {
+            if connection.partial_request.get().is_none() {
+                self.began = connection.last_active.get();
+                connection.partial_request.set(Some(PartialRequest {
                     size,
                     arrived: 0,
                     held: 0,
@@ -75,7 +85,7 @@ impl<'a> Reader<'a> {
             let mut reserved = self.held.as_ref().map_or(0, Reservation::bytes);
             if reserved <= arrived {
                 reserved = size.min(arrived + self.piece(size));
-                self.hold(size, reserved).await?;
+                self.reserve(size, reserved).await?;
             }
             self.fill(Some(reserved - arrived)).await?;
         }
@@ -87,94 +97,96 @@ impl<'a> Reader<'a> {
         if planted!(ReservedByAnnouncement) {
             return size;
         }
-        if self.connection.body.get().is_some_and(|body| body.is_slow(broker.io().now())) {
-            return limits::PIECE_OF_SLOW;
+        if self.connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().now())) {
+            return limits::RESERVE_STEP_SLOW;
         }
-        let (accounts, class) = (broker.core.accounts(), class_of(size));
-        match accounts.left(class) > accounts.limit(class) / 2 {
-            true => limits::PIECE_WITH_ROOM,
-            false => limits::PIECE,
+        let (memory_budget, class) = (broker.core.memory_budget(), request_memory_class(size));
+        match memory_budget.available(class) > memory_budget.limit(class) / 2 {
+            true => limits::RESERVE_STEP_LARGE,
+            false => limits::RESERVE_STEP,
         }
     }
 
     /// Grows the reservation for the current frame, of length `size`, to `bytes`. While memory is short, slow
     /// connections are evicted. Clients that are not slow take turns at being guaranteed memory, so partial frames
     /// cannot deadlock.
-    async fn hold(&mut self, size: usize, bytes: usize) -> Result<(), End> {
+    async fn reserve(&mut self, size: usize, bytes: usize) -> Result<(), CloseReason> {
         let connection = self.connection;
-        let (broker, class) = (&connection.broker, class_of(size));
-        let mut held = self.held.take().unwrap_or_else(|| broker.core.accounts().nothing(class));
-        if self.is_of_stranger {
+        let (broker, class) = (&connection.broker, request_memory_class(size));
+        let mut held = self.held.take().unwrap_or_else(|| broker.core.memory_budget().empty_reservation(class));
+        if self.is_unauthenticated {
             self.held = Some(held);
             return Ok(());
         }
         let more = bytes.saturating_sub(held.bytes());
-        let is_slow = connection.body.get().is_some_and(|body| body.is_slow(broker.io().now()));
+        let is_slow = connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().now()));
         {
             let mut grown = pin!(async {
                 match is_slow {
                     true => held.grow(more).await,
-                    false => held.grow_in_turn(more).await,
+                    false => held.grow_or_overdraw(more).await,
                 }
                 true
             });
-            while !future::or(grown.as_mut(), connection.waited()).await {
+            while !future::or(grown.as_mut(), connection.memory_wait_tick()).await {
                 // Stop waiting if the client disconnected mid-request, because others may be queued behind it.
                 let arrived = || self.buffer.len() + connection.stream.unread_bytes();
-                let is_left = connection.stream.peer_has_ended() && arrived() < PREFIX_BYTES + size;
-                if is_left || connection.is_cut.get() || connection.window.borrow().writer_gone {
-                    return Err(End::Closed);
+                let is_abandoned = connection.stream.is_peer_closed() && arrived() < PREFIX_BYTES + size;
+                if is_abandoned || connection.is_evicted.get() || connection.window.borrow().writer_done {
+                    return Err(CloseReason::Closed);
                 }
                 if !planted!(ReservedByAnnouncement) {
-                    connection.all.cut_slow_bodies(broker, class);
+                    connection.connections.evict_slow_senders(broker, class);
                 }
             }
         }
-        connection.body.set(connection.body.get().map(|body| Body { held: held.bytes(), ..body }));
+        connection
+            .partial_request
+            .set(connection.partial_request.get().map(|body| PartialRequest { held: held.bytes(), ..body }));
         self.held = Some(held);
         Ok(())
     }
 
     /// Reads available data into the buffer. Within a frame, reads at most `piece` bytes, the amount for which memory
     /// is reserved.
-    async fn fill(&mut self, piece: Option<usize>) -> Result<(), End> {
+    async fn fill(&mut self, piece: Option<usize>) -> Result<(), CloseReason> {
         let connection = self.connection;
         let io = connection.broker.io();
         let mut size = self.size;
         if self.buffer.is_empty() && !self.was_filled {
             // The connection may stay idle for a long time, so keep its buffer small.
-            size = size.min(limits::READ_BYTES_WHEN_QUIET);
+            size = size.min(limits::MAX_IDLE_READ_BYTES);
         }
-        let wanted = piece.unwrap_or_else(|| size.min(connection.all.read_ahead(&connection.broker)));
+        let wanted = piece.unwrap_or_else(|| size.min(connection.connections.read_ahead(&connection.broker)));
         self.buffer.reserve(wanted);
-        let most = piece.unwrap_or(usize::MAX);
-        let room = (self.buffer.capacity() - self.buffer.len()).min(most);
-        let body = connection.body.get();
+        let max = piece.unwrap_or(usize::MAX);
+        let capacity = (self.buffer.capacity() - self.buffer.len()).min(max);
+        let body = connection.partial_request.get();
         let since = io.now();
-        connection.body.set(body.map(|body| Body { reading_since: Some(since), ..body }));
+        connection.partial_request.set(body.map(|body| PartialRequest { reading_since: Some(since), ..body }));
         let result;
-        (result, self.buffer) = connection.stream.read_up_to(std::mem::take(&mut self.buffer), most).await;
+        (result, self.buffer) = connection.stream.read_up_to(std::mem::take(&mut self.buffer), max).await;
         let now = io.now();
         let reading = now.since(since);
-        let read = result.map_err(|_| End::Closed)?;
-        connection.body.set(body.map(|body| Body {
+        let read = result.map_err(|_| CloseReason::Closed)?;
+        connection.partial_request.set(body.map(|body| PartialRequest {
             arrived: body.arrived + read,
             reading: body.reading + reading,
             ..body
         }));
         if read == 0 {
-            return Err(End::Closed);
+            return Err(CloseReason::Closed);
         }
-        connection.active.set(now);
-        self.adapt(read, room);
+        connection.last_active.set(now);
+        self.adapt(read, capacity);
         Ok(())
     }
 
     /// Doubles the read size if this read filled the buffer, and halves it if less than a quarter was used.
-    fn adapt(&mut self, read: usize, room: usize) {
-        self.was_filled = read == room;
+    fn adapt(&mut self, read: usize, capacity: usize) {
+        self.was_filled = read == capacity;
         let size = match read {
-            _ if read == room => self.size * 2,
+            _ if read == capacity => self.size * 2,
             _ if read < self.size / 4 => self.size / 2,
             _ => self.size,
         };
@@ -183,20 +195,20 @@ impl<'a> Reader<'a> {
 }
 
 /// Returns the memory class for a request of `size` bytes. Requests compete for memory only within their class.
-pub(super) fn class_of(size: usize) -> accounts::Class {
+pub(super) fn request_memory_class(size: usize) -> memory::Class {
     if planted!(ReservedByAnnouncement) {
-        return accounts::Class::Received;
+        return memory::Class::Requests;
     }
     match size {
-        _ if size <= limits::SMALL_REQUEST => accounts::Class::ReceivedSmall,
-        _ if size <= limits::LARGE_REQUEST => accounts::Class::Received,
-        _ => accounts::Class::ReceivedLarge,
+        _ if size <= limits::SMALL_REQUEST => memory::Class::RequestsSmall,
+        _ if size <= limits::LARGE_REQUEST => memory::Class::Requests,
+        _ => memory::Class::RequestsLarge,
     }
 }
 
 /// Progress of a partially received request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Body {
+pub(super) struct PartialRequest {
     size: usize,
     arrived: usize,
     /// Bytes of memory reserved for the request so far.
@@ -207,9 +219,9 @@ pub(super) struct Body {
     pub(super) reading_since: Option<Instant>,
 }
 
-impl Body {
-    pub(super) fn class(&self) -> accounts::Class {
-        class_of(self.size)
+impl PartialRequest {
+    pub(super) fn class(&self) -> memory::Class {
+        request_memory_class(self.size)
     }
 
     fn reading(&self, now: Instant) -> Duration {
@@ -227,7 +239,7 @@ impl Body {
         let rate = self.rate(now);
         let missing = self.size.saturating_sub(self.arrived) as u64;
         let comes_slowly = rate < limits::SLOW_RATE && missing > rate;
-        self.is_stalled(now) || self.reading(now) >= limits::MEMORY_PATIENCE && comes_slowly
+        self.is_stalled(now) || self.reading(now) >= limits::EVICTION_DELAY && comes_slowly
     }
 
     /// Returns true if data has stopped arriving, regardless of the earlier rate.

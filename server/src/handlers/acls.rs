@@ -16,13 +16,13 @@ use engine::protocol::messages::delete_acls::{
 use engine::protocol::messages::describe_acls::{
     AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse,
 };
-use engine::protocol::{ErrorCode, Refusal, Str};
+use engine::protocol::{ApiError, ErrorCode, Str};
 
-use super::outcome;
+use super::error_fields;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
-use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
 /// Wire code of `ANY` in the enum fields of an ACL filter.
@@ -31,24 +31,25 @@ const ANY: i8 = 1;
 const MATCH: i8 = 2;
 
 /// Checks that the client may perform `operation` on the cluster and that an authorizer is configured.
-fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
-    authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))?;
+fn check_access(broker: &Broker, context: &RequestContext, operation: Operation) -> Result<(), ApiError> {
+    authorize(broker, context, operation, Resource::Cluster)
+        .map_err(|error| ApiError::new(error, denial_message(error)))?;
     match broker.authorizer {
         Some(_) => Ok(()),
-        None => Err(Refusal::new(ErrorCode::SecurityDisabled, "No Authorizer is configured on the broker")),
+        None => Err(ApiError::new(ErrorCode::SecurityDisabled, "No Authorizer is configured on the broker")),
     }
 }
 
-fn unknown<T>(what: &str, value: i8) -> Result<T, Refusal> {
-    Err(Refusal::new(ErrorCode::InvalidRequest, format!("Invalid {what} {value}")))
+fn invalid_code<T>(field: &str, value: i8) -> Result<T, ApiError> {
+    Err(ApiError::new(ErrorCode::InvalidRequest, format!("Invalid {field} {value}")))
 }
 
 /// Decodes an enum field of an ACL filter. Returns `None` for `ANY`.
-fn wanted<T>(what: &str, code: i8, from_code: impl Fn(i8) -> Option<T>) -> Result<Option<T>, Refusal> {
+fn parse_filter_code<T>(field: &str, code: i8, from_code: impl Fn(i8) -> Option<T>) -> Result<Option<T>, ApiError> {
     match from_code(code) {
         _ if code == ANY => Ok(None),
         Some(value) => Ok(Some(value)),
-        None => unknown(what, code),
+        None => invalid_code(field, code),
     }
 }
 
@@ -64,21 +65,21 @@ struct WireFilter<'a> {
 }
 
 impl WireFilter<'_> {
-    fn read(&self) -> Result<AclFilter, Refusal> {
+    fn read(&self) -> Result<AclFilter, ApiError> {
         let pattern = match (self.pattern, PatternType::from_code(self.pattern)) {
             (ANY, _) => PatternFilter::Any,
             (MATCH, _) => PatternFilter::Match,
             (_, Some(pattern)) => PatternFilter::Of(pattern),
-            (code, None) => return unknown("patternType", code),
+            (code, None) => return invalid_code("patternType", code),
         };
         Ok(AclFilter {
-            kind: wanted("resourceType", self.kind, ResourceType::from_code)?,
+            kind: parse_filter_code("resourceType", self.kind, ResourceType::from_code)?,
             name: self.name.map(str::to_owned),
             pattern,
             principal: self.principal.map(str::to_owned),
             host: self.host.map(str::to_owned),
-            operation: wanted("operation", self.operation, Operation::from_code)?,
-            permission: wanted("permissionType", self.permission, Permission::from_code)?,
+            operation: parse_filter_code("operation", self.operation, Operation::from_code)?,
+            permission: parse_filter_code("permissionType", self.permission, Permission::from_code)?,
         })
     }
 }
@@ -87,8 +88,8 @@ impl WireFilter<'_> {
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeAclsRequest<'_> = call.decode()?;
+pub fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeAclsRequest<'_> = context.decode()?;
     let filter = WireFilter {
         kind: request.resource_type_filter,
         name: request.resource_name_filter.as_deref(),
@@ -98,8 +99,8 @@ pub fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         operation: request.operation,
         permission: request.permission_type,
     };
-    let filter = may(broker, call, Operation::Describe).and_then(|()| filter.read());
-    let (error_code, error_message) = outcome(&filter);
+    let filter = check_access(broker, context, Operation::Describe).and_then(|()| filter.read());
+    let (error_code, error_message) = error_fields(&filter);
     let image = broker.image();
     let mut found: BTreeMap<ResourcePattern, Vec<AclRule>> = BTreeMap::new();
     if let Ok(filter) = &filter {
@@ -111,13 +112,13 @@ pub fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         resource_type: resource.kind.code(),
         resource_name: Str::Borrowed(&resource.name),
         pattern_type: resource.pattern.code(),
-        acls: rules.iter().map(described).collect(),
+        acls: rules.iter().map(acl_description).collect(),
     });
     let resources = resources.collect();
-    call.answer(&DescribeAclsResponse { error_code, error_message, resources, ..Default::default() })
+    context.respond(&DescribeAclsResponse { error_code, error_message, resources, ..Default::default() })
 }
 
-fn described(rule: &AclRule) -> AclDescription<'_> {
+fn acl_description(rule: &AclRule) -> AclDescription<'_> {
     AclDescription {
         principal: Str::Borrowed(&rule.principal),
         host: Str::Borrowed(&rule.host),
@@ -130,31 +131,32 @@ fn described(rule: &AclRule) -> AclDescription<'_> {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: CreateAclsRequest<'_> = call.decode()?;
-    let allowed = may(broker, call, Operation::Alter);
+pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CreateAclsRequest<'_> = context.decode()?;
+    let allowed = check_access(broker, context, Operation::Alter);
     let read = |creation| allowed.clone().and_then(|()| binding(creation));
     let bindings: Vec<_> = request.creations.iter().map(read).collect();
-    let right: Vec<_> = bindings.iter().filter_map(|binding| binding.as_ref().ok().cloned()).collect();
-    let Some(ControllerReply::CreateAcls(created)) = ask(broker, call, ControllerRequest::CreateAcls(right)).await
+    let valid: Vec<_> = bindings.iter().filter_map(|binding| binding.as_ref().ok().cloned()).collect();
+    let Some(ControllerReply::CreateAcls(created)) =
+        submit(broker, context, ControllerRequest::CreateAcls(valid)).await
     else {
-        return Err(HangUp::Stopping);
+        return Err(ConnectionError::Stopping);
     };
     let mut created = created.into_iter();
-    let results: Vec<Result<(), Refusal>> = bindings
+    let results: Vec<Result<(), ApiError>> = bindings
         .into_iter()
         .map(|binding| binding.and_then(|_| created.next().expect("the controller returns one result per ACL")))
         .collect();
     let results = results.iter().map(|result| {
-        let (error_code, error_message) = outcome(result);
+        let (error_code, error_message) = error_fields(result);
         AclCreationResult { error_code, error_message }
     });
-    call.answer(&CreateAclsResponse { results: results.collect(), ..Default::default() })
+    context.respond(&CreateAclsResponse { results: results.collect(), ..Default::default() })
 }
 
-fn binding(creation: &AclCreation<'_>) -> Result<AclBinding, Refusal> {
-    fn known<T>(what: &str, code: i8, value: Option<T>) -> Result<T, Refusal> {
-        value.map_or_else(|| unknown(what, code), Ok)
+fn binding(creation: &AclCreation<'_>) -> Result<AclBinding, ApiError> {
+    fn known<T>(field: &str, code: i8, value: Option<T>) -> Result<T, ApiError> {
+        value.map_or_else(|| invalid_code(field, code), Ok)
     }
     let (kind, pattern) = (creation.resource_type, creation.resource_pattern_type);
     let (operation, permission) = (creation.operation, creation.permission_type);
@@ -177,9 +179,9 @@ fn binding(creation: &AclCreation<'_>) -> Result<AclBinding, Refusal> {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DeleteAclsRequest<'_> = call.decode()?;
-    let allowed = may(broker, call, Operation::Alter);
+pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DeleteAclsRequest<'_> = context.decode()?;
+    let allowed = check_access(broker, context, Operation::Alter);
     let filters: Vec<_> = request
         .filters
         .iter()
@@ -196,22 +198,23 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
             allowed.clone().and_then(|()| filter.read())
         })
         .collect();
-    let right: Vec<_> = filters.iter().filter_map(|filter| filter.as_ref().ok().cloned()).collect();
-    let Some(ControllerReply::DeleteAcls(deleted)) = ask(broker, call, ControllerRequest::DeleteAcls(right)).await
+    let valid: Vec<_> = filters.iter().filter_map(|filter| filter.as_ref().ok().cloned()).collect();
+    let Some(ControllerReply::DeleteAcls(deleted)) =
+        submit(broker, context, ControllerRequest::DeleteAcls(valid)).await
     else {
-        return Err(HangUp::Stopping);
+        return Err(ConnectionError::Stopping);
     };
     let mut deleted = deleted.into_iter();
-    let results: Vec<Result<Vec<AclBinding>, Refusal>> = filters
+    let results: Vec<Result<Vec<AclBinding>, ApiError>> = filters
         .into_iter()
         .map(|filter| filter.and_then(|_| deleted.next().expect("the controller returns one result per filter")))
         .collect();
     let filter_results = results.iter().map(|result| {
-        let (error_code, error_message) = outcome(result);
+        let (error_code, error_message) = error_fields(result);
         let matching_acls = result.iter().flatten().map(matching).collect();
         DeleteAclsFilterResult { error_code, error_message, matching_acls }
     });
-    call.answer(&DeleteAclsResponse { filter_results: filter_results.collect(), ..Default::default() })
+    context.respond(&DeleteAclsResponse { filter_results: filter_results.collect(), ..Default::default() })
 }
 
 fn matching(binding: &AclBinding) -> DeleteAclsMatchingAcl<'_> {
@@ -229,10 +232,10 @@ fn matching(binding: &AclBinding) -> DeleteAclsMatchingAcl<'_> {
 }
 
 /// Submits an ACL change to the controller, skipping the round trip if it is empty.
-async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
+async fn submit(broker: &Broker, context: &RequestContext, request: ControllerRequest) -> Option<ControllerReply> {
     match &request {
         ControllerRequest::CreateAcls(bindings) if bindings.is_empty() => Some(ControllerReply::CreateAcls(Vec::new())),
         ControllerRequest::DeleteAcls(filters) if filters.is_empty() => Some(ControllerReply::DeleteAcls(Vec::new())),
-        _ => changes::ask(broker, call, request).await,
+        _ => changes::submit(broker, context, request).await,
     }
 }

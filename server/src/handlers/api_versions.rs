@@ -11,32 +11,33 @@ use engine::protocol::{ApiKey, ErrorCode, Str};
 
 use crate::apis::{Api, SERVED};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 
 /// First ApiVersions version that may list features with a minimum level of 0. Older clients treat that as an error
 /// (KAFKA-17011).
-const TELLS_LEVEL_ZERO: i16 = 4;
+const LEVEL_ZERO_VERSION: i16 = 4;
 
 /// Handles ApiVersions: lists the supported APIs and features. For an unsupported request version, skips the body and
 /// returns UNSUPPORTED_VERSION in a version 0 response.
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    if !ApiKey::ApiVersions.versions().contains(&call.version) {
-        let api_keys = vec![listed(ApiKey::ApiVersions)];
+pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    if !ApiKey::ApiVersions.versions().contains(&context.version) {
+        let api_keys = vec![version_range(ApiKey::ApiVersions)];
         let error_code = ErrorCode::UnsupportedVersion.code();
-        return call.answer_in(&ApiVersionsResponse { error_code, api_keys, ..Default::default() }, 0);
+        return context.respond_with_version(&ApiVersionsResponse { error_code, api_keys, ..Default::default() }, 0);
     }
-    if !has_names(&call.decode()?, call.version) {
+    if !has_valid_software_info(&context.decode()?, context.version) {
         let error_code = ErrorCode::InvalidRequest.code();
-        return call.answer(&ApiVersionsResponse { error_code, ..Default::default() });
+        return context.respond(&ApiVersionsResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
-    let is_served = |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_served_at(call.client.endpoint_type()));
-    call.answer(&ApiVersionsResponse {
-        api_keys: SERVED.iter().copied().filter(is_served).map(listed).collect(),
-        supported_features: supported_features(call.version),
+    let is_supported =
+        |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_supported_on(context.client.endpoint_type()));
+    context.respond(&ApiVersionsResponse {
+        api_keys: SERVED.iter().copied().filter(is_supported).map(version_range).collect(),
+        supported_features: supported_features(context.version),
         finalized_features_epoch: image.offset.max(0),
         finalized_features: finalized_features(&image),
         ..Default::default()
@@ -44,29 +45,29 @@ pub fn api_versions(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
 }
 
 /// Returns true if this ApiVersions request will succeed, so the client has no reason to retry it.
-pub fn is_understood(call: &Call) -> bool {
-    ApiKey::ApiVersions.versions().contains(&call.version)
-        && call.decode().is_ok_and(|request| has_names(&request, call.version))
+pub fn is_valid_request(context: &RequestContext) -> bool {
+    ApiKey::ApiVersions.versions().contains(&context.version)
+        && context.decode().is_ok_and(|request| has_valid_software_info(&request, context.version))
 }
 
-fn has_names(request: &ApiVersionsRequest<'_>, version: i16) -> bool {
+fn has_valid_software_info(request: &ApiVersionsRequest<'_>, version: i16) -> bool {
     version < 3
         || [&request.client_software_name, &request.client_software_version].iter().all(|name| is_software_name(name))
 }
 
-fn listed(api: ApiKey) -> ApiVersion {
+fn version_range(api: ApiKey) -> ApiVersion {
     let versions = api.advertised_versions();
     ApiVersion { api_key: api.code(), min_version: *versions.start(), max_version: *versions.end() }
 }
 
 fn supported_features(version: i16) -> Vec<SupportedFeatureKey<'static>> {
-    let told = FEATURES.iter().filter(|feature| version >= TELLS_LEVEL_ZERO || feature.min > 0);
+    let advertised = FEATURES.iter().filter(|feature| version >= LEVEL_ZERO_VERSION || feature.min > 0);
     let key = |feature: &Feature| SupportedFeatureKey {
         name: Str::Borrowed(feature.name),
         min_version: feature.min,
         max_version: feature.max,
     };
-    told.map(key).collect()
+    advertised.map(key).collect()
 }
 
 /// Returns the finalized feature levels, omitting features at level 0.
@@ -93,18 +94,18 @@ fn is_software_name(name: &str) -> bool {
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn sasl_handshake(call: &Call) -> Result<Answer, HangUp> {
-    let _: SaslHandshakeRequest<'_> = call.decode()?;
-    call.answer(&SaslHandshakeResponse { error_code: ErrorCode::IllegalSaslState.code(), ..Default::default() })
+pub fn sasl_handshake(context: &RequestContext) -> Result<Response, ConnectionError> {
+    let _: SaslHandshakeRequest<'_> = context.decode()?;
+    context.respond(&SaslHandshakeResponse { error_code: ErrorCode::IllegalSaslState.code(), ..Default::default() })
 }
 
 /// Rejects a SaslAuthenticate sent outside a SASL exchange with ILLEGAL_SASL_STATE, like [`sasl_handshake`].
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn sasl_authenticate(call: &Call) -> Result<Answer, HangUp> {
-    let _: SaslAuthenticateRequest = call.decode()?;
-    call.answer(&SaslAuthenticateResponse {
+pub fn sasl_authenticate(context: &RequestContext) -> Result<Response, ConnectionError> {
+    let _: SaslAuthenticateRequest = context.decode()?;
+    context.respond(&SaslAuthenticateResponse {
         error_code: ErrorCode::IllegalSaslState.code(),
         error_message: Some("SaslAuthenticate request received after successful authentication".into()),
         ..Default::default()
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_listed_is_sorted_and_old_clients_see_no_level_zero() {
+    fn apis_are_sorted_and_old_clients_see_no_level_zero() {
         assert!(SERVED.is_sorted());
         let names = |version| supported_features(version).iter().map(|key| key.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(3), ["metadata.version"]);

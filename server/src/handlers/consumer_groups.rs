@@ -13,14 +13,14 @@ use engine::protocol::messages::consumer_group_heartbeat::{
 };
 use engine::protocol::{ErrorCode, IntoStatic, Shared};
 
-use super::groups::{ask_for, client, describe_each_group, refused};
+use super::groups::{authorize_and_send, client, describe_each_group, rejection_code};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize, authorized_operations, visible_topics};
 use crate::security::authorizer::{Operation, Resource};
 
 /// Last ConsumerGroupHeartbeat version in which the broker may generate the member id.
-const CHOOSES_MEMBER_ID: i16 = 0;
+const LAST_GENERATED_MEMBER_ID_VERSION: i16 = 0;
 
 /// Returns true if both the broker config and the `group.version` feature enable the consumer group protocol.
 fn are_enabled(broker: &Broker) -> bool {
@@ -31,32 +31,34 @@ fn are_enabled(broker: &Broker) -> bool {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn heartbeat(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let mut request = call.decode::<ConsumerGroupHeartbeatRequest<'_>>()?.into_static();
+pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let mut request = context.decode::<ConsumerGroupHeartbeatRequest<'_>>()?.into_static();
     if !are_enabled(broker) {
         let error_code = ErrorCode::UnsupportedVersion.code();
-        return call.answer(&ConsumerGroupHeartbeatResponse { error_code, ..Default::default() });
+        return context.respond(&ConsumerGroupHeartbeatResponse { error_code, ..Default::default() });
     }
-    if call.version <= CHOOSES_MEMBER_ID && request.member_epoch == 0 && request.member_id.is_empty() {
+    if context.version <= LAST_GENERATED_MEMBER_ID_VERSION && request.member_epoch == 0 && request.member_id.is_empty()
+    {
         request.member_id = random_id(broker).into();
     }
     let group = request.group_id.to_string();
     let may_see =
-        |name: &engine::protocol::Str<'_>| authorize(broker, call, Operation::Describe, Resource::Topic(name));
+        |name: &engine::protocol::Str<'_>| authorize(broker, context, Operation::Describe, Resource::Topic(name));
     let named = request.subscribed_topic_names.iter().flatten();
     let hidden = named.map(may_see).find_map(Result::err);
-    let may_read = authorize(broker, call, Operation::Read, Resource::Group(&group));
+    let may_read = authorize(broker, context, Operation::Read, Resource::Group(&group));
     if let Some(error) = hidden.filter(|_| may_read.is_ok()) {
         let error_code = error.code();
-        return call.answer(&ConsumerGroupHeartbeatResponse { error_code, ..Default::default() });
+        return context.respond(&ConsumerGroupHeartbeatResponse { error_code, ..Default::default() });
     }
-    let visible = visible_topics(broker, call);
-    let asked = GroupRequest::ConsumerHeartbeat { request, client: client(call), visible, looked_up: None };
-    let response = match ask_for(broker, call, Operation::Read, &group, asked).await? {
+    let visible = visible_topics(broker, context);
+    let group_request =
+        GroupRequest::ConsumerHeartbeat { request, client: client(context), visible, resolved_regex: None };
+    let response = match authorize_and_send(broker, context, Operation::Read, &group, group_request).await? {
         Reply::Group(GroupReply::ConsumerHeartbeat(response)) => response,
-        other => ConsumerGroupHeartbeatResponse { error_code: refused(&other), ..Default::default() },
+        other => ConsumerGroupHeartbeatResponse { error_code: rejection_code(&other), ..Default::default() },
     };
-    call.answer(&response)
+    context.respond(&response)
 }
 
 /// Returns a random UUID in Kafka's string format.
@@ -69,26 +71,26 @@ fn random_id(broker: &Broker) -> String {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: ConsumerGroupDescribeRequest<'_> = call.decode()?;
+pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ConsumerGroupDescribeRequest<'_> = context.decode()?;
     let unknown =
         |id: &str, error_code| DescribedGroup { error_code, group_id: id.to_owned().into(), ..Default::default() };
     if !are_enabled(broker) {
         let groups = request.group_ids.iter().map(|id| unknown(id, ErrorCode::UnsupportedVersion.code())).collect();
-        return call.answer(&ConsumerGroupDescribeResponse { groups, ..Default::default() });
+        return context.respond(&ConsumerGroupDescribeResponse { groups, ..Default::default() });
     }
     let finish = |group: &mut DescribedGroup<'static>| {
         if group.error_code != 0 {
             return;
         }
         if request.include_authorized_operations {
-            group.authorized_operations = authorized_operations(broker, call, Resource::Group(&group.group_id));
+            group.authorized_operations = authorized_operations(broker, context, Resource::Group(&group.group_id));
         }
-        hide_topics(broker, call, group);
+        hide_topics(broker, context, group);
     };
     let groups = describe_each_group(
         broker,
-        call,
+        context,
         request.group_ids.iter().map(|id| &**id),
         GroupRequest::ConsumerDescribe,
         |reply| match reply {
@@ -99,13 +101,13 @@ pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp
         finish,
     )
     .await?;
-    call.answer(&ConsumerGroupDescribeResponse { groups, ..Default::default() })
+    context.respond(&ConsumerGroupDescribeResponse { groups, ..Default::default() })
 }
 
 /// Replaces a group's members with TOPIC_AUTHORIZATION_FAILED if their assignments include a topic that the client may
 /// not describe (KIP-848).
-fn hide_topics(broker: &Broker, call: &Call, group: &mut DescribedGroup<'static>) {
-    let may_see = |name: &str| allows(broker, call, Operation::Describe, Resource::Topic(name));
+fn hide_topics(broker: &Broker, context: &RequestContext, group: &mut DescribedGroup<'static>) {
+    let may_see = |name: &str| allows(broker, context, Operation::Describe, Resource::Topic(name));
     let shows_all = group.members.iter().all(|member| {
         let assignments = [&member.assignment, &member.target_assignment];
         assignments.iter().all(|topics| topics.topic_partitions.iter().all(|topic| may_see(&topic.topic_name)))

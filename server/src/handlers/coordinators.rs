@@ -5,84 +5,87 @@
 
 use std::rc::Rc;
 
-use engine::coordinator::Kind;
+use engine::coordinator::CoordinatorKind;
 use engine::coordinator::share_state::SharePartitionKey;
 use engine::node;
 use engine::protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::{ErrorCode, Str};
 
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
-use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::authorizer::{Operation, Resource, denial_message};
 
 /// First FindCoordinator version that carries a list of keys.
-const BATCHED: i16 = 4;
+const BATCHED_VERSION: i16 = 4;
 /// FindCoordinator key type of a group id. The other key types follow.
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 const SHARE_KEY: i8 = 2;
 /// First FindCoordinator version that supports share coordinators.
-const FINDS_SHARES: i16 = 6;
+const SHARE_KEY_VERSION: i16 = 6;
 
 /// Handles FindCoordinator for groups, transactional ids and share partitions.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn find(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: FindCoordinatorRequest<'_> = call.decode()?;
+pub async fn find(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: FindCoordinatorRequest<'_> = context.decode()?;
     let kind = match request.key_type {
-        GROUP_KEY => Ok(Kind::Group),
-        TRANSACTION_KEY => Ok(Kind::Transaction),
-        SHARE_KEY if call.version >= FINDS_SHARES => Ok(Kind::Share),
+        GROUP_KEY => Ok(CoordinatorKind::Group),
+        TRANSACTION_KEY => Ok(CoordinatorKind::Transaction),
+        SHARE_KEY if context.version >= SHARE_KEY_VERSION => Ok(CoordinatorKind::Share),
         _ => Err(ErrorCode::InvalidRequest),
     };
     let may_find = |key: &str| match kind {
-        Ok(Kind::Group) => authorize(broker, call, Operation::Describe, Resource::Group(key)),
-        Ok(Kind::Transaction) => authorize(broker, call, Operation::Describe, Resource::TransactionalId(key)),
-        Ok(Kind::Share) => {
-            authorize(broker, call, Operation::ClusterAction, Resource::Cluster)?;
-            let is_right = node::share_groups::are_enabled(&broker.core) && SharePartitionKey::is_coordinator_key(key);
-            if is_right { Ok(()) } else { Err(ErrorCode::InvalidRequest) }
+        Ok(CoordinatorKind::Group) => authorize(broker, context, Operation::Describe, Resource::Group(key)),
+        Ok(CoordinatorKind::Transaction) => {
+            authorize(broker, context, Operation::Describe, Resource::TransactionalId(key))
+        }
+        Ok(CoordinatorKind::Share) => {
+            authorize(broker, context, Operation::ClusterAction, Resource::Cluster)?;
+            let is_valid = node::share_groups::are_enabled(&broker.core) && SharePartitionKey::is_coordinator_key(key);
+            if is_valid { Ok(()) } else { Err(ErrorCode::InvalidRequest) }
         }
         Err(error) => Err(error),
     };
     let mut keys = request.coordinator_keys.iter().map(|key| &**key);
-    let asks_for_some = match call.version < BATCHED {
+    let has_allowed_key = match context.version < BATCHED_VERSION {
         true => may_find(&request.key).is_ok(),
         false => keys.any(|key| may_find(key).is_ok()),
     };
     // Create the internal topic only if the client is authorized for at least one key.
-    let made = match kind {
-        Ok(kind) if asks_for_some => node::coordinators::make_topic(&broker.core, kind).await?.map(|()| kind),
+    let created = match kind {
+        Ok(kind) if has_allowed_key => node::coordinators::ensure_topic(&broker.core, kind).await?.map(|()| kind),
         kind => kind,
     };
     let image = broker.image();
     // Returns the coordinator's node id, host and port, or an error code.
     let find = |key: &str| {
-        let kind = may_find(key).and(made)?;
+        let kind = may_find(key).and(created)?;
         let leader = node::coordinators::leader(&image, kind, key).ok_or(ErrorCode::CoordinatorNotAvailable)?;
-        let endpoint = Broker::endpoint(&image, leader, call.listener()).ok_or(ErrorCode::CoordinatorNotAvailable)?;
+        let endpoint =
+            Broker::endpoint(&image, leader, context.listener()).ok_or(ErrorCode::CoordinatorNotAvailable)?;
         Ok((leader, Str::Borrowed(&*endpoint.host), i32::from(endpoint.port)))
     };
-    let nowhere = || (-1, Str::Borrowed(""), -1);
-    if call.version < BATCHED {
+    let no_node = || (-1, Str::Borrowed(""), -1);
+    if context.version < BATCHED_VERSION {
         let found = find(&request.key);
         let error = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
-        let (node_id, host, port) = found.unwrap_or_else(|_| nowhere());
+        let (node_id, host, port) = found.unwrap_or_else(|_| no_node());
         let error_message = Some(Str::Borrowed(if error == ErrorCode::None { "NONE" } else { message(error) }));
         let error_code = error.code();
         let response = FindCoordinatorResponse { error_code, error_message, node_id, host, port, ..Default::default() };
-        return call.answer(&response);
+        return context.respond(&response);
     }
     let coordinators = request.coordinator_keys.iter().map(|key| {
         let found = find(key);
         let error = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
-        let (node_id, host, port) = found.unwrap_or_else(|_| nowhere());
+        let (node_id, host, port) = found.unwrap_or_else(|_| no_node());
         let error_message = Some(Str::Borrowed(message(error)));
         Coordinator { key: key.clone(), node_id, host, port, error_code: error.code(), error_message }
     });
-    call.answer(&FindCoordinatorResponse {
+    context.respond(&FindCoordinatorResponse {
         coordinators: coordinators.collect(),
         error_message: Some(Str::Borrowed("")),
         ..Default::default()
@@ -93,7 +96,7 @@ fn message(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::None => "",
         ErrorCode::InvalidRequest => "The coordinator key type is not supported, or the key is invalid.",
-        ErrorCode::GroupAuthorizationFailed | ErrorCode::TransactionalIdAuthorizationFailed => sentence(error),
+        ErrorCode::GroupAuthorizationFailed | ErrorCode::TransactionalIdAuthorizationFailed => denial_message(error),
         _ => "The coordinator is not available.",
     }
 }

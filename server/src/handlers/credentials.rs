@@ -12,53 +12,58 @@ use engine::protocol::messages::describe_user_scram_credentials::{
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult,
 };
-use engine::protocol::{ErrorCode, Refusal, Str};
+use engine::protocol::{ApiError, ErrorCode, Str};
 
-use super::outcome;
+use super::error_fields;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
-use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
-fn may(broker: &Broker, call: &Call, operation: Operation) -> Result<(), Refusal> {
-    authorize(broker, call, operation, Resource::Cluster).map_err(|error| Refusal::new(error, sentence(error)))
+fn authorize_cluster(broker: &Broker, context: &RequestContext, operation: Operation) -> Result<(), ApiError> {
+    authorize(broker, context, operation, Resource::Cluster)
+        .map_err(|error| ApiError::new(error, denial_message(error)))
 }
 
 /// Handles DescribeUserScramCredentials: returns each user's mechanisms and iteration counts, never the secrets.
 ///
 /// # Errors
 /// If the request is malformed.
-pub fn describe_scram(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeUserScramCredentialsRequest<'_> = call.decode()?;
-    let allowed = may(broker, call, Operation::Describe);
+pub fn describe_scram(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeUserScramCredentialsRequest<'_> = context.decode()?;
+    let allowed = authorize_cluster(broker, context, Operation::Describe);
     if allowed.is_err() {
-        let (error_code, error_message) = outcome(&allowed);
-        return call.answer(&DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() });
+        let (error_code, error_message) = error_fields(&allowed);
+        return context.respond(&DescribeUserScramCredentialsResponse {
+            error_code,
+            error_message,
+            ..Default::default()
+        });
     }
     let image = broker.image();
-    let asked = request.users.as_ref().filter(|users| !users.is_empty());
+    let requested = request.users.as_ref().filter(|users| !users.is_empty());
     // Maps each user to whether the request names it more than once.
     let mut names: BTreeMap<&str, bool> = BTreeMap::new();
-    match asked {
+    match requested {
         Some(users) => users.iter().for_each(|user| {
             names.entry(&user.name).and_modify(|twice| *twice = true).or_insert(false);
         }),
         None => names.extend(image.scram.keys().map(|name| (name.as_str(), false))),
     }
     let results = names.into_iter().map(|(user, twice)| {
-        let refuse = |error: ErrorCode, why: String| DescribeUserScramCredentialsResult {
+        let reject = |error: ErrorCode, reason: String| DescribeUserScramCredentialsResult {
             user: Str::Borrowed(user),
             error_code: error.code(),
-            error_message: Some(Str::Owned(why)),
+            error_message: Some(Str::Owned(reason)),
             ..Default::default()
         };
         match image.scram.get(user) {
-            _ if twice => refuse(
+            _ if twice => reject(
                 ErrorCode::DuplicateResource,
                 format!("Cannot describe SCRAM credentials for the same user twice in a single request: {user}"),
             ),
-            None => refuse(
+            None => reject(
                 ErrorCode::ResourceNotFound,
                 format!("Attempt to describe a user credential that does not exist: {user}"),
             ),
@@ -77,15 +82,15 @@ pub fn describe_scram(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
         }
     });
     let results = results.collect();
-    call.answer(&DescribeUserScramCredentialsResponse { error_message: None, results, ..Default::default() })
+    context.respond(&DescribeUserScramCredentialsResponse { error_message: None, results, ..Default::default() })
 }
 
 /// Handles AlterUserScramCredentials: sets and deletes credentials.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn alter_scram(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: AlterUserScramCredentialsRequest<'_> = call.decode()?;
+pub async fn alter_scram(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: AlterUserScramCredentialsRequest<'_> = context.decode()?;
     let deletions = request.deletions.iter().map(|deletion| ScramAlteration {
         user: deletion.name.to_string(),
         mechanism: deletion.mechanism,
@@ -100,15 +105,15 @@ pub async fn alter_scram(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
             salted_password: upsertion.salted_password.to_vec(),
         }),
     });
-    let asked = ControllerRequest::AlterUserScramCredentials(deletions.chain(upsertions).collect());
-    let altered = match may(broker, call, Operation::Alter) {
-        Err(refused) => asked.refused(&refused),
-        Ok(()) => changes::ask(broker, call, asked).await.ok_or(HangUp::Stopping)?,
+    let requested = ControllerRequest::AlterUserScramCredentials(deletions.chain(upsertions).collect());
+    let altered = match authorize_cluster(broker, context, Operation::Alter) {
+        Err(rejected) => requested.rejected(&rejected),
+        Ok(()) => changes::submit(broker, context, requested).await.ok_or(ConnectionError::Stopping)?,
     };
-    let ControllerReply::AlterUserScramCredentials(altered) = altered else { return Err(HangUp::Stopping) };
+    let ControllerReply::AlterUserScramCredentials(altered) = altered else { return Err(ConnectionError::Stopping) };
     let results = altered.iter().map(|(user, result)| {
-        let (error_code, error_message) = outcome(result);
+        let (error_code, error_message) = error_fields(result);
         AlterUserScramCredentialsResult { user: Str::Borrowed(user), error_code, error_message }
     });
-    call.answer(&AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() })
+    context.respond(&AlterUserScramCredentialsResponse { results: results.collect(), ..Default::default() })
 }

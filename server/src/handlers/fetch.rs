@@ -17,11 +17,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::controller::topics::MAX_NAME_BYTES;
-use engine::fetching::{self as fetch_session, Opening, PartitionKey, Shown, TopicKey, Wanted};
+use engine::fetching::{
+    self as fetch_session, FetchParams, FetchResultSummary, FetchSessionRequest, PartitionKey, TopicKey,
+};
 use engine::io::local::Receiver;
-use engine::io::{Instant, Pace};
+use engine::io::{Instant, YieldBudget};
 use engine::metadata::image::MetadataImage;
-use engine::node::Waiting;
+use engine::node::LongPoll;
 use engine::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, FetchableTopicResponse, LeaderIdAndEpoch,
     PartitionData,
@@ -30,92 +32,93 @@ use engine::protocol::{ErrorCode, Records, Str, Uuid};
 use engine::record::batches;
 use engine::shard::message::{Await, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
 
-use super::records::RecordsRoom;
-use super::route::{self, Fan, Group, Leaders};
+use super::records::RecordMemory;
+use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
 use crate::limits;
-use crate::quota::Kind;
-use crate::security::access::{authorize, authorize_again, may_have_changed};
+use crate::quota::QuotaType;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::access::{acls_may_have_changed, authorize, reauthorize};
 use crate::security::authorizer::{Operation, Resource};
 
 /// First Fetch version with fetch sessions (KIP-227).
-const WITH_SESSIONS: i16 = 7;
+const SESSIONS_VERSION: i16 = 7;
 /// First Fetch version that may read from followers (KIP-392).
-const OF_ANY_REPLICA: i16 = 11;
+const FOLLOWER_FETCH_VERSION: i16 = 11;
 /// First Fetch version that identifies topics by id.
-const BY_ID: i16 = 13;
+const TOPIC_ID_VERSION: i16 = 13;
 /// First Fetch version in which the replica id is a tagged field (KIP-903).
-const WITHOUT_REPLICA_ID: i16 = 15;
+const TAGGED_REPLICA_ID_VERSION: i16 = 15;
 /// First Fetch version whose response includes the endpoints of the current leaders (KIP-951).
-const NAMES_LEADERS: i16 = 16;
+const LEADER_HINT_VERSION: i16 = 16;
 
 /// Handles Fetch: reads the partitions, waiting up to `max_wait_ms` for `min_bytes` of records.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn answer(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: FetchRequest<'_> = call.decode()?;
+pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: FetchRequest<'_> = context.decode()?;
     let now = broker.io().now();
-    let begun = broker.fetch_sessions.borrow_mut().begin(now, opening(&request, call));
-    let fetch = match begun {
+    let opened = broker.fetch_sessions.borrow_mut().begin(now, session_request(&request, context));
+    let fetch = match opened {
         Ok(fetch) => fetch,
-        Err(error) => return call.answer(&FetchResponse { error_code: error.code(), ..Default::default() }),
+        Err(error) => return context.respond(&FetchResponse { error_code: error.code(), ..Default::default() }),
     };
     let image = broker.image();
-    let mut gathering = Gathering::new(broker, call, &request, &fetch).await;
-    let until = call.client.waits_until(now, request.max_wait_ms);
+    let mut in_flight = InFlightFetch::new(broker, context, &request, &fetch).await;
+    let until = context.client.fetch_deadline(now, request.max_wait_ms);
     // A waiting fetch is charged for its frame and partitions only, so free the decoded request.
     drop(request);
-    gathering.read_all().await?;
-    gathering.wait_until(call, until).await?;
-    gathering.drop_revoked(call, &image);
-    gathering.cut_to_size();
-    let (throttle, may_show) = within_quota(call, gathering.bytes());
-    call.throttle(throttle);
-    if !may_show {
-        gathering.let_go();
+    in_flight.read_all().await?;
+    in_flight.wait_until(context, until).await?;
+    in_flight.drop_revoked(context, &image);
+    in_flight.trim_to_max_bytes();
+    let (throttle, may_send) = charge_quota(context, in_flight.bytes());
+    context.throttle(throttle);
+    if !may_send {
+        in_flight.release_records();
     }
-    call.client.is_consumer.update(|is| is || gathering.bytes() > 0);
+    context.client.is_consumer.update(|is| is || in_flight.bytes() > 0);
 
-    let shown: Vec<Shown> = gathering.parts.iter().map(Part::shown).collect();
-    let told = broker.fetch_sessions.borrow_mut().finish(broker.io().now(), &fetch, &shown, || session_id(broker));
-    let mut leaders = Leaders::new(broker, call);
-    let responses = gathering.responses(&fetch, &told.included, call.version, &mut leaders);
+    let summaries: Vec<FetchResultSummary> = in_flight.parts.iter().map(PartitionFetch::summary).collect();
+    let session_result =
+        broker.fetch_sessions.borrow_mut().finish(broker.io().now(), &fetch, &summaries, || session_id(broker));
+    let mut leaders = LeaderHints::new(broker, context);
+    let responses = in_flight.responses(&fetch, &session_result.included, context.version, &mut leaders);
     let response = FetchResponse {
-        session_id: told.session_id,
+        session_id: session_result.session_id,
         responses,
         node_endpoints: leaders.fetch_endpoints(),
         ..Default::default()
     };
-    let answer = call.answer(&response)?;
-    Ok(Answer { held: Some(gathering.room.into_held()), ..answer })
+    let reply = context.respond(&response)?;
+    Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..reply })
 }
 
 /// Returns the memory size of the session that a Fetch request refers to, or 0 if there is none. Reads the session id
 /// without decoding the request.
-pub fn session_bytes(broker: &Broker, call: &Call) -> usize {
+pub fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
     // The session id follows replica_id (older versions only), max_wait_ms, min_bytes, max_bytes and isolation_level.
-    let before = if call.version < WITHOUT_REPLICA_ID { 17 } else { 13 };
-    let id = call.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| call.version >= WITH_SESSIONS);
+    let before = if context.version < TAGGED_REPLICA_ID_VERSION { 17 } else { 13 };
+    let id = context.body().get(before..).and_then(<[u8]>::first_chunk).filter(|_| context.version >= SESSIONS_VERSION);
     id.map_or(0, |id| broker.fetch_sessions.borrow().bytes_of(i32::from_be_bytes(*id)))
 }
 
 /// Charges `bytes` to the client's fetch quota. Returns the throttle time and whether the records may be sent now.
 /// Withheld records are not charged; the client fetches them again later.
-fn within_quota(call: &Call, bytes: usize) -> (Duration, bool) {
-    let (client, client_id) = (&call.client, call.client_id());
-    let Some(most) = call.quotas.most_fetched(client, client_id) else { return (Duration::ZERO, true) };
-    let before = call.quotas.record(client, client_id, Kind::Fetch, 0.0);
+fn charge_quota(context: &RequestContext, bytes: usize) -> (Duration, bool) {
+    let (client, client_id) = (&context.client, context.client_id());
+    let Some(max) = context.quotas.max_fetch_bytes(client, client_id) else { return (Duration::ZERO, true) };
+    let before = context.quotas.record(client, client_id, QuotaType::Fetch, 0.0);
     if !before.is_zero() {
         return (before, bytes == 0);
     }
-    let throttle = call.quotas.record(client, client_id, Kind::Fetch, bytes as f64);
+    let throttle = context.quotas.record(client, client_id, QuotaType::Fetch, bytes as f64);
     // Let through a batch that exceeds the quota of all windows together, or it could never be fetched.
-    if throttle.is_zero() || bytes > most {
+    if throttle.is_zero() || bytes > max {
         return (throttle, true);
     }
-    call.quotas.unrecord(client, client_id, Kind::Fetch, bytes as f64);
+    context.quotas.unrecord(client, client_id, QuotaType::Fetch, bytes as f64);
     (throttle, false)
 }
 
@@ -127,20 +130,20 @@ fn session_id(broker: &Broker) -> u64 {
     broker.io().random_u64() % draws * shards + broker.io().core() as u64
 }
 
-fn opening(request: &FetchRequest<'_>, call: &Call) -> Opening {
-    let by_id = call.version >= BY_ID;
+fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> FetchSessionRequest {
+    let by_id = context.version >= TOPIC_ID_VERSION;
     let key = |name: &str, id: Uuid| if by_id { TopicKey::Id(id) } else { TopicKey::Name(name.into()) };
     let mut wanted = Vec::new();
     for topic in &request.topics {
         let topic_key = key(&topic.topic, topic.topic_id);
-        wanted.extend(topic.partitions.iter().map(|asked| {
-            let want = Wanted {
-                offset: asked.fetch_offset,
-                max_bytes: asked.partition_max_bytes,
-                current_leader_epoch: asked.current_leader_epoch,
-                last_fetched_epoch: asked.last_fetched_epoch,
+        wanted.extend(topic.partitions.iter().map(|requested| {
+            let want = FetchParams {
+                offset: requested.fetch_offset,
+                max_bytes: requested.partition_max_bytes,
+                current_leader_epoch: requested.current_leader_epoch,
+                last_fetched_epoch: requested.last_fetched_epoch,
             };
-            (PartitionKey { topic: topic_key.clone(), partition: asked.partition }, want)
+            (PartitionKey { topic: topic_key.clone(), partition: requested.partition }, want)
         }));
     }
     let mut forgotten = Vec::new();
@@ -153,35 +156,35 @@ fn opening(request: &FetchRequest<'_>, call: &Call) -> Opening {
     // Use no session if a topic name is too long to be valid, because a session would repeat it in every response.
     let is_sane = request.topics.iter().all(|topic| topic.topic.len() <= MAX_NAME_BYTES);
     let epoch = if is_sane { request.session_epoch } else { fetch_session::LAST_EPOCH };
-    Opening {
-        principal: call.client.principal().clone(),
+    FetchSessionRequest {
+        principal: context.client.principal().clone(),
         session_id: request.session_id,
         epoch,
         by_id,
-        wanted,
+        requested: wanted,
         forgotten,
     }
 }
 
 /// The state of one partition in a fetch.
-struct Part {
+struct PartitionFetch {
     id: Result<PartitionId, ErrorCode>,
     result: ReadPart,
     /// Bytes returned by the last read. Remembered even when the records are released during a wait.
-    seen: usize,
+    available_bytes: usize,
     /// An in-sync follower in the client's rack, if the client should be redirected to one.
-    nearer: Option<i32>,
+    rack_follower: Option<i32>,
 }
 
-impl Part {
+impl PartitionFetch {
     fn bytes(&self) -> usize {
         self.result.records.iter().map(Bytes::len).sum()
     }
 
     /// Returns true if a size limit stopped the read before the end of the available records, so waiting would not
     /// return more.
-    fn is_cut(&self, read_committed: bool) -> bool {
-        if self.result.is_left_out {
+    fn is_truncated(&self, read_committed: bool) -> bool {
+        if self.result.exceeds_limit {
             return true;
         }
         let end = if read_committed { self.result.last_stable_offset } else { self.result.high_watermark };
@@ -191,7 +194,7 @@ impl Part {
 
     /// Returns the preferred read replica for the response. An in-sync follower has all committed records.
     fn preferred_replica(&self) -> Option<i32> {
-        self.nearer.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
+        self.rack_follower.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
     }
 
     /// Returns true if the client must get this partition's result even without records: it has a diverging epoch or a
@@ -200,154 +203,159 @@ impl Part {
         self.result.diverging_epoch.is_some() || self.preferred_replica().is_some()
     }
 
-    fn shown(&self) -> Shown {
-        Shown {
+    fn summary(&self) -> FetchResultSummary {
+        FetchResultSummary {
             error: self.result.error,
             high_watermark: self.result.high_watermark,
             log_start_offset: self.result.log_start_offset,
             bytes: self.bytes(),
-            urgent: self.is_urgent(),
+            must_include: self.is_urgent(),
         }
     }
 }
 
 /// A Fetch request in progress: the results read so far and the outstanding waits on shards.
-struct Gathering<'a> {
+struct InFlightFetch<'a> {
     broker: &'a Broker,
     read_committed: bool,
     min_bytes: usize,
     max_bytes: usize,
-    parts: Vec<Part>,
-    groups: Vec<Group<ReadFrom>>,
+    parts: Vec<PartitionFetch>,
+    groups: Vec<ShardParts<ReadFrom>>,
     /// For each entry of `groups`, the outstanding wait for new records on that shard.
-    news: Vec<Option<Waiting>>,
+    waits: Vec<Option<LongPoll>>,
     /// Memory reserved for the records that were read.
-    room: RecordsRoom,
+    memory: RecordMemory,
 }
 
-impl<'a> Gathering<'a> {
+impl<'a> InFlightFetch<'a> {
     async fn new(
         broker: &'a Broker,
-        call: &Call,
+        context: &RequestContext,
         request: &FetchRequest<'_>,
         fetch: &fetch_session::Fetch,
-    ) -> Gathering<'a> {
+    ) -> InFlightFetch<'a> {
         let image = broker.image();
         let rack = Some(&*request.rack_id).filter(|rack| broker.limits.reads_by_rack && !rack.is_empty());
-        let mut fan = Fan::new(broker);
-        let mut parts = Vec::with_capacity(fetch.wanted.len());
-        let pace = Pace::new(broker.io());
-        for (key, wanted) in &fetch.wanted {
-            pace.spend(1).await;
-            let id = find(broker, call, &image, key);
+        let mut fan_out = FanOut::new(broker);
+        let mut parts = Vec::with_capacity(fetch.requested.len());
+        let yield_budget = YieldBudget::new(broker.io());
+        for (key, wanted) in &fetch.requested {
+            yield_budget.spend(1).await;
+            let id = find(broker, context, &image, key);
             if let Ok(id) = id {
-                fan.add(id, parts.len(), read_from(id, wanted, call.version));
+                fan_out.add(id, parts.len(), read_from(id, wanted, context.version));
             }
-            let nearer = id.ok().zip(rack).and_then(|(id, rack)| follower_in(rack, broker, &image, id));
-            parts.push(Part { id, result: failed(id.err().unwrap_or(ErrorCode::None)), seen: 0, nearer });
+            let rack_follower = id.ok().zip(rack).and_then(|(id, rack)| follower_in_rack(rack, broker, &image, id));
+            parts.push(PartitionFetch {
+                id,
+                result: failed(id.err().unwrap_or(ErrorCode::None)),
+                available_bytes: 0,
+                rack_follower,
+            });
         }
         if rack.is_some() {
-            keep_who_comes_back(call, fetch, &mut parts);
+            cancel_repeated_redirect(context, fetch, &mut parts);
         }
-        let groups = fan.into_groups();
+        let groups = fan_out.into_groups();
         let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes);
         // A response larger than the quota of all windows together could never be sent.
-        let most = call.quotas.most_fetched(&call.client, call.client_id()).unwrap_or(usize::MAX);
-        let max_bytes = max_bytes.min(most);
+        let max = context.quotas.max_fetch_bytes(&context.client, context.client_id()).unwrap_or(usize::MAX);
+        let max_bytes = max_bytes.min(max);
         let min_bytes = usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes);
-        let news = groups.iter().map(|_| None).collect();
-        Gathering {
+        let waits = groups.iter().map(|_| None).collect();
+        InFlightFetch {
             broker,
             read_committed: request.isolation_level == 1,
             min_bytes,
             max_bytes,
             parts,
             groups,
-            news,
-            room: RecordsRoom::new(broker.core.accounts()),
+            waits,
+            memory: RecordMemory::new(broker.core.memory_budget()),
         }
     }
 
     /// Reads all partitions of the fetch.
-    async fn read_all(&mut self) -> Result<(), HangUp> {
+    async fn read_all(&mut self) -> Result<(), ConnectionError> {
         self.read(0..self.groups.len()).await
     }
 
     /// Reads the partitions of `groups` concurrently, with one request per shard. Memory is reserved once and divided
     /// proportionally, because a shard that got none would have its records looked up over and over.
-    async fn read(&mut self, groups: Range<usize>) -> Result<(), HangUp> {
-        let asked = |group: &Group<ReadFrom>| {
-            let asked = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
-            asked.min(self.max_bytes)
+    async fn read(&mut self, groups: Range<usize>) -> Result<(), ConnectionError> {
+        let requested = |group: &ShardParts<ReadFrom>| {
+            let requested = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
+            requested.min(self.max_bytes)
         };
-        let wanted: Vec<usize> = self.groups[groups.clone()].iter().map(asked).collect();
+        let wanted: Vec<usize> = self.groups[groups.clone()].iter().map(requested).collect();
         let all: usize = wanted.iter().sum();
-        let room = self.room.take(all.min(self.max_bytes));
-        let first_whole = room.is_some();
-        let share = |wanted: usize| match room.unwrap_or(0) {
-            room if room >= all => wanted,
-            room => (wanted as u128 * room as u128 / all as u128) as usize,
+        let memory = self.memory.try_reserve(all.min(self.max_bytes));
+        let first_whole = memory.is_some();
+        let share = |wanted: usize| match memory.unwrap_or(0) {
+            memory if memory >= all => wanted,
+            memory => (wanted as u128 * memory as u128 / all as u128) as usize,
         };
-        let send = |(group, wanted): (&Group<ReadFrom>, usize)| {
+        let send = |(group, wanted): (&ShardParts<ReadFrom>, usize)| {
             let (read_committed, max_bytes, parts) = (self.read_committed, share(wanted), group.parts.clone());
-            let read = Read { read_committed, max_bytes, first_whole, parts };
+            let read = Read { read_committed, max_bytes, min_one_batch: first_whole, parts };
             self.broker.core.request(group.shard, Request::Read(read))
         };
         let replies: Vec<Receiver<Reply>> = self.groups[groups.clone()].iter().zip(wanted).map(send).collect();
         for (group, reply) in groups.zip(replies) {
-            self.take_read(group, reply.await)?;
+            self.store_results(group, reply.await)?;
         }
-        self.hold_what_is_there();
+        self.settle_memory();
         Ok(())
     }
 
-    fn take_read(&mut self, group: usize, reply: Option<Reply>) -> Result<(), HangUp> {
-        let Some(Reply::Read(results)) = reply else { return Err(HangUp::Stopping) };
-        let places = &self.groups[group].places;
-        assert_eq!(results.len(), places.len(), "a shard returns one result per partition");
-        for (place, result) in places.iter().zip(results) {
-            let part = &mut self.parts[*place];
+    fn store_results(&mut self, group: usize, reply: Option<Reply>) -> Result<(), ConnectionError> {
+        let Some(Reply::Read(results)) = reply else { return Err(ConnectionError::Stopping) };
+        let positions = &self.groups[group].positions;
+        assert_eq!(results.len(), positions.len(), "a shard returns one result per partition");
+        for (position, result) in positions.iter().zip(results) {
+            let part = &mut self.parts[*position];
             part.result = result;
-            if part.nearer.is_some() {
+            if part.rack_follower.is_some() {
                 (part.result.records, part.result.aborted_transactions) = (Vec::new(), Vec::new());
             }
-            part.seen = part.bytes();
+            part.available_bytes = part.bytes();
         }
         Ok(())
     }
 
     /// Adjusts the reservation to the bytes actually read. If they do not fit, drops the records of the last
     /// partitions.
-    fn hold_what_is_there(&mut self) {
-        if self.room.settle(self.bytes()) {
+    fn settle_memory(&mut self) {
+        if self.memory.settle(self.bytes()) {
             return;
         }
-        let sizes: Vec<usize> = self.parts.iter().map(Part::bytes).collect();
-        let kept = self.room.settle_some(&sizes);
+        let sizes: Vec<usize> = self.parts.iter().map(PartitionFetch::bytes).collect();
+        let kept = self.memory.settle_prefix(&sizes);
         for part in &mut self.parts[kept..] {
-            part.result.is_left_out |= part.seen > 0;
-            (part.result.records, part.seen) = (Vec::new(), 0);
+            part.result.exceeds_limit |= part.available_bytes > 0;
+            (part.result.records, part.available_bytes) = (Vec::new(), 0);
         }
     }
 
     fn bytes(&self) -> usize {
-        self.parts.iter().map(Part::bytes).sum()
+        self.parts.iter().map(PartitionFetch::bytes).sum()
     }
 
-    fn seen(&self) -> usize {
-        self.parts.iter().map(|part| part.seen).sum()
+    fn available_bytes(&self) -> usize {
+        self.parts.iter().map(|part| part.available_bytes).sum()
     }
 
     /// Returns true if the fetch can complete without further waiting.
-    fn is_enough(&self) -> bool {
+    fn is_satisfied(&self) -> bool {
         // As in Kafka, an unknown partition does not end the wait, because the client would retry immediately.
-        let is_refused = |part: &Part| part.id.is_ok() && part.result.error != ErrorCode::None;
-        let urgent = |part: &Part| is_refused(part) || part.is_urgent();
-        let is_cut = |part: &Part| part.is_cut(self.read_committed);
+        let has_error = |part: &PartitionFetch| part.id.is_ok() && part.result.error != ErrorCode::None;
+        let urgent = |part: &PartitionFetch| has_error(part) || part.is_urgent();
+        let is_truncated = |part: &PartitionFetch| part.is_truncated(self.read_committed);
         self.groups.is_empty()
             || self.parts.iter().any(urgent)
-            || self.seen() >= self.min_bytes
-            || (self.seen() > 0 && self.parts.iter().any(is_cut))
+            || self.available_bytes() >= self.min_bytes
+            || (self.available_bytes() > 0 && self.parts.iter().any(is_truncated))
     }
 
     /// Re-reads partitions as records arrive, until the fetch is satisfied, `deadline` passes or the client
@@ -356,43 +364,43 @@ impl<'a> Gathering<'a> {
     /// Records are released during the wait. Otherwise waiting fetches could hold all the memory and starve those that
     /// could complete. A disconnect cancels waits but never reads, because the memory of an abandoned read would be
     /// missing from the budget.
-    async fn wait_until(&mut self, call: &Call, deadline: Instant) -> Result<(), HangUp> {
-        let (io, client) = (self.broker.io(), &call.client);
-        while !client.has_left() && !self.is_enough() && io.now() < deadline {
-            let patience = call.patience(self.broker.core.accounts(), self.parts.len(), deadline);
-            if self.room.is_missing() {
-                let (Ok(until) | Err(until)) = patience;
-                if client.unless_it_leaves(self.room.wait(io.sleep_until(until))).await != Some(true) {
+    async fn wait_until(&mut self, context: &RequestContext, deadline: Instant) -> Result<(), ConnectionError> {
+        let (io, client) = (self.broker.io(), &context.client);
+        while !client.is_closing() && !self.is_satisfied() && io.now() < deadline {
+            let wait_deadline = context.wait_deadline(self.broker.core.memory_budget(), self.parts.len(), deadline);
+            if self.memory.has_shortfall() {
+                let (Ok(until) | Err(until)) = wait_deadline;
+                if client.unless_closing(self.memory.wait(io.sleep_until(until))).await != Some(true) {
                     break;
                 }
                 self.read_all().await?;
                 continue;
             }
-            if let Err(soon) = patience {
-                if client.unless_it_leaves(io.sleep_until(soon)).await.is_none() {
+            if let Err(soon) = wait_deadline {
+                if client.unless_closing(io.sleep_until(soon)).await.is_none() {
                     break;
                 }
                 return self.read_all().await;
             }
-            self.let_go();
-            self.ask_for_news(deadline);
-            let Some(group) = client.unless_it_leaves(self.next_news()).await.transpose()? else { break };
+            self.release_records();
+            self.register_waits(deadline);
+            let Some(group) = client.unless_closing(self.wait_for_records()).await.transpose()? else { break };
             if self.min_bytes > 1 {
                 // Other shards may also have new records, though too few to end their own waits.
-                self.news.iter_mut().for_each(|news| *news = None);
+                self.waits.iter_mut().for_each(|waits| *waits = None);
                 self.read_all().await?;
                 continue;
             }
             self.read(group..group + 1).await?;
         }
         // Cancel the remaining waits.
-        self.news.iter_mut().for_each(|news| *news = None);
-        if client.has_left() {
-            self.let_go();
-        } else if self.bytes() < self.seen() {
+        self.waits.iter_mut().for_each(|waits| *waits = None);
+        if client.is_closing() {
+            self.release_records();
+        } else if self.bytes() < self.available_bytes() {
             self.read_all().await?;
             let soon = io.sleep_until(io.now() + limits::WAIT_WITHOUT_MEMORY);
-            if self.room.is_missing() && client.unless_it_leaves(self.room.wait(soon)).await == Some(true) {
+            if self.memory.has_shortfall() && client.unless_closing(self.memory.wait(soon)).await == Some(true) {
                 self.read_all().await?;
             }
         }
@@ -400,30 +408,30 @@ impl<'a> Gathering<'a> {
     }
 
     /// Asks each shard to reply once it has its share of the bytes still needed to reach `min_bytes`.
-    fn ask_for_news(&mut self, deadline: Instant) {
-        let missing = self.min_bytes.saturating_sub(self.seen()).max(1);
+    fn register_waits(&mut self, deadline: Instant) {
+        let missing = self.min_bytes.saturating_sub(self.available_bytes()).max(1);
         let min_bytes = missing.div_ceil(self.groups.len()) as u64;
-        for (group, news) in self.groups.iter().zip(&mut self.news) {
-            if news.is_some() {
+        for (group, waits) in self.groups.iter().zip(&mut self.waits) {
+            if waits.is_some() {
                 continue;
             }
-            let seen = |place: &usize| {
-                let Part { id, result, .. } = &self.parts[*place];
+            let known_end = |position: &usize| {
+                let PartitionFetch { id, result, .. } = &self.parts[*position];
                 let end = if self.read_committed { result.last_stable_offset } else { result.high_watermark };
                 (id.expect("shard groups contain only resolved partitions"), end)
             };
-            let parts = group.places.iter().map(seen).collect();
+            let parts = group.positions.iter().map(known_end).collect();
             let request = Await { deadline, min_bytes, read_committed: self.read_committed, parts };
-            *news = Some(self.broker.core.wait(group.shard, Request::Await(request)));
+            *waits = Some(self.broker.core.wait(group.shard, Request::Await(request)));
         }
     }
 
     /// Waits until a shard reports new records or times out, and returns the index of its group.
-    async fn next_news(&mut self) -> Result<usize, HangUp> {
-        let news = &mut self.news;
+    async fn wait_for_records(&mut self) -> Result<usize, ConnectionError> {
+        let waits = &mut self.waits;
         let (group, reply) = poll_fn(|cx| {
-            for (group, news) in news.iter_mut().enumerate() {
-                let Some(receiver) = news else { continue };
+            for (group, waits) in waits.iter_mut().enumerate() {
+                let Some(receiver) = waits else { continue };
                 if let Poll::Ready(reply) = Future::poll(Pin::new(receiver), cx) {
                     return Poll::Ready((group, reply));
                 }
@@ -431,44 +439,44 @@ impl<'a> Gathering<'a> {
             Poll::Pending
         })
         .await;
-        self.news[group] = None;
-        reply.map(|_| group).ok_or(HangUp::Stopping)
+        self.waits[group] = None;
+        reply.map(|_| group).ok_or(ConnectionError::Stopping)
     }
 
     /// Fails the partitions whose read permission was revoked since the metadata image `before`, that is, while the
     /// fetch waited.
-    fn drop_revoked(&mut self, call: &Call, before: &MetadataImage) {
-        if !may_have_changed(self.broker, before) {
+    fn drop_revoked(&mut self, context: &RequestContext, before: &MetadataImage) {
+        if !acls_may_have_changed(self.broker, before) {
             return;
         }
         for part in &mut self.parts {
             let Some(topic) = part.id.ok().and_then(|id| before.topics.get(&id.topic_id)) else { continue };
-            if let Err(error) =
-                authorize_again(self.broker, call, before, Operation::Read, Resource::Topic(&topic.name))
+            if let Err(error) = reauthorize(self.broker, context, before, Operation::Read, Resource::Topic(&topic.name))
             {
-                *part = Part { id: Err(error), result: failed(error), seen: 0, nearer: None };
+                *part =
+                    PartitionFetch { id: Err(error), result: failed(error), available_bytes: 0, rack_follower: None };
             }
         }
     }
 
     /// Trims the records to the request's `max_bytes`. Each shard may have returned a first batch that exceeds its
     /// share.
-    fn cut_to_size(&mut self) {
-        let mut room = self.max_bytes;
+    fn trim_to_max_bytes(&mut self) {
+        let mut remaining = self.max_bytes;
         let mut first = true;
         for part in &mut self.parts {
             let had_records = !part.result.records.is_empty();
-            let taken = keep_whole_batches(&mut part.result.records, room, first);
-            room = room.saturating_sub(taken);
+            let taken = keep_whole_batches(&mut part.result.records, remaining, first);
+            remaining = remaining.saturating_sub(taken);
             first &= !had_records;
         }
-        self.hold_what_is_there();
+        self.settle_memory();
     }
 
     /// Drops all records read so far and releases their memory.
-    fn let_go(&mut self) {
+    fn release_records(&mut self) {
         self.parts.iter_mut().for_each(|part| part.result.records = Vec::new());
-        self.room.settle(0);
+        self.memory.settle(0);
     }
 
     fn responses<'r>(
@@ -476,12 +484,12 @@ impl<'a> Gathering<'a> {
         fetch: &'r fetch_session::Fetch,
         included: &[bool],
         version: i16,
-        leaders: &mut Leaders<'_>,
+        leaders: &mut LeaderHints<'_>,
     ) -> Vec<FetchableTopicResponse<'r>> {
         let mut topics: Vec<FetchableTopicResponse<'r>> = Vec::new();
         let mut last = None;
         for ((key, _), (part, included)) in
-            fetch.wanted.iter().map(|(key, wanted)| (key, wanted)).zip(self.parts.iter_mut().zip(included))
+            fetch.requested.iter().map(|(key, wanted)| (key, wanted)).zip(self.parts.iter_mut().zip(included))
         {
             if !included {
                 continue;
@@ -497,8 +505,13 @@ impl<'a> Gathering<'a> {
     }
 }
 
-fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: &PartitionKey) -> Result<PartitionId, ErrorCode> {
-    let may_read = |name: &str| authorize(broker, call, Operation::Read, Resource::Topic(name));
+fn find(
+    broker: &Broker,
+    context: &RequestContext,
+    image: &MetadataImage,
+    key: &PartitionKey,
+) -> Result<PartitionId, ErrorCode> {
+    let may_read = |name: &str| authorize(broker, context, Operation::Read, Resource::Topic(name));
     let topic = match &key.topic {
         TopicKey::Name(name) => may_read(name).and_then(|()| route::find_topic(image, name, Uuid::ZERO))?,
         TopicKey::Id(id) => {
@@ -511,7 +524,7 @@ fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: &PartitionKey)
 
 /// Returns an in-sync follower in `rack` if this broker is the leader and is in a different rack (Kafka's
 /// `RackAwareReplicaSelector`).
-fn follower_in(rack: &str, broker: &Broker, image: &MetadataImage, id: PartitionId) -> Option<i32> {
+fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: PartitionId) -> Option<i32> {
     let is_in_rack = |id: &i32| image.brokers.get(id).is_some_and(|it| it.rack.as_deref() == Some(rack));
     let state = image.partition(id.topic_id, id.partition)?;
     let is_far = state.leader == broker.node_id() && !is_in_rack(&state.leader);
@@ -520,21 +533,21 @@ fn follower_in(rack: &str, broker: &Broker, image: &MetadataImage, id: Partition
 
 /// Serves the fetch from the leader if the client repeats exactly the offsets it was last redirected for, since it
 /// evidently could not get them from the followers.
-fn keep_who_comes_back(call: &Call, fetch: &fetch_session::Fetch, parts: &mut [Part]) {
-    let of_part = |(part, (_, wanted)): (&Part, &(PartitionKey, Wanted))| {
-        let id = part.nearer.and(part.id.ok())?;
+fn cancel_repeated_redirect(context: &RequestContext, fetch: &fetch_session::Fetch, parts: &mut [PartitionFetch]) {
+    let checksum = |(part, (_, wanted)): (&PartitionFetch, &(PartitionKey, FetchParams))| {
+        let id = part.rack_follower.and(part.id.ok())?;
         Some(crc32c::crc32c(&[&id.topic_id.0[..], &id.partition.to_le_bytes(), &wanted.offset.to_le_bytes()].concat()))
     };
-    let sum = parts.iter().zip(&fetch.wanted).filter_map(of_part).reduce(u32::wrapping_add);
-    if sum.is_some_and(|sum| call.client.sent_away.replace(sum) == sum) {
-        parts.iter_mut().for_each(|part| part.nearer = None);
+    let sum = parts.iter().zip(&fetch.requested).filter_map(checksum).reduce(u32::wrapping_add);
+    if sum.is_some_and(|sum| context.client.last_redirect.replace(sum) == sum) {
+        parts.iter_mut().for_each(|part| part.rack_follower = None);
     }
 }
 
-fn read_from(id: PartitionId, wanted: &Wanted, version: i16) -> ReadFrom {
+fn read_from(id: PartitionId, wanted: &FetchParams, version: i16) -> ReadFrom {
     ReadFrom {
         id,
-        of_any_replica: version >= OF_ANY_REPLICA,
+        allow_follower: version >= FOLLOWER_FETCH_VERSION,
         current_leader_epoch: wanted.current_leader_epoch,
         last_fetched_epoch: wanted.last_fetched_epoch,
         offset: wanted.offset,
@@ -543,7 +556,7 @@ fn read_from(id: PartitionId, wanted: &Wanted, version: i16) -> ReadFrom {
 }
 
 fn failed(error: ErrorCode) -> ReadPart {
-    ReadPart::refused(error)
+    ReadPart::rejected(error)
 }
 
 fn topic_response(key: &TopicKey) -> FetchableTopicResponse<'_> {
@@ -555,10 +568,10 @@ fn topic_response(key: &TopicKey) -> FetchableTopicResponse<'_> {
 
 fn partition_data(
     partition_index: i32,
-    part: &mut Part,
+    part: &mut PartitionFetch,
     read_committed: bool,
     version: i16,
-    leaders: &mut Leaders<'_>,
+    leaders: &mut LeaderHints<'_>,
 ) -> PartitionData<'static> {
     let (preferred_read_replica, result) = (part.preferred_replica().unwrap_or(-1), &mut part.result);
     let aborted = |(producer_id, first_offset): &(i64, i64)| AbortedTransaction {
@@ -584,8 +597,8 @@ fn partition_data(
     let moved = matches!(result.error, ErrorCode::NotLeaderOrFollower | ErrorCode::FencedLeaderEpoch);
     if let Ok(id) = part.id
         && moved
-        && version >= NAMES_LEADERS
-        && let Some((leader_id, leader_epoch)) = leaders.name(id)
+        && version >= LEADER_HINT_VERSION
+        && let Some((leader_id, leader_epoch)) = leaders.add(id)
     {
         data.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
     }
@@ -594,19 +607,19 @@ fn partition_data(
 
 /// Truncates `records` to whole batches totalling at most `limit` bytes. With `keep_first`, the first batch is kept
 /// even if it is larger. Returns the bytes kept.
-fn keep_whole_batches(records: &mut Vec<Bytes>, room: usize, first_of_all: bool) -> usize {
+fn keep_whole_batches(records: &mut Vec<Bytes>, limit: usize, keep_first: bool) -> usize {
     let mut kept = 0;
     let mut whole = 0;
     for chunk in records.iter_mut() {
-        if kept + chunk.len() <= room {
+        if kept + chunk.len() <= limit {
             kept += chunk.len();
             whole += 1;
             continue;
         }
         let mut end = 0;
         for batch in batches(chunk).map_while(Result::ok) {
-            let goes_first = first_of_all && kept + end == 0;
-            if kept + end + batch.total_size() > room && !goes_first {
+            let goes_first = keep_first && kept + end == 0;
+            if kept + end + batch.total_size() > limit && !goes_first {
                 break;
             }
             end += batch.total_size();
@@ -635,18 +648,18 @@ mod tests {
     fn batches_are_kept_whole() {
         let (small, large) = (batch(10), batch(1000));
         let chunk: Bytes = [&small[..], &small[..], &large[..]].concat().into();
-        let cut = |room, first| {
+        let truncate = |limit, first| {
             let mut records = vec![chunk.clone(), large.clone()];
-            let kept = keep_whole_batches(&mut records, room, first);
+            let kept = keep_whole_batches(&mut records, limit, first);
             assert_eq!(records.iter().map(Bytes::len).sum::<usize>(), kept);
             kept
         };
         let both = chunk.len() + large.len();
-        assert_eq!(cut(both, false), both);
-        assert_eq!(cut(both - 1, false), chunk.len());
-        assert_eq!(cut(2 * small.len() + 5, false), 2 * small.len());
-        assert_eq!(cut(small.len(), false), small.len());
-        assert_eq!(cut(1, false), 0);
-        assert_eq!(cut(1, true), small.len());
+        assert_eq!(truncate(both, false), both);
+        assert_eq!(truncate(both - 1, false), chunk.len());
+        assert_eq!(truncate(2 * small.len() + 5, false), 2 * small.len());
+        assert_eq!(truncate(small.len(), false), small.len());
+        assert_eq!(truncate(1, false), 0);
+        assert_eq!(truncate(1, true), small.len());
     }
 }

@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::metadata::is_internal;
 use engine::protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
@@ -24,72 +24,72 @@ use engine::protocol::{ErrorCode, Str};
 use engine::shard::message::{DeleteRecords, DeletedRecords, LogCopy, LogSize, PartitionId, Reply, Request};
 
 use super::flush_deadline;
-use super::route::{self, Fan, results};
+use super::route::{self, FanOut, results};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
 use crate::limits;
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
 /// First DescribeLogDirs version with a top-level error code.
-const TELLS_ERROR: i16 = 3;
+const TOP_LEVEL_ERROR_VERSION: i16 = 3;
 
 /// Handles DeleteRecords: advances the log start offset of each partition.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn delete_records(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DeleteRecordsRequest<'_> = call.decode()?;
+pub async fn delete_records(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DeleteRecordsRequest<'_> = context.decode()?;
     let image = broker.image();
-    let mut fan = Fan::new(broker);
+    let mut fan_out = FanOut::new(broker);
     let mut results = Vec::new();
-    let pace = Pace::new(broker.io());
+    let yield_budget = YieldBudget::new(broker.io());
     for topic in &request.topics {
-        let topic_error = authorize(broker, call, Operation::Delete, Resource::Topic(&topic.name)).and_then(|()| {
+        let topic_error = authorize(broker, context, Operation::Delete, Resource::Topic(&topic.name)).and_then(|()| {
             let is_internal = is_internal(&topic.name);
             if is_internal { Err(ErrorCode::InvalidTopicException) } else { Ok(()) }
         });
-        for asked in &topic.partitions {
-            pace.spend(1).await;
-            let found = topic_error.and_then(|()| route::find(broker, &image, &topic.name, asked.partition_index));
+        for requested in &topic.partitions {
+            yield_budget.spend(1).await;
+            let found = topic_error.and_then(|()| route::find(broker, &image, &topic.name, requested.partition_index));
             if let Ok(id) = found {
-                fan.add(id, results.len(), (id, asked.offset));
+                fan_out.add(id, results.len(), (id, requested.offset));
             }
-            results.push(DeletedRecords::refused(found.err().unwrap_or(ErrorCode::None)));
+            results.push(DeletedRecords::rejected(found.err().unwrap_or(ErrorCode::None)));
         }
     }
     let now = broker.io().now();
-    let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::LONGEST_DELETE);
+    let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::MAX_DELETE_WAIT);
     let delete = |parts| Request::DeleteRecords(DeleteRecords { deadline, parts });
-    fan.ask(delete, results!(DeleteRecords)).await?.for_each(|(place, deleted)| results[place] = deleted);
-    let asked = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-    let asked = asked.map(|(topic, it)| {
+    fan_out.send(delete, results!(DeleteRecords)).await?.for_each(|(position, deleted)| results[position] = deleted);
+    let requested = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+    let requested = requested.map(|(topic, it)| {
         fmt::from_fn(move |f| write!(f, "{}-{} before {}", topic.name, it.partition_index, it.offset))
     });
-    changes::note(broker, call, asked.zip(results.iter().map(|deleted| deleted.error.code())));
+    changes::audit(broker, context, requested.zip(results.iter().map(|deleted| deleted.error.code())));
     let mut results = results.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions =
-            topic.partitions.iter().zip(results.by_ref()).map(|(asked, deleted)| DeleteRecordsPartitionResult {
-                partition_index: asked.partition_index,
+            topic.partitions.iter().zip(results.by_ref()).map(|(requested, deleted)| DeleteRecordsPartitionResult {
+                partition_index: requested.partition_index,
                 low_watermark: deleted.low_watermark,
                 error_code: deleted.error.code(),
             });
         DeleteRecordsTopicResult { name: topic.name.clone(), partitions: partitions.collect() }
     });
-    call.answer(&DeleteRecordsResponse { topics: topics.collect(), ..Default::default() })
+    context.respond(&DeleteRecordsResponse { topics: topics.collect(), ..Default::default() })
 }
 
 /// Handles DescribeLogDirs: returns the partition sizes and free space of each data directory.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn describe_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeLogDirsRequest<'_> = call.decode()?;
-    if let Err(error) = authorize(broker, call, Operation::Describe, Resource::Cluster) {
-        let error_code = if call.version >= TELLS_ERROR { error.code() } else { 0 };
-        return call.answer(&DescribeLogDirsResponse { error_code, ..Default::default() });
+pub async fn describe_dirs(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeLogDirsRequest<'_> = context.decode()?;
+    if let Err(error) = authorize(broker, context, Operation::Describe, Resource::Cluster) {
+        let error_code = if context.version >= TOP_LEVEL_ERROR_VERSION { error.code() } else { 0 };
+        return context.respond(&DescribeLogDirsResponse { error_code, ..Default::default() });
     }
     let wanted = request.topics.as_ref().map(|topics| {
         let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(|partition| (&*topic.topic, *partition)));
@@ -98,20 +98,20 @@ pub async fn describe_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
     let sizes: Vec<_> = (0..broker.core.shards()).map(|shard| broker.core.request(shard, Request::LogSizes)).collect();
     let (image, paths) = (broker.image(), log_dirs(broker));
     let mut by_dir: Vec<BTreeMap<&str, Vec<DescribeLogDirsPartition>>> = vec![BTreeMap::new(); paths.len()];
-    let pace = Pace::new(broker.io());
+    let yield_budget = YieldBudget::new(broker.io());
     for sizes in sizes {
-        let Some(Reply::LogSizes(sizes)) = sizes.await else { return Err(HangUp::Stopping) };
+        let Some(Reply::LogSizes(sizes)) = sizes.await else { return Err(ConnectionError::Stopping) };
         for LogSize { id, bytes, offset_lag, data_dir, copy } in sizes {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             let Some(topic) = image.topics.get(&id.topic_id) else { continue };
             let is_wanted = |wanted: &BTreeSet<_>| wanted.contains(&(topic.name.as_str(), id.partition));
             if wanted.as_ref().is_none_or(is_wanted) {
-                let mut show = |dir: usize, partition| by_dir[dir].entry(&topic.name).or_default().push(partition);
-                show(data_dir, described(id, bytes, offset_lag));
+                let mut add = |dir: usize, partition| by_dir[dir].entry(&topic.name).or_default().push(partition);
+                add(data_dir, describe_partition(id, bytes, offset_lag));
                 if let Some(LogCopy { data_dir, bytes, offset_lag }) = copy {
-                    show(
+                    add(
                         data_dir,
-                        DescribeLogDirsPartition { is_future_key: true, ..described(id, bytes, offset_lag) },
+                        DescribeLogDirsPartition { is_future_key: true, ..describe_partition(id, bytes, offset_lag) },
                     );
                 }
             }
@@ -124,14 +124,14 @@ pub async fn describe_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
             DescribeLogDirsTopic { name: Str::Borrowed(name), partitions }
         });
         let topics = topics.collect();
-        let (total_bytes, usable_bytes) = room(broker, number).await;
+        let (total_bytes, usable_bytes) = disk_space(broker, number).await;
         let log_dir = Str::Borrowed(path.as_str());
         results.push(DescribeLogDirsResult { log_dir, topics, total_bytes, usable_bytes, ..Default::default() });
     }
-    call.answer(&DescribeLogDirsResponse { results, ..Default::default() })
+    context.respond(&DescribeLogDirsResponse { results, ..Default::default() })
 }
 
-fn described(id: PartitionId, size: u64, offset_lag: i64) -> DescribeLogDirsPartition {
+fn describe_partition(id: PartitionId, size: u64, offset_lag: i64) -> DescribeLogDirsPartition {
     DescribeLogDirsPartition {
         partition_index: id.partition,
         partition_size: i64::try_from(size).unwrap_or(i64::MAX),
@@ -141,7 +141,7 @@ fn described(id: PartitionId, size: u64, offset_lag: i64) -> DescribeLogDirsPart
 }
 
 /// Returns the total and available bytes of a data directory's filesystem, or -1 for both if the query fails.
-async fn room(broker: &Broker, data_dir: usize) -> (i64, i64) {
+async fn disk_space(broker: &Broker, data_dir: usize) -> (i64, i64) {
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     match broker.io().disk_space(&broker.config.node.data_dirs[data_dir]).await {
         Ok(space) => (bytes(space.bytes), bytes(space.bytes_available)),
@@ -162,43 +162,45 @@ fn log_dirs(broker: &Broker) -> Vec<String> {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: AlterReplicaLogDirsRequest<'_> = call.decode()?;
-    let allowed = authorize(broker, call, Operation::Alter, Resource::Cluster);
+pub async fn alter_replica_dirs(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: AlterReplicaLogDirsRequest<'_> = context.decode()?;
+    let allowed = authorize(broker, context, Operation::Alter, Resource::Cluster);
     let (image, paths) = (broker.image(), log_dirs(broker));
-    let mut fan = Fan::new(broker);
-    let (mut asked, mut results) = (Vec::new(), Vec::new());
-    let pace = Pace::new(broker.io());
+    let mut fan_out = FanOut::new(broker);
+    let (mut requested, mut results) = (Vec::new(), Vec::new());
+    let yield_budget = YieldBudget::new(broker.io());
     for dir in &request.dirs {
         let known =
             allowed.and_then(|()| paths.iter().position(|path| *dir.path == **path).ok_or(ErrorCode::LogDirNotFound));
         for topic in &dir.topics {
             for partition in &topic.partitions {
-                pace.spend(1).await;
+                yield_budget.spend(1).await;
                 let found = known.and_then(|to| {
                     let id = route::find_anywhere(&image, &topic.name, *partition)?;
-                    let state = image.partition(id.topic_id, id.partition).expect("the partition was just found in this metadata image");
+                    let state = image
+                        .partition(id.topic_id, id.partition)
+                        .expect("the partition was just found in this metadata image");
                     state.replicas.contains(&broker.node_id()).then_some((id, to)).ok_or(ErrorCode::ReplicaNotAvailable)
                 });
                 if let Ok((id, to)) = found {
-                    fan.add(id, results.len(), (id, to));
+                    fan_out.add(id, results.len(), (id, to));
                 }
-                asked.push((&*topic.name, *partition));
+                requested.push((&*topic.name, *partition));
                 results.push(found.err().unwrap_or(ErrorCode::None));
             }
         }
     }
-    fan.ask(Request::MoveLogs, results!(MoveLogs)).await?.for_each(|(place, moved)| results[place] = moved);
-    changes::note(
+    fan_out.send(Request::MoveLogs, results!(MoveLogs)).await?.for_each(|(position, moved)| results[position] = moved);
+    changes::audit(
         broker,
-        call,
-        asked
+        context,
+        requested
             .iter()
             .zip(&results)
             .map(|((topic, index), error)| (fmt::from_fn(move |f| write!(f, "{topic}-{index}")), error.code())),
     );
     let mut topics: BTreeMap<&str, Vec<AlterReplicaLogDirPartitionResult>> = BTreeMap::new();
-    for ((topic, partition_index), error) in asked.into_iter().zip(results) {
+    for ((topic, partition_index), error) in requested.into_iter().zip(results) {
         let result = AlterReplicaLogDirPartitionResult { partition_index, error_code: error.code() };
         topics.entry(topic).or_default().push(result);
     }
@@ -206,5 +208,5 @@ pub async fn alter_replica_dirs(broker: &Rc<Broker>, call: &Call) -> Result<Answ
         topic_name: Str::Borrowed(topic_name),
         partitions,
     });
-    call.answer(&AlterReplicaLogDirsResponse { results: results.collect(), ..Default::default() })
+    context.respond(&AlterReplicaLogDirsResponse { results: results.collect(), ..Default::default() })
 }

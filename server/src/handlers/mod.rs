@@ -33,49 +33,49 @@ pub mod verification;
 
 use std::time::Duration;
 
-use engine::accounts::{Class as Memory, Reservation};
 use engine::io::Instant;
-use engine::protocol::{ErrorCode, Refusal, Str};
+use engine::memory::{Class as Memory, Reservation};
+use engine::protocol::{ApiError, ErrorCode, Str};
 
 use crate::broker::Broker;
 use crate::limits;
 
 /// Converts a result to the error code and error message fields of a response.
-pub(crate) fn outcome<T>(result: &Result<T, Refusal>) -> (i16, Option<Str<'_>>) {
+pub(crate) fn error_fields<T>(result: &Result<T, ApiError>) -> (i16, Option<Str<'_>>) {
     match result {
         Ok(_) => (ErrorCode::None.code(), None),
-        Err(refused) => (refused.error.code(), refused.message.as_deref().map(Str::Borrowed)),
+        Err(rejected) => (rejected.error.code(), rejected.message.as_deref().map(Str::Borrowed)),
     }
 }
 
 /// Waits for a permit to build a response that may be far larger than its request. Only a few are built at a time,
 /// because their memory use is unknown until they are encoded.
-pub(crate) async fn turn_to_tell(broker: &Broker) -> Reservation {
-    part_of_replies(broker, limits::TOLD_AT_ONCE).await
+pub(crate) async fn response_permit(broker: &Broker) -> Reservation {
+    reserve_processing_share(broker, limits::RESPONSE_PERMITS).await
 }
 
 /// Waits for an exclusive permit to build a response, for cases where building it takes much more memory than the
 /// encoded result.
-pub(crate) async fn turn_to_tell_alone(broker: &Broker) -> Reservation {
-    part_of_replies(broker, 1).await
+pub(crate) async fn exclusive_response_permit(broker: &Broker) -> Reservation {
+    reserve_processing_share(broker, 1).await
 }
 
-async fn part_of_replies(broker: &Broker, parts: usize) -> Reservation {
-    let accounts = broker.core.accounts();
-    let mut held = accounts.nothing(Memory::Replies);
-    held.grow_in_turn(accounts.limit(Memory::Replies) / parts).await;
+async fn reserve_processing_share(broker: &Broker, parts: usize) -> Reservation {
+    let memory_budget = broker.core.memory_budget();
+    let mut held = memory_budget.empty_reservation(Memory::RequestProcessing);
+    held.grow_or_overdraw(memory_budget.limit(Memory::RequestProcessing) / parts).await;
     held
 }
 
 /// Rejects an admin request whose timeout is not positive. Kafka's controller likewise checks the deadline first and
 /// then changes nothing.
-pub(crate) fn in_time(timeout_ms: i32) -> Result<(), ErrorCode> {
+pub(crate) fn check_timeout(timeout_ms: i32) -> Result<(), ErrorCode> {
     if timeout_ms > 0 { Ok(()) } else { Err(ErrorCode::RequestTimedOut) }
 }
 
 /// Returns the deadline for a request that waits for the local disk. In Kafka the client's timeout starts after the
 /// leader's append and covers only replication. Here it also covers the leader's flush, so it is raised to at least
-/// [`limits::LEAST_FLUSH_WAIT`].
+/// [`limits::MIN_FLUSH_WAIT`].
 pub(crate) fn flush_deadline(now: Instant, timeout_ms: i32) -> Instant {
-    now + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(limits::LEAST_FLUSH_WAIT)
+    now + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(limits::MIN_FLUSH_WAIT)
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::protocol::ErrorCode;
 use engine::protocol::messages::list_offsets::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
@@ -11,17 +11,17 @@ use engine::protocol::messages::list_offsets::{
 use engine::protocol::messages::offset_for_leader_epoch::{
     EpochEndOffset, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderTopicResult,
 };
-use engine::shard::message::{EpochEnd, EpochEnded, ListOffset, ListedOffset, Request};
+use engine::shard::message::{EpochEnd, EpochEndResult, ListOffset, ListedOffset, Request};
 
-use super::route::{self, Fan, results};
-use super::turn_to_tell;
+use super::response_permit;
+use super::route::{self, FanOut, results};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
 
 /// Special ListOffsets timestamp that selects the record with the largest timestamp.
-const GREATEST_TIMESTAMP: i64 = -3;
+const MAX_TIMESTAMP: i64 = -3;
 /// Special replica id with which ListOffsets may also be served by followers.
 const DEBUGGING_REPLICA: i32 = -2;
 
@@ -29,51 +29,56 @@ const DEBUGGING_REPLICA: i32 = -2;
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: ListOffsetsRequest<'_> = call.decode()?;
-    let (read_committed, of_any_replica) = (request.isolation_level == 1, request.replica_id == DEBUGGING_REPLICA);
+pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ListOffsetsRequest<'_> = context.decode()?;
+    let (read_committed, allow_follower) = (request.isolation_level == 1, request.replica_id == DEBUGGING_REPLICA);
     let named = request
         .topics
         .iter()
-        .flat_map(|topic| topic.partitions.iter().map(|asked| (&*topic.name, asked.partition_index)));
-    let pace = Pace::new(broker.io());
+        .flat_map(|topic| topic.partitions.iter().map(|requested| (&*topic.name, requested.partition_index)));
+    let yield_budget = YieldBudget::new(broker.io());
     let mut counts = BTreeMap::new();
-    pace.map(named, |named| *counts.entry(named).or_insert(0) += 1).await;
-    let (mut fan, image) = (Fan::new(broker), broker.image());
+    yield_budget.map(named, |named| *counts.entry(named).or_insert(0) += 1).await;
+    let (mut fan_out, image) = (FanOut::new(broker), broker.image());
     let mut listed = Vec::new();
     for topic in &request.topics {
-        for asked in &topic.partitions {
-            pace.spend(1).await;
-            let found = authorize(broker, call, Operation::Describe, Resource::Topic(&topic.name)).and_then(|()| {
-                check_timestamp(asked.timestamp, call.version)?;
-                let once = counts[&(&*topic.name, asked.partition_index)] == 1;
+        for requested in &topic.partitions {
+            yield_budget.spend(1).await;
+            let found = authorize(broker, context, Operation::Describe, Resource::Topic(&topic.name)).and_then(|()| {
+                check_timestamp(requested.timestamp, context.version)?;
+                let once = counts[&(&*topic.name, requested.partition_index)] == 1;
                 once.then_some(()).ok_or(ErrorCode::InvalidRequest)?;
-                route::find_anywhere(&image, &topic.name, asked.partition_index)
+                route::find_anywhere(&image, &topic.name, requested.partition_index)
             });
             if let Ok(id) = found {
-                let (current_leader_epoch, timestamp) = (asked.current_leader_epoch, asked.timestamp);
-                fan.add(
+                let (current_leader_epoch, timestamp) = (requested.current_leader_epoch, requested.timestamp);
+                fan_out.add(
                     id,
                     listed.len(),
-                    ListOffset { id, current_leader_epoch, timestamp, read_committed, of_any_replica },
+                    ListOffset { id, current_leader_epoch, timestamp, read_committed, allow_follower },
                 );
             }
             listed.push(ListedOffset::unknown(found.err().unwrap_or(ErrorCode::None)));
         }
     }
     // A timestamp lookup decompresses one batch per partition, so limit how many run at once.
-    let is_time = |timestamp: i64| timestamp >= 0 || timestamp == GREATEST_TIMESTAMP;
-    let by_time = request.topics.iter().flat_map(|topic| &topic.partitions).any(|asked| is_time(asked.timestamp));
-    let _turn = if by_time { Some(turn_to_tell(broker).await) } else { None };
-    fan.ask(Request::ListOffsets, results!(ListOffsets)).await?.for_each(|(place, result)| listed[place] = result);
+    let is_time = |timestamp: i64| timestamp >= 0 || timestamp == MAX_TIMESTAMP;
+    let by_time =
+        request.topics.iter().flat_map(|topic| &topic.partitions).any(|requested| is_time(requested.timestamp));
+    let _permit = if by_time { Some(response_permit(broker).await) } else { None };
+    fan_out
+        .send(Request::ListOffsets, results!(ListOffsets))
+        .await?
+        .for_each(|(position, result)| listed[position] = result);
     let mut listed = listed.into_iter();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
         let results = topic.partitions.iter().zip(listed.by_ref());
-        let partitions = pace.map(results, |(asked, result)| listed_offset(asked.partition_index, &result)).await;
+        let partitions =
+            yield_budget.map(results, |(requested, result)| listed_offset(requested.partition_index, &result)).await;
         topics.push(ListOffsetsTopicResponse { name: topic.name.clone(), partitions });
     }
-    call.answer(&ListOffsetsResponse { topics, ..Default::default() })
+    context.respond(&ListOffsetsResponse { topics, ..Default::default() })
 }
 
 /// Checks that the request version supports a special timestamp: latest (-1), earliest (-2), max timestamp (-3),
@@ -81,7 +86,7 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
 fn check_timestamp(timestamp: i64, version: i16) -> Result<(), ErrorCode> {
     let since = match timestamp {
         -2.. => return Ok(()),
-        GREATEST_TIMESTAMP => 7,
+        MAX_TIMESTAMP => 7,
         -4 => 8,
         -5 => 9,
         _ => i16::MAX,
@@ -103,36 +108,36 @@ fn listed_offset(partition_index: i32, result: &ListedOffset) -> ListOffsetsPart
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn for_leader_epoch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: OffsetForLeaderEpochRequest<'_> = call.decode()?;
-    let pace = Pace::new(broker.io());
-    let (mut fan, image) = (Fan::new(broker), broker.image());
+pub async fn for_leader_epoch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: OffsetForLeaderEpochRequest<'_> = context.decode()?;
+    let yield_budget = YieldBudget::new(broker.io());
+    let (mut fan_out, image) = (FanOut::new(broker), broker.image());
     let mut ended = Vec::new();
     for topic in &request.topics {
-        for asked in &topic.partitions {
-            pace.spend(1).await;
-            let found = authorize(broker, call, Operation::Describe, Resource::Topic(&topic.topic))
-                .and_then(|()| route::find_anywhere(&image, &topic.topic, asked.partition));
+        for requested in &topic.partitions {
+            yield_budget.spend(1).await;
+            let found = authorize(broker, context, Operation::Describe, Resource::Topic(&topic.topic))
+                .and_then(|()| route::find_anywhere(&image, &topic.topic, requested.partition));
             if let Ok(id) = found {
-                let (current_leader_epoch, leader_epoch) = (asked.current_leader_epoch, asked.leader_epoch);
-                fan.add(id, ended.len(), EpochEnd { id, current_leader_epoch, leader_epoch });
+                let (current_leader_epoch, leader_epoch) = (requested.current_leader_epoch, requested.leader_epoch);
+                fan_out.add(id, ended.len(), EpochEnd { id, current_leader_epoch, leader_epoch });
             }
             let error = found.err().unwrap_or(ErrorCode::None);
-            ended.push(EpochEnded { error, leader_epoch: -1, end_offset: -1 });
+            ended.push(EpochEndResult { error, leader_epoch: -1, end_offset: -1 });
         }
     }
-    fan.ask(Request::EpochEnd, results!(EpochEnd)).await?.for_each(|(place, result)| ended[place] = result);
+    fan_out.send(Request::EpochEnd, results!(EpochEnd)).await?.for_each(|(position, result)| ended[position] = result);
     let mut ended = ended.into_iter();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
         let results = topic.partitions.iter().zip(ended.by_ref());
-        let partitions = pace.map(results, |(asked, result)| epoch_end(asked.partition, &result)).await;
+        let partitions = yield_budget.map(results, |(requested, result)| epoch_end(requested.partition, &result)).await;
         topics.push(OffsetForLeaderTopicResult { topic: topic.topic.clone(), partitions });
     }
-    call.answer(&OffsetForLeaderEpochResponse { topics, ..Default::default() })
+    context.respond(&OffsetForLeaderEpochResponse { topics, ..Default::default() })
 }
 
-fn epoch_end(partition: i32, result: &EpochEnded) -> EpochEndOffset {
+fn epoch_end(partition: i32, result: &EpochEndResult) -> EpochEndOffset {
     EpochEndOffset {
         error_code: result.error.code(),
         partition,
@@ -146,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_name_has_the_version_that_brought_it() {
+    fn special_timestamps_require_their_api_version() {
         for (timestamp, since) in [(0, 1), (-1, 1), (-2, 1), (-3, 7), (-4, 8), (-5, 9)] {
             assert_eq!(check_timestamp(timestamp, since), Ok(()));
             assert!(since == 1 || check_timestamp(timestamp, since - 1) == Err(ErrorCode::UnsupportedVersion));

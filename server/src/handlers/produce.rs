@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::coordinator::Producer;
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::io::local::Receiver;
 use engine::metadata::is_internal;
 use engine::protocol::messages::produce::{
@@ -23,12 +23,12 @@ use engine::record::{BatchView, batches};
 use engine::shard::message::{PartitionId, Produce, ProducePart, Produced, Reply, Request};
 
 use super::flush_deadline;
-use super::route::{self, Fan, Leaders};
-use super::verification::{self, Wanted};
+use super::route::{self, FanOut, LeaderHints};
+use super::verification::{self, TransactionalAppend};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
 use crate::limits;
-use crate::quota::Kind;
+use crate::quota::QuotaType;
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource};
 
@@ -36,24 +36,24 @@ use crate::security::authorizer::{Operation, Resource};
 const ADMIN_CLIENT: &str = "__admin_client";
 
 /// First Produce version in which the broker adds partitions to the transaction implicitly (KIP-890).
-const ADDS_PARTITIONS: i16 = 12;
+const IMPLICIT_ADD_VERSION: i16 = 12;
 /// First Produce version whose clients understand TRANSACTION_ABORTABLE.
-const KNOWS_ABORTABLE: i16 = 11;
+const ABORTABLE_ERROR_VERSION: i16 = 11;
 /// First Produce version whose response includes the current leader (KIP-951).
-const NAMES_LEADERS: i16 = 10;
+const LEADER_HINT_VERSION: i16 = 10;
 
 /// A Produce request that is waiting for replies from its shards.
-pub struct UnderWay {
+pub struct InFlightProduce {
     broker: Rc<Broker>,
-    call: Call,
-    sent: Sent,
+    context: RequestContext,
+    progress: ProduceProgress,
 }
 
 /// The per-partition results of a Produce request, and the shard replies still outstanding.
-struct Sent {
+struct ProduceProgress {
     acks: i16,
     topics: Vec<TopicParts>,
-    outcomes: Vec<Outcome>,
+    outcomes: Vec<PartitionOutcome>,
     waiting: Vec<(Receiver<Reply>, Vec<usize>)>,
 }
 
@@ -65,7 +65,7 @@ struct TopicParts {
     partitions: usize,
 }
 
-struct Outcome {
+struct PartitionOutcome {
     partition: i32,
     id: Option<PartitionId>,
     produced: Produced,
@@ -76,52 +76,53 @@ struct Outcome {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn start(broker: &Rc<Broker>, call: Call) -> Result<UnderWay, HangUp> {
-    let throttle = call.quotas.record(&call.client, call.client_id(), Kind::Produce, call.size() as f64);
-    call.throttle(throttle);
-    let sent = {
-        let mut work = pin!(send(broker, &call));
-        poll_fn(|cx| call.timed(|| work.as_mut().poll(cx))).await?
+pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<InFlightProduce, ConnectionError> {
+    let throttle =
+        context.quotas.record(&context.client, context.client_id(), QuotaType::Produce, context.size() as f64);
+    context.throttle(throttle);
+    let progress = {
+        let mut work = pin!(send(broker, &context));
+        poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?
     };
-    Ok(UnderWay { broker: broker.clone(), call, sent })
+    Ok(InFlightProduce { broker: broker.clone(), context, progress })
 }
 
 /// Decodes and authorizes the request, then sends one message to each shard involved.
-async fn send(broker: &Rc<Broker>, call: &Call) -> Result<Sent, HangUp> {
-    let request: ProduceRequest<'_> = call.decode()?;
+async fn send(broker: &Rc<Broker>, context: &RequestContext) -> Result<ProduceProgress, ConnectionError> {
+    let request: ProduceRequest<'_> = context.decode()?;
     let acks = request.acks;
     let (mut topics, mut outcomes, mut parts) = (Vec::new(), Vec::new(), Vec::new());
-    let pace = Pace::new(broker.io());
-    let checks = Checks::new(broker, call, &request, &pace).await;
+    let yield_budget = YieldBudget::new(broker.io());
+    let checks = ProduceChecks::new(broker, context, &request, &yield_budget).await;
     for topic in &request.topic_data {
-        let (name, partitions) = (call.share(topic.name.as_bytes()), topic.partition_data.len());
+        let (name, partitions) = (context.share(topic.name.as_bytes()), topic.partition_data.len());
         topics.push(TopicParts { name, id: topic.topic_id, partitions });
         for data in &topic.partition_data {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             let records = data.records.as_ref().map_or(&[][..], bytes_of);
             let id = checks.partition(topic, data.index);
             let error = id.err().unwrap_or(ErrorCode::None);
             if let Ok(id) = id {
-                parts.push((outcomes.len(), ProducePart { id, records: call.share(records), guard: None }));
+                parts.push((outcomes.len(), ProducePart { id, records: context.share(records), guard: None }));
             }
-            outcomes.push(Outcome { partition: data.index, id: id.ok(), produced: unappended(error) });
+            outcomes.push(PartitionOutcome { partition: data.index, id: id.ok(), produced: error_result(error) });
         }
     }
     if let Some(transactional_id) = request.transactional_id.as_deref() {
-        let refused = verify(broker, transactional_id, call.version, &mut parts).await?;
-        refused.into_iter().for_each(|(place, error)| outcomes[place].produced = unappended(error));
+        let rejected = verify(broker, transactional_id, context.version, &mut parts).await?;
+        rejected.into_iter().for_each(|(position, error)| outcomes[position].produced = error_result(error));
     }
-    let mut fan = Fan::new(broker);
-    pace.map(parts, |(place, part)| fan.add(part.id, place, part)).await;
+    let mut fan_out = FanOut::new(broker);
+    yield_budget.map(parts, |(position, part)| fan_out.add(part.id, position, part)).await;
     let now = broker.io().now();
-    let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::LONGEST_FLUSH_WAIT);
-    let origin = (broker.io().core(), call.client.number);
-    let send_group = |group: route::Group<ProducePart>| {
-        let produce = Produce { acks, version: call.version, origin, deadline, parts: group.parts };
-        (broker.core.request(group.shard, Request::Produce(produce)), group.places)
+    let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::MAX_FLUSH_WAIT);
+    let origin = (broker.io().core(), context.client.connection_id);
+    let send_group = |group: route::ShardParts<ProducePart>| {
+        let produce = Produce { acks, version: context.version, origin, deadline, parts: group.parts };
+        (broker.core.request(group.shard, Request::Produce(produce)), group.positions)
     };
-    let waiting = fan.into_groups().into_iter().map(send_group).collect();
-    Ok(Sent { acks, topics, outcomes, waiting })
+    let waiting = fan_out.into_groups().into_iter().map(send_group).collect();
+    Ok(ProduceProgress { acks, topics, outcomes, waiting })
 }
 
 /// Returns the slice of the request frame that holds `records`.
@@ -129,7 +130,7 @@ fn bytes_of<'a>(records: &'a Records<'_>) -> &'a [u8] {
     records.slices().next().expect("decoded records are one contiguous slice")
 }
 
-fn unappended(error: ErrorCode) -> Produced {
+fn error_result(error: ErrorCode) -> Produced {
     Produced {
         error,
         base_offset: -1,
@@ -141,38 +142,45 @@ fn unappended(error: ErrorCode) -> Produced {
 }
 
 /// The authorization and validity checks applied to each batch before it is sent to its shard.
-struct Checks<'b> {
+struct ProduceChecks<'b> {
     broker: &'b Broker,
-    call: &'b Call,
+    context: &'b RequestContext,
     image: std::sync::Arc<engine::metadata::image::MetadataImage>,
-    whole: Result<(), ErrorCode>,
+    request_check: Result<(), ErrorCode>,
     may_write_internal: bool,
     duplicates: BTreeSet<(Uuid, &'b str, i32)>,
 }
 
-impl<'b> Checks<'b> {
-    async fn new(broker: &'b Broker, call: &'b Call, request: &'b ProduceRequest<'_>, pace: &Pace) -> Checks<'b> {
-        Checks {
+impl<'b> ProduceChecks<'b> {
+    async fn new(
+        broker: &'b Broker,
+        context: &'b RequestContext,
+        request: &'b ProduceRequest<'_>,
+        yield_budget: &YieldBudget,
+    ) -> ProduceChecks<'b> {
+        ProduceChecks {
             broker,
-            call,
+            context,
             image: broker.image(),
-            whole: check_whole(request, pace).await.and_then(|()| may_write_transactionally(broker, call, request)),
-            may_write_internal: call.client_id() == ADMIN_CLIENT,
-            duplicates: duplicates(request, pace).await,
+            request_check: check_request(request, yield_budget)
+                .await
+                .and_then(|()| authorize_transactional_id(broker, context, request)),
+            may_write_internal: context.client_id() == ADMIN_CLIENT,
+            duplicates: duplicates(request, yield_budget).await,
         }
     }
 
     fn partition(&self, topic: &TopicProduceData<'_>, partition: i32) -> Result<PartitionId, ErrorCode> {
-        self.whole?;
+        self.request_check?;
         if topic.topic_id.is_zero() {
-            authorize(self.broker, self.call, Operation::Write, Resource::Topic(&topic.name))?;
+            authorize(self.broker, self.context, Operation::Write, Resource::Topic(&topic.name))?;
         }
         if is_internal(&topic.name) && !self.may_write_internal {
             return Err(ErrorCode::InvalidTopicException);
         }
         let found = route::find_topic(&self.image, &topic.name, topic.topic_id)?;
         if !topic.topic_id.is_zero() {
-            authorize(self.broker, self.call, Operation::Write, Resource::Topic(&found.name))?;
+            authorize(self.broker, self.context, Operation::Write, Resource::Topic(&found.name))?;
         }
         if is_internal(&found.name) && !self.may_write_internal {
             return Err(ErrorCode::InvalidTopicException);
@@ -193,18 +201,19 @@ async fn verify(
     transactional_id: &str,
     version: i16,
     parts: &mut Vec<(usize, ProducePart)>,
-) -> Result<BTreeMap<usize, ErrorCode>, HangUp> {
+) -> Result<BTreeMap<usize, ErrorCode>, ConnectionError> {
     let operation = match version {
-        ADDS_PARTITIONS.. => verification::Operation::Add,
-        KNOWS_ABORTABLE => verification::Operation::VerifyAbortable,
+        IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
+        ABORTABLE_ERROR_VERSION => verification::Operation::VerifyAbortable,
         _ => verification::Operation::Verify,
     };
-    let wanted = |(place, part): (usize, &(usize, ProducePart))| {
+    let wanted = |(position, part): (usize, &(usize, ProducePart))| {
         let batch = BatchView::parse(&part.1.records).ok().filter(|batch| batch.attributes().is_transactional())?;
         let producer = Producer { id: batch.producer_id(), epoch: batch.producer_epoch() };
-        Some((place, Wanted { id: part.1.id, producer, first_sequence: batch.base_sequence() }))
+        Some((position, TransactionalAppend { id: part.1.id, producer, first_sequence: batch.base_sequence() }))
     };
-    let (places, wanted): (Vec<usize>, Vec<Wanted>) = parts.iter().enumerate().filter_map(wanted).unzip();
+    let (positions, wanted): (Vec<usize>, Vec<TransactionalAppend>) =
+        parts.iter().enumerate().filter_map(wanted).unzip();
     if wanted.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -214,27 +223,31 @@ async fn verify(
         true => vec![Err(ErrorCode::InvalidProducerIdMapping); wanted.len()],
         false => verification::verify(broker, transactional_id, operation, &wanted).await?,
     };
-    let mut refused = BTreeMap::new();
-    for (place, verified) in places.into_iter().zip(verified) {
-        let (of_request, part) = &mut parts[place];
+    let mut rejected = BTreeMap::new();
+    for (position, verified) in positions.into_iter().zip(verified) {
+        let (request_index, part) = &mut parts[position];
         match verified {
             Ok(guard) => part.guard = guard,
-            Err(error) => drop(refused.insert(*of_request, error)),
+            Err(error) => drop(rejected.insert(*request_index, error)),
         }
     }
-    parts.retain(|(of_request, _)| !refused.contains_key(of_request));
-    Ok(refused)
+    parts.retain(|(request_index, _)| !rejected.contains_key(request_index));
+    Ok(rejected)
 }
 
-fn may_write_transactionally(broker: &Broker, call: &Call, request: &ProduceRequest<'_>) -> Result<(), ErrorCode> {
+fn authorize_transactional_id(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ProduceRequest<'_>,
+) -> Result<(), ErrorCode> {
     match request.transactional_id.as_deref() {
-        Some(id) => authorize(broker, call, Operation::Write, Resource::TransactionalId(id)),
+        Some(id) => authorize(broker, context, Operation::Write, Resource::TransactionalId(id)),
         None => Ok(()),
     }
 }
 
 /// Checks for errors that fail the whole request: invalid `acks`, or transactional batches without a transactional id.
-async fn check_whole(request: &ProduceRequest<'_>, pace: &Pace) -> Result<(), ErrorCode> {
+async fn check_request(request: &ProduceRequest<'_>, yield_budget: &YieldBudget) -> Result<(), ErrorCode> {
     if !(-1..=1).contains(&request.acks) {
         return Err(ErrorCode::InvalidRequiredAcks);
     }
@@ -242,7 +255,7 @@ async fn check_whole(request: &ProduceRequest<'_>, pace: &Pace) -> Result<(), Er
         return Ok(());
     }
     for data in request.topic_data.iter().flat_map(|topic| &topic.partition_data) {
-        pace.spend(1).await;
+        yield_budget.spend(1).await;
         if data.records.as_ref().is_some_and(|records| is_transactional(bytes_of(records))) {
             return Err(ErrorCode::TransactionalIdAuthorizationFailed);
         }
@@ -256,7 +269,7 @@ fn is_transactional(records: &[u8]) -> bool {
 
 /// Returns the partitions that appear more than once in the request. They are rejected because the order of their
 /// batches is undefined.
-async fn duplicates<'r>(request: &'r ProduceRequest<'_>, pace: &Pace) -> BTreeSet<(Uuid, &'r str, i32)> {
+async fn duplicates<'r>(request: &'r ProduceRequest<'_>, yield_budget: &YieldBudget) -> BTreeSet<(Uuid, &'r str, i32)> {
     let one = matches!(&request.topic_data[..], [topic] if topic.partition_data.len() == 1);
     let mut seen = BTreeSet::new();
     if one {
@@ -265,7 +278,7 @@ async fn duplicates<'r>(request: &'r ProduceRequest<'_>, pace: &Pace) -> BTreeSe
     let mut twice = BTreeSet::new();
     for topic in &request.topic_data {
         for data in &topic.partition_data {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             let key = (topic.topic_id, &*topic.name, data.index);
             if !seen.insert(key) {
                 twice.insert(key);
@@ -275,66 +288,76 @@ async fn duplicates<'r>(request: &'r ProduceRequest<'_>, pace: &Pace) -> BTreeSe
     twice
 }
 
-impl UnderWay {
+impl InFlightProduce {
     /// Returns the throttle time incurred by this request.
-    pub fn throttled(&self) -> Duration {
-        self.call.throttled()
+    pub fn throttle_time(&self) -> Duration {
+        self.context.throttle_time()
     }
 
     /// Waits for all shards and builds the response. Cancel-safe: the future may be dropped and the method called
     /// again.
-    pub async fn answer(&mut self) -> Answer {
-        while let Some((receiver, places)) = self.sent.waiting.last_mut() {
-            let Some(Reply::Produce(produced)) = receiver.await else { return Answer::hang_up() };
-            assert_eq!(produced.len(), places.len(), "a shard returns one result per partition");
-            for (place, produced) in places.iter().zip(produced) {
-                self.sent.outcomes[*place].produced = produced;
+    pub async fn response(&mut self) -> Response {
+        while let Some((receiver, positions)) = self.progress.waiting.last_mut() {
+            let Some(Reply::Produce(produced)) = receiver.await else { return Response::close_connection() };
+            assert_eq!(produced.len(), positions.len(), "a shard returns one result per partition");
+            for (position, produced) in positions.iter().zip(produced) {
+                self.progress.outcomes[*position].produced = produced;
             }
-            self.sent.waiting.pop();
+            self.progress.waiting.pop();
         }
-        let answer = match self.sent.acks {
-            0 => self.silence(),
-            _ => self.call.answer(&self.response(&mut Leaders::new(&self.broker, &self.call)).await).unwrap_or_else(
-                |error| {
+        let response = match self.progress.acks {
+            0 => self.complete_without_acks(),
+            _ => self
+                .context
+                .respond(&self.build_response(&mut LeaderHints::new(&self.broker, &self.context)).await)
+                .unwrap_or_else(|error| {
                     tracing::error!(%error, "cannot encode a Produce response; closing the connection");
-                    Answer::hang_up()
-                },
-            ),
+                    Response::close_connection()
+                }),
         };
         // Count only after the last await, because up to there the future may be cancelled and restarted.
-        let refused = &self.broker.io().stats().produce_errors;
-        self.sent.outcomes.iter().for_each(|outcome| refused.note(outcome.produced.error.code()));
-        self.call.count(&answer);
+        let rejected = &self.broker.io().stats().produce_errors;
+        self.progress.outcomes.iter().for_each(|outcome| rejected.record(outcome.produced.error.code()));
+        self.context.record_response(&response);
         // Do not hold decoding memory while waiting for response memory.
-        self.call.unpacked.take();
-        answer
+        self.context.decode_memory.take();
+        response
     }
 
     /// Completes a request with acks=0. No response is sent, and an error is signalled by closing the connection.
-    fn silence(&self) -> Answer {
-        match self.sent.outcomes.iter().find(|outcome| outcome.produced.error != ErrorCode::None) {
-            None => Answer { throttle: self.call.throttled(), ..Answer::nothing() },
+    fn complete_without_acks(&self) -> Response {
+        match self.progress.outcomes.iter().find(|outcome| outcome.produced.error != ErrorCode::None) {
+            None => Response { throttle: self.context.throttle_time(), ..Response::empty() },
             Some(outcome) => {
-                tracing::debug!(error = outcome.produced.error.name(), "a Produce request with acks=0 failed; closing the connection");
-                Answer::hang_up()
+                tracing::debug!(
+                    error = outcome.produced.error.name(),
+                    "a Produce request with acks=0 failed; closing the connection"
+                );
+                Response::close_connection()
             }
         }
     }
 
-    async fn response<'a>(&'a self, leaders: &'a mut Leaders<'_>) -> ProduceResponse<'a> {
-        let pace = Pace::new(self.broker.io());
-        let mut outcomes = self.sent.outcomes.iter();
-        let mut responses = Vec::with_capacity(self.sent.topics.len());
-        for topic in &self.sent.topics {
-            let of_topic = outcomes.by_ref().take(topic.partitions);
-            let partition_responses = pace.map(of_topic, |outcome| self.partition_response(outcome, leaders)).await;
-            let name = std::str::from_utf8(&topic.name).expect("the topic name was validated as UTF-8 when the request was decoded");
+    async fn build_response<'a>(&'a self, leaders: &'a mut LeaderHints<'_>) -> ProduceResponse<'a> {
+        let yield_budget = YieldBudget::new(self.broker.io());
+        let mut outcomes = self.progress.outcomes.iter();
+        let mut responses = Vec::with_capacity(self.progress.topics.len());
+        for topic in &self.progress.topics {
+            let topic_outcomes = outcomes.by_ref().take(topic.partitions);
+            let partition_responses =
+                yield_budget.map(topic_outcomes, |outcome| self.partition_response(outcome, leaders)).await;
+            let name = std::str::from_utf8(&topic.name)
+                .expect("the topic name was validated as UTF-8 when the request was decoded");
             responses.push(TopicProduceResponse { name: Str::Borrowed(name), topic_id: topic.id, partition_responses });
         }
         ProduceResponse { responses, node_endpoints: leaders.produce_endpoints(), ..Default::default() }
     }
 
-    fn partition_response<'a>(&self, outcome: &'a Outcome, leaders: &mut Leaders<'_>) -> PartitionProduceResponse<'a> {
+    fn partition_response<'a>(
+        &self,
+        outcome: &'a PartitionOutcome,
+        leaders: &mut LeaderHints<'_>,
+    ) -> PartitionProduceResponse<'a> {
         let produced = &outcome.produced;
         let record_error = |(batch_index, message): &'a (i32, Option<String>)| BatchIndexAndErrorMessage {
             batch_index: *batch_index,
@@ -350,9 +373,9 @@ impl UnderWay {
             error_message: produced.error_message.as_deref().map(Str::Borrowed),
             ..Default::default()
         };
-        let moved = produced.error == ErrorCode::NotLeaderOrFollower && self.call.version >= NAMES_LEADERS;
+        let moved = produced.error == ErrorCode::NotLeaderOrFollower && self.context.version >= LEADER_HINT_VERSION;
         if let Some(id) = outcome.id.filter(|_| moved)
-            && let Some((leader_id, leader_epoch)) = leaders.name(id)
+            && let Some((leader_id, leader_epoch)) = leaders.add(id)
         {
             response.current_leader = LeaderIdAndEpoch { leader_id, leader_epoch };
         }

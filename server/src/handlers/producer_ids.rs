@@ -14,31 +14,31 @@ use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitPr
 
 use super::verification;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
 use crate::limits;
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, allows_on_any_topic, authorize};
 use crate::security::authorizer::{Operation, Resource};
 
 /// First InitProducerId version that distinguishes PRODUCER_FENCED from INVALID_PRODUCER_EPOCH.
-const TELLS_FENCED: i16 = 4;
+const PRODUCER_FENCED_VERSION: i16 = 4;
 
 /// Handles InitProducerId: assigns a producer id and epoch.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn init(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: InitProducerIdRequest<'_> = call.decode()?;
-    let allowed = may(broker, call, &request).and_then(|()| check(&request));
-    let given = match (allowed, request.transactional_id.as_deref()) {
+pub async fn init(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: InitProducerIdRequest<'_> = context.decode()?;
+    let allowed = authorize_producer(broker, context, &request).and_then(|()| check(&request));
+    let assigned = match (allowed, request.transactional_id.as_deref()) {
         (Err(error), _) => Err(error),
         (Ok(()), None) => next_id(broker).await.map(|id| Producer { id, epoch: 0 }),
         (Ok(()), Some(id)) => init_transactional(broker, &request, id).await?,
     };
-    call.answer(&match given {
+    context.respond(&match assigned {
         Ok(Producer { id, epoch }) => {
             InitProducerIdResponse { producer_id: id, producer_epoch: epoch, ..Default::default() }
         }
-        Err(ErrorCode::ProducerFenced) if call.version < TELLS_FENCED => {
+        Err(ErrorCode::ProducerFenced) if context.version < PRODUCER_FENCED_VERSION => {
             let error_code = ErrorCode::InvalidProducerEpoch.code();
             InitProducerIdResponse { error_code, producer_id: -1, producer_epoch: -1, ..Default::default() }
         }
@@ -53,12 +53,16 @@ pub async fn init(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
 
 /// Requires Write on the transactional id. Without one, requires IdempotentWrite on the cluster or Write on at least
 /// one topic.
-fn may(broker: &Broker, call: &Call, request: &InitProducerIdRequest<'_>) -> Result<(), ErrorCode> {
+fn authorize_producer(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &InitProducerIdRequest<'_>,
+) -> Result<(), ErrorCode> {
     match request.transactional_id.as_deref() {
-        Some(id) => authorize(broker, call, Operation::Write, Resource::TransactionalId(id)),
-        None if allows(broker, call, Operation::IdempotentWrite, Resource::Cluster) => Ok(()),
-        None if allows_on_any_topic(broker, call, Operation::Write) => Ok(()),
-        None => authorize(broker, call, Operation::IdempotentWrite, Resource::Cluster),
+        Some(id) => authorize(broker, context, Operation::Write, Resource::TransactionalId(id)),
+        None if allows(broker, context, Operation::IdempotentWrite, Resource::Cluster) => Ok(()),
+        None if allows_on_any_topic(broker, context, Operation::Write) => Ok(()),
+        None => authorize(broker, context, Operation::IdempotentWrite, Resource::Cluster),
     }
 }
 
@@ -75,7 +79,7 @@ async fn init_transactional(
     broker: &Broker,
     request: &InitProducerIdRequest<'_>,
     id: &str,
-) -> Result<Result<Producer, ErrorCode>, HangUp> {
+) -> Result<Result<Producer, ErrorCode>, ConnectionError> {
     let spare_id = match next_id(broker).await {
         Ok(id) => id,
         Err(error) => return Ok(Err(error)),
@@ -87,7 +91,7 @@ async fn init_transactional(
         expected: (known.id >= 0).then_some(known),
         spare_id,
     };
-    Ok(match verification::ask(broker, id, init).await? {
+    Ok(match verification::send_to_coordinator(broker, id, init).await? {
         Ok(TransactionReply::Producer(producer)) => Ok(producer),
         Ok(other) => unreachable!("unexpected coordinator reply to InitProducerId: {other:?}"),
         Err(error) => Err(error),
@@ -108,14 +112,14 @@ pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
 
 /// Background task that keeps at least half a block of producer ids in reserve, so that producers can start while the
 /// cluster has no active controller.
-pub async fn keep_ids_at_hand(broker: Rc<Broker>) {
+pub async fn prefetch_ids(broker: Rc<Broker>) {
     loop {
         let left = |ids: &Range<i64>| ids.end - ids.start;
         let is_short = 2 * left(&broker.producer_ids.borrow()) < i64::from(limits::PRODUCER_ID_BLOCK);
         if is_short && let Ok(ids) = allocate(&broker).await {
             broker.producer_ids.replace(ids);
         }
-        broker.io().sleep(limits::JANITOR_INTERVAL).await;
+        broker.io().sleep(limits::REAPER_INTERVAL).await;
     }
 }
 
@@ -124,7 +128,7 @@ async fn allocate(broker: &Broker) -> Result<Range<i64>, ErrorCode> {
     let Some(ControllerReply::AllocateProducerIds(allocated)) = broker.core.controller(request).await else {
         return Err(ErrorCode::CoordinatorNotAvailable);
     };
-    let block = allocated.map_err(|refusal| match refusal.error {
+    let block = allocated.map_err(|api_error| match api_error.error {
         // No controller responded. Return an error that clients retry.
         ErrorCode::RequestTimedOut => ErrorCode::CoordinatorLoadInProgress,
         error => error,

@@ -9,8 +9,8 @@ use engine::protocol::{ErrorCode, Str, Uuid};
 use engine::shard::message::{PartitionId, Reply, Request, owner};
 
 use crate::broker::Broker;
-use crate::call::Call;
-use crate::call::HangUp;
+use crate::request::ConnectionError;
+use crate::request::RequestContext;
 
 /// Looks up a topic by `id`, or by `name` if the id is zero.
 ///
@@ -66,17 +66,17 @@ pub fn find_anywhere(image: &MetadataImage, topic: &str, partition: i32) -> Resu
 }
 
 /// Groups the per-partition parts of a request by owning shard, so that each shard gets one message.
-pub struct Fan<'b, T> {
+pub struct FanOut<'b, T> {
     broker: &'b Broker,
-    groups: Vec<Group<T>>,
+    groups: Vec<ShardParts<T>>,
 }
 
 /// The parts of a request that go to one shard.
-pub struct Group<T> {
+pub struct ShardParts<T> {
     /// Index of the destination shard.
     pub shard: usize,
     /// The position of each part in the original request.
-    pub places: Vec<usize>,
+    pub positions: Vec<usize>,
     /// The per-partition parts, in request order.
     pub parts: Vec<T>,
 }
@@ -93,25 +93,25 @@ macro_rules! results {
 }
 pub(crate) use results;
 
-impl<'b, T> Fan<'b, T> {
+impl<'b, T> FanOut<'b, T> {
     /// Creates an empty fan-out over the shards of `broker`.
-    pub fn new(broker: &'b Broker) -> Fan<'b, T> {
-        Fan { broker, groups: Vec::new() }
+    pub fn new(broker: &'b Broker) -> FanOut<'b, T> {
+        FanOut { broker, groups: Vec::new() }
     }
 
     /// Adds the part for partition `id`, which is at `position` in the request.
-    pub fn add(&mut self, id: PartitionId, place: usize, part: T) {
+    pub fn add(&mut self, id: PartitionId, position: usize, part: T) {
         let shard = owner(id, self.broker.core.shards());
         if let Some(group) = self.groups.iter_mut().find(|group| group.shard == shard) {
-            group.places.push(place);
+            group.positions.push(position);
             group.parts.push(part);
             return;
         }
-        self.groups.push(Group { shard, places: vec![place], parts: vec![part] });
+        self.groups.push(ShardParts { shard, positions: vec![position], parts: vec![part] });
     }
 
     /// Returns the parts grouped by shard.
-    pub fn into_groups(self) -> Vec<Group<T>> {
+    pub fn into_groups(self) -> Vec<ShardParts<T>> {
         self.groups
     }
 
@@ -120,52 +120,52 @@ impl<'b, T> Fan<'b, T> {
     ///
     /// # Errors
     /// If the node is shutting down.
-    pub async fn ask<R>(
+    pub async fn send<R>(
         self,
         request: impl Fn(Vec<T>) -> Request,
         results: impl Fn(Reply) -> Vec<R>,
-    ) -> Result<impl Iterator<Item = (usize, R)>, HangUp> {
+    ) -> Result<impl Iterator<Item = (usize, R)>, ConnectionError> {
         let core = &self.broker.core;
         let groups = self.groups.into_iter();
-        let asked: Vec<_> =
-            groups.map(|group| (group.places, core.request(group.shard, request(group.parts)))).collect();
-        let mut answered = Vec::with_capacity(asked.len());
-        for (places, reply) in asked {
-            let results = results(reply.await.ok_or(HangUp::Stopping)?);
-            assert_eq!(results.len(), places.len(), "a shard returns one result per partition");
-            answered.push(places.into_iter().zip(results));
+        let pending: Vec<_> =
+            groups.map(|group| (group.positions, core.request(group.shard, request(group.parts)))).collect();
+        let mut completed = Vec::with_capacity(pending.len());
+        for (positions, reply) in pending {
+            let results = results(reply.await.ok_or(ConnectionError::Stopping)?);
+            assert_eq!(results.len(), positions.len(), "a shard returns one result per partition");
+            completed.push(positions.into_iter().zip(results));
         }
-        Ok(answered.into_iter().flatten())
+        Ok(completed.into_iter().flatten())
     }
 }
 
 /// Collects the current leaders to report with leadership errors, which saves the client a Metadata request (KIP-951).
-pub struct Leaders<'b> {
+pub struct LeaderHints<'b> {
     broker: &'b Broker,
     listener: &'b str,
-    named: Vec<i32>,
+    leader_ids: Vec<i32>,
 }
 
-impl<'b> Leaders<'b> {
+impl<'b> LeaderHints<'b> {
     /// Creates an empty set of hints for the request's listener.
-    pub fn new(broker: &'b Broker, call: &'b Call) -> Leaders<'b> {
-        Leaders { broker, listener: call.listener(), named: Vec::new() }
+    pub fn new(broker: &'b Broker, context: &'b RequestContext) -> LeaderHints<'b> {
+        LeaderHints { broker, listener: context.listener(), leader_ids: Vec::new() }
     }
 
     /// Returns the partition's leader id and epoch, and remembers to include that broker's endpoint in the response.
-    pub fn name(&mut self, id: PartitionId) -> Option<(i32, i32)> {
+    pub fn add(&mut self, id: PartitionId) -> Option<(i32, i32)> {
         let image = self.broker.image();
         let state = image.partition(id.topic_id, id.partition)?;
-        if !self.named.contains(&state.leader) {
-            self.named.push(state.leader);
+        if !self.leader_ids.contains(&state.leader) {
+            self.leader_ids.push(state.leader);
         }
         Some((state.leader, state.leader_epoch))
     }
 
     /// Returns the id, host and port of each collected leader that is reachable.
     fn endpoints(&self) -> impl Iterator<Item = (i32, String, u16)> {
-        let image = if self.named.is_empty() { None } else { Some(self.broker.image()) };
-        self.named.iter().filter_map(move |id| {
+        let image = if self.leader_ids.is_empty() { None } else { Some(self.broker.image()) };
+        self.leader_ids.iter().filter_map(move |id| {
             let endpoint = Broker::endpoint(image.as_deref()?, *id, self.listener)?;
             Some((*id, endpoint.host.clone(), endpoint.port))
         })

@@ -18,10 +18,10 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use engine::io::local::Receiver;
-use engine::io::{Instant, Pace};
+use engine::io::{Instant, YieldBudget};
 use engine::metadata::configs::resource_configs::{self, ResourceKind};
 use engine::metadata::image::MetadataImage;
-use engine::node::Waiting;
+use engine::node::LongPoll;
 use engine::protocol::messages::share_acknowledge::{
     self, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
 };
@@ -31,31 +31,33 @@ use engine::protocol::messages::share_fetch::{
 use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 use engine::shard::message::{
     Acknowledgement, PartitionId, Reply, Request, ShareAcknowledge, ShareAcquire, ShareAcquired, ShareAwait,
-    ShareRefused, SharesOf, Span, owner,
+    SharePartitionIds, ShareRejection, Span, owner,
 };
-use engine::sharing::session::{Begun, FINAL_EPOCH, Key, Opening, SessionKey, Shown};
+use engine::sharing::session::{
+    FINAL_EPOCH, Key, SessionKey, ShareFetchAction, ShareResultSummary, ShareSessionRequest,
+};
 
-use super::records::RecordsRoom;
-use super::route::{self, Fan, Group, Leaders};
+use super::records::RecordMemory;
+use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
 use crate::limits;
-use crate::quota::Kind;
-use crate::security::access::{authorize, authorize_again};
+use crate::quota::QuotaType;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::access::{authorize, reauthorize};
 use crate::security::authorizer::{Operation, Resource};
 
 /// The highest valid acknowledgement type (Reject).
-const LAST_KIND: i8 = 3;
+const MAX_ACKNOWLEDGE_TYPE: i8 = 3;
 
 /// Authorizes the client, validates the group and member ids, and returns the share session key.
-fn open_session(
+fn session_key(
     broker: &Broker,
-    call: &Call,
+    context: &RequestContext,
     group: Option<&str>,
     member: Option<&str>,
 ) -> Result<SessionKey, ErrorCode> {
     let group = group.unwrap_or_default();
-    super::share_groups::admit(broker, call, group)?;
+    super::share_groups::admit(broker, context, group)?;
     // Kafka fails on a missing member id, and on one in standard rather than URL-safe Base64. Accept the latter,
     // because some clients send it and would retry forever.
     let is_id = |member: &&str| member.replace('+', "-").replace('/', "_").parse::<Uuid>().is_ok();
@@ -64,16 +66,16 @@ fn open_session(
 }
 
 /// Returns the memory size of the session that a ShareFetch refers to. Decodes only the leading group and member ids.
-pub fn session_bytes(broker: &Broker, call: &Call) -> usize {
-    let mut decoder = Decoder::new(call.body());
+pub fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
+    let mut decoder = Decoder::new(context.body());
     let (Ok(group), Ok(member)) = (decoder.string(true), decoder.string(true)) else { return 0 };
     broker.share_sessions.borrow().bytes_of(&SessionKey { group: group.to_string(), member: member.to_string() })
 }
 
 /// Resolves a partition, checking that the client may read it and that this broker leads it.
-fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: Key) -> Result<PartitionId, ErrorCode> {
+fn find(broker: &Broker, context: &RequestContext, image: &MetadataImage, key: Key) -> Result<PartitionId, ErrorCode> {
     let topic = image.topics.get(&key.0).ok_or(ErrorCode::UnknownTopicId)?;
-    authorize(broker, call, Operation::Read, Resource::Topic(&topic.name))?;
+    authorize(broker, context, Operation::Read, Resource::Topic(&topic.name))?;
     route::find_partition(broker, topic, key.1)
 }
 
@@ -81,78 +83,80 @@ fn find(broker: &Broker, call: &Call, image: &MetadataImage, key: Key) -> Result
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn fetch(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: ShareFetchRequest<'_> = call.decode()?;
-    let refuse = |error: ErrorCode| call.answer(&ShareFetchResponse { error_code: error.code(), ..Default::default() });
-    let session = match open_session(broker, call, request.group_id.as_deref(), request.member_id.as_deref()) {
+pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ShareFetchRequest<'_> = context.decode()?;
+    let reject =
+        |error: ErrorCode| context.respond(&ShareFetchResponse { error_code: error.code(), ..Default::default() });
+    let session = match session_key(broker, context, request.group_id.as_deref(), request.member_id.as_deref()) {
         Ok(session) => session,
-        Err(error) => return refuse(error),
+        Err(error) => return reject(error),
     };
-    let deadline = call.client.waits_until(broker.io().now(), request.max_wait_ms);
-    let begun = broker.share_sessions.borrow_mut().begin(opening(&request, &session, call.client.number));
-    let wanted = match begun {
-        Ok(Begun::Fetch(wanted)) => wanted,
-        Ok(Begun::Final) => Vec::new(),
+    let deadline = context.client.fetch_deadline(broker.io().now(), request.max_wait_ms);
+    let opened =
+        broker.share_sessions.borrow_mut().begin(session_request(&request, &session, context.client.connection_id));
+    let wanted = match opened {
+        Ok(ShareFetchAction::Fetch(wanted)) => wanted,
+        Ok(ShareFetchAction::Final) => Vec::new(),
         Err(ErrorCode::ShareSessionLimitReached) => {
             // The client retries immediately, so delay the error. Keep the delay short, since a session slot may free
             // up soon.
-            let until = deadline.min(broker.io().now() + limits::WAIT_FOR_SESSION);
-            call.client.unless_it_leaves(broker.io().sleep_until(until)).await;
-            return refuse(ErrorCode::ShareSessionLimitReached);
+            let until = deadline.min(broker.io().now() + limits::SHARE_SESSION_LIMIT_DELAY);
+            context.client.unless_closing(broker.io().sleep_until(until)).await;
+            return reject(ErrorCode::ShareSessionLimitReached);
         }
-        Err(error) => return refuse(error),
+        Err(error) => return reject(error),
     };
-    let acknowledging = start_acknowledging(broker, call, &session, &acknowledged_in_fetch(&request)).await;
+    let acknowledging = start_acknowledging(broker, context, &session, &acknowledged_in_fetch(&request)).await;
     let image = broker.image();
-    let mut gathering = Gathering::new(broker, call, &request, &session, &wanted).await;
-    gathering.gather(call, deadline).await?;
+    let mut in_flight = InFlightShareFetch::new(broker, context, &request, &session, &wanted).await;
+    in_flight.acquire_until(context, deadline).await?;
     let acknowledged = acknowledging.results().await?;
     // Permissions may have been revoked during the wait. The acquired records return to the group when their locks are
     // released.
-    if let Some(error) = revoked(broker, call, &image, &session, &wanted) {
-        return refuse(error);
+    if let Some(error) = revoked(broker, context, &image, &session, &wanted) {
+        return reject(error);
     }
-    if call.client.has_left() {
+    if context.client.is_closing() {
         // The session may have been closed before these records were acquired.
-        release(broker, &session, Some(connection_of(broker, call.client.number)), &wanted);
+        release(broker, &session, Some(global_connection_id(broker, context.client.connection_id)), &wanted);
     }
     if request.share_session_epoch == FINAL_EPOCH {
         close(broker, &session);
     }
-    let bytes = gathering.bytes();
-    call.client.is_consumer.update(|is| is || bytes > 0);
-    if call.quotas.are_set() {
-        call.throttle(call.quotas.record(&call.client, call.client_id(), Kind::Fetch, bytes as f64));
+    let bytes = in_flight.bytes();
+    context.client.is_consumer.update(|is| is || bytes > 0);
+    if context.quotas.has_quotas() {
+        context.throttle(context.quotas.record(&context.client, context.client_id(), QuotaType::Fetch, bytes as f64));
     }
-    let response = gathering.response(call, request.share_session_epoch, &acknowledged).await;
-    let answer = call.answer(&response)?;
-    gathering.room.settle_in_any_case(bytes);
-    Ok(Answer { held: Some(gathering.room.into_held()), ..answer })
+    let response = in_flight.response(context, request.share_session_epoch, &acknowledged).await;
+    let response = context.respond(&response)?;
+    in_flight.memory.force_settle(bytes);
+    Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..response })
 }
 
 /// Returns an authorization error if read access to the group or a topic was revoked since the metadata image `before`.
 fn revoked(
     broker: &Broker,
-    call: &Call,
+    context: &RequestContext,
     before: &MetadataImage,
     session: &SessionKey,
     wanted: &[Key],
 ) -> Option<ErrorCode> {
     let topics = wanted.iter().filter_map(|key| before.topics.get(&key.0)).map(|topic| Resource::Topic(&topic.name));
     let mut resources = topics.chain([Resource::Group(&session.group)]);
-    resources.find_map(|resource| authorize_again(broker, call, before, Operation::Read, resource).err())
+    resources.find_map(|resource| reauthorize(broker, context, before, Operation::Read, resource).err())
 }
 
-fn opening(request: &ShareFetchRequest<'_>, session: &SessionKey, connection: u64) -> Opening {
+fn session_request(request: &ShareFetchRequest<'_>, session: &SessionKey, connection: u64) -> ShareSessionRequest {
     let wanted = request
         .topics
         .iter()
         .flat_map(|topic| topic.partitions.iter().map(|partition| (topic.topic_id, partition.partition_index)));
     let forgotten = request.forgotten_topics_data.iter();
-    Opening {
+    ShareSessionRequest {
         key: session.clone(),
         epoch: request.share_session_epoch,
-        wanted: wanted.collect(),
+        requested: wanted.collect(),
         forgotten: forgotten
             .flat_map(|topic| topic.partitions.iter().map(|partition| (topic.topic_id, *partition)))
             .collect(),
@@ -162,9 +166,9 @@ fn opening(request: &ShareFetchRequest<'_>, session: &SessionKey, connection: u6
 }
 
 /// The acknowledgements in a request, by partition.
-type Asked = Vec<(Key, Vec<Acknowledgement>)>;
+type RequestedAcks = Vec<(Key, Vec<Acknowledgement>)>;
 
-fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> Asked {
+fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> RequestedAcks {
     let batch = |batch: &share_fetch::AcknowledgementBatch| Acknowledgement {
         span: Span { first: batch.first_offset, last: batch.last_offset },
         kinds: batch.acknowledge_types.clone(),
@@ -176,21 +180,21 @@ fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> Asked {
 }
 
 /// The result of one partition's acknowledgements.
-type Acknowledged = (Key, Result<(), ShareRefused>);
+type AckResult = (Key, Result<(), ShareRejection>);
 
 /// Acknowledgements that have been sent to their shards and await replies.
-struct Acknowledging {
-    results: Vec<Acknowledged>,
-    under_way: Vec<(Vec<usize>, Receiver<Reply>)>,
+struct PendingAcks {
+    results: Vec<AckResult>,
+    in_flight: Vec<(Vec<usize>, Receiver<Reply>)>,
 }
 
-impl Acknowledging {
+impl PendingAcks {
     /// Waits until the acknowledgements are durable and returns the result for each partition.
-    async fn results(mut self) -> Result<Vec<Acknowledged>, HangUp> {
-        for (places, reply) in self.under_way {
-            let Some(Reply::ShareAcknowledge(results)) = reply.await else { return Err(HangUp::Stopping) };
-            for (place, result) in places.into_iter().zip(results) {
-                self.results[place].1 = result;
+    async fn results(mut self) -> Result<Vec<AckResult>, ConnectionError> {
+        for (positions, reply) in self.in_flight {
+            let Some(Reply::ShareAcknowledge(results)) = reply.await else { return Err(ConnectionError::Stopping) };
+            for (position, result) in positions.into_iter().zip(results) {
+                self.results[position].1 = result;
             }
         }
         Ok(self.results)
@@ -199,29 +203,34 @@ impl Acknowledging {
 
 /// Sends a request's acknowledgements to the shards. A partition without acknowledgements gets a result only if another
 /// partition has some.
-async fn start_acknowledging(broker: &Broker, call: &Call, session: &SessionKey, asked: &Asked) -> Acknowledging {
-    let mut acknowledging = Acknowledging { results: Vec::new(), under_way: Vec::new() };
-    if asked.iter().all(|(_, batches)| batches.is_empty()) {
+async fn start_acknowledging(
+    broker: &Broker,
+    context: &RequestContext,
+    session: &SessionKey,
+    requested: &RequestedAcks,
+) -> PendingAcks {
+    let mut acknowledging = PendingAcks { results: Vec::new(), in_flight: Vec::new() };
+    if requested.iter().all(|(_, batches)| batches.is_empty()) {
         return acknowledging;
     }
     let image = broker.image();
-    let mut fan = Fan::new(broker);
+    let mut fan_out = FanOut::new(broker);
     let mut is_any = false;
-    let pace = Pace::new(broker.io());
-    for (key, batches) in asked {
-        pace.spend(1).await;
+    let yield_budget = YieldBudget::new(broker.io());
+    for (key, batches) in requested {
+        yield_budget.spend(1).await;
         let found = match image.topics.contains_key(&key.0) {
-            true => check(batches).and_then(|()| find(broker, call, &image, *key)),
+            true => check(batches).and_then(|()| find(broker, context, &image, *key)),
             false => Err(ErrorCode::UnknownTopicId),
         };
         let result = match found {
             Ok(id) if !batches.is_empty() => {
                 is_any = true;
-                fan.add(id, acknowledging.results.len(), (id, batches.clone()));
+                fan_out.add(id, acknowledging.results.len(), (id, batches.clone()));
                 Ok(())
             }
             Ok(_) => Ok(()),
-            Err(error) => Err(ShareRefused(error, "")),
+            Err(error) => Err(ShareRejection(error, "")),
         };
         acknowledging.results.push((*key, result));
     }
@@ -229,9 +238,9 @@ async fn start_acknowledging(broker: &Broker, call: &Call, session: &SessionKey,
         acknowledging.results.retain(|(_, result)| result.is_err());
     }
     let (group, member) = (&session.group, &session.member);
-    for Group { shard, places, parts } in fan.into_groups() {
-        let taken = ShareAcknowledge { group: group.clone(), member: member.clone(), parts };
-        acknowledging.under_way.push((places, broker.core.request(shard, Request::ShareAcknowledge(taken))));
+    for ShardParts { shard, positions, parts } in fan_out.into_groups() {
+        let request = ShareAcknowledge { group: group.clone(), member: member.clone(), parts };
+        acknowledging.in_flight.push((positions, broker.core.request(shard, Request::ShareAcknowledge(request))));
     }
     acknowledging
 }
@@ -240,12 +249,12 @@ async fn start_acknowledging(broker: &Broker, call: &Call, session: &SessionKey,
 fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
     let mut last = -1;
     for Acknowledgement { span, kinds } in batches {
-        let is_right = span.first <= span.last
+        let is_valid = span.first <= span.last
             && span.first >= last
             && !kinds.is_empty()
             && (kinds.len() == 1 || span.last.checked_sub(span.first) == Some(kinds.len() as i64 - 1))
-            && kinds.iter().all(|kind| (0..=LAST_KIND).contains(kind));
-        if !is_right {
+            && kinds.iter().all(|kind| (0..=MAX_ACKNOWLEDGE_TYPE).contains(kind));
+        if !is_valid {
             return Err(ErrorCode::InvalidRequest);
         }
         last = span.last;
@@ -254,41 +263,41 @@ fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
 }
 
 /// The state of one partition in a share fetch.
-struct Part {
+struct PartitionFetch {
     key: Key,
     id: Result<PartitionId, ErrorCode>,
-    given: Option<ShareAcquired>,
+    acquisition: Option<ShareAcquired>,
 }
 
-impl Part {
+impl PartitionFetch {
     fn error(&self) -> ErrorCode {
-        match (&self.id, &self.given) {
-            (Err(error), _) | (Ok(_), Some(ShareAcquired::Refused(error))) => *error,
+        match (&self.id, &self.acquisition) {
+            (Err(error), _) | (Ok(_), Some(ShareAcquired::Rejected(error))) => *error,
             _ => ErrorCode::None,
         }
     }
 
     fn records(&self) -> &[Bytes] {
-        match &self.given {
+        match &self.acquisition {
             Some(ShareAcquired::Records { records, .. }) => records,
             _ => &[],
         }
     }
 
     /// Returns true if the partition has a read result or an error to report.
-    fn is_shown(&self) -> bool {
-        self.id.is_err() || matches!(self.given, Some(ShareAcquired::Records { .. } | ShareAcquired::Refused(_)))
+    fn has_result(&self) -> bool {
+        self.id.is_err() || matches!(self.acquisition, Some(ShareAcquired::Records { .. } | ShareAcquired::Rejected(_)))
     }
 }
 
 /// A ShareFetch request in progress.
-struct Gathering<'a> {
+struct InFlightShareFetch<'a> {
     broker: &'a Broker,
     session: &'a SessionKey,
-    parts: Vec<Part>,
-    groups: Vec<Group<PartitionId>>,
+    parts: Vec<PartitionFetch>,
+    groups: Vec<ShardParts<PartitionId>>,
     /// For each entry of `groups`, the outstanding wait for records on that shard.
-    news: Vec<Option<Waiting>>,
+    waits: Vec<Option<LongPoll>>,
     max_bytes: usize,
     min_bytes: usize,
     max_records: i64,
@@ -296,95 +305,95 @@ struct Gathering<'a> {
     connection: u64,
     lock_ms: i32,
     /// Memory reserved for the acquired records.
-    room: RecordsRoom,
+    memory: RecordMemory,
 }
 
-impl<'a> Gathering<'a> {
+impl<'a> InFlightShareFetch<'a> {
     async fn new(
         broker: &'a Broker,
-        call: &Call,
+        context: &RequestContext,
         request: &ShareFetchRequest<'_>,
         session: &'a SessionKey,
         wanted: &[Key],
-    ) -> Gathering<'a> {
+    ) -> InFlightShareFetch<'a> {
         let image = broker.image();
-        let mut fan = Fan::new(broker);
+        let mut fan_out = FanOut::new(broker);
         let mut parts = Vec::with_capacity(wanted.len());
-        let pace = Pace::new(broker.io());
+        let yield_budget = YieldBudget::new(broker.io());
         for key in wanted {
-            pace.spend(1).await;
-            let id = find(broker, call, &image, *key);
+            yield_budget.spend(1).await;
+            let id = find(broker, context, &image, *key);
             if let Ok(id) = id {
-                fan.add(id, parts.len(), id);
+                fan_out.add(id, parts.len(), id);
             }
-            parts.push(Part { key: *key, id, given: None });
+            parts.push(PartitionFetch { key: *key, id, acquisition: None });
         }
-        let most = call.quotas.most_fetched(&call.client, call.client_id()).unwrap_or(usize::MAX);
-        let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes).min(most);
+        let max = context.quotas.max_fetch_bytes(&context.client, context.client_id()).unwrap_or(usize::MAX);
+        let max_bytes = usize::try_from(request.max_bytes).unwrap_or(0).min(broker.limits.fetch_bytes).min(max);
         let values = image.broker_values(broker.settings());
         let none = BTreeMap::new();
         let settings = image.resource_configs.get(&(ResourceKind::Group, session.group.clone())).unwrap_or(&none);
         let lock_ms = resource_configs::number("share.record.lock.duration.ms", settings, &values);
-        let groups = fan.into_groups();
-        Gathering {
+        let groups = fan_out.into_groups();
+        InFlightShareFetch {
             broker,
             session,
             parts,
-            news: groups.iter().map(|_| None).collect(),
+            waits: groups.iter().map(|_| None).collect(),
             groups,
             max_bytes,
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_records: request.max_records.into(),
             batch_size: request.batch_size.into(),
-            connection: connection_of(broker, call.client.number),
+            connection: global_connection_id(broker, context.client.connection_id),
             lock_ms: i32::try_from(lock_ms).unwrap_or(i32::MAX),
-            room: RecordsRoom::new(broker.core.accounts()),
+            memory: RecordMemory::new(broker.core.memory_budget()),
         }
     }
 
     /// Acquires records, waiting for them until `deadline` or until the client disconnects. An acquisition in progress
     /// is never cancelled, because its records could then not be released.
-    async fn gather(&mut self, call: &Call, deadline: Instant) -> Result<(), HangUp> {
+    async fn acquire_until(&mut self, context: &RequestContext, deadline: Instant) -> Result<(), ConnectionError> {
         if self.groups.is_empty() {
             return Ok(());
         }
-        let (io, client) = (self.broker.io(), &call.client);
+        let (io, client) = (self.broker.io(), &context.client);
         loop {
-            let is_late = io.now() >= deadline;
-            self.take(if is_late { 0 } else { self.min_bytes }).await?;
-            if is_late || self.max_records <= 0 || self.is_enough() {
+            let has_timed_out = io.now() >= deadline;
+            self.acquire(if has_timed_out { 0 } else { self.min_bytes }).await?;
+            if has_timed_out || self.max_records <= 0 || self.is_satisfied() {
                 return Ok(());
             }
-            let patience = call.patience(self.broker.core.accounts(), self.parts.len(), deadline);
-            if self.room.is_missing() {
-                let (Ok(until) | Err(until)) = patience;
-                if client.unless_it_leaves(self.room.wait(io.sleep_until(until))).await != Some(true) {
+            let wait_deadline = context.wait_deadline(self.broker.core.memory_budget(), self.parts.len(), deadline);
+            if self.memory.has_shortfall() {
+                let (Ok(until) | Err(until)) = wait_deadline;
+                if client.unless_closing(self.memory.wait(io.sleep_until(until))).await != Some(true) {
                     return Ok(());
                 }
                 continue;
             }
-            if let Err(soon) = patience {
-                return match client.unless_it_leaves(io.sleep_until(soon)).await {
-                    Some(()) => self.take(0).await,
+            if let Err(soon) = wait_deadline {
+                return match client.unless_closing(io.sleep_until(soon)).await {
+                    Some(()) => self.acquire(0).await,
                     None => Ok(()),
                 };
             }
-            if client.unless_it_leaves(self.wait(deadline)).await.transpose()?.is_none() {
+            if client.unless_closing(self.wait(deadline)).await.transpose()?.is_none() {
                 return Ok(());
             }
         }
     }
 
     /// Acquires the currently available records, from one shard after another.
-    async fn take(&mut self, min_bytes: usize) -> Result<(), HangUp> {
+    async fn acquire(&mut self, min_bytes: usize) -> Result<(), ConnectionError> {
         // Acquire nothing without memory. The caller waits for memory and retries.
-        let Some(mut bytes_left) = self.room.take(self.max_bytes) else { return Ok(()) };
+        let Some(mut bytes_left) = self.memory.try_reserve(self.max_bytes) else { return Ok(()) };
         let mut records_left = self.max_records;
         for group in 0..self.groups.len() {
             if group > 0 && bytes_left == 0 {
                 break;
             }
-            let Group { shard, parts, .. } = &self.groups[group];
+            let ShardParts { shard, parts, .. } = &self.groups[group];
             let wanted = ShareAcquire {
                 group: self.session.group.clone(),
                 member: self.session.member.clone(),
@@ -396,86 +405,91 @@ impl<'a> Gathering<'a> {
                 connection: self.connection,
             };
             let reply = self.broker.core.request(*shard, Request::ShareAcquire(wanted)).await;
-            let Some(Reply::ShareAcquire(given)) = reply else { return Err(HangUp::Stopping) };
-            let places = self.groups[group].places.clone();
-            for (place, given) in places.into_iter().zip(given) {
-                if let ShareAcquired::Records { records, acquired } = &given {
+            let Some(Reply::ShareAcquire(acquisition)) = reply else { return Err(ConnectionError::Stopping) };
+            let positions = self.groups[group].positions.clone();
+            for (position, acquisition) in positions.into_iter().zip(acquisition) {
+                if let ShareAcquired::Records { records, acquired } = &acquisition {
                     bytes_left = bytes_left.saturating_sub(records.iter().map(Bytes::len).sum());
                     records_left -= acquired.iter().map(|run| run.span.last - run.span.first + 1).sum::<i64>();
                 }
-                self.parts[place].given = Some(given);
+                self.parts[position].acquisition = Some(acquisition);
             }
         }
         // Acquired records are locked to the member and must be delivered, even over budget.
-        self.room.settle_in_any_case(self.bytes());
+        self.memory.force_settle(self.bytes());
         Ok(())
     }
 
     /// Returns true if the fetch can complete without further waiting.
-    fn is_enough(&self) -> bool {
-        self.parts.iter().any(|part| match &part.given {
+    fn is_satisfied(&self) -> bool {
+        self.parts.iter().any(|part| match &part.acquisition {
             Some(ShareAcquired::Records { acquired, .. }) => !acquired.is_empty() || self.min_bytes == 0,
-            Some(ShareAcquired::Refused(_)) => true,
+            Some(ShareAcquired::Rejected(_)) => true,
             Some(ShareAcquired::Nothing | ShareAcquired::TooFew(..)) | None => false,
         })
     }
 
     /// Waits until a shard may have records to acquire, or until `deadline`.
-    async fn wait(&mut self, deadline: Instant) -> Result<(), HangUp> {
-        let too_few = |place: &usize| match self.parts[*place].given {
+    async fn wait(&mut self, deadline: Instant) -> Result<(), ConnectionError> {
+        let too_few = |position: &usize| match self.parts[*position].acquisition {
             Some(ShareAcquired::TooFew(from, to)) => Some((from, to)),
             _ => None,
         };
-        for (Group { shard, parts, places }, news) in self.groups.iter().zip(&mut self.news) {
-            if news.is_none() {
-                let parts = parts.iter().copied().zip(places.iter().map(too_few)).collect();
+        for (ShardParts { shard, parts, positions }, waits) in self.groups.iter().zip(&mut self.waits) {
+            if waits.is_none() {
+                let parts = parts.iter().copied().zip(positions.iter().map(too_few)).collect();
                 let wait = ShareAwait { deadline, group: self.session.group.clone(), parts };
-                *news = Some(self.broker.core.wait(*shard, Request::ShareAwait(wait)));
+                *waits = Some(self.broker.core.wait(*shard, Request::ShareAwait(wait)));
             }
         }
-        let news = &mut self.news;
+        let waits = &mut self.waits;
         let any = poll_fn(|cx| {
-            for news in news.iter_mut() {
-                let Some(receiver) = news else { continue };
+            for waits in waits.iter_mut() {
+                let Some(receiver) = waits else { continue };
                 if let Poll::Ready(reply) = Future::poll(Pin::new(receiver), cx) {
-                    *news = None;
+                    *waits = None;
                     return Poll::Ready(reply);
                 }
             }
             Poll::Pending
         });
-        any.await.map(drop).ok_or(HangUp::Stopping)
+        any.await.map(drop).ok_or(ConnectionError::Stopping)
     }
 
     fn bytes(&self) -> usize {
-        self.parts.iter().flat_map(Part::records).map(Bytes::len).sum()
+        self.parts.iter().flat_map(PartitionFetch::records).map(Bytes::len).sum()
     }
 
-    async fn response(&mut self, call: &Call, epoch: i32, acknowledged: &[Acknowledged]) -> ShareFetchResponse<'a> {
-        let pace = Pace::new(self.broker.io());
-        let shown: Vec<&mut Part> = self.parts.iter_mut().filter(|part| part.is_shown()).collect();
-        let of_answer: Vec<Shown> = shown
+    async fn response(
+        &mut self,
+        context: &RequestContext,
+        epoch: i32,
+        acknowledged: &[AckResult],
+    ) -> ShareFetchResponse<'a> {
+        let yield_budget = YieldBudget::new(self.broker.io());
+        let reported: Vec<&mut PartitionFetch> = self.parts.iter_mut().filter(|part| part.has_result()).collect();
+        let summaries: Vec<ShareResultSummary> = reported
             .iter()
-            .map(|part| Shown {
+            .map(|part| ShareResultSummary {
                 key: part.key,
                 has_records: !part.records().is_empty(),
                 is_error: part.error().is_error(),
             })
             .collect();
-        let included = self.broker.share_sessions.borrow_mut().told(self.session, epoch, &of_answer);
-        let mut leaders = Leaders::new(self.broker, call);
+        let included = self.broker.share_sessions.borrow_mut().finish(self.session, epoch, &summaries);
+        let mut leaders = LeaderHints::new(self.broker, context);
         let mut topics = ByTopic::new();
-        let mut acknowledged = Results::new(acknowledged);
-        for (part, _) in shown.into_iter().zip(included).filter(|(_, included)| *included) {
-            pace.spend(1).await;
+        let mut acknowledged = UnreportedAcks::new(acknowledged);
+        for (part, _) in reported.into_iter().zip(included).filter(|(_, included)| *included) {
+            yield_budget.spend(1).await;
             let mut data = partition_data(part, &mut leaders);
             if let Some(result) = acknowledged.take(part.key) {
                 data.acknowledge_error_code = code(result);
             }
             topics.add(part.key.0, data);
         }
-        for (key, result) in acknowledged.left() {
-            pace.spend(1).await;
+        for (key, result) in acknowledged.remaining() {
+            yield_budget.spend(1).await;
             let acknowledge_error_code = code(result);
             let data =
                 share_fetch::PartitionData { partition_index: key.1, acknowledge_error_code, ..Default::default() };
@@ -491,62 +505,62 @@ impl<'a> Gathering<'a> {
     }
 }
 
-fn code(result: &Result<(), ShareRefused>) -> i16 {
-    result.err().map_or(0, |ShareRefused(error, _)| error.code())
+fn code(result: &Result<(), ShareRejection>) -> i16 {
+    result.err().map_or(0, |ShareRejection(error, _)| error.code())
 }
 
 /// Groups the partitions of a response by topic, in order of first appearance.
 struct ByTopic<T> {
     topics: Vec<(Uuid, Vec<T>)>,
-    places: BTreeMap<Uuid, usize>,
+    positions: BTreeMap<Uuid, usize>,
 }
 
 impl<T> ByTopic<T> {
     fn new() -> ByTopic<T> {
-        ByTopic { topics: Vec::new(), places: BTreeMap::new() }
+        ByTopic { topics: Vec::new(), positions: BTreeMap::new() }
     }
 
     fn add(&mut self, topic: Uuid, part: T) {
-        let place = *self.places.entry(topic).or_insert(self.topics.len());
-        if place == self.topics.len() {
+        let position = *self.positions.entry(topic).or_insert(self.topics.len());
+        if position == self.topics.len() {
             self.topics.push((topic, Vec::new()));
         }
-        self.topics[place].1.push(part);
+        self.topics[position].1.push(part);
     }
 }
 
 /// Acknowledgement results not yet added to the response, in request order.
-struct Results<'r> {
-    all: Vec<Option<&'r Acknowledged>>,
+struct UnreportedAcks<'r> {
+    all: Vec<Option<&'r AckResult>>,
     /// Each partition's indexes into `all`, reversed so that `pop` yields the earliest.
-    places: BTreeMap<Key, Vec<usize>>,
+    positions: BTreeMap<Key, Vec<usize>>,
 }
 
-impl<'r> Results<'r> {
-    fn new(results: &'r [Acknowledged]) -> Results<'r> {
-        let mut places: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
-        for (place, (key, _)) in results.iter().enumerate().rev() {
-            places.entry(*key).or_default().push(place);
+impl<'r> UnreportedAcks<'r> {
+    fn new(results: &'r [AckResult]) -> UnreportedAcks<'r> {
+        let mut positions: BTreeMap<Key, Vec<usize>> = BTreeMap::new();
+        for (position, (key, _)) in results.iter().enumerate().rev() {
+            positions.entry(*key).or_default().push(position);
         }
-        Results { all: results.iter().map(Some).collect(), places }
+        UnreportedAcks { all: results.iter().map(Some).collect(), positions }
     }
 
     /// Removes and returns the earliest remaining result for partition `key`.
-    fn take(&mut self, key: Key) -> Option<&'r Result<(), ShareRefused>> {
-        let place = self.places.get_mut(&key)?.pop()?;
-        self.all[place].take().map(|(_, result)| result)
+    fn take(&mut self, key: Key) -> Option<&'r Result<(), ShareRejection>> {
+        let position = self.positions.get_mut(&key)?.pop()?;
+        self.all[position].take().map(|(_, result)| result)
     }
 
-    fn left(&self) -> impl Iterator<Item = &'r Acknowledged> {
+    fn remaining(&self) -> impl Iterator<Item = &'r AckResult> {
         self.all.iter().flatten().copied()
     }
 }
 
-fn partition_data(part: &mut Part, leaders: &mut Leaders<'_>) -> share_fetch::PartitionData<'static> {
+fn partition_data(part: &mut PartitionFetch, leaders: &mut LeaderHints<'_>) -> share_fetch::PartitionData<'static> {
     let error = part.error();
     let mut data =
         share_fetch::PartitionData { partition_index: part.key.1, error_code: error.code(), ..Default::default() };
-    if let Some(ShareAcquired::Records { records, acquired }) = part.given.take() {
+    if let Some(ShareAcquired::Records { records, acquired }) = part.acquisition.take() {
         data.acquired_records = acquired
             .iter()
             .map(|run| AcquiredRecords {
@@ -559,7 +573,7 @@ fn partition_data(part: &mut Part, leaders: &mut Leaders<'_>) -> share_fetch::Pa
     }
     if let Ok(id) = part.id
         && has_moved(error)
-        && let Some((leader_id, leader_epoch)) = leaders.name(id)
+        && let Some((leader_id, leader_epoch)) = leaders.add(id)
     {
         data.current_leader = share_fetch::LeaderIdAndEpoch { leader_id, leader_epoch };
     }
@@ -574,10 +588,10 @@ fn has_moved(error: ErrorCode) -> bool {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: ShareAcknowledgeRequest<'_> = call.decode()?;
+pub async fn acknowledge(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ShareAcknowledgeRequest<'_> = context.decode()?;
     let epoch = request.share_session_epoch;
-    let session = open_session(broker, call, request.group_id.as_deref(), request.member_id.as_deref());
+    let session = session_key(broker, context, request.group_id.as_deref(), request.member_id.as_deref());
     let session = session.and_then(|session| {
         broker.share_sessions.borrow_mut().acknowledge(&session, epoch)?;
         Ok(session)
@@ -585,7 +599,7 @@ pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
     let session = match session {
         Ok(session) => session,
         Err(error) => {
-            return call.answer(&ShareAcknowledgeResponse { error_code: error.code(), ..Default::default() });
+            return context.respond(&ShareAcknowledgeResponse { error_code: error.code(), ..Default::default() });
         }
     };
     let batch = |batch: &share_acknowledge::AcknowledgementBatch| Acknowledgement {
@@ -593,25 +607,25 @@ pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
         kinds: batch.acknowledge_types.clone(),
     };
     let partitions = request.topics.iter().flat_map(|topic| topic.partitions.iter().map(|part| (topic.topic_id, part)));
-    let asked: Asked = partitions
+    let requested: RequestedAcks = partitions
         .map(|(topic, part)| ((topic, part.partition_index), part.acknowledgement_batches.iter().map(batch).collect()))
         .collect();
-    let results = start_acknowledging(broker, call, &session, &asked).await.results().await?;
+    let results = start_acknowledging(broker, context, &session, &requested).await.results().await?;
     if epoch == FINAL_EPOCH {
         close(broker, &session);
     }
-    let mut leaders = Leaders::new(broker, call);
+    let mut leaders = LeaderHints::new(broker, context);
     let mut topics = ByTopic::new();
-    let pace = Pace::new(broker.io());
+    let yield_budget = YieldBudget::new(broker.io());
     for (key, result) in results {
-        pace.spend(1).await;
+        yield_budget.spend(1).await;
         let mut data = share_acknowledge::PartitionData { partition_index: key.1, ..Default::default() };
-        if let Err(ShareRefused(error, why)) = result {
+        if let Err(ShareRejection(error, reason)) = result {
             data.error_code = error.code();
-            data.error_message = (!why.is_empty()).then_some(Str::Borrowed(why));
+            data.error_message = (!reason.is_empty()).then_some(Str::Borrowed(reason));
             let id = PartitionId { topic_id: key.0, partition: key.1 };
             if has_moved(error)
-                && let Some((leader_id, leader_epoch)) = leaders.name(id)
+                && let Some((leader_id, leader_epoch)) = leaders.add(id)
             {
                 data.current_leader = share_acknowledge::LeaderIdAndEpoch { leader_id, leader_epoch };
             }
@@ -621,11 +635,11 @@ pub async fn acknowledge(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Han
     let response = |(topic_id, partitions)| ShareAcknowledgeTopicResponse { topic_id, partitions };
     let responses = topics.topics.into_iter().map(response).collect();
     let node_endpoints = leaders.share_acknowledge_endpoints();
-    call.answer(&ShareAcknowledgeResponse { responses, node_endpoints, ..Default::default() })
+    context.respond(&ShareAcknowledgeResponse { responses, node_endpoints, ..Default::default() })
 }
 
 /// Converts a per-core connection id to one that is unique across the broker.
-fn connection_of(broker: &Broker, number: u64) -> u64 {
+fn global_connection_id(broker: &Broker, number: u64) -> u64 {
     number * broker.core.shards() as u64 + broker.io().core() as u64
 }
 
@@ -641,7 +655,7 @@ fn close(broker: &Broker, session: &SessionKey) {
 pub fn disconnected(broker: &Broker, connection: u64) {
     let ended = broker.share_sessions.borrow_mut().disconnected(connection);
     for (session, connection, partitions) in ended {
-        release(broker, &session, Some(connection_of(broker, connection)), &partitions);
+        release(broker, &session, Some(global_connection_id(broker, connection)), &partitions);
     }
 }
 
@@ -649,14 +663,14 @@ pub fn disconnected(broker: &Broker, connection: u64) {
 /// the release is durable.
 fn release(broker: &Broker, session: &SessionKey, connection: Option<u64>, partitions: &[Key]) {
     let shards = broker.core.shards();
-    let mut of_shards: BTreeMap<usize, Vec<PartitionId>> = BTreeMap::new();
+    let mut by_shard: BTreeMap<usize, Vec<PartitionId>> = BTreeMap::new();
     for (topic_id, partition) in partitions {
         let id = PartitionId { topic_id: *topic_id, partition: *partition };
-        of_shards.entry(owner(id, shards)).or_default().push(id);
+        by_shard.entry(owner(id, shards)).or_default().push(id);
     }
-    for (shard, ids) in of_shards {
-        let of = SharesOf { group: session.group.clone(), ids };
-        drop(broker.core.request(shard, Request::ShareRelease(session.member.clone(), connection, of)));
+    for (shard, ids) in by_shard {
+        let shares = SharePartitionIds { group: session.group.clone(), ids };
+        drop(broker.core.request(shard, Request::ShareRelease(session.member.clone(), connection, shares)));
     }
 }
 
@@ -667,16 +681,16 @@ mod tests {
     #[test]
     fn acknowledgements_are_checked_as_kafka_does() {
         let batch = |first, last, kinds: &[i8]| Acknowledgement { span: Span { first, last }, kinds: kinds.to_vec() };
-        for right in [
+        for valid in [
             vec![],
             vec![batch(0, 4, &[1])],
             vec![batch(0, 2, &[0, 1, 2]), batch(3, 3, &[3])],
             // A batch may start at the previous batch's last offset.
             vec![batch(0, 2, &[1]), batch(2, 4, &[1])],
         ] {
-            assert_eq!(check(&right), Ok(()), "{right:?}");
+            assert_eq!(check(&valid), Ok(()), "{valid:?}");
         }
-        for wrong in [
+        for invalid in [
             vec![batch(4, 3, &[1])],
             vec![batch(0, 4, &[])],
             vec![batch(0, 4, &[1, 1])],
@@ -684,7 +698,7 @@ mod tests {
             vec![batch(0, 0, &[-1])],
             vec![batch(5, 9, &[1]), batch(0, 4, &[1])],
         ] {
-            assert_eq!(check(&wrong), Err(ErrorCode::InvalidRequest), "{wrong:?}");
+            assert_eq!(check(&invalid), Err(ErrorCode::InvalidRequest), "{invalid:?}");
         }
     }
 

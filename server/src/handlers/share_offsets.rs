@@ -10,10 +10,10 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::group::consumer::Failure;
+use engine::coordinator::group::consumer::GroupError;
 use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
 use engine::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply};
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::metadata::image::MetadataImage;
 use engine::node;
 use engine::protocol::messages::alter_share_group_offsets::{
@@ -30,15 +30,15 @@ use engine::protocol::messages::describe_share_group_offsets::{
 };
 use engine::protocol::{ErrorCode, IntoStatic, Str, Uuid};
 
-use super::turn_to_tell;
+use super::response_permit;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
-use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
 /// Returns Kafka's default message for an error code.
-fn why(error: ErrorCode) -> &'static str {
+fn default_message(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::UnsupportedVersion => "The version of API is not supported.",
         ErrorCode::InvalidGroupId => "The configured groupId is invalid.",
@@ -47,7 +47,7 @@ fn why(error: ErrorCode) -> &'static str {
         ErrorCode::UnknownTopicOrPartition => "This server does not host this topic-partition.",
         ErrorCode::TopicAuthorizationFailed
         | ErrorCode::GroupAuthorizationFailed
-        | ErrorCode::ClusterAuthorizationFailed => sentence(error),
+        | ErrorCode::ClusterAuthorizationFailed => denial_message(error),
         _ => "The coordinator is not available.",
     }
 }
@@ -56,54 +56,54 @@ fn why(error: ErrorCode) -> &'static str {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeShareGroupOffsetsRequest<'_> = call.decode()?;
-    let _turn = turn_to_tell(broker).await;
-    let pace = Pace::new(broker.io());
+pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeShareGroupOffsetsRequest<'_> = context.decode()?;
+    let _permit = response_permit(broker).await;
+    let yield_budget = YieldBudget::new(broker.io());
     // Repeated requests for all offsets of the same group share one lookup.
     let mut known: BTreeMap<&str, usize> = BTreeMap::new();
     let mut groups: Vec<DescribeShareGroupOffsetsResponseGroup<'_>> = Vec::with_capacity(request.groups.len());
-    for asked in &request.groups {
-        pace.spend(1).await;
-        let before = known.get(&*asked.group_id).filter(|_| asked.topics.is_none());
+    for requested in &request.groups {
+        yield_budget.spend(1).await;
+        let before = known.get(&*requested.group_id).filter(|_| requested.topics.is_none());
         if let Some(before) = before {
             groups.push(groups[*before].clone());
             continue;
         }
-        if asked.topics.is_none() {
-            known.insert(&*asked.group_id, groups.len());
+        if requested.topics.is_none() {
+            known.insert(&*requested.group_id, groups.len());
         }
-        groups.push(describe_group(broker, call, asked).await?);
+        groups.push(describe_group(broker, context, requested).await?);
     }
-    call.answer(&DescribeShareGroupOffsetsResponse { groups, ..Default::default() })
+    context.respond(&DescribeShareGroupOffsetsResponse { groups, ..Default::default() })
 }
 
 async fn describe_group(
     broker: &Broker,
-    call: &Call,
-    asked: &DescribeShareGroupOffsetsRequestGroup<'_>,
-) -> Result<DescribeShareGroupOffsetsResponseGroup<'static>, HangUp> {
-    let group = &*asked.group_id;
-    let refuse = |error: ErrorCode, error_message: Option<Str<'static>>| DescribeShareGroupOffsetsResponseGroup {
+    context: &RequestContext,
+    requested: &DescribeShareGroupOffsetsRequestGroup<'_>,
+) -> Result<DescribeShareGroupOffsetsResponseGroup<'static>, ConnectionError> {
+    let group = &*requested.group_id;
+    let reject = |error: ErrorCode, error_message: Option<Str<'static>>| DescribeShareGroupOffsetsResponseGroup {
         group_id: group.to_owned().into(),
         error_code: error.code(),
         error_message,
         ..Default::default()
     };
     if !node::share_groups::are_enabled(&broker.core) {
-        return Ok(refuse(ErrorCode::UnsupportedVersion, None));
+        return Ok(reject(ErrorCode::UnsupportedVersion, None));
     }
-    if let Err(error) = authorize(broker, call, Operation::Describe, Resource::Group(group)) {
-        return Ok(refuse(error, None));
+    if let Err(error) = authorize(broker, context, Operation::Describe, Resource::Group(group)) {
+        return Ok(reject(error, None));
     }
     let image = broker.image();
-    let may_see = |name: &str| allows(broker, call, Operation::Describe, Resource::Topic(name));
+    let may_see = |name: &str| allows(broker, context, Operation::Describe, Resource::Topic(name));
     let mut wanted: Vec<(Uuid, String, Vec<i32>)> = Vec::new();
     let mut topics = Vec::new();
     let mut hidden = Vec::new();
-    match &asked.topics {
-        Some(asked) => {
-            for topic in asked {
+    match &requested.topics {
+        Some(requested) => {
+            for topic in requested {
                 let known = image.topic(&topic.topic_name).map(|known| known.id);
                 match known {
                     _ if !may_see(&topic.topic_name) => {
@@ -116,7 +116,8 @@ async fn describe_group(
             }
         }
         None => {
-            match node::share_groups::ask(&broker.core, group, ShareGroupRequest::Partitions(group.to_owned())).await? {
+            match node::share_groups::call(&broker.core, group, ShareGroupRequest::Partitions(group.to_owned())).await?
+            {
                 Ok(ShareGroupReply::Partitions(partitions)) => {
                     for (id, partitions) in partitions {
                         let name = image.topics.get(&id).map(|topic| topic.name.clone());
@@ -126,7 +127,7 @@ async fn describe_group(
                     }
                 }
                 Ok(other) => unreachable!("unexpected coordinator reply to Partitions: {other:?}"),
-                Err(error) => return Ok(refuse(error, Some(why(error).into()))),
+                Err(error) => return Ok(reject(error, Some(default_message(error).into()))),
             }
         }
     }
@@ -145,7 +146,7 @@ fn without_offsets(
         partition_index: *index,
         start_offset: -1,
         error_code: error.code(),
-        error_message: error.is_error().then(|| why(error).into()),
+        error_message: error.is_error().then(|| default_message(error).into()),
         ..Default::default()
     };
     DescribeShareGroupOffsetsResponseTopic {
@@ -159,15 +160,17 @@ async fn read_offsets(
     broker: &Broker,
     group: &str,
     wanted: Vec<(Uuid, String, Vec<i32>)>,
-) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic<'static>>, HangUp> {
+) -> Result<Vec<DescribeShareGroupOffsetsResponseTopic<'static>>, ConnectionError> {
     let group: Arc<str> = group.into();
     let key = |topic_id: Uuid, partition: i32| SharePartitionKey { group: group.clone(), topic_id, partition };
     let keys: Vec<SharePartitionKey> =
         wanted.iter().flat_map(|(id, _, partitions)| partitions.iter().map(|index| key(*id, *index))).collect();
-    let mut answers =
-        node::share_groups::ask_states(&broker.core, &keys, |_| ShareAction::Summarize, true).await?.into_iter();
+    let mut responses =
+        node::share_groups::call_share_coordinators(&broker.core, &keys, |_| ShareAction::Summarize, true)
+            .await?
+            .into_iter();
     let mut partition = |partition_index: i32| {
-        let summary = match answers.next() {
+        let summary = match responses.next() {
             Some(Ok(ShareReply::Summary(Ok(summary)))) => Some(summary),
             _ => None,
         };
@@ -193,24 +196,28 @@ async fn read_offsets(
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request = call.decode::<AlterShareGroupOffsetsRequest<'_>>()?.into_static();
-    let refuse = |error: ErrorCode, why: &str| {
-        let error_message = Some(why.to_owned().into());
-        call.answer(&AlterShareGroupOffsetsResponse { error_code: error.code(), error_message, ..Default::default() })
+pub async fn alter(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request = context.decode::<AlterShareGroupOffsetsRequest<'_>>()?.into_static();
+    let reject = |error: ErrorCode, reason: &str| {
+        let error_message = Some(reason.to_owned().into());
+        context.respond(&AlterShareGroupOffsetsResponse {
+            error_code: error.code(),
+            error_message,
+            ..Default::default()
+        })
     };
     if !node::share_groups::are_enabled(&broker.core) {
-        return refuse(ErrorCode::UnsupportedVersion, why(ErrorCode::UnsupportedVersion));
+        return reject(ErrorCode::UnsupportedVersion, default_message(ErrorCode::UnsupportedVersion));
     }
     let group = request.group_id.to_string();
-    if let Err(error) = authorize(broker, call, Operation::Read, Resource::Group(&group)) {
-        return refuse(error, why(error));
+    if let Err(error) = authorize(broker, context, Operation::Read, Resource::Group(&group)) {
+        return reject(error, default_message(error));
     }
     let image = broker.image();
     let mut responses = Vec::with_capacity(request.topics.len());
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
-        let allowed = authorize(broker, call, Operation::Read, Resource::Topic(&topic.topic_name));
+        let allowed = authorize(broker, context, Operation::Read, Resource::Topic(&topic.topic_name));
         let known = image.topic(&topic.topic_name).map(drop).ok_or(ErrorCode::UnknownTopicOrPartition);
         match allowed.and(known) {
             Ok(()) => topics.push(topic),
@@ -218,32 +225,32 @@ pub async fn alter(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         }
     }
     if group.is_empty() {
-        return refuse(ErrorCode::InvalidGroupId, why(ErrorCode::InvalidGroupId));
+        return reject(ErrorCode::InvalidGroupId, default_message(ErrorCode::InvalidGroupId));
     }
     if !topics.is_empty() {
-        let asked = ShareGroupRequest::AlterOffsets { group: group.clone(), topics };
-        match node::share_groups::ask(&broker.core, &group, asked).await? {
+        let requested = ShareGroupRequest::AlterOffsets { group: group.clone(), topics };
+        match node::share_groups::call(&broker.core, &group, requested).await? {
             Ok(ShareGroupReply::AlterOffsets(Ok((altered, initialization)))) => {
-                let outcomes = node::share_groups::begin(&broker.core, &group, &initialization).await?;
+                let outcomes = node::share_groups::create_states(&broker.core, &group, &initialization).await?;
                 node::share_groups::finish_initialization(&broker.core, &group, &outcomes).await?;
-                node::share_groups::load_anew(&broker.core, &group, outcomes.keys().copied()).await;
+                node::share_groups::reload(&broker.core, &group, outcomes.keys().copied()).await;
                 responses.extend(altered.into_iter().map(|topic| with_outcomes(topic, &outcomes)));
             }
-            Ok(ShareGroupReply::AlterOffsets(Err(Failure(error, why)))) => return refuse(error, &why),
+            Ok(ShareGroupReply::AlterOffsets(Err(GroupError(error, reason)))) => return reject(error, &reason),
             Ok(other) => unreachable!("unexpected coordinator reply to AlterOffsets: {other:?}"),
-            Err(error) => return refuse(error, why(error)),
+            Err(error) => return reject(error, default_message(error)),
         }
     }
     let id = &request.group_id;
     let altered = responses.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
-    changes::note(
+    changes::audit(
         broker,
-        call,
+        context,
         altered.map(|(topic, it)| {
             (fmt::from_fn(move |f| write!(f, "{id}: {}-{}", topic.topic_name, it.partition_index)), it.error_code)
         }),
     );
-    call.answer(&AlterShareGroupOffsetsResponse { responses, ..Default::default() })
+    context.respond(&AlterShareGroupOffsetsResponse { responses, ..Default::default() })
 }
 
 fn not_altered(
@@ -254,13 +261,13 @@ fn not_altered(
     let partition = |partition_index| AlterShareGroupOffsetsResponsePartition {
         partition_index,
         error_code: error.code(),
-        error_message: Some(why(error).into()),
+        error_message: Some(default_message(error).into()),
     };
     let known = image.topic(&topic.topic_name).filter(|_| error != ErrorCode::TopicAuthorizationFailed);
     AlterShareGroupOffsetsResponseTopic {
         topic_name: topic.topic_name.clone(),
         topic_id: known.map_or(Uuid::ZERO, |known| known.id),
-        partitions: topic.partitions.iter().map(|asked| partition(asked.partition_index)).collect(),
+        partitions: topic.partitions.iter().map(|requested| partition(requested.partition_index)).collect(),
     }
 }
 
@@ -269,9 +276,9 @@ fn with_outcomes(
     outcomes: &BTreeMap<(Uuid, i32), node::share_groups::Outcome>,
 ) -> AlterShareGroupOffsetsResponseTopic<'static> {
     for partition in &mut topic.partitions {
-        if let Some(Err((error, why))) = outcomes.get(&(topic.topic_id, partition.partition_index)) {
+        if let Some(Err((error, reason))) = outcomes.get(&(topic.topic_id, partition.partition_index)) {
             partition.error_code = error.code();
-            partition.error_message = Some((*why).into());
+            partition.error_message = Some((*reason).into());
         }
     }
     topic
@@ -281,54 +288,58 @@ fn with_outcomes(
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DeleteShareGroupOffsetsRequest<'_> = call.decode()?;
-    let refuse = |error: ErrorCode, why: &str| {
-        let error_message = Some(why.to_owned().into());
-        call.answer(&DeleteShareGroupOffsetsResponse { error_code: error.code(), error_message, ..Default::default() })
+pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DeleteShareGroupOffsetsRequest<'_> = context.decode()?;
+    let reject = |error: ErrorCode, reason: &str| {
+        let error_message = Some(reason.to_owned().into());
+        context.respond(&DeleteShareGroupOffsetsResponse {
+            error_code: error.code(),
+            error_message,
+            ..Default::default()
+        })
     };
     if !node::share_groups::are_enabled(&broker.core) {
-        return refuse(ErrorCode::UnsupportedVersion, why(ErrorCode::UnsupportedVersion));
+        return reject(ErrorCode::UnsupportedVersion, default_message(ErrorCode::UnsupportedVersion));
     }
     let group = request.group_id.to_string();
-    if let Err(error) = authorize(broker, call, Operation::Delete, Resource::Group(&group)) {
-        return refuse(error, why(error));
+    if let Err(error) = authorize(broker, context, Operation::Delete, Resource::Group(&group)) {
+        return reject(error, default_message(error));
     }
     let mut responses = Vec::with_capacity(request.topics.len());
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
-        match authorize(broker, call, Operation::Read, Resource::Topic(&topic.topic_name)) {
+        match authorize(broker, context, Operation::Read, Resource::Topic(&topic.topic_name)) {
             Ok(()) => topics.push(topic.topic_name.to_string()),
             Err(error) => responses.push(DeleteShareGroupOffsetsResponseTopic {
                 topic_name: topic.topic_name.to_string().into(),
                 error_code: error.code(),
-                error_message: Some(why(error).into()),
+                error_message: Some(default_message(error).into()),
                 ..Default::default()
             }),
         }
     }
     if topics.is_empty() {
-        return call.answer(&DeleteShareGroupOffsetsResponse { responses, ..Default::default() });
+        return context.respond(&DeleteShareGroupOffsetsResponse { responses, ..Default::default() });
     }
     if group.is_empty() {
-        return refuse(ErrorCode::InvalidGroupId, "The group id is invalid.");
+        return reject(ErrorCode::InvalidGroupId, "The group id is invalid.");
     }
-    let asked = ShareGroupRequest::BeginDeleteOffsets { group: group.clone(), topics };
-    let (without, deleted) = match node::share_groups::ask(&broker.core, &group, asked).await? {
-        Ok(ShareGroupReply::BeginDeleteOffsets(Ok(begun))) => begun,
-        Ok(ShareGroupReply::BeginDeleteOffsets(Err(Failure(error, why)))) => return refuse(error, &why),
+    let requested = ShareGroupRequest::BeginDeleteOffsets { group: group.clone(), topics };
+    let (without, deleted) = match node::share_groups::call(&broker.core, &group, requested).await? {
+        Ok(ShareGroupReply::BeginDeleteOffsets(Ok(started))) => started,
+        Ok(ShareGroupReply::BeginDeleteOffsets(Err(GroupError(error, reason)))) => return reject(error, &reason),
         Ok(other) => unreachable!("unexpected coordinator reply to BeginDeleteOffsets: {other:?}"),
-        Err(error) => return refuse(error, why(error)),
+        Err(error) => return reject(error, default_message(error)),
     };
-    let outcomes = node::share_groups::forget(&broker.core, &group, &deleted).await?;
-    let forgotten: BTreeSet<Uuid> =
+    let outcomes = node::share_groups::delete_states(&broker.core, &group, &deleted).await?;
+    let deleted_topics: BTreeSet<Uuid> =
         outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(topic, _)| *topic).collect();
     let flat = deleted.partitions.iter().flat_map(|(topic, all)| all.iter().map(|index| (*topic, *index)));
-    node::share_groups::load_anew(&broker.core, &group, flat).await;
-    if !forgotten.is_empty() {
-        let asked = ShareGroupRequest::FinishDeleteOffsets { group: group.clone(), topics: forgotten };
-        if let Err(error) = node::share_groups::ask(&broker.core, &group, asked).await? {
-            return refuse(error, why(error));
+    node::share_groups::reload(&broker.core, &group, flat).await;
+    if !deleted_topics.is_empty() {
+        let requested = ShareGroupRequest::FinishDeleteOffsets { group: group.clone(), topics: deleted_topics };
+        if let Err(error) = node::share_groups::call(&broker.core, &group, requested).await? {
+            return reject(error, default_message(error));
         }
     }
     let image = broker.image();
@@ -338,17 +349,17 @@ pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
             topic_name: name.into(),
             topic_id,
             error_code: outcome.err().map_or(0, |(error, _)| error.code()),
-            error_message: outcome.err().map(|(_, why)| why.into()),
+            error_message: outcome.err().map(|(_, reason)| reason.into()),
         }
     }));
     responses.extend(without);
     let id = &request.group_id;
-    changes::note(
+    changes::audit(
         broker,
-        call,
+        context,
         responses
             .iter()
             .map(|topic| (fmt::from_fn(move |f| write!(f, "{id}: {}", topic.topic_name)), topic.error_code)),
     );
-    call.answer(&DeleteShareGroupOffsetsResponse { responses, ..Default::default() })
+    context.respond(&DeleteShareGroupOffsetsResponse { responses, ..Default::default() })
 }

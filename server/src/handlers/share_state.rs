@@ -7,7 +7,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::share_state::{ShareAction, SharePartitionKey, ShareRefusal, ShareReply};
+use engine::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareStateError};
 use engine::node;
 use engine::protocol::messages::{
     delete_share_group_state as delete_api, initialize_share_group_state as initialize_api,
@@ -17,33 +17,33 @@ use engine::protocol::messages::{
 use engine::protocol::{ErrorCode, Str, Uuid};
 
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
-use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::security::authorizer::{Operation, Resource, denial_message};
 
 /// The topics of a request, each with its partitions and their arguments.
-type Asked<T> = Vec<(Uuid, Vec<(i32, T)>)>;
+type RequestedPartitions<T> = Vec<(Uuid, Vec<(i32, T)>)>;
 /// The topics of a request, each with its partitions and their coordinator replies.
-type Answered = Vec<(Uuid, Vec<(i32, Result<ShareReply, (ErrorCode, String)>)>)>;
+type PartitionReplies = Vec<(Uuid, Vec<(i32, Result<ShareReply, (ErrorCode, String)>)>)>;
 
 /// Authorizes the client, then sends `action` to the share coordinator of each requested partition.
-async fn ask_for<T>(
+async fn authorize_and_send<T>(
     broker: &Broker,
-    call: &Call,
+    context: &RequestContext,
     group: &str,
-    asked: &Asked<T>,
+    requested: &RequestedPartitions<T>,
     action: impl Fn(&T) -> ShareAction,
-) -> Result<Answered, HangUp> {
+) -> Result<PartitionReplies, ConnectionError> {
     // Kafka returns an empty response if the group id or a partition list is empty.
-    if group.is_empty() || asked.iter().any(|(_, partitions)| partitions.is_empty()) {
+    if group.is_empty() || requested.iter().any(|(_, partitions)| partitions.is_empty()) {
         return Ok(Vec::new());
     }
-    let flat: Vec<(Uuid, i32, &T)> = asked
+    let flat: Vec<(Uuid, i32, &T)> = requested
         .iter()
         .flat_map(|(topic, partitions)| partitions.iter().map(|(partition, content)| (*topic, *partition, content)))
         .collect();
-    let allowed = authorize(broker, call, Operation::ClusterAction, Resource::Cluster);
-    let answers = match allowed {
+    let allowed = authorize(broker, context, Operation::ClusterAction, Resource::Cluster);
+    let responses = match allowed {
         Err(error) => flat.iter().map(|_| Err(error)).collect(),
         Ok(()) => {
             let group: Arc<str> = group.into();
@@ -53,28 +53,29 @@ async fn ask_for<T>(
                 partition: *partition,
             };
             let keys: Vec<SharePartitionKey> = flat.iter().map(key).collect();
-            node::share_groups::ask_states(&broker.core, &keys, |place| action(flat[place].2), false).await?
+            node::share_groups::call_share_coordinators(&broker.core, &keys, |position| action(flat[position].2), false)
+                .await?
         }
     };
-    let why = |error: ErrorCode| match error {
-        ErrorCode::ClusterAuthorizationFailed => sentence(error).to_owned(),
+    let reason = |error: ErrorCode| match error {
+        ErrorCode::ClusterAuthorizationFailed => denial_message(error).to_owned(),
         _ => "The share coordinator is not available.".to_owned(),
     };
-    let mut answers = answers.into_iter().map(|answer| answer.map_err(|error| (error, why(error))));
-    let of_topic = |(topic, partitions): &(Uuid, Vec<(i32, T)>)| {
-        let answered = partitions.iter().map(|(partition, _)| *partition).zip(answers.by_ref()).collect();
-        (*topic, answered)
+    let mut responses = responses.into_iter().map(|reply| reply.map_err(|error| (error, reason(error))));
+    let topic_replies = |(topic, partitions): &(Uuid, Vec<(i32, T)>)| {
+        let replies = partitions.iter().map(|(partition, _)| *partition).zip(responses.by_ref()).collect();
+        (*topic, replies)
     };
-    Ok(asked.iter().map(of_topic).collect())
+    Ok(requested.iter().map(topic_replies).collect())
 }
 
 /// Converts a coordinator reply to an error code and message.
-fn told(answer: Result<ShareReply, (ErrorCode, String)>) -> (i16, Option<Str<'static>>) {
-    match answer {
+fn reply_error(reply: Result<ShareReply, (ErrorCode, String)>) -> (i16, Option<Str<'static>>) {
+    match reply {
         Ok(ShareReply::Done(Ok(()))) => (0, None),
-        Ok(ShareReply::Done(Err(ShareRefusal(error, why)))) => (error.code(), Some(why.into())),
+        Ok(ShareReply::Done(Err(ShareStateError(error, reason)))) => (error.code(), Some(reason.into())),
         Ok(other) => unreachable!("the share coordinator's reply does not match the request type: {other:?}"),
-        Err((error, why)) => (error.code(), Some(why.into())),
+        Err((error, reason)) => (error.code(), Some(reason.into())),
     }
 }
 
@@ -82,17 +83,19 @@ fn told(answer: Result<ShareReply, (ErrorCode, String)>) -> (i16, Option<Str<'st
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn initialize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+pub async fn initialize(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     use initialize_api::{InitializeShareGroupStateResponse, InitializeStateResult, PartitionResult};
-    let request: initialize_api::InitializeShareGroupStateRequest<'_> = call.decode()?;
-    let asked: Asked<(i32, i64)> = request
+    let request: initialize_api::InitializeShareGroupStateRequest<'_> = context.decode()?;
+    let requested: RequestedPartitions<(i32, i64)> = request
         .topics
         .iter()
         .map(|topic| {
             let partitions = topic.partitions.iter();
             (
                 topic.topic_id,
-                partitions.map(|asked| (asked.partition, (asked.state_epoch, asked.start_offset))).collect(),
+                partitions
+                    .map(|requested| (requested.partition, (requested.state_epoch, requested.start_offset)))
+                    .collect(),
             )
         })
         .collect();
@@ -100,36 +103,36 @@ pub async fn initialize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, Hang
         state_epoch: *state_epoch,
         start_offset: *start_offset,
     };
-    let answered = ask_for(broker, call, &request.group_id, &asked, action).await?;
-    let result = |(partition, answer)| {
-        let (error_code, error_message) = told(answer);
+    let replies = authorize_and_send(broker, context, &request.group_id, &requested, action).await?;
+    let result = |(partition, reply)| {
+        let (error_code, error_message) = reply_error(reply);
         PartitionResult { partition, error_code, error_message }
     };
-    let results = answered.into_iter().map(|(topic_id, partitions)| InitializeStateResult {
+    let results = replies.into_iter().map(|(topic_id, partitions)| InitializeStateResult {
         topic_id,
         partitions: partitions.into_iter().map(result).collect(),
     });
-    call.answer(&InitializeShareGroupStateResponse { results: results.collect() })
+    context.respond(&InitializeShareGroupStateResponse { results: results.collect() })
 }
 
 /// Handles ReadShareGroupState: returns the full state of share partitions, as their leader needs it.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn read(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+pub async fn read(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     use read_api::{PartitionResult, ReadShareGroupStateResponse, ReadStateResult};
-    let request: read_api::ReadShareGroupStateRequest<'_> = call.decode()?;
-    let asked: Asked<i32> = request
+    let request: read_api::ReadShareGroupStateRequest<'_> = context.decode()?;
+    let requested: RequestedPartitions<i32> = request
         .topics
         .iter()
         .map(|topic| {
             let partitions = topic.partitions.iter();
-            (topic.topic_id, partitions.map(|asked| (asked.partition, asked.leader_epoch)).collect())
+            (topic.topic_id, partitions.map(|requested| (requested.partition, requested.leader_epoch)).collect())
         })
         .collect();
     let action = |leader_epoch: &i32| ShareAction::Read { leader_epoch: *leader_epoch };
-    let answered = ask_for(broker, call, &request.group_id, &asked, action).await?;
-    let result = |(partition, answer)| match answer {
+    let replies = authorize_and_send(broker, context, &request.group_id, &requested, action).await?;
+    let result = |(partition, reply)| match reply {
         Ok(ShareReply::Read(Ok(read))) => PartitionResult {
             partition,
             state_epoch: read.state_epoch,
@@ -137,91 +140,96 @@ pub async fn read(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
             state_batches: read.batches,
             ..Default::default()
         },
-        Ok(ShareReply::Read(Err(refusal))) => {
-            let (error_code, error_message) = told(Ok(ShareReply::Done(Err(refusal))));
+        Ok(ShareReply::Read(Err(api_error))) => {
+            let (error_code, error_message) = reply_error(Ok(ShareReply::Done(Err(api_error))));
             PartitionResult { partition, error_code, error_message, ..Default::default() }
         }
         other => {
-            let (error_code, error_message) = told(other);
+            let (error_code, error_message) = reply_error(other);
             PartitionResult { partition, error_code, error_message, ..Default::default() }
         }
     };
-    let results = answered.into_iter().map(|(topic_id, partitions)| ReadStateResult {
+    let results = replies.into_iter().map(|(topic_id, partitions)| ReadStateResult {
         topic_id,
         partitions: partitions.into_iter().map(result).collect(),
     });
-    call.answer(&ReadShareGroupStateResponse { results: results.collect() })
+    context.respond(&ReadShareGroupStateResponse { results: results.collect() })
 }
 
 /// Handles WriteShareGroupState: updates the start offset and state batches of share partitions.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn write(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+pub async fn write(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     use write_api::{PartitionResult, WriteShareGroupStateResponse, WriteStateResult};
-    let request: write_api::WriteShareGroupStateRequest<'_> = call.decode()?;
-    let asked: Asked<&write_api::PartitionData> = request
+    let request: write_api::WriteShareGroupStateRequest<'_> = context.decode()?;
+    let requested: RequestedPartitions<&write_api::PartitionData> = request
         .topics
         .iter()
-        .map(|topic| (topic.topic_id, topic.partitions.iter().map(|asked| (asked.partition, asked)).collect()))
+        .map(|topic| {
+            (topic.topic_id, topic.partitions.iter().map(|requested| (requested.partition, requested)).collect())
+        })
         .collect();
-    let action = |asked: &&write_api::PartitionData| ShareAction::Write {
-        state_epoch: asked.state_epoch,
-        leader_epoch: asked.leader_epoch,
-        start_offset: asked.start_offset,
-        batches: asked.state_batches.clone(),
+    let action = |requested: &&write_api::PartitionData| ShareAction::Write {
+        state_epoch: requested.state_epoch,
+        leader_epoch: requested.leader_epoch,
+        start_offset: requested.start_offset,
+        batches: requested.state_batches.clone(),
     };
-    let answered = ask_for(broker, call, &request.group_id, &asked, action).await?;
-    let result = |(partition, answer)| {
-        let (error_code, error_message) = told(answer);
+    let replies = authorize_and_send(broker, context, &request.group_id, &requested, action).await?;
+    let result = |(partition, reply)| {
+        let (error_code, error_message) = reply_error(reply);
         PartitionResult { partition, error_code, error_message }
     };
-    let results = answered.into_iter().map(|(topic_id, partitions)| WriteStateResult {
+    let results = replies.into_iter().map(|(topic_id, partitions)| WriteStateResult {
         topic_id,
         partitions: partitions.into_iter().map(result).collect(),
     });
-    call.answer(&WriteShareGroupStateResponse { results: results.collect() })
+    context.respond(&WriteShareGroupStateResponse { results: results.collect() })
 }
 
 /// Handles DeleteShareGroupState: deletes the state of share partitions.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     use delete_api::{DeleteShareGroupStateResponse, DeleteStateResult, PartitionResult};
-    let request: delete_api::DeleteShareGroupStateRequest<'_> = call.decode()?;
-    let asked: Asked<()> = request
+    let request: delete_api::DeleteShareGroupStateRequest<'_> = context.decode()?;
+    let requested: RequestedPartitions<()> = request
         .topics
         .iter()
-        .map(|topic| (topic.topic_id, topic.partitions.iter().map(|asked| (asked.partition, ())).collect()))
+        .map(|topic| (topic.topic_id, topic.partitions.iter().map(|requested| (requested.partition, ())).collect()))
         .collect();
-    let answered =
-        ask_for(broker, call, &request.group_id, &asked, |()| ShareAction::Delete { newest_epoch: i32::MAX }).await?;
-    let result = |(partition, answer)| {
-        let (error_code, error_message) = told(answer);
+    let replies = authorize_and_send(broker, context, &request.group_id, &requested, |()| ShareAction::Delete {
+        newest_epoch: i32::MAX,
+    })
+    .await?;
+    let result = |(partition, reply)| {
+        let (error_code, error_message) = reply_error(reply);
         PartitionResult { partition, error_code, error_message }
     };
-    let results = answered.into_iter().map(|(topic_id, partitions)| DeleteStateResult {
+    let results = replies.into_iter().map(|(topic_id, partitions)| DeleteStateResult {
         topic_id,
         partitions: partitions.into_iter().map(result).collect(),
     });
-    call.answer(&DeleteShareGroupStateResponse { results: results.collect() })
+    context.respond(&DeleteShareGroupStateResponse { results: results.collect() })
 }
 
 /// Handles ReadShareGroupStateSummary: returns the start offset and epochs of share partitions.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn summarize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
+pub async fn summarize(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     use summary_api::{PartitionResult, ReadShareGroupStateSummaryResponse, ReadStateSummaryResult};
-    let request: summary_api::ReadShareGroupStateSummaryRequest<'_> = call.decode()?;
-    let asked: Asked<()> = request
+    let request: summary_api::ReadShareGroupStateSummaryRequest<'_> = context.decode()?;
+    let requested: RequestedPartitions<()> = request
         .topics
         .iter()
-        .map(|topic| (topic.topic_id, topic.partitions.iter().map(|asked| (asked.partition, ())).collect()))
+        .map(|topic| (topic.topic_id, topic.partitions.iter().map(|requested| (requested.partition, ())).collect()))
         .collect();
-    let answered = ask_for(broker, call, &request.group_id, &asked, |()| ShareAction::Summarize).await?;
-    let result = |(partition, answer)| match answer {
+    let replies =
+        authorize_and_send(broker, context, &request.group_id, &requested, |()| ShareAction::Summarize).await?;
+    let result = |(partition, reply)| match reply {
         Ok(ShareReply::Summary(Ok(summary))) => PartitionResult {
             partition,
             state_epoch: summary.state_epoch,
@@ -229,18 +237,18 @@ pub async fn summarize(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangU
             start_offset: summary.start_offset,
             ..Default::default()
         },
-        Ok(ShareReply::Summary(Err(refusal))) => {
-            let (error_code, error_message) = told(Ok(ShareReply::Done(Err(refusal))));
+        Ok(ShareReply::Summary(Err(api_error))) => {
+            let (error_code, error_message) = reply_error(Ok(ShareReply::Done(Err(api_error))));
             PartitionResult { partition, error_code, error_message, ..Default::default() }
         }
         other => {
-            let (error_code, error_message) = told(other);
+            let (error_code, error_message) = reply_error(other);
             PartitionResult { partition, error_code, error_message, ..Default::default() }
         }
     };
-    let results = answered.into_iter().map(|(topic_id, partitions)| ReadStateSummaryResult {
+    let results = replies.into_iter().map(|(topic_id, partitions)| ReadStateSummaryResult {
         topic_id,
         partitions: partitions.into_iter().map(result).collect(),
     });
-    call.answer(&ReadShareGroupStateSummaryResponse { results: results.collect() })
+    context.respond(&ReadShareGroupStateSummaryResponse { results: results.collect() })
 }

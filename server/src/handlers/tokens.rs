@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use engine::controller::ControllerRequest;
 use engine::controller::scram::SaltedPassword;
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::metadata::scram::{ScramCredential, ScramMechanism};
 use engine::metadata::tokens::DelegationToken;
 use engine::protocol::messages::create_delegation_token::{
@@ -19,10 +19,10 @@ use engine::protocol::messages::expire_delegation_token::{
 use engine::protocol::messages::renew_delegation_token::{RenewDelegationTokenRequest, RenewDelegationTokenResponse};
 use engine::protocol::{ErrorCode, Str};
 
-use super::cluster::have_done;
-use super::turn_to_tell;
+use super::cluster::submit_change;
+use super::response_permit;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::principal::{ANONYMOUS, USER, principal_of};
@@ -30,24 +30,24 @@ use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};
 
 /// Maximum number of renewers per token.
-const MOST_RENEWERS: usize = 100;
+const MAX_RENEWERS: usize = 100;
 /// Maximum combined length of a token's owner and renewer names, in bytes. Every renewal writes them to the metadata
 /// again.
-const NAMES_BYTES: usize = 4 << 10;
-/// The [`Pace`] cost of describing one token.
+const MAX_PRINCIPALS_BYTES: usize = 4 << 10;
+/// The [`YieldBudget`] cost of describing one token.
 const TOKEN_COST: usize = 10;
 
 /// Returns the key that signs tokens. Fails if tokens are disabled, or if the client is anonymous or itself
 /// authenticated with a token.
-fn key<'b>(broker: &'b Broker, call: &Call) -> Result<&'b TokenKey, ErrorCode> {
-    if call.client.user() == ANONYMOUS || call.client.is_by_token() {
+fn token_key<'b>(broker: &'b Broker, context: &RequestContext) -> Result<&'b TokenKey, ErrorCode> {
+    if context.client.user() == ANONYMOUS || context.client.is_token_authenticated() {
         return Err(ErrorCode::DelegationTokenRequestNotAllowed);
     }
     broker.config.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
 }
 
 /// Splits a principal such as `User:alice` into its type and name.
-fn parts(principal: &str) -> (Str<'_>, Str<'_>) {
+fn split_principal(principal: &str) -> (Str<'_>, Str<'_>) {
     let (kind, name) = principal.split_once(':').unwrap_or_default();
     (Str::Borrowed(kind), Str::Borrowed(name))
 }
@@ -56,15 +56,15 @@ fn parts(principal: &str) -> (Str<'_>, Str<'_>) {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let request: CreateDelegationTokenRequest<'_> = call.decode()?;
-    let requester = call.client.subject().principal;
+pub async fn create(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CreateDelegationTokenRequest<'_> = context.decode()?;
+    let requester = context.client.subject().principal;
     let (kind, name) = match request.owner_principal_name.as_deref().filter(|name| !name.is_empty()) {
         Some(name) => (Str::Borrowed(request.owner_principal_type.as_deref().unwrap_or_default()), Str::Borrowed(name)),
-        None => parts(requester),
+        None => split_principal(requester),
     };
-    let (token_requester_principal_type, token_requester_principal_name) = parts(requester);
-    let refusal = CreateDelegationTokenResponse {
+    let (token_requester_principal_type, token_requester_principal_name) = split_principal(requester);
+    let template = CreateDelegationTokenResponse {
         principal_type: kind.clone(),
         principal_name: name.clone(),
         token_requester_principal_type,
@@ -76,21 +76,23 @@ pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
     };
     let owner = format!("{kind}:{name}");
     let names_bytes = owner.len() + request.renewers.iter().map(|it| it.principal_name.len()).sum::<usize>();
-    let key = key(broker, call).and_then(|key| match () {
+    let key = token_key(broker, context).and_then(|key| match () {
         () if owner != requester
-            && authorize(broker, call, Operation::CreateTokens, Resource::User(&owner)).is_err() =>
+            && authorize(broker, context, Operation::CreateTokens, Resource::User(&owner)).is_err() =>
         {
             Err(ErrorCode::DelegationTokenAuthorizationFailed)
         }
         () if &*kind != USER || request.renewers.iter().any(|renewer| &*renewer.principal_type != USER) => {
             Err(ErrorCode::InvalidPrincipalType)
         }
-        () if request.renewers.len() > MOST_RENEWERS || names_bytes > NAMES_BYTES => Err(ErrorCode::InvalidRequest),
+        () if request.renewers.len() > MAX_RENEWERS || names_bytes > MAX_PRINCIPALS_BYTES => {
+            Err(ErrorCode::InvalidRequest)
+        }
         () => Ok(key),
     });
     let key = match key {
         Ok(key) => key,
-        Err(error) => return call.answer(&CreateDelegationTokenResponse { error_code: error.code(), ..refusal }),
+        Err(error) => return context.respond(&CreateDelegationTokenResponse { error_code: error.code(), ..template }),
     };
     let io = broker.io();
     let id = BASE64_URL_SAFE_NO_PAD.encode([io.random_u64(), io.random_u64()].map(u64::to_le_bytes).concat());
@@ -111,17 +113,21 @@ pub async fn create(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
             credential(broker, ScramMechanism::Sha512, &hmac).await,
         ],
     };
-    call.answer(&match have_done(broker, call, ControllerRequest::CreateDelegationToken(id.clone(), token.into()))
-        .await?
+    context.respond(&match submit_change(
+        broker,
+        context,
+        ControllerRequest::CreateDelegationToken(id.clone(), token.into()),
+    )
+    .await?
     {
-        Err(refused) => CreateDelegationTokenResponse { error_code: refused.error.code(), ..refusal },
+        Err(rejected) => CreateDelegationTokenResponse { error_code: rejected.error.code(), ..template },
         Ok(()) => CreateDelegationTokenResponse {
             issue_timestamp_ms: issue_ms,
             expiry_timestamp_ms: expiry_ms,
             max_timestamp_ms: max_ms,
             token_id: id.into(),
             hmac: hmac.into(),
-            ..refusal
+            ..template
         },
     })
 }
@@ -138,50 +144,56 @@ async fn credential(broker: &Broker, mechanism: ScramMechanism, hmac: &[u8]) -> 
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn renew(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let request: RenewDelegationTokenRequest<'_> = call.decode()?;
+pub async fn renew(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: RenewDelegationTokenRequest<'_> = context.decode()?;
     let period_ms = |key: &TokenKey| {
         if request.renew_period_ms > 0 { request.renew_period_ms.min(key.period_ms) } else { key.period_ms }
     };
-    let (error_code, expiry_timestamp_ms) = end(broker, call, &request.hmac, period_ms).await?;
-    call.answer(&RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
+    let (error_code, expiry_timestamp_ms) = set_expiry(broker, context, &request.hmac, period_ms).await?;
+    context.respond(&RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
 /// Handles ExpireDelegationToken: expires a token now or after the given period.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn expire(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let request: ExpireDelegationTokenRequest<'_> = call.decode()?;
+pub async fn expire(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ExpireDelegationTokenRequest<'_> = context.decode()?;
     let (error_code, expiry_timestamp_ms) =
-        end(broker, call, &request.hmac, |_| request.expiry_time_period_ms.max(0)).await?;
-    call.answer(&ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
+        set_expiry(broker, context, &request.hmac, |_| request.expiry_time_period_ms.max(0)).await?;
+    context.respond(&ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
 /// Sets the token identified by `hmac` to expire `period_ms` from now. Returns the error code and the new expiry time
 /// (-1 on error).
-async fn end(
+async fn set_expiry(
     broker: &Broker,
-    call: &Call,
+    context: &RequestContext,
     hmac: &[u8],
     period_ms: impl Fn(&TokenKey) -> i64,
-) -> Result<(i16, i64), HangUp> {
-    let refused = |error: ErrorCode| Ok((error.code(), -1));
-    let key = match key(broker, call) {
+) -> Result<(i16, i64), ConnectionError> {
+    let rejected = |error: ErrorCode| Ok((error.code(), -1));
+    let key = match token_key(broker, context) {
         Ok(key) => key,
-        Err(error) => return refused(error),
+        Err(error) => return rejected(error),
     };
     let (image, digest, now_ms) = (broker.image(), tokens::digest(hmac), broker.io().wall_clock_ms());
     let Some((id, token)) = image.tokens.iter().find(|(_, token)| token.digest == digest) else {
-        return refused(ErrorCode::DelegationTokenNotFound);
+        return rejected(ErrorCode::DelegationTokenNotFound);
     };
-    if !token.is_of(call.client.subject().principal) {
-        return refused(ErrorCode::DelegationTokenOwnerMismatch);
+    if !token.is_managed_by(context.client.subject().principal) {
+        return rejected(ErrorCode::DelegationTokenOwnerMismatch);
     }
     let expiry_ms = now_ms.saturating_add(period_ms(key));
-    match have_done(broker, call, ControllerRequest::EndDelegationToken { id: id.clone(), expiry_ms, now_ms }).await? {
+    match submit_change(
+        broker,
+        context,
+        ControllerRequest::SetDelegationTokenExpiry { id: id.clone(), expiry_ms, now_ms },
+    )
+    .await?
+    {
         Ok(()) => Ok((ErrorCode::None.code(), expiry_ms.min(token.max_ms))),
-        Err(refusal) => refused(refusal.error),
+        Err(api_error) => rejected(api_error.error),
     }
 }
 
@@ -189,40 +201,42 @@ async fn end(
 ///
 /// # Errors
 /// If the request is malformed.
-pub async fn describe(broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeDelegationTokenRequest<'_> = call.decode()?;
-    let key = match key(broker, call) {
+pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeDelegationTokenRequest<'_> = context.decode()?;
+    let key = match token_key(broker, context) {
         Ok(key) => key,
         Err(error) => {
-            return call.answer(&DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() });
+            return context
+                .respond(&DescribeDelegationTokenResponse { error_code: error.code(), ..Default::default() });
         }
     };
-    let _turn = turn_to_tell(broker).await;
+    let _permit = response_permit(broker).await;
     let owners = request
         .owners
         .as_ref()
         .map(|owners| owners.iter().map(|it| format!("{}:{}", it.principal_type, it.principal_name)));
     let owners: Option<std::collections::BTreeSet<String>> = owners.map(Iterator::collect);
-    let (image, pace, now_ms, mut shown) =
-        (broker.image(), Pace::new(broker.io()), broker.io().wall_clock_ms(), Vec::new());
+    let (image, yield_budget, now_ms, mut visible) =
+        (broker.image(), YieldBudget::new(broker.io()), broker.io().wall_clock_ms(), Vec::new());
     for (id, token) in &image.tokens {
-        pace.spend(TOKEN_COST).await;
-        let is_asked_for =
+        yield_budget.spend(TOKEN_COST).await;
+        let is_requested =
             owners.as_ref().is_none_or(|owners| token.principals().any(|principal| owners.contains(principal)));
         let may_see = || {
-            token.is_of(call.client.subject().principal)
-                || allows(broker, call, Operation::Describe, Resource::DelegationToken(id))
-                || allows(broker, call, Operation::DescribeTokens, Resource::User(&token.owner))
+            token.is_managed_by(context.client.subject().principal)
+                || allows(broker, context, Operation::Describe, Resource::DelegationToken(id))
+                || allows(broker, context, Operation::DescribeTokens, Resource::User(&token.owner))
         };
-        if is_asked_for && token.expiry_ms > now_ms && may_see() && key.has_made(id, token) {
-            shown.push(described(id, token, key));
+        if is_requested && token.expiry_ms > now_ms && may_see() && key.has_issued(id, token) {
+            visible.push(describe_token(id, token, key));
         }
     }
-    call.answer(&DescribeDelegationTokenResponse { tokens: shown, ..Default::default() })
+    context.respond(&DescribeDelegationTokenResponse { tokens: visible, ..Default::default() })
 }
 
-fn described<'t>(id: &'t str, token: &'t DelegationToken, key: &TokenKey) -> DescribedDelegationToken<'t> {
-    let ((principal_type, principal_name), requester) = (parts(&token.owner), parts(&token.requester));
+fn describe_token<'t>(id: &'t str, token: &'t DelegationToken, key: &TokenKey) -> DescribedDelegationToken<'t> {
+    let ((principal_type, principal_name), requester) =
+        (split_principal(&token.owner), split_principal(&token.requester));
     let renewer = |(principal_type, principal_name)| DescribedDelegationTokenRenewer { principal_type, principal_name };
     DescribedDelegationToken {
         principal_type,
@@ -234,6 +248,6 @@ fn described<'t>(id: &'t str, token: &'t DelegationToken, key: &TokenKey) -> Des
         max_timestamp: token.max_ms,
         token_id: Str::Borrowed(id),
         hmac: key.hmac(id).into(),
-        renewers: token.renewers.iter().map(|it| renewer(parts(it))).collect(),
+        renewers: token.renewers.iter().map(|it| renewer(split_principal(it))).collect(),
     }
 }

@@ -11,7 +11,7 @@ use engine::controller::{
     ConfigEntry, ControllerReply, ControllerRequest, CreatedTopic, DeletedTopic, NewPartitions, NewTopic, TopicName,
     topic_defaults,
 };
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::protocol::messages::create_partitions::{
     CreatePartitionsAssignment, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
     CreatePartitionsTopicResult,
@@ -20,56 +20,57 @@ use engine::protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse,
 };
 use engine::protocol::messages::delete_topics::{DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse};
-use engine::protocol::{ErrorCode, Refusal, Str, Uuid};
+use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
 
-use super::{in_time, turn_to_tell};
+use super::{check_timeout, response_permit};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
-use crate::security::access::{allows, authorize, is_held_by_acls};
-use crate::security::authorizer::{Operation, Resource, sentence};
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::access::{allows, authorize, is_subject_to_acls};
+use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
 /// A CreateTopics request with more topics than this needs a response permit.
-const FEW_TOPICS: usize = 10;
+const MAX_TOPICS_WITHOUT_PERMIT: usize = 10;
 
 /// Handles CreateTopics: submits the authorized topics to the controller.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: CreateTopicsRequest<'_> = call.decode()?;
-    let quota = Mutations { call, strict: call.version >= 6 };
-    let may_create_all = allows(broker, call, Operation::Create, Resource::Cluster);
-    let (mut refused, mut topics, mut counted) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let pace = Pace::new(broker.io());
+pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CreateTopicsRequest<'_> = context.decode()?;
+    let quota = MutationQuota { context, strict: context.version >= 6 };
+    let may_create_all = allows(broker, context, Operation::Create, Resource::Cluster);
+    let (mut rejected, mut topics, mut charged) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let yield_budget = YieldBudget::new(broker.io());
     let default = broker.image().broker_values(broker.settings()).number("num.partitions");
     for topic in request.topics.iter().map(new_topic) {
-        pace.spend(1).await;
-        let wanted = usize::try_from(topic.wanted_partitions(default)).unwrap_or(0);
-        let partitions = if may_be_made(broker, &topic.name) { wanted } else { 0 };
+        yield_budget.spend(1).await;
+        let wanted = usize::try_from(topic.requested_partitions(default)).unwrap_or(0);
+        let partitions = if is_creatable(broker, &topic.name) { wanted } else { 0 };
         let allowed = match may_create_all {
             true => Ok(()),
-            false => authorize(broker, call, Operation::Create, Resource::Topic(&topic.name)),
+            false => authorize(broker, context, Operation::Create, Resource::Topic(&topic.name)),
         };
-        let allowed = allowed.map_err(|error| Refusal::new(error, "Authorization failed."));
-        match allowed.and_then(|()| quota.take(request.timeout_ms, partitions)) {
+        let allowed = allowed.map_err(|error| ApiError::new(error, "Authorization failed."));
+        match allowed.and_then(|()| quota.admit(request.timeout_ms, partitions)) {
             Ok(()) => {
-                *counted.entry(topic.name.clone()).or_insert(0) += partitions;
+                *charged.entry(topic.name.clone()).or_insert(0) += partitions;
                 topics.push(topic);
             }
-            Err(why) => refused.push(CreatedTopic { name: topic.name, result: Err(why) }),
+            Err(reason) => rejected.push(CreatedTopic { name: topic.name, result: Err(reason) }),
         }
     }
     // The response lists every config of every topic, so it can be large.
-    let _turn = if topics.len() > FEW_TOPICS { Some(turn_to_tell(broker).await) } else { None };
-    let asked = ControllerRequest::CreateTopics { topics, validate_only: request.validate_only };
-    let Some(ControllerReply::CreateTopics(mut created)) = changes::ask(broker, call, asked).await else {
-        return Err(HangUp::Stopping);
+    let _permit = if topics.len() > MAX_TOPICS_WITHOUT_PERMIT { Some(response_permit(broker).await) } else { None };
+    let controller_request = ControllerRequest::CreateTopics { topics, validate_only: request.validate_only };
+    let Some(ControllerReply::CreateTopics(mut created)) = changes::submit(broker, context, controller_request).await
+    else {
+        return Err(ConnectionError::Stopping);
     };
     let failed = created.iter().filter(|topic| topic.result.is_err());
-    quota.settle(failed.filter_map(|topic| counted.remove(&topic.name)));
-    created.extend(refused);
-    let may_see_configs = |name: &str| allows(broker, call, Operation::DescribeConfigs, Resource::Topic(name));
+    quota.settle(failed.filter_map(|topic| charged.remove(&topic.name)));
+    created.extend(rejected);
+    let may_see_configs = |name: &str| allows(broker, context, Operation::DescribeConfigs, Resource::Topic(name));
     let defaults = topic_defaults(&broker.image(), broker.settings());
     let topics = created.iter().map(|created| match &created.result {
         Ok(state) if !may_see_configs(&created.name) => CreatableTopicResult {
@@ -89,20 +90,20 @@ pub async fn create(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> 
             configs: Some(defaults.iter().map(|default| created_config(&state.configs, default)).collect()),
             ..Default::default()
         },
-        Err(refused) => CreatableTopicResult {
+        Err(rejected) => CreatableTopicResult {
             name: Str::Borrowed(&created.name),
-            error_code: refused.error.code(),
-            error_message: message(refused),
+            error_code: rejected.error.code(),
+            error_message: message(rejected),
             configs: Some(Vec::new()),
             ..Default::default()
         },
     });
-    call.answer(&CreateTopicsResponse { topics: topics.collect(), ..Default::default() })
+    context.respond(&CreateTopicsResponse { topics: topics.collect(), ..Default::default() })
 }
 
 /// Returns true if `name` is valid and unused. Topics that the controller is certain to reject are never charged to the
 /// quota, not even briefly.
-fn may_be_made(broker: &Broker, name: &str) -> bool {
+fn is_creatable(broker: &Broker, name: &str) -> bool {
     broker.image().topic(name).is_none() && check_name(name).is_ok()
 }
 
@@ -111,37 +112,43 @@ fn may_be_made(broker: &Broker, name: &str) -> bool {
 ///
 /// With `strict`, a client over its quota gets THROTTLING_QUOTA_EXCEEDED. Older clients do not know that error and are
 /// only throttled afterwards.
-pub(super) struct Mutations<'c> {
-    pub(super) call: &'c Call,
+pub(super) struct MutationQuota<'c> {
+    pub(super) context: &'c RequestContext,
     pub(super) strict: bool,
 }
 
-impl Mutations<'_> {
+impl MutationQuota<'_> {
     /// Checks the request timeout and charges `partitions`. In strict mode, rejects and throttles the client if earlier
     /// charges have used up its quota.
-    fn take(&self, timeout_ms: i32, partitions: usize) -> Result<(), Refusal> {
-        in_time(timeout_ms).map_err(Refusal::plain)?;
-        if self.count(partitions) {
+    fn admit(&self, timeout_ms: i32, partitions: usize) -> Result<(), ApiError> {
+        check_timeout(timeout_ms).map_err(ApiError::plain)?;
+        if self.try_charge(partitions) {
             return Ok(());
         }
-        self.call.throttle(self.call.quotas.mutation_throttle(&self.call.client, self.call.client_id()));
-        Err(Refusal::plain(ErrorCode::ThrottlingQuotaExceeded))
+        self.context.throttle(self.context.quotas.mutation_throttle(&self.context.client, self.context.client_id()));
+        Err(ApiError::plain(ErrorCode::ThrottlingQuotaExceeded))
     }
 
     /// Charges `partitions`. Returns false if the mode is strict and the client is already over its quota.
-    pub(super) fn count(&self, partitions: usize) -> bool {
-        partitions == 0 || self.call.quotas.mutate(&self.call.client, self.call.client_id(), partitions, self.strict)
+    pub(super) fn try_charge(&self, partitions: usize) -> bool {
+        partitions == 0
+            || self.context.quotas.charge_mutations(
+                &self.context.client,
+                self.context.client_id(),
+                partitions,
+                self.strict,
+            )
     }
 
     /// Refunds the charges for changes that failed. In non-strict mode, also applies the resulting throttle time.
     pub(super) fn settle(&self, partitions: impl Iterator<Item = usize>) {
-        let (client, client_id) = (&self.call.client, self.call.client_id());
+        let (client, client_id) = (&self.context.client, self.context.client_id());
         let partitions: usize = partitions.sum();
         if partitions > 0 {
-            self.call.quotas.unmutate(client, client_id, partitions);
+            self.context.quotas.refund_mutations(client, client_id, partitions);
         }
         if !self.strict {
-            self.call.throttle(self.call.quotas.mutation_throttle(client, client_id));
+            self.context.throttle(self.context.quotas.mutation_throttle(client, client_id));
         }
     }
 }
@@ -175,60 +182,61 @@ fn created_config<'e>(own: &'e [ConfigEntry], default: &'e ConfigEntry) -> Creat
     }
 }
 
-fn message(refused: &Refusal) -> Option<Str<'_>> {
-    refused.message.as_deref().map(Str::Borrowed)
+fn message(rejected: &ApiError) -> Option<Str<'_>> {
+    rejected.message.as_deref().map(Str::Borrowed)
 }
 
 /// Handles DeleteTopics: deletes topics by name or, from version 6, by id.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn delete(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DeleteTopicsRequest<'_> = call.decode()?;
+pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DeleteTopicsRequest<'_> = context.decode()?;
     let by_name =
         request.topic_names.iter().map(|name| TopicName { name: Some(name.to_string()), ..Default::default() });
     let by_either = request
         .topics
         .iter()
         .map(|topic| TopicName { name: topic.name.as_deref().map(str::to_owned), id: topic.topic_id });
-    let quota = Mutations { call, strict: call.version >= 5 };
-    let (mut refused, mut topics, mut counted) = (Vec::new(), Vec::new(), Vec::new());
-    let pace = Pace::new(broker.io());
+    let quota = MutationQuota { context, strict: context.version >= 5 };
+    let (mut rejected, mut topics, mut charged) = (Vec::new(), Vec::new(), Vec::new());
+    let yield_budget = YieldBudget::new(broker.io());
     for topic in by_name.chain(by_either) {
-        pace.spend(1).await;
-        match may_delete(broker, call, &topic) {
-            Err(deleted) => refused.push(deleted),
-            Ok(partitions) => match quota.take(request.timeout_ms, partitions) {
-                Err(why) => refused.push(DeletedTopic { name: topic.name, id: topic.id, result: Err(why) }),
+        yield_budget.spend(1).await;
+        match authorize_delete(broker, context, &topic) {
+            Err(deleted) => rejected.push(deleted),
+            Ok(partitions) => match quota.admit(request.timeout_ms, partitions) {
+                Err(reason) => rejected.push(DeletedTopic { name: topic.name, id: topic.id, result: Err(reason) }),
                 Ok(()) => {
                     topics.push(topic);
-                    counted.push(partitions);
+                    charged.push(partitions);
                 }
             },
         }
     }
-    let asked = ControllerRequest::DeleteTopics(topics);
-    let Some(ControllerReply::DeleteTopics(mut deleted)) = changes::ask(broker, call, asked).await else {
-        return Err(HangUp::Stopping);
+    let controller_request = ControllerRequest::DeleteTopics(topics);
+    let Some(ControllerReply::DeleteTopics(mut deleted)) = changes::submit(broker, context, controller_request).await
+    else {
+        return Err(ConnectionError::Stopping);
     };
-    let failed = deleted.iter().zip(counted).filter(|(deleted, _)| deleted.result.is_err());
+    let failed = deleted.iter().zip(charged).filter(|(deleted, _)| deleted.result.is_err());
     quota.settle(failed.map(|(_, partitions)| partitions));
-    deleted.extend(refused);
+    deleted.extend(rejected);
     let responses = deleted.iter().map(|deleted| {
-        let refused = deleted.result.as_ref().err();
+        let rejected = deleted.result.as_ref().err();
         DeletableTopicResult {
             name: deleted.name.as_deref().map(Str::Borrowed),
             topic_id: deleted.id,
-            error_code: refused.map_or(ErrorCode::None, |refused| refused.error).code(),
-            error_message: refused.and_then(message),
+            error_code: rejected.map_or(ErrorCode::None, |rejected| rejected.error).code(),
+            error_message: rejected.and_then(message),
         }
     });
-    call.answer(&DeleteTopicsResponse { responses: responses.collect(), ..Default::default() })
+    context.respond(&DeleteTopicsResponse { responses: responses.collect(), ..Default::default() })
 }
 
 /// Authorizes deleting `topic` and returns its partition count. A denial reveals the topic's name or id only if the
 /// client supplied it or may describe the topic.
-fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, DeletedTopic> {
+fn authorize_delete(broker: &Broker, context: &RequestContext, topic: &TopicName) -> Result<usize, DeletedTopic> {
     let image = broker.image();
     let found = match &topic.name {
         Some(name) => image.topic(name),
@@ -236,16 +244,16 @@ fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, 
     };
     let name = topic.name.as_deref().or(found.map(|found| found.name.as_str()));
     // Do not forward an unknown id: the controller may know it, and does not check ACLs.
-    if name.is_none() && !topic.id.is_zero() && is_held_by_acls(broker, call) {
-        return Err(DeletedTopic { name: None, id: topic.id, result: Err(Refusal::plain(ErrorCode::UnknownTopicId)) });
+    if name.is_none() && !topic.id.is_zero() && is_subject_to_acls(broker, context) {
+        return Err(DeletedTopic { name: None, id: topic.id, result: Err(ApiError::plain(ErrorCode::UnknownTopicId)) });
     }
-    let allowed = |operation| name.map_or(Ok(()), |name| authorize(broker, call, operation, Resource::Topic(name)));
-    let refused = |error, name: Option<&str>, id| {
-        let result = Err(Refusal::new(error, sentence(error)));
+    let allowed = |operation| name.map_or(Ok(()), |name| authorize(broker, context, operation, Resource::Topic(name)));
+    let rejected = |error, name: Option<&str>, id| {
+        let result = Err(ApiError::new(error, denial_message(error)));
         DeletedTopic { name: name.map(str::to_owned), id, result }
     };
-    allowed(Operation::Describe).map_err(|error| refused(error, topic.name.as_deref(), topic.id))?;
-    allowed(Operation::Delete).map_err(|error| refused(error, name, found.map_or(Uuid::ZERO, |found| found.id)))?;
+    allowed(Operation::Describe).map_err(|error| rejected(error, topic.name.as_deref(), topic.id))?;
+    allowed(Operation::Delete).map_err(|error| rejected(error, name, found.map_or(Uuid::ZERO, |found| found.id)))?;
     Ok(found.map_or(0, |found| found.partitions.len()))
 }
 
@@ -253,40 +261,42 @@ fn may_delete(broker: &Broker, call: &Call, topic: &TopicName) -> Result<usize, 
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn create_partitions(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: CreatePartitionsRequest<'_> = call.decode()?;
-    let quota = Mutations { call, strict: call.version >= 3 };
-    let (mut refused, mut topics, mut counted) = (Vec::new(), Vec::new(), BTreeMap::new());
-    let pace = Pace::new(broker.io());
+pub async fn create_partitions(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: CreatePartitionsRequest<'_> = context.decode()?;
+    let quota = MutationQuota { context, strict: context.version >= 3 };
+    let (mut rejected, mut topics, mut charged) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let yield_budget = YieldBudget::new(broker.io());
     for topic in &request.topics {
-        pace.spend(1).await;
-        let allowed = authorize(broker, call, Operation::Alter, Resource::Topic(&topic.name));
+        yield_budget.spend(1).await;
+        let allowed = authorize(broker, context, Operation::Alter, Resource::Topic(&topic.name));
         let partitions = added_partitions(broker, topic);
-        let allowed = allowed.map_err(|error| Refusal::new(error, sentence(error)));
-        match allowed.and_then(|()| quota.take(request.timeout_ms, partitions)) {
+        let allowed = allowed.map_err(|error| ApiError::new(error, denial_message(error)));
+        match allowed.and_then(|()| quota.admit(request.timeout_ms, partitions)) {
             Ok(()) => {
-                *counted.entry(topic.name.to_string()).or_insert(0) += partitions;
+                *charged.entry(topic.name.to_string()).or_insert(0) += partitions;
                 topics.push(new_partitions(topic));
             }
-            Err(why) => refused.push((topic.name.to_string(), Err(why))),
+            Err(reason) => rejected.push((topic.name.to_string(), Err(reason))),
         }
     }
-    let asked = ControllerRequest::CreatePartitions { topics, validate_only: request.validate_only };
-    let Some(ControllerReply::CreatePartitions(mut results)) = changes::ask(broker, call, asked).await else {
-        return Err(HangUp::Stopping);
+    let controller_request = ControllerRequest::CreatePartitions { topics, validate_only: request.validate_only };
+    let Some(ControllerReply::CreatePartitions(mut results)) =
+        changes::submit(broker, context, controller_request).await
+    else {
+        return Err(ConnectionError::Stopping);
     };
     let failed = results.iter().filter(|(_, result)| result.is_err());
-    quota.settle(failed.filter_map(|(name, _)| counted.remove(name)));
-    results.extend(refused);
+    quota.settle(failed.filter_map(|(name, _)| charged.remove(name)));
+    results.extend(rejected);
     let results = results.iter().map(|(name, result)| {
-        let refused = result.as_ref().err();
+        let rejected = result.as_ref().err();
         CreatePartitionsTopicResult {
             name: Str::Borrowed(name),
-            error_code: refused.map_or(ErrorCode::None, |refused| refused.error).code(),
-            error_message: refused.and_then(message),
+            error_code: rejected.map_or(ErrorCode::None, |rejected| rejected.error).code(),
+            error_message: rejected.and_then(message),
         }
     });
-    call.answer(&CreatePartitionsResponse { results: results.collect(), ..Default::default() })
+    context.respond(&CreatePartitionsResponse { results: results.collect(), ..Default::default() })
 }
 
 fn new_partitions(topic: &CreatePartitionsTopic<'_>) -> NewPartitions {

@@ -12,8 +12,8 @@ use engine::coordinator::group::{GroupReply, GroupRequest};
 use engine::coordinator::pattern::Pattern;
 use engine::coordinator::transaction::state::{Partitions, State};
 use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine::coordinator::{self, Kind, Producer};
-use engine::io::{MeasuredPace, Pace};
+use engine::coordinator::{self, CoordinatorKind, Producer};
+use engine::io::{TimedYieldBudget, YieldBudget};
 use engine::limits::PATTERN_TIME;
 use engine::metadata::image::MetadataImage;
 use engine::metadata::is_internal;
@@ -42,28 +42,28 @@ use engine::protocol::messages::write_txn_markers::{
 use engine::protocol::{ErrorCode, IntoStatic, Shared, Str};
 use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request, owner};
 
-use super::route::{self, Fan, results};
-use super::verification::{self, Wanted};
-use super::{producer_ids, turn_to_tell};
+use super::route::{self, FanOut, results};
+use super::verification::{self, TransactionalAppend};
+use super::{producer_ids, response_permit};
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
+use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::{allows, authorize};
 use crate::security::authorizer::{Operation, Resource};
 use crate::security::changes;
 
 /// First AddPartitionsToTxn version that is sent by brokers and carries several transactions.
-const ADD_BATCHED: i16 = 4;
+const ADD_BATCHED_VERSION: i16 = 4;
 /// First AddPartitionsToTxn and AddOffsetsToTxn version that distinguishes PRODUCER_FENCED from INVALID_PRODUCER_EPOCH.
-const ADD_FENCED: i16 = 2;
-const END_FENCED: i16 = 2;
+const ADD_FENCED_VERSION: i16 = 2;
+const END_FENCED_VERSION: i16 = 2;
 /// First EndTxn version in which every transaction bumps the producer epoch.
-const END_BUMPS_EPOCH: i16 = 5;
+const END_EPOCH_BUMP_VERSION: i16 = 5;
 /// First AddPartitionsToTxn version in which every transaction bumps the producer epoch.
-const ADD_BUMPS_EPOCH: i16 = 5;
+const ADD_EPOCH_BUMP_VERSION: i16 = 5;
 /// First TxnOffsetCommit version in which the broker adds the group to the transaction implicitly.
-const COMMIT_ADDS: i16 = 5;
+const COMMIT_IMPLICIT_ADD_VERSION: i16 = 5;
 /// First TxnOffsetCommit version whose clients understand TRANSACTION_ABORTABLE.
-const COMMIT_ABORTABLE: i16 = 4;
+const COMMIT_ABORTABLE_VERSION: i16 = 4;
 /// The producer epoch at which epochs run out, so that the producer may need a new id.
 const LAST_EPOCH: i16 = coordinator::transaction::state::LAST_EPOCH;
 
@@ -72,26 +72,26 @@ fn exists(image: &MetadataImage, topic: &str, partition: i32) -> bool {
 }
 
 /// Checks that the client may perform `operation` on the topic and that the partition exists.
-fn look_up(
+fn check_partition(
     broker: &Broker,
-    call: &Call,
+    context: &RequestContext,
     operation: Operation,
     image: &MetadataImage,
     (topic, partition): (&str, i32),
 ) -> Result<(), ErrorCode> {
-    authorize(broker, call, operation, Resource::Topic(topic))?;
+    authorize(broker, context, operation, Resource::Topic(topic))?;
     if exists(image, topic, partition) { Ok(()) } else { Err(ErrorCode::UnknownTopicOrPartition) }
 }
 
 /// Checks that the client has Write permission on the transactional id.
-fn may_write(broker: &Broker, call: &Call, id: &str) -> Result<(), ErrorCode> {
-    authorize(broker, call, Operation::Write, Resource::TransactionalId(id))
+fn authorize_transactional_id(broker: &Broker, context: &RequestContext, id: &str) -> Result<(), ErrorCode> {
+    authorize(broker, context, Operation::Write, Resource::TransactionalId(id))
 }
 
 /// Maps PRODUCER_FENCED to INVALID_PRODUCER_EPOCH for clients too old to know it.
-fn fenced_as(error: ErrorCode, told_apart: bool) -> ErrorCode {
+fn downgrade_fenced(error: ErrorCode, supports_fenced: bool) -> ErrorCode {
     match error {
-        ErrorCode::ProducerFenced if !told_apart => ErrorCode::InvalidProducerEpoch,
+        ErrorCode::ProducerFenced if !supports_fenced => ErrorCode::InvalidProducerEpoch,
         other => other,
     }
 }
@@ -100,44 +100,50 @@ fn fenced_as(error: ErrorCode, told_apart: bool) -> ErrorCode {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn add_partitions(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: AddPartitionsToTxnRequest<'_> = call.decode()?;
-    if call.version < ADD_BATCHED {
+pub async fn add_partitions(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: AddPartitionsToTxnRequest<'_> = context.decode()?;
+    if context.version < ADD_BATCHED_VERSION {
         let producer = Producer { id: request.v3_and_below_producer_id, epoch: request.v3_and_below_producer_epoch };
-        let add = Add {
+        let add = AddParams {
             id: &request.v3_and_below_transactional_id,
             producer,
             verify_only: false,
             bumps_epoch: false,
             from_client: true,
         };
-        let results_by_topic_v3_and_below =
-            add_to_one(broker, call, &add, &request.v3_and_below_topics, call.version >= ADD_FENCED).await?;
-        return call.answer(&AddPartitionsToTxnResponse { results_by_topic_v3_and_below, ..Default::default() });
+        let results_by_topic_v3_and_below = add_to_transaction(
+            broker,
+            context,
+            &add,
+            &request.v3_and_below_topics,
+            context.version >= ADD_FENCED_VERSION,
+        )
+        .await?;
+        return context.respond(&AddPartitionsToTxnResponse { results_by_topic_v3_and_below, ..Default::default() });
     }
-    if let Err(error) = authorize(broker, call, Operation::ClusterAction, Resource::Cluster) {
-        return call.answer(&AddPartitionsToTxnResponse { error_code: error.code(), ..Default::default() });
+    if let Err(error) = authorize(broker, context, Operation::ClusterAction, Resource::Cluster) {
+        return context.respond(&AddPartitionsToTxnResponse { error_code: error.code(), ..Default::default() });
     }
     let mut results_by_transaction = Vec::with_capacity(request.transactions.len());
-    for asked in &request.transactions {
-        let producer = Producer { id: asked.producer_id, epoch: asked.producer_epoch };
-        let bumps_epoch = call.version >= ADD_BUMPS_EPOCH;
-        let add = Add {
-            id: &asked.transactional_id,
+    for requested in &request.transactions {
+        let producer = Producer { id: requested.producer_id, epoch: requested.producer_epoch };
+        let bumps_epoch = context.version >= ADD_EPOCH_BUMP_VERSION;
+        let add = AddParams {
+            id: &requested.transactional_id,
             producer,
-            verify_only: asked.verify_only,
+            verify_only: requested.verify_only,
             bumps_epoch,
             from_client: false,
         };
         results_by_transaction.push(AddPartitionsToTxnResult {
-            transactional_id: asked.transactional_id.clone(),
-            topic_results: add_to_one(broker, call, &add, &asked.topics, true).await?,
+            transactional_id: requested.transactional_id.clone(),
+            topic_results: add_to_transaction(broker, context, &add, &requested.topics, true).await?,
         });
     }
-    call.answer(&AddPartitionsToTxnResponse { results_by_transaction, ..Default::default() })
+    context.respond(&AddPartitionsToTxnResponse { results_by_transaction, ..Default::default() })
 }
 
-struct Add<'a> {
+struct AddParams<'a> {
     id: &'a str,
     producer: Producer,
     verify_only: bool,
@@ -148,38 +154,38 @@ struct Add<'a> {
 
 /// Adds partitions to one transaction, all or none. If any is unknown or unauthorized, the others get
 /// OPERATION_NOT_ATTEMPTED.
-async fn add_to_one<'t>(
+async fn add_to_transaction<'t>(
     broker: &Broker,
-    call: &Call,
-    add: &Add<'_>,
+    context: &RequestContext,
+    add: &AddParams<'_>,
     topics: &[AddPartitionsToTxnTopic<'t>],
-    told_apart: bool,
-) -> Result<Vec<AddPartitionsToTxnTopicResult<'t>>, HangUp> {
+    supports_fenced: bool,
+) -> Result<Vec<AddPartitionsToTxnTopicResult<'t>>, ConnectionError> {
     let image = broker.image();
     let named = || topics.iter().flat_map(|topic| topic.partitions.iter().map(move |index| (&*topic.name, *index)));
-    let refuse = |topic: &str, index| match () {
+    let reject = |topic: &str, index| match () {
         // The offsets topic can only be added through AddOffsetsToTxn.
         () if add.from_client && is_internal(topic) => Some(ErrorCode::TopicAuthorizationFailed),
-        () if add.from_client => look_up(broker, call, Operation::Write, &image, (topic, index)).err(),
+        () if add.from_client => check_partition(broker, context, Operation::Write, &image, (topic, index)).err(),
         () if !exists(&image, topic, index) => Some(ErrorCode::UnknownTopicOrPartition),
         () => None,
     };
-    let allowed = if add.from_client { may_write(broker, call, add.id) } else { Ok(()) };
-    let (mut whole, mut single) = (ErrorCode::None, Vec::new());
-    let pace = Pace::new(broker.io());
+    let allowed = if add.from_client { authorize_transactional_id(broker, context, add.id) } else { Ok(()) };
+    let (mut overall_error, mut partition_errors) = (ErrorCode::None, Vec::new());
+    let yield_budget = YieldBudget::new(broker.io());
     if let Err(error) = allowed {
-        whole = error;
+        overall_error = error;
     } else if add.id.is_empty() {
-        whole = ErrorCode::InvalidRequest;
+        overall_error = ErrorCode::InvalidRequest;
     } else {
-        single = pace.map(named(), |(topic, index)| refuse(topic, index)).await;
+        partition_errors = yield_budget.map(named(), |(topic, index)| reject(topic, index)).await;
     }
-    if single.iter().any(Option::is_some) {
-        whole = ErrorCode::OperationNotAttempted;
-    } else if whole == ErrorCode::None {
+    if partition_errors.iter().any(Option::is_some) {
+        overall_error = ErrorCode::OperationNotAttempted;
+    } else if overall_error == ErrorCode::None {
         let mut partitions = Partitions::new();
         for (topic, index) in named() {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             partitions.entry(topic.to_owned()).or_default().insert(index);
         }
         let request = TransactionRequest::AddPartitions {
@@ -189,18 +195,18 @@ async fn add_to_one<'t>(
             bumps_epoch: add.bumps_epoch,
             verify_only: add.verify_only,
         };
-        match verification::ask(broker, add.id, request).await? {
+        match verification::send_to_coordinator(broker, add.id, request).await? {
             Ok(TransactionReply::Partitions(results)) => {
                 let found: BTreeMap<(&str, i32), ErrorCode> =
                     results.iter().map(|(topic, index, error)| ((topic.as_str(), *index), *error)).collect();
-                single = pace.map(named(), |named| found.get(&named).copied()).await;
+                partition_errors = yield_budget.map(named(), |named| found.get(&named).copied()).await;
             }
             Ok(other) => unreachable!("unexpected coordinator reply to AddPartitions: {other:?}"),
-            Err(error) => whole = fenced_as(error, told_apart),
+            Err(error) => overall_error = downgrade_fenced(error, supports_fenced),
         }
     }
-    let mut single = single.into_iter();
-    let mut result = || single.next().flatten().unwrap_or(whole).code();
+    let mut partition_errors = partition_errors.into_iter();
+    let mut result = || partition_errors.next().flatten().unwrap_or(overall_error).code();
     let topic_result = |topic: &AddPartitionsToTxnTopic<'t>| AddPartitionsToTxnTopicResult {
         name: topic.name.clone(),
         results_by_partition: topic
@@ -216,30 +222,31 @@ async fn add_to_one<'t>(
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn add_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: AddOffsetsToTxnRequest<'_> = call.decode()?;
-    let allowed = may_write(broker, call, &request.transactional_id)
-        .and_then(|()| authorize(broker, call, Operation::Read, Resource::Group(&request.group_id)));
+pub async fn add_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: AddOffsetsToTxnRequest<'_> = context.decode()?;
+    let allowed = authorize_transactional_id(broker, context, &request.transactional_id)
+        .and_then(|()| authorize(broker, context, Operation::Read, Resource::Group(&request.group_id)));
     let error = match allowed {
         Ok(()) => add_group(broker, &request).await?,
         Err(error) => error,
     };
-    let error_code = fenced_as(error, call.version >= ADD_FENCED).code();
-    call.answer(&AddOffsetsToTxnResponse { error_code, ..Default::default() })
+    let error_code = downgrade_fenced(error, context.version >= ADD_FENCED_VERSION).code();
+    context.respond(&AddOffsetsToTxnResponse { error_code, ..Default::default() })
 }
 
-async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) -> Result<ErrorCode, HangUp> {
+async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) -> Result<ErrorCode, ConnectionError> {
     if request.transactional_id.is_empty() {
         return Ok(ErrorCode::InvalidRequest);
     }
-    if let Err(error) = node::coordinators::make_topic(&broker.core, Kind::Group).await? {
+    if let Err(error) = node::coordinators::ensure_topic(&broker.core, CoordinatorKind::Group).await? {
         return Ok(error);
     }
     // The group's coordinator may be on any broker.
-    let Some(id) = node::coordinators::partition_anywhere(&broker.image(), Kind::Group, &request.group_id) else {
+    let Some(id) = node::coordinators::partition_for_key(&broker.image(), CoordinatorKind::Group, &request.group_id)
+    else {
         return Ok(ErrorCode::CoordinatorNotAvailable);
     };
-    let partitions = [(Kind::Group.topic().to_owned(), [id.partition].into())].into();
+    let partitions = [(CoordinatorKind::Group.topic().to_owned(), [id.partition].into())].into();
     let add = TransactionRequest::AddPartitions {
         transactional_id: request.transactional_id.to_string(),
         producer: Producer { id: request.producer_id, epoch: request.producer_epoch },
@@ -247,27 +254,30 @@ async fn add_group(broker: &Rc<Broker>, request: &AddOffsetsToTxnRequest<'_>) ->
         bumps_epoch: false,
         verify_only: false,
     };
-    Ok(verification::ask(broker, &request.transactional_id, add).await?.err().unwrap_or(ErrorCode::None))
+    Ok(verification::send_to_coordinator(broker, &request.transactional_id, add)
+        .await?
+        .err()
+        .unwrap_or(ErrorCode::None))
 }
 
 /// Handles EndTxn: commits or aborts a transaction.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn end(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: EndTxnRequest<'_> = call.decode()?;
-    let ended = match may_write(broker, call, &request.transactional_id) {
+pub async fn end(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: EndTxnRequest<'_> = context.decode()?;
+    let ended = match authorize_transactional_id(broker, context, &request.transactional_id) {
         Err(error) => Err(error),
         Ok(()) if request.transactional_id.is_empty() => Err(ErrorCode::InvalidRequest),
-        Ok(()) => end_one(broker, &request, call.version >= END_BUMPS_EPOCH).await?,
+        Ok(()) => end_one(broker, &request, context.version >= END_EPOCH_BUMP_VERSION).await?,
     };
-    call.answer(&match ended {
-        Ok(producer) if call.version >= END_BUMPS_EPOCH => {
+    context.respond(&match ended {
+        Ok(producer) if context.version >= END_EPOCH_BUMP_VERSION => {
             EndTxnResponse { producer_id: producer.id, producer_epoch: producer.epoch, ..Default::default() }
         }
         Ok(_) => EndTxnResponse::default(),
         Err(error) => {
-            let error_code = fenced_as(error, call.version >= END_FENCED).code();
+            let error_code = downgrade_fenced(error, context.version >= END_FENCED_VERSION).code();
             EndTxnResponse { error_code, ..Default::default() }
         }
     })
@@ -277,7 +287,7 @@ async fn end_one(
     broker: &Broker,
     request: &EndTxnRequest<'_>,
     bumps_epoch: bool,
-) -> Result<Result<Producer, ErrorCode>, HangUp> {
+) -> Result<Result<Producer, ErrorCode>, ConnectionError> {
     let spare_id = match bumps_epoch && request.producer_epoch >= LAST_EPOCH {
         true => match producer_ids::next_id(broker).await {
             Ok(id) => id,
@@ -292,7 +302,7 @@ async fn end_one(
         bumps_epoch,
         spare_id,
     };
-    Ok(match verification::ask(broker, &request.transactional_id, end).await? {
+    Ok(match verification::send_to_coordinator(broker, &request.transactional_id, end).await? {
         Ok(TransactionReply::Producer(producer)) => Ok(producer),
         Ok(other) => unreachable!("unexpected coordinator reply to EndTxn: {other:?}"),
         Err(error) => Err(error),
@@ -303,22 +313,22 @@ async fn end_one(
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: TxnOffsetCommitRequest<'_> = call.decode()?;
+pub async fn commit_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: TxnOffsetCommitRequest<'_> = context.decode()?;
     let image = broker.image();
-    let find_to_read = |name: &str, index| look_up(broker, call, Operation::Read, &image, (name, index));
-    let allowed = may_write(broker, call, &request.transactional_id)
-        .and_then(|()| authorize(broker, call, Operation::Read, Resource::Group(&request.group_id)));
-    let pace = Pace::new(broker.io());
+    let find_to_read = |name: &str, index| check_partition(broker, context, Operation::Read, &image, (name, index));
+    let allowed = authorize_transactional_id(broker, context, &request.transactional_id)
+        .and_then(|()| authorize(broker, context, Operation::Read, Resource::Group(&request.group_id)));
+    let yield_budget = YieldBudget::new(broker.io());
     let mut topics = Vec::new();
     // Check each partition only once, because ACLs can change while waiting for the coordinator.
     let mut found = Vec::new();
     for topic in &request.topics {
-        let known = |asked: &TxnOffsetCommitRequestPartition<'_>| {
-            found.push(find_to_read(&topic.name, asked.partition_index).map(drop));
-            found.last().is_some_and(Result::is_ok).then(|| asked.clone().into_static())
+        let known = |requested: &TxnOffsetCommitRequestPartition<'_>| {
+            found.push(find_to_read(&topic.name, requested.partition_index).map(drop));
+            found.last().is_some_and(Result::is_ok).then(|| requested.clone().into_static())
         };
-        let partitions: Vec<_> = pace.map(&topic.partitions, known).await.into_iter().flatten().collect();
+        let partitions: Vec<_> = yield_budget.map(&topic.partitions, known).await.into_iter().flatten().collect();
         if !partitions.is_empty() {
             topics.push(TxnOffsetCommitRequestTopic { name: topic.name.to_string().into(), partitions });
         }
@@ -327,33 +337,33 @@ pub async fn commit_offsets(broker: &Rc<Broker>, call: &Call) -> Result<Answer, 
         Err(error) => Err(error),
         Ok(()) if topics.is_empty() => Err(ErrorCode::UnknownTopicOrPartition),
         Ok(()) => {
-            let asked = TxnOffsetCommitRequest { topics, ..request.clone() }.into_static();
-            commit_in_transaction(broker, call.version, asked).await?
+            let requested = TxnOffsetCommitRequest { topics, ..request.clone() }.into_static();
+            commit_in_transaction(broker, context.version, requested).await?
         }
     };
     let mut results = committed.as_ref().ok().into_iter().flat_map(|response| {
         response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code)
     });
     // Old clients treat COORDINATOR_LOAD_IN_PROGRESS as fatal (KAFKA-7296).
-    let told = |error: ErrorCode| match error {
-        ErrorCode::CoordinatorLoadInProgress if call.version < 2 => ErrorCode::CoordinatorNotAvailable,
+    let downgrade = |error: ErrorCode| match error {
+        ErrorCode::CoordinatorLoadInProgress if context.version < 2 => ErrorCode::CoordinatorNotAvailable,
         error => error,
     };
-    let refused = told(committed.as_ref().err().copied().unwrap_or(ErrorCode::UnknownServerError)).code();
+    let rejected = downgrade(committed.as_ref().err().copied().unwrap_or(ErrorCode::UnknownServerError)).code();
     let mut found = found.into_iter();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
-        let answered = |asked: &TxnOffsetCommitRequestPartition<'_>| TxnOffsetCommitResponsePartition {
-            partition_index: asked.partition_index,
+        let partition_response = |requested: &TxnOffsetCommitRequestPartition<'_>| TxnOffsetCommitResponsePartition {
+            partition_index: requested.partition_index,
             error_code: match allowed.and(found.next().expect("every requested partition has a lookup result")) {
-                Ok(()) => results.next().unwrap_or(refused),
+                Ok(()) => results.next().unwrap_or(rejected),
                 Err(error) => error.code(),
             },
         };
-        let partitions = pace.map(&topic.partitions, answered).await;
+        let partitions = yield_budget.map(&topic.partitions, partition_response).await;
         topics.push(TxnOffsetCommitResponseTopic { name: topic.name.clone(), partitions });
     }
-    call.answer(&TxnOffsetCommitResponse { topics, ..Default::default() })
+    context.respond(&TxnOffsetCommitResponse { topics, ..Default::default() })
 }
 
 /// Verifies that the group's offsets partition is part of the transaction, then passes the commit to the group
@@ -362,18 +372,18 @@ async fn commit_in_transaction(
     broker: &Broker,
     version: i16,
     request: TxnOffsetCommitRequest<'static>,
-) -> Result<Result<TxnOffsetCommitResponse<'static>, ErrorCode>, HangUp> {
-    let id = match node::coordinators::partition(&broker.core, Kind::Group, &request.group_id) {
+) -> Result<Result<TxnOffsetCommitResponse<'static>, ErrorCode>, ConnectionError> {
+    let id = match node::coordinators::partition(&broker.core, CoordinatorKind::Group, &request.group_id) {
         Ok(id) => id,
         Err(error) => return Ok(Err(error)),
     };
     let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
     let operation = match version {
-        COMMIT_ADDS.. => verification::Operation::Add,
-        COMMIT_ABORTABLE => verification::Operation::VerifyAbortable,
+        COMMIT_IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
+        COMMIT_ABORTABLE_VERSION => verification::Operation::VerifyAbortable,
         _ => verification::Operation::Verify,
     };
-    let wanted = Wanted { id, producer, first_sequence: -1 };
+    let wanted = TransactionalAppend { id, producer, first_sequence: -1 };
     let verified = verification::verify(broker, &request.transactional_id, operation, &[wanted]).await?;
     let guard = match verified[0] {
         Ok(guard) => guard,
@@ -387,9 +397,9 @@ async fn commit_in_transaction(
     let reply = broker.core.request(owner(id, broker.core.shards()), request).await;
     Ok(match reply {
         Some(Reply::Coordinate(coordinator::Reply::Group(GroupReply::CommitInTransaction(response)))) => Ok(response),
-        Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
+        Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
         Some(other) => unreachable!("unexpected shard reply to TxnOffsetCommit: {other:?}"),
-        None => return Err(HangUp::Stopping),
+        None => return Err(ConnectionError::Stopping),
     })
 }
 
@@ -397,43 +407,46 @@ async fn commit_in_transaction(
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: WriteTxnMarkersRequest<'_> = call.decode()?;
+pub async fn write_markers(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: WriteTxnMarkersRequest<'_> = context.decode()?;
     let image = broker.image();
-    let allowed = match allows(broker, call, Operation::ClusterAction, Resource::Cluster) {
+    let allowed = match allows(broker, context, Operation::ClusterAction, Resource::Cluster) {
         true => Ok(()),
-        false => authorize(broker, call, Operation::Alter, Resource::Cluster),
+        false => authorize(broker, context, Operation::Alter, Resource::Cluster),
     };
-    let (mut fan, mut results) = (Fan::new(broker), Vec::new());
-    let pace = Pace::new(broker.io());
-    for asked in &request.markers {
+    let (mut fan_out, mut results) = (FanOut::new(broker), Vec::new());
+    let yield_budget = YieldBudget::new(broker.io());
+    for requested in &request.markers {
         let marker = EndTransactionMarker {
-            committed: asked.transaction_result,
-            producer_id: asked.producer_id,
-            producer_epoch: asked.producer_epoch,
-            coordinator_epoch: asked.coordinator_epoch,
+            committed: requested.transaction_result,
+            producer_id: requested.producer_id,
+            producer_epoch: requested.producer_epoch,
+            coordinator_epoch: requested.coordinator_epoch,
         };
-        for topic in &asked.topics {
+        for topic in &requested.topics {
             for index in &topic.partition_indexes {
-                pace.spend(1).await;
+                yield_budget.spend(1).await;
                 let found = allowed.and_then(|()| route::find_anywhere(&image, &topic.name, *index));
                 if let Ok(id) = found {
-                    fan.add(id, results.len(), MarkerPart { id, marker, bumped: false });
+                    fan_out.add(id, results.len(), MarkerPart { id, marker, bumped: false });
                 }
                 results.push(found.err().unwrap_or(ErrorCode::None));
             }
         }
     }
-    fan.ask(Request::WriteMarkers, results!(WriteMarkers)).await?.for_each(|(place, error)| results[place] = error);
+    fan_out
+        .send(Request::WriteMarkers, results!(WriteMarkers))
+        .await?
+        .for_each(|(position, error)| results[position] = error);
     let topics =
         request.markers.iter().flat_map(|marker| marker.topics.iter().map(move |topic| (marker.producer_id, topic)));
-    let asked = topics.flat_map(|(id, topic)| {
+    let requested = topics.flat_map(|(id, topic)| {
         topic
             .partition_indexes
             .iter()
             .map(move |index| fmt::from_fn(move |f| write!(f, "producer {id} in {}-{index}", topic.name)))
     });
-    changes::note(broker, call, asked.zip(results.iter().map(|error| error.code())));
+    changes::audit(broker, context, requested.zip(results.iter().map(|error| error.code())));
     let mut results = results.into_iter();
     let markers = request.markers.iter().map(|marker| WritableTxnMarkerResult {
         producer_id: marker.producer_id,
@@ -454,44 +467,44 @@ pub async fn write_markers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, H
             })
             .collect(),
     });
-    call.answer(&WriteTxnMarkersResponse { markers: markers.collect() })
+    context.respond(&WriteTxnMarkersResponse { markers: markers.collect() })
 }
 
 /// Handles DescribeProducers: returns the active producers of each partition.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn describe_producers(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeProducersRequest<'_> = call.decode()?;
+pub async fn describe_producers(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeProducersRequest<'_> = context.decode()?;
     let image = broker.image();
-    let _turn = turn_to_tell(broker).await;
-    let pace = Pace::new(broker.io());
+    let _permit = response_permit(broker).await;
+    let yield_budget = YieldBudget::new(broker.io());
     // Query each distinct partition only once.
-    let (mut fan, mut asked, mut named) = (Fan::new(broker), BTreeMap::new(), Vec::new());
+    let (mut fan_out, mut requested, mut named) = (FanOut::new(broker), BTreeMap::new(), Vec::new());
     for topic in &request.topics {
         for index in &topic.partition_indexes {
-            pace.spend(1).await;
-            let found = authorize(broker, call, Operation::Read, Resource::Topic(&topic.name))
+            yield_budget.spend(1).await;
+            let found = authorize(broker, context, Operation::Read, Resource::Topic(&topic.name))
                 .and_then(|()| route::find_anywhere(&image, &topic.name, *index));
             named.push(found.map(|id| {
-                let next = asked.len();
-                *asked.entry(id).or_insert_with(|| {
-                    fan.add(id, next, id);
+                let next = requested.len();
+                *requested.entry(id).or_insert_with(|| {
+                    fan_out.add(id, next, id);
                     next
                 })
             }));
         }
     }
-    let mut described = vec![Ok(Shared::default()); asked.len()];
-    for (place, found) in fan.ask(Request::DescribeProducers, results!(DescribeProducers)).await? {
-        pace.spend(1).await;
-        described[place] = found.map(|active| active.into_iter().map(producer_state).collect::<Shared<_>>());
+    let mut described = vec![Ok(Shared::default()); requested.len()];
+    for (position, found) in fan_out.send(Request::DescribeProducers, results!(DescribeProducers)).await? {
+        yield_budget.spend(1).await;
+        described[position] = found.map(|active| active.into_iter().map(producer_state).collect::<Shared<_>>());
     }
     let mut named = named.into_iter();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
-        let partition = |(index, place): (&i32, Result<usize, ErrorCode>)| {
-            let result = place.and_then(|place| described[place].clone());
+        let partition = |(index, position): (&i32, Result<usize, ErrorCode>)| {
+            let result = position.and_then(|position| described[position].clone());
             PartitionResponse {
                 partition_index: *index,
                 error_code: result.as_ref().err().copied().unwrap_or(ErrorCode::None).code(),
@@ -499,11 +512,11 @@ pub async fn describe_producers(broker: &Rc<Broker>, call: &Call) -> Result<Answ
                 ..Default::default()
             }
         };
-        let partitions = pace.map(topic.partition_indexes.iter().zip(named.by_ref()), partition).await;
+        let partitions = yield_budget.map(topic.partition_indexes.iter().zip(named.by_ref()), partition).await;
         topics.push(TopicResponse { name: topic.name.clone(), partitions });
     }
     drop(described);
-    call.answer(&DescribeProducersResponse { topics, ..Default::default() })
+    context.respond(&DescribeProducersResponse { topics, ..Default::default() })
 }
 
 fn producer_state(active: ActiveProducer) -> ProducerState {
@@ -521,38 +534,38 @@ fn producer_state(active: ActiveProducer) -> ProducerState {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn describe(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: DescribeTransactionsRequest<'_> = call.decode()?;
-    let _turn = turn_to_tell(broker).await;
-    let pace = Pace::new(broker.io());
+pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: DescribeTransactionsRequest<'_> = context.decode()?;
+    let _permit = response_permit(broker).await;
+    let yield_budget = YieldBudget::new(broker.io());
     let mut described = BTreeMap::new();
     for id in &request.transactional_ids {
-        pace.spend(1).await;
+        yield_budget.spend(1).await;
         if described.contains_key(&**id) {
             continue;
         }
-        let mut state = match authorize(broker, call, Operation::Describe, Resource::TransactionalId(id)) {
+        let mut state = match authorize(broker, context, Operation::Describe, Resource::TransactionalId(id)) {
             Ok(()) => describe_one(broker, id).await?,
             Err(error) => {
                 TransactionState { error_code: error.code(), transactional_id: id.clone(), ..Default::default() }
             }
         };
         let mut topics = state.topics.into_vec();
-        topics.retain(|topic| allows(broker, call, Operation::Describe, Resource::Topic(&topic.topic)));
+        topics.retain(|topic| allows(broker, context, Operation::Describe, Resource::Topic(&topic.topic)));
         state.topics = topics.into();
         described.insert(&**id, state);
     }
-    let transaction_states = pace.map(&request.transactional_ids, |id| described[&**id].clone()).await;
+    let transaction_states = yield_budget.map(&request.transactional_ids, |id| described[&**id].clone()).await;
     drop(described);
-    call.answer(&DescribeTransactionsResponse { transaction_states, ..Default::default() })
+    context.respond(&DescribeTransactionsResponse { transaction_states, ..Default::default() })
 }
 
-async fn describe_one<'i>(broker: &Broker, id: &Str<'i>) -> Result<TransactionState<'i>, HangUp> {
+async fn describe_one<'i>(broker: &Broker, id: &Str<'i>) -> Result<TransactionState<'i>, ConnectionError> {
     let described = match id.is_empty() {
         true => Err(ErrorCode::InvalidRequest),
         false => {
             let describe = TransactionRequest::Describe { transactional_id: id.to_string() };
-            verification::ask(broker, id, describe).await?
+            verification::send_to_coordinator(broker, id, describe).await?
         }
     };
     Ok(match described {
@@ -579,8 +592,8 @@ async fn describe_one<'i>(broker: &Broker, id: &Str<'i>) -> Result<TransactionSt
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
-    let request: ListTransactionsRequest<'_> = call.decode()?;
+pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
+    let request: ListTransactionsRequest<'_> = context.decode()?;
     let (mut states, mut unknown_state_filters) = (BTreeSet::new(), Vec::new());
     for name in &request.state_filters {
         match State::from_name(name) {
@@ -589,18 +602,19 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
         }
     }
     if states.is_empty() && !request.state_filters.is_empty() {
-        return call.answer(&ListTransactionsResponse { unknown_state_filters, ..Default::default() });
+        return context.respond(&ListTransactionsResponse { unknown_state_filters, ..Default::default() });
     }
-    let refuse =
-        |error: ErrorCode| call.answer(&ListTransactionsResponse { error_code: error.code(), ..Default::default() });
+    let reject = |error: ErrorCode| {
+        context.respond(&ListTransactionsResponse { error_code: error.code(), ..Default::default() })
+    };
     // Take the permit first, because the compiled pattern may use megabytes.
-    let _turn = turn_to_tell(broker).await;
+    let _permit = response_permit(broker).await;
     let pattern = match pattern(request.transactional_id_pattern.as_deref()) {
         Ok(pattern) => pattern,
-        Err(error) => return refuse(error),
+        Err(error) => return reject(error),
     };
     let (states, producer_ids) = (Arc::new(states), Arc::new(request.producer_id_filters.iter().copied().collect()));
-    let asked: Vec<_> = node::coordinators::partitions(&broker.core, Kind::Transaction)
+    let requested: Vec<_> = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction)
         .into_iter()
         .map(|id| {
             let list = TransactionRequest::List {
@@ -608,20 +622,20 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
                 producer_ids: Arc::clone(&producer_ids),
                 older_than_ms: request.duration_filter,
             };
-            node::coordinators::ask_partition(&broker.core, id, coordinator::Request::Transaction(list))
+            node::coordinators::send_to_partition(&broker.core, id, coordinator::Request::Transaction(list))
         })
         .collect();
     let mut transaction_states = Vec::new();
-    let mut pace = MeasuredPace::new(broker.io(), PATTERN_TIME);
-    for asked in asked {
-        let listed = match asked.answer().await? {
+    let mut yield_budget = TimedYieldBudget::new(broker.io(), PATTERN_TIME);
+    for requested in requested {
+        let listed = match requested.wait().await? {
             coordinator::Reply::Transaction(TransactionReply::Listed(listed)) => listed,
-            coordinator::Reply::Refused(error) => return refuse(error),
+            coordinator::Reply::Rejected(error) => return reject(error),
             other => unreachable!("unexpected coordinator reply to ListTransactions: {other:?}"),
         };
-        pace.rest();
+        yield_budget.restart_timer();
         for (id, producer, state) in listed {
-            let may_see = allows(broker, call, Operation::Describe, Resource::TransactionalId(&id));
+            let may_see = allows(broker, context, Operation::Describe, Resource::TransactionalId(&id));
             if may_see && pattern.as_ref().is_none_or(|pattern| pattern.is_match(&id)) {
                 transaction_states.push(list_transactions::TransactionState {
                     transactional_id: id.into(),
@@ -629,12 +643,12 @@ pub async fn list(broker: &Rc<Broker>, call: &Call) -> Result<Answer, HangUp> {
                     transaction_state: Str::Borrowed(state.name()),
                 });
             }
-            if !pace.next().await && pattern.is_some() {
-                return refuse(ErrorCode::InvalidRegularExpression);
+            if !yield_budget.next().await && pattern.is_some() {
+                return reject(ErrorCode::InvalidRegularExpression);
             }
         }
     }
-    call.answer(&ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
+    context.respond(&ListTransactionsResponse { unknown_state_filters, transaction_states, ..Default::default() })
 }
 
 /// Compiles the regular expression that filters transactional ids. Returns `None` if it is absent or empty.

@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine::coordinator::{self, Kind, Producer};
+use engine::coordinator::{self, CoordinatorKind, Producer};
 use engine::node;
 use engine::protocol::ErrorCode;
-use engine::shard::message::{Guard, PartitionId, Request, Verification, VerifyTransaction};
+use engine::shard::message::{PartitionId, Request, Verification, VerificationGuard, VerifyTransaction};
 
-use super::route::{Fan, results};
+use super::route::{FanOut, results};
 use crate::broker::Broker;
-use crate::call::HangUp;
+use crate::request::ConnectionError;
 
 /// Initial retry delay while the coordinator is still completing the previous transaction. Doubles on each retry.
-const FIRST_PAUSE: Duration = Duration::from_millis(1);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
 /// Total time to retry CONCURRENT_TRANSACTIONS (Kafka's `add.partitions.to.txn.retry.backoff.max.ms`).
-const PATIENCE: Duration = Duration::from_millis(100);
+const RETRY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The transaction verification that a client's API version expects from the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum Operation {
 
 /// A transactional append that needs verification.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted {
+pub struct TransactionalAppend {
     /// The partition to append to.
     pub id: PartitionId,
     /// The producer's id and epoch.
@@ -46,7 +46,7 @@ pub struct Wanted {
 
 /// The result of verifying one append: a guard if it opens the transaction on the partition, `None` if the transaction
 /// is already open there, or the error for the client.
-pub type Verified = Result<Option<Guard>, ErrorCode>;
+pub type Verified = Result<Option<VerificationGuard>, ErrorCode>;
 
 /// Verifies transactional appends and returns one result for each, in order.
 ///
@@ -56,24 +56,24 @@ pub async fn verify(
     broker: &Broker,
     transactional_id: &str,
     operation: Operation,
-    wanted: &[Wanted],
-) -> Result<Vec<Verified>, HangUp> {
-    let mut verified = ask_partitions(broker, operation, wanted).await?;
+    wanted: &[TransactionalAppend],
+) -> Result<Vec<Verified>, ConnectionError> {
+    let mut verified = check_partitions(broker, operation, wanted).await?;
     if operation != Operation::Add && !is_enabled(broker) {
         return Ok(verified);
     }
     let mut by_producer: BTreeMap<Producer, Vec<usize>> = BTreeMap::new();
-    for (place, (wanted, result)) in wanted.iter().zip(&verified).enumerate() {
+    for (position, (wanted, result)) in wanted.iter().zip(&verified).enumerate() {
         if matches!(result, Ok(Some(_))) {
-            by_producer.entry(wanted.producer).or_default().push(place);
+            by_producer.entry(wanted.producer).or_default().push(position);
         }
     }
-    for (producer, places) in by_producer {
-        let ids: Vec<PartitionId> = places.iter().map(|place| wanted[*place].id).collect();
-        let errors = ask_coordinator(broker, transactional_id, operation, producer, &ids).await?;
-        for (place, error) in places.into_iter().zip(errors) {
+    for (producer, positions) in by_producer {
+        let ids: Vec<PartitionId> = positions.iter().map(|position| wanted[*position].id).collect();
+        let errors = check_with_coordinator(broker, transactional_id, operation, producer, &ids).await?;
+        for (position, error) in positions.into_iter().zip(errors) {
             if error != ErrorCode::None {
-                verified[place] = Err(for_client(error, operation));
+                verified[position] = Err(for_client(error, operation));
             }
         }
     }
@@ -87,9 +87,13 @@ fn is_enabled(broker: &Broker) -> bool {
     image.broker_values(broker.settings()).boolean("transaction.partition.verification.enable")
 }
 
-async fn ask_partitions(broker: &Broker, operation: Operation, wanted: &[Wanted]) -> Result<Vec<Verified>, HangUp> {
-    let mut fan = Fan::new(broker);
-    for (place, wanted) in wanted.iter().enumerate() {
+async fn check_partitions(
+    broker: &Broker,
+    operation: Operation,
+    wanted: &[TransactionalAppend],
+) -> Result<Vec<Verified>, ConnectionError> {
+    let mut fan_out = FanOut::new(broker);
+    for (position, wanted) in wanted.iter().enumerate() {
         let part = VerifyTransaction {
             id: wanted.id,
             producer_id: wanted.producer.id,
@@ -97,13 +101,13 @@ async fn ask_partitions(broker: &Broker, operation: Operation, wanted: &[Wanted]
             first_sequence: wanted.first_sequence,
             bumps_epoch: operation == Operation::Add,
         };
-        fan.add(wanted.id, place, part);
+        fan_out.add(wanted.id, position, part);
     }
     let mut verified = vec![Ok(None); wanted.len()];
-    for (place, result) in fan.ask(Request::VerifyTransactions, results!(VerifyTransactions)).await? {
-        verified[place] = result.map(|verification| match verification {
+    for (position, result) in fan_out.send(Request::VerifyTransactions, results!(VerifyTransactions)).await? {
+        verified[position] = result.map(|verification| match verification {
             Verification::Open => None,
-            Verification::Ask(guard) => Some(guard),
+            Verification::NeedsCoordinator(guard) => Some(guard),
         });
     }
     Ok(verified)
@@ -111,13 +115,13 @@ async fn ask_partitions(broker: &Broker, operation: Operation, wanted: &[Wanted]
 
 /// Returns the coordinator's error code for each partition. For transaction version 2 clients, which may produce as
 /// soon as EndTxn returns, retries while the previous transaction is still completing.
-async fn ask_coordinator(
+async fn check_with_coordinator(
     broker: &Broker,
     transactional_id: &str,
     operation: Operation,
     producer: Producer,
     ids: &[PartitionId],
-) -> Result<Vec<ErrorCode>, HangUp> {
+) -> Result<Vec<ErrorCode>, ConnectionError> {
     let image = broker.image();
     let mut partitions: BTreeMap<String, BTreeSet<i32>> = BTreeMap::new();
     let names = ids.iter().map(|id| image.topics.get(&id.topic_id).map(|topic| (topic.name.clone(), id.partition)));
@@ -125,8 +129,8 @@ async fn ask_coordinator(
     for (topic, partition) in names.iter().flatten() {
         partitions.entry(topic.clone()).or_default().insert(*partition);
     }
-    let deadline = broker.io().now() + PATIENCE;
-    let mut pause = FIRST_PAUSE;
+    let deadline = broker.io().now() + RETRY_TIMEOUT;
+    let mut backoff = INITIAL_BACKOFF;
     let reply = loop {
         let request = TransactionRequest::AddPartitions {
             transactional_id: transactional_id.to_owned(),
@@ -136,15 +140,16 @@ async fn ask_coordinator(
             verify_only: operation != Operation::Add,
         };
         let request = coordinator::Request::Transaction(request);
-        let reply = of_transaction(
-            node::coordinators::ask_anywhere(&broker.core, Kind::Transaction, transactional_id, request).await,
+        let reply = into_transaction_reply(
+            node::coordinators::call_any_broker(&broker.core, CoordinatorKind::Transaction, transactional_id, request)
+                .await,
         );
         let busy = reply == Err(ErrorCode::ConcurrentTransactions) && operation == Operation::Add;
         if !busy || broker.io().now() >= deadline {
             break reply;
         }
-        broker.io().sleep(pause).await;
-        pause *= 2;
+        broker.io().sleep(backoff).await;
+        backoff *= 2;
     };
     let results: BTreeMap<(String, i32), ErrorCode> = match reply {
         Err(error) => return Ok(vec![error; ids.len()]),
@@ -153,29 +158,31 @@ async fn ask_coordinator(
         }
         Ok(other) => unreachable!("unexpected coordinator reply to AddPartitions: {other:?}"),
     };
-    let of = |name: Option<(String, i32)>| {
+    let error_of = |name: Option<(String, i32)>| {
         name.and_then(|name| results.get(&name).copied()).unwrap_or(ErrorCode::UnknownTopicOrPartition)
     };
-    Ok(names.into_iter().map(of).collect())
+    Ok(names.into_iter().map(error_of).collect())
 }
 
 /// Sends `request` to the coordinator of `transactional_id` and waits for the reply.
 ///
 /// # Errors
 /// If the node is shutting down. The inner error comes from the coordinator.
-pub async fn ask(
+pub async fn send_to_coordinator(
     broker: &Broker,
     transactional_id: &str,
     request: TransactionRequest,
-) -> Result<Result<TransactionReply, ErrorCode>, HangUp> {
+) -> Result<Result<TransactionReply, ErrorCode>, ConnectionError> {
     let request = coordinator::Request::Transaction(request);
-    Ok(of_transaction(node::coordinators::ask(&broker.core, Kind::Transaction, transactional_id, request).await?))
+    Ok(into_transaction_reply(
+        node::coordinators::call(&broker.core, CoordinatorKind::Transaction, transactional_id, request).await?,
+    ))
 }
 
-fn of_transaction(reply: coordinator::Reply) -> Result<TransactionReply, ErrorCode> {
+fn into_transaction_reply(reply: coordinator::Reply) -> Result<TransactionReply, ErrorCode> {
     match reply {
         coordinator::Reply::Transaction(reply) => Ok(reply),
-        coordinator::Reply::Refused(error) => Err(error),
+        coordinator::Reply::Rejected(error) => Err(error),
         other => unreachable!("expected a transaction coordinator reply, got {other:?}"),
     }
 }

@@ -8,16 +8,16 @@ use std::fmt::{Display, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::accounts::Class;
 use engine::io::Instant;
+use engine::memory::Class;
 use engine::protocol::{ApiKey, ErrorCode};
 use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats};
 
-use super::process::ProcessFigures;
+use super::process::ProcessStats;
 use crate::apis::SERVED;
 
 /// Selects one counter from an API's statistics.
-type OfApi = fn(&ApiStats) -> &Counter;
+type ApiCounterOf = fn(&ApiStats) -> &Counter;
 type CounterOf = fn(&CoreStats) -> &Counter;
 type HistogramOf = fn(&CoreStats) -> &Histogram;
 
@@ -33,8 +33,8 @@ pub(super) struct Node {
 }
 
 /// Renders all metrics. Per-core values are summed, unless the metric has a `core` label.
-pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessFigures) -> String {
-    let mut text = Text { out: String::with_capacity(32 << 10), cores };
+pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessStats) -> String {
+    let mut text = Renderer { out: String::with_capacity(32 << 10), cores };
     text.requests();
     text.produce();
     text.journal();
@@ -51,36 +51,36 @@ pub(crate) fn example() -> String {
     let core = Arc::new(CoreStats::default());
     let api = core.api(ApiKey::Produce.code());
     [&api.requests, &api.request_bytes, &api.response_bytes].into_iter().for_each(|counter| counter.add(1));
-    core.produce_errors.note(ErrorCode::NotEnoughReplicas.code());
+    core.produce_errors.record(ErrorCode::NotEnoughReplicas.code());
     core.replication.peer(1);
-    let process = ProcessFigures {
+    let process = ProcessStats {
         cpu_seconds: Some(0.0),
         resident_bytes: Some(0),
         open_descriptors: Some(0),
-        most_descriptors: Some(0),
+        max_descriptors: Some(0),
         threads: Some(0),
     };
     render(&[core], &Node { is_ready: true, memory_limit_bytes: 0, shards: 1, now: Instant(0) }, &process)
 }
 
-struct Text<'a> {
+struct Renderer<'a> {
     out: String,
     cores: &'a [Arc<CoreStats>],
 }
 
 /// The metric families, by subject.
-impl Text<'_> {
+impl Renderer<'_> {
     fn requests(&mut self) {
-        let of_api: [(_, _, OfApi); 3] = [
+        let per_api: [(_, _, ApiCounterOf); 3] = [
             ("corelog_requests_total", "Requests received with a valid header, by API.", |api| &api.requests),
             ("corelog_request_bytes_total", "Request bytes received, by API.", |api| &api.request_bytes),
             ("corelog_response_bytes_total", "Response bytes produced, by API.", |api| &api.response_bytes),
         ];
-        for (name, help, of) in of_api {
+        for (name, help, select) in per_api {
             self.family(name, "counter", help);
             for api in SERVED {
-                let total = self.sum(|core| of(core.api(api.code())));
-                self.sample_if_any(name, "api", ApiKey::name(*api), total);
+                let total = self.sum(|core| select(core.api(api.code())));
+                self.sample_if_nonzero(name, "api", ApiKey::name(*api), total);
             }
         }
         let help = "Seconds from reading a request header until the response is ready. Fetch includes ShareFetch \
@@ -115,11 +115,11 @@ impl Text<'_> {
             help,
             "reason",
             &[
-                ("size", |core| &core.refusals.size),
-                ("malformed", |core| &core.refusals.malformed),
-                ("unsupported", |core| &core.refusals.not_served),
-                ("slow", |core| &core.refusals.slow),
-                ("no_response", |core| &core.refusals.unanswerable),
+                ("size", |core| &core.rejections.size),
+                ("malformed", |core| &core.rejections.malformed),
+                ("unsupported", |core| &core.rejections.unsupported),
+                ("slow", |core| &core.rejections.slow),
+                ("no_response", |core| &core.rejections.no_response),
             ],
         );
     }
@@ -129,7 +129,7 @@ impl Text<'_> {
         self.family(name, "counter", "Produced batches that were rejected, by the error returned to the producer.");
         for error in ErrorCode::ALL.iter().filter(|error| error.code() != 0) {
             let total = self.cores.iter().map(|core| core.produce_errors.get(error.code())).sum();
-            self.sample_if_any(name, "error", error.name(), total);
+            self.sample_if_nonzero(name, "error", error.name(), total);
         }
         let help =
             "Acknowledged records that are not yet flushed to disk. Always 0 unless a topic has durability=relaxed.";
@@ -147,7 +147,7 @@ impl Text<'_> {
         self.counter(
             "corelog_journal_commit_groups_total",
             "Commit groups (journal writes) flushed to disk.",
-            |core| &core.journal.groups,
+            |core| &core.journal.commit_groups,
         );
         let help = "Journal files in use. Normally at most eight per shard.";
         self.gauge("corelog_journal_files", help, |core| &core.journal.files);
@@ -156,17 +156,19 @@ impl Text<'_> {
         let help = "Bytes evicted from the tail cache to stay within its memory limit.";
         self.counter("corelog_evicted_bytes_total", help, |core| &core.housekeeping.evicted_bytes);
         let help = "Segment bytes deleted by retention or DeleteRecords.";
-        self.counter("corelog_deleted_bytes_total", help, |core| &core.housekeeping.given_up_bytes);
+        self.counter("corelog_deleted_bytes_total", help, |core| &core.housekeeping.deleted_bytes);
         let help = "Segment bytes processed by compaction.";
         self.counter("corelog_compacted_bytes_total", help, |core| &core.housekeeping.compacted_bytes);
         let help = "Segment bytes that compaction processed and kept.";
-        self.counter("corelog_compaction_retained_bytes_total", help, |core| &core.housekeeping.compacted_left_bytes);
+        self.counter("corelog_compaction_retained_bytes_total", help, |core| {
+            &core.housekeeping.compaction_retained_bytes
+        });
         let help = "Partitions that cannot be compacted. The server log gives the reason.";
         self.gauge("corelog_uncleanable_partitions", help, |core| &core.housekeeping.uncleanable);
         let help = "Stored bytes read by the background scrub, which checks for corruption.";
         self.counter("corelog_scrubbed_bytes_total", help, |core| &core.housekeeping.scrubbed_bytes);
         let help = "Offset ranges found corrupt on disk. The server log lists them.";
-        self.gauge("corelog_corrupt_ranges", help, |core| &core.housekeeping.damaged_ranges);
+        self.gauge("corelog_corrupt_ranges", help, |core| &core.housekeeping.corrupt_ranges);
         self.counter("corelog_drains_total", "Writes of journaled records to segment files (drains).", |core| {
             &core.housekeeping.drains
         });
@@ -190,7 +192,7 @@ impl Text<'_> {
         self.gauge("corelog_fenced_brokers", help, |core| &core.replication.fenced_brokers);
         let help = "Brokers that turned out to be alive after their ports refused connections, for example behind a \
                     firewall. Detecting their failure takes a full session timeout.";
-        self.gauge("corelog_connection_refused_brokers", help, |core| &core.replication.refusing_brokers);
+        self.gauge("corelog_connection_refused_brokers", help, |core| &core.replication.connection_refused_brokers);
         let help = "1 if this node is the active controller of a cluster, otherwise 0.";
         self.gauge("corelog_active_controller", help, |core| &core.replication.is_controller);
         let help = "Offset of the latest metadata log entry visible to clients of this node.";
@@ -217,7 +219,7 @@ impl Text<'_> {
         let help = "Records in partitions led by this broker that a follower has not yet flushed, by broker id.";
         self.by_peer("corelog_replication_lag_records", "gauge", help, |peer| peer.lag.get().into());
         let help = "Corrupt checksum ranges repaired from another replica.";
-        self.counter("corelog_repaired_ranges_total", help, |core| &core.replication.repaired_runs);
+        self.counter("corelog_repaired_ranges_total", help, |core| &core.replication.repaired_ranges);
     }
 
     fn connections(&mut self) {
@@ -230,17 +232,17 @@ impl Text<'_> {
             help,
             "reason",
             &[
-                ("rate", |core| &core.connections.refused.rate),
-                ("resources", |core| &core.connections.refused.resources),
-                ("address", |core| &core.connections.refused.address),
-                ("authentication", |core| &core.connections.refused.authentication),
-                ("slow", |core| &core.connections.refused.slow),
+                ("rate", |core| &core.connections.rejected.rate),
+                ("resources", |core| &core.connections.rejected.resources),
+                ("address", |core| &core.connections.rejected.address),
+                ("authentication", |core| &core.connections.rejected.authentication),
+                ("slow", |core| &core.connections.rejected.slow),
             ],
         );
         let name = "corelog_memory_used_bytes";
         self.family(name, "gauge", "Bytes of the memory budget in use, by class.");
         for (index, class) in Class::ALL.iter().enumerate() {
-            let bytes: i64 = self.cores.iter().map(|core| core.accounts[index].get()).sum();
+            let bytes: i64 = self.cores.iter().map(|core| core.memory[index].get()).sum();
             self.sample(name, &label("class", class_name(*class)), bytes);
         }
     }
@@ -265,13 +267,13 @@ impl Text<'_> {
             "Seconds since each core last ran its tasks. The highest index is the metadata core.",
         );
         for (index, core) in self.cores.iter().enumerate() {
-            self.sample(name, &label("core", &index.to_string()), super::since(core, node.now).as_secs_f64());
+            self.sample(name, &label("core", &index.to_string()), super::heartbeat_age(core, node.now).as_secs_f64());
         }
         self.family("corelog_build_info", "gauge", "Always 1. The label gives the Corelog version.");
         self.sample("corelog_build_info", &label("version", env!("CARGO_PKG_VERSION")), 1);
     }
 
-    fn process(&mut self, process: &ProcessFigures) {
+    fn process(&mut self, process: &ProcessStats) {
         let cpu = process.cpu_seconds;
         self.one_if_known(
             "process_cpu_seconds_total",
@@ -291,14 +293,14 @@ impl Text<'_> {
             "process_max_fds",
             "gauge",
             "Maximum number of open file descriptors.",
-            process.most_descriptors,
+            process.max_descriptors,
         );
         self.one_if_known("process_threads", "gauge", "Threads in this process.", process.threads);
     }
 }
 
 /// Helpers that write the text format.
-impl Text<'_> {
+impl Renderer<'_> {
     fn family(&mut self, name: &str, kind: &str, help: &str) {
         self.line(format_args!("# HELP {name} {help}"));
         self.line(format_args!("# TYPE {name} {kind}"));
@@ -312,12 +314,12 @@ impl Text<'_> {
         writeln!(self.out, "{line}").expect("writing to a String cannot fail");
     }
 
-    fn sum(&self, of: impl Fn(&CoreStats) -> &Counter) -> u64 {
-        self.cores.iter().map(|core| of(core).get()).sum()
+    fn sum(&self, select: impl Fn(&CoreStats) -> &Counter) -> u64 {
+        self.cores.iter().map(|core| select(core).get()).sum()
     }
 
     /// Writes a sample only if it is non-zero, to omit the many label values that never occur.
-    fn sample_if_any(&mut self, name: &str, key: &str, value: &str, total: u64) {
+    fn sample_if_nonzero(&mut self, name: &str, key: &str, value: &str, total: u64) {
         if total > 0 {
             self.sample(name, &label(key, value), total);
         }
@@ -334,52 +336,52 @@ impl Text<'_> {
         }
     }
 
-    fn counter(&mut self, name: &str, help: &str, of: fn(&CoreStats) -> &Counter) {
-        let total = self.sum(of);
+    fn counter(&mut self, name: &str, help: &str, select: fn(&CoreStats) -> &Counter) {
+        let total = self.sum(select);
         self.one(name, "counter", help, total);
     }
 
-    fn gauge(&mut self, name: &str, help: &str, of: fn(&CoreStats) -> &Gauge) {
-        let value: i64 = self.cores.iter().map(|core| of(core).get()).sum();
+    fn gauge(&mut self, name: &str, help: &str, select: fn(&CoreStats) -> &Gauge) {
+        let value: i64 = self.cores.iter().map(|core| select(core).get()).sum();
         self.one(name, "gauge", help, value);
     }
 
-    fn by_peer(&mut self, name: &str, kind: &str, help: &str, of: fn(&PeerStats) -> i128) {
+    fn by_peer(&mut self, name: &str, kind: &str, help: &str, select: fn(&PeerStats) -> i128) {
         self.family(name, kind, help);
         let mut totals: BTreeMap<i32, i128> = BTreeMap::new();
         for (broker, peer) in self.cores.iter().flat_map(|core| core.replication.peers()) {
-            *totals.entry(broker).or_default() += of(&peer);
+            *totals.entry(broker).or_default() += select(&peer);
         }
         totals.into_iter().for_each(|(broker, total)| self.sample(name, &label("peer", &broker.to_string()), total));
     }
 
     fn counters(&mut self, name: &str, help: &str, key: &str, values: &[(&str, CounterOf)]) {
         self.family(name, "counter", help);
-        for (value, of) in values {
-            let total = self.sum(of);
+        for (value, select) in values {
+            let total = self.sum(select);
             self.sample(name, &label(key, value), total);
         }
     }
 
     fn histograms(&mut self, name: &str, help: &str, key: &str, values: &[(&str, HistogramOf)]) {
         self.family(name, "histogram", help);
-        for (value, of) in values {
-            self.histogram(name, &format!("{key}=\"{value}\""), *of);
+        for (value, select) in values {
+            self.histogram(name, &format!("{key}=\"{value}\""), *select);
         }
     }
 
     /// Writes one histogram's samples; `label` is empty or one `key="value"` pair. The cumulative `+Inf` bucket always
     /// equals `_count`, even while cores keep recording.
-    fn histogram(&mut self, name: &str, label: &str, of: fn(&CoreStats) -> &Histogram) {
+    fn histogram(&mut self, name: &str, label: &str, select: fn(&CoreStats) -> &Histogram) {
         let (mut counts, mut sum) = ([0; BUCKETS + 1], Duration::ZERO);
-        for histogram in self.cores.iter().map(|core| of(core)) {
+        for histogram in self.cores.iter().map(|core| select(core)) {
             counts.iter_mut().zip(histogram.counts()).for_each(|(all, own)| *all += own);
             sum += histogram.sum();
         }
         let comma = if label.is_empty() { "" } else { "," };
         let mut count = 0;
-        for (bucket, of_bucket) in counts.into_iter().enumerate() {
-            count += of_bucket;
+        for (bucket, bucket_count) in counts.into_iter().enumerate() {
+            count += bucket_count;
             let bound = match BOUNDS_US.get(bucket) {
                 Some(us) => (*us as f64 / 1e6).to_string(),
                 None => "+Inf".to_owned(),
@@ -398,25 +400,25 @@ fn label(key: &str, value: &str) -> String {
 
 fn class_name(class: Class) -> &'static str {
     match class {
-        Class::ReceivedSmall => "requests_small",
-        Class::Received => "requests",
-        Class::ReceivedLarge => "requests_large",
-        Class::AnswersSmall => "responses_small",
-        Class::Answers => "responses",
+        Class::RequestsSmall => "requests_small",
+        Class::Requests => "requests",
+        Class::RequestsLarge => "requests_large",
+        Class::ResponsesSmall => "responses_small",
+        Class::Responses => "responses",
         Class::Undrained => "undrained",
         Class::TailCache => "tail_cache",
         Class::Partitions => "partitions",
         Class::Compaction => "compaction",
-        Class::AnswersWaiting => "responses_waiting",
+        Class::ResponsesWaiting => "responses_waiting",
         Class::OpenSegments => "open_segments",
         Class::Connections => "connections",
         Class::Producers => "producers",
         Class::FetchSessions => "fetch_sessions",
         Class::ShareSessions => "share_sessions",
-        Class::Waiters => "purgatory",
+        Class::Purgatory => "purgatory",
         Class::Groups => "groups",
         Class::Transactions => "transactions",
         Class::Indexes => "indexes",
-        Class::Replies => "request_processing",
+        Class::RequestProcessing => "request_processing",
     }
 }

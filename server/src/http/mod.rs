@@ -19,17 +19,18 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
 use engine::io::{Instant, uring};
-use engine::link::crowd::who_gives_way;
+use engine::link::eviction::select_eviction_victim;
 use engine::stats::CoreStats;
 use rustls::ServerConnection;
 
-use crate::broker::{BrokerConfig, Shared};
+use crate::broker::{BrokerConfig, SharedState};
 use crate::config::MetricsAddress;
 use crate::cores::CorePlan;
 use crate::limits::{
-    ACCEPT_PAUSE, HEARTBEAT_PATIENCE, METRICS_AT_ONCE, METRICS_HEADERS, METRICS_PATIENCE, METRICS_REQUEST_BYTES,
+    ACCEPT_PAUSE, CORE_STALL_TIMEOUT, MAX_METRICS_CONNECTIONS, MAX_METRICS_HEADERS, MAX_METRICS_REQUEST_BYTES,
+    METRICS_TIMEOUT,
 };
-use crate::security::audit::Who;
+use crate::security::audit::Actor;
 use crate::security::node::METRICS_LISTENER;
 
 /// Binds the metrics address, if there is one. If the default address is unavailable, logs a warning and returns
@@ -44,7 +45,9 @@ pub fn listen(wanted: Option<MetricsAddress>) -> Result<Option<TcpListener>, Str
     match listener {
         Ok(listener) => Ok(Some(listener)),
         Err(error) if is_default => {
-            tracing::warn!("metrics are disabled: cannot listen on {address} ({error}); choose another address with --metrics");
+            tracing::warn!(
+                "metrics are disabled: cannot listen on {address} ({error}); choose another address with --metrics"
+            );
             Ok(None)
         }
         Err(error) => Err(format!(
@@ -63,82 +66,89 @@ pub fn serve(listener: TcpListener, config: Arc<BrokerConfig>, plan: &CorePlan) 
         if config.security.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{}/metrics", listener.local_addr()?);
     // Run on the metadata CPU unless a shard shares it. In that case let the OS pick an idle CPU.
-    let processor = (!plan.metadata_shares()).then_some(plan.metadata);
-    let (shards, process) = (plan.shards.len(), process::Process::open());
-    let watch = Arc::new(Watch { config, shards, process, served: Mutex::default(), ended: Condvar::new() });
-    uring::spawn_beside("metrics", processor, move || watch.serve(&listener))
+    let cpu = (!plan.metadata_shares_core()).then_some(plan.metadata);
+    let (shards, process) = (plan.shards.len(), process::ProcFiles::open());
+    let server =
+        Arc::new(MetricsServer { config, shards, process, connections: Mutex::default(), ended: Condvar::new() });
+    uring::spawn_background_thread("metrics", cpu, move || server.serve(&listener))
 }
 
-struct Watch {
+struct MetricsServer {
     config: Arc<BrokerConfig>,
     shards: usize,
-    process: process::Process,
+    process: process::ProcFiles,
     /// The connections being served, oldest first.
-    served: Mutex<Vec<(IpAddr, Arc<TcpStream>)>>,
+    connections: Mutex<Vec<(IpAddr, Arc<TcpStream>)>>,
     ended: Condvar,
 }
 
 /// An HTTP response: status, content type and body.
-type Answer = (&'static str, &'static str, String);
+type HttpResponse = (&'static str, &'static str, String);
 
 const PLAIN: &str = "text/plain; charset=utf-8";
 
-impl Watch {
-    fn serve(self: &Arc<Watch>, listener: &TcpListener) {
+impl MetricsServer {
+    fn serve(self: &Arc<MetricsServer>, listener: &TcpListener) {
         loop {
             match listener.accept() {
-                Ok((stream, peer)) => self.answer_beside(Arc::new(stream), peer),
+                Ok((stream, peer)) => self.spawn_handler(Arc::new(stream), peer),
                 Err(_) => std::thread::park_timeout(ACCEPT_PAUSE),
             }
         }
     }
 
     /// Serves a connection on a new thread. At the connection limit, closes another connection first.
-    fn answer_beside(self: &Arc<Watch>, stream: Arc<TcpStream>, peer: SocketAddr) {
-        let mut served = self.served();
-        while served.len() >= METRICS_AT_ONCE {
-            let place = who_gives_way(served.iter().map(|(address, _)| *address));
-            let (_, oldest) = &served[place.expect("the connection list is not empty at the limit")];
+    fn spawn_handler(self: &Arc<MetricsServer>, stream: Arc<TcpStream>, peer: SocketAddr) {
+        let mut connections = self.connections();
+        while connections.len() >= MAX_METRICS_CONNECTIONS {
+            let position = select_eviction_victim(connections.iter().map(|(address, _)| *address));
+            let (_, oldest) = &connections[position.expect("the connection list is not empty at the limit")];
             drop(oldest.shutdown(Shutdown::Both));
-            served = self.ended.wait(served).expect("the connection list lock is not poisoned");
+            connections = self.ended.wait(connections).expect("the connection list lock is not poisoned");
         }
-        served.push((peer.ip(), stream.clone()));
-        let watch = self.clone();
+        connections.push((peer.ip(), stream.clone()));
+        let server = self.clone();
         let body = move || {
             // An error affects only this client, so ignore it.
-            drop(watch.answer(&stream, peer));
-            watch.served().retain(|(_, other)| !Arc::ptr_eq(other, &stream));
-            watch.ended.notify_one();
+            drop(server.handle_connection(&stream, peer));
+            server.connections().retain(|(_, other)| !Arc::ptr_eq(other, &stream));
+            server.ended.notify_one();
         };
-        if uring::spawn_beside("metrics", None, body).is_err() {
-            served.pop();
+        if uring::spawn_background_thread("metrics", None, body).is_err() {
+            connections.pop();
         }
     }
 
-    fn served(&self) -> MutexGuard<'_, Vec<(IpAddr, Arc<TcpStream>)>> {
-        self.served.lock().expect("the connection list lock is not poisoned")
+    fn connections(&self) -> MutexGuard<'_, Vec<(IpAddr, Arc<TcpStream>)>> {
+        self.connections.lock().expect("the connection list lock is not poisoned")
     }
 
-    fn answer(&self, stream: &TcpStream, peer: SocketAddr) -> io::Result<()> {
-        let mut stream =
-            Timed { stream, end: uring::now() + 2 * METRICS_PATIENCE, last_read: uring::now() + METRICS_PATIENCE };
+    fn handle_connection(&self, stream: &TcpStream, peer: SocketAddr) -> io::Result<()> {
+        let mut stream = DeadlineStream {
+            stream,
+            write_deadline: uring::now() + 2 * METRICS_TIMEOUT,
+            read_deadline: uring::now() + METRICS_TIMEOUT,
+        };
         let Some(tls) = self.config.security.metrics.as_ref().and_then(|guard| guard.tls.as_ref()) else {
-            return self.talk(&mut stream, peer);
+            return self.handle_request(&mut stream, peer);
         };
         let mut session = ServerConnection::new(tls.config()).map_err(io::Error::other)?;
-        self.talk(&mut rustls::Stream::new(&mut session, &mut stream), peer)?;
+        self.handle_request(&mut rustls::Stream::new(&mut session, &mut stream), peer)?;
         session.send_close_notify();
         session.complete_io(&mut stream).map(drop)
     }
 
-    fn talk(&self, stream: &mut (impl Read + Write), peer: SocketAddr) -> io::Result<()> {
+    fn handle_request(&self, stream: &mut (impl Read + Write), peer: SocketAddr) -> io::Result<()> {
         let mut challenge = String::new();
         let (status, kind, body) = match (read_request(stream)?, &self.config.security.metrics) {
             (Some(request), Some(guard)) if !guard.admits(&request.authorization) => {
-                let who = Who { principal: None, peer, listener: METRICS_LISTENER };
-                let reason =
-                    if request.authorization.is_empty() { "the request has no Authorization header" } else { "the token or password is wrong" };
-                self.config.security.audit.note_failure(uring::wall_clock_ms(), &who, guard.scheme(), reason);
+                let actor = Actor { principal: None, peer, listener: METRICS_LISTENER };
+                let reason = if request.authorization.is_empty() {
+                    "the request has no Authorization header"
+                } else {
+                    "the token or password is wrong"
+                };
+                self.config.security.audit.record_auth_failure(uring::wall_clock_ms(), &actor, guard.scheme(), reason);
                 challenge = format!("WWW-Authenticate: {} realm=\"corelog\"\r\n", guard.scheme());
                 ("401 Unauthorized", PLAIN, "authentication required; see --metrics-auth\n".to_owned())
             }
@@ -153,17 +163,20 @@ impl Watch {
         stream.write_all(body.as_bytes())
     }
 
-    fn page(&self, path: &str) -> Answer {
-        let says = |is: bool, no: &str| match is {
+    fn page(&self, path: &str) -> HttpResponse {
+        let probe = |is_healthy: bool, failure: &str| match is_healthy {
             true => ("200 OK", PLAIN, "ok\n".to_owned()),
-            false => ("503 Service Unavailable", PLAIN, format!("{no}\n")),
+            false => ("503 Service Unavailable", PLAIN, format!("{failure}\n")),
         };
         match path {
             "/metrics" => ("200 OK", metrics::CONTENT_TYPE, self.metrics()),
-            "/ready" => {
-                says(is_ready(&self.config.shared), if self.shards > 0 { "not accepting produce requests" } else { "no quorum" })
+            "/ready" => probe(
+                is_ready(&self.config.shared),
+                if self.shards > 0 { "not accepting produce requests" } else { "no quorum" },
+            ),
+            "/live" => {
+                probe(is_live(&self.config.shared, self.shards, uring::now()), "a core is stalled or has not started")
             }
-            "/live" => says(is_live(&self.config.shared, self.shards, uring::now()), "a core is stalled or has not started"),
             _ => ("404 Not Found", PLAIN, "not found; the available paths are /metrics, /ready and /live\n".to_owned()),
         }
     }
@@ -175,52 +188,52 @@ impl Watch {
             shards: self.config.node.shards,
             now: uring::now(),
         };
-        metrics::render(&cores(&self.config.shared), &node, &self.process.figures())
+        metrics::render(&cores(&self.config.shared), &node, &self.process.stats())
     }
 }
 
-fn cores(shared: &Shared) -> Vec<Arc<CoreStats>> {
+fn cores(shared: &SharedState) -> Vec<Arc<CoreStats>> {
     shared.stats.lock().expect("the stats lock is not poisoned").clone()
 }
 
 /// Returns true if clients can connect and produce.
-fn is_ready(shared: &Shared) -> bool {
+fn is_ready(shared: &SharedState) -> bool {
     let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
     listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
 }
 
 /// Returns true if every core, including the metadata core, has a recent heartbeat.
-fn is_live(shared: &Shared, shards: usize, now: Instant) -> bool {
+fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
     let cores = cores(shared);
-    cores.len() == shards + 1 && cores.iter().all(|core| since(core, now) <= HEARTBEAT_PATIENCE)
+    cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
 }
 
 /// Returns the time since the core's last heartbeat.
-fn since(core: &CoreStats, now: Instant) -> Duration {
+fn heartbeat_age(core: &CoreStats, now: Instant) -> Duration {
     now.since(Instant(core.heartbeat_ns.get()))
 }
 
 /// A TCP stream with absolute read and write deadlines, which a slow peer cannot extend.
-struct Timed<'s> {
+struct DeadlineStream<'s> {
     stream: &'s TcpStream,
-    last_read: Instant,
-    end: Instant,
+    read_deadline: Instant,
+    write_deadline: Instant,
 }
 
 fn left_until(deadline: Instant) -> io::Result<Option<Duration>> {
     Some(deadline.since(uring::now())).filter(|left| !left.is_zero()).map(Some).ok_or(io::ErrorKind::TimedOut.into())
 }
 
-impl Read for Timed<'_> {
+impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.stream.set_read_timeout(left_until(self.last_read)?)?;
+        self.stream.set_read_timeout(left_until(self.read_deadline)?)?;
         self.stream.read(buffer)
     }
 }
 
-impl Write for Timed<'_> {
+impl Write for DeadlineStream<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.set_write_timeout(left_until(self.end)?)?;
+        self.stream.set_write_timeout(left_until(self.write_deadline)?)?;
         self.stream.write(bytes)
     }
 
@@ -231,7 +244,7 @@ impl Write for Timed<'_> {
 
 /// A parsed HTTP GET request.
 #[derive(Debug, PartialEq, Eq)]
-struct Get {
+struct GetRequest {
     /// The request path, without the query string.
     path: String,
     /// The value of the Authorization header; empty if absent.
@@ -239,7 +252,7 @@ struct Get {
 }
 
 /// Reads an HTTP request. Returns `None` if it is malformed, too large or not a GET.
-fn read_request(stream: &mut impl Read) -> io::Result<Option<Get>> {
+fn read_request(stream: &mut impl Read) -> io::Result<Option<GetRequest>> {
     let mut bytes = Vec::with_capacity(1 << 10);
     loop {
         let mut piece = [0; 1 << 10];
@@ -247,7 +260,7 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<Get>> {
         bytes.extend_from_slice(&piece[..read]);
         match parse(&bytes) {
             Parsed::Get(get) => return Ok(Some(get)),
-            Parsed::Partial if read > 0 && bytes.len() < METRICS_REQUEST_BYTES => {}
+            Parsed::Partial if read > 0 && bytes.len() < MAX_METRICS_REQUEST_BYTES => {}
             Parsed::Partial | Parsed::Other => return Ok(None),
         }
     }
@@ -256,13 +269,13 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<Get>> {
 /// The result of parsing the bytes of an HTTP request received so far.
 #[derive(Debug, PartialEq, Eq)]
 enum Parsed {
-    Get(Get),
+    Get(GetRequest),
     Partial,
     Other,
 }
 
 fn parse(bytes: &[u8]) -> Parsed {
-    let mut headers = [httparse::EMPTY_HEADER; METRICS_HEADERS];
+    let mut headers = [httparse::EMPTY_HEADER; MAX_METRICS_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(bytes) {
         Ok(httparse::Status::Partial) => Parsed::Partial,
@@ -270,7 +283,7 @@ fn parse(bytes: &[u8]) -> Parsed {
             (Some("GET"), Some(path)) => {
                 let header = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("authorization"));
                 let authorization = String::from_utf8_lossy(header.map_or(&[], |header| header.value)).into_owned();
-                Parsed::Get(Get { path: path.split('?').next().unwrap_or_default().to_owned(), authorization })
+                Parsed::Get(GetRequest { path: path.split('?').next().unwrap_or_default().to_owned(), authorization })
             }
             _ => Parsed::Other,
         },
@@ -283,8 +296,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ready_is_who_listens_and_takes_produce() {
-        let (shared, core) = (Shared::default(), Arc::new(CoreStats::default()));
+    fn ready_requires_listening_and_accepting_produce() {
+        let (shared, core) = (SharedState::default(), Arc::new(CoreStats::default()));
         shared.stats.lock().expect("the stats lock is not poisoned").push(core.clone());
         assert!(!is_ready(&shared), "not ready before listening");
         shared.listening.store(true, Ordering::Relaxed);
@@ -297,28 +310,28 @@ mod tests {
     }
 
     #[test]
-    fn alive_is_whose_cores_all_run() {
-        let (shared, now) = (Shared::default(), Instant(100_000_000_000));
+    fn live_requires_a_heartbeat_from_every_core() {
+        let (shared, now) = (SharedState::default(), Instant(100_000_000_000));
         let add = |at: Instant| {
             let core = Arc::new(CoreStats::default());
-            core.beat(at.0);
+            core.record_heartbeat(at.0);
             shared.stats.lock().expect("the stats lock is not poisoned").push(core);
         };
         add(now);
         assert!(!is_live(&shared, 1, now), "the metadata core has not started");
         add(now);
-        assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + HEARTBEAT_PATIENCE));
-        let late = now + HEARTBEAT_PATIENCE + Duration::from_nanos(1);
-        assert!(!is_live(&shared, 1, late), "both cores are stalled");
-        cores(&shared)[0].beat(late.0);
-        assert!(!is_live(&shared, 1, late), "one core is stalled");
-        cores(&shared)[1].beat(late.0);
-        assert!(is_live(&shared, 1, late));
+        assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + CORE_STALL_TIMEOUT));
+        let after_timeout = now + CORE_STALL_TIMEOUT + Duration::from_nanos(1);
+        assert!(!is_live(&shared, 1, after_timeout), "both cores are stalled");
+        cores(&shared)[0].record_heartbeat(after_timeout.0);
+        assert!(!is_live(&shared, 1, after_timeout), "one core is stalled");
+        cores(&shared)[1].record_heartbeat(after_timeout.0);
+        assert!(is_live(&shared, 1, after_timeout));
     }
 
     #[test]
-    fn a_get_is_understood_and_nothing_else() {
-        let get = |path: &str| Parsed::Get(Get { path: path.to_owned(), authorization: String::new() });
+    fn only_get_requests_are_parsed() {
+        let get = |path: &str| Parsed::Get(GetRequest { path: path.to_owned(), authorization: String::new() });
         assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n"), get("/metrics"));
         assert_eq!(parse(b"GET /live?verbose=1 HTTP/1.0\r\n\r\n"), get("/live"));
         assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost:"), Parsed::Partial);
@@ -326,7 +339,7 @@ mod tests {
         for other in [&b"POST /metrics HTTP/1.1\r\n\r\n"[..], b"\0\0\0\x10\0\x12\0\x03", b"GET\r\n\r\n"] {
             assert_eq!(parse(other), Parsed::Other);
         }
-        let many = format!("GET / HTTP/1.1\r\n{}\r\n", "A: b\r\n".repeat(METRICS_HEADERS + 1));
+        let many = format!("GET / HTTP/1.1\r\n{}\r\n", "A: b\r\n".repeat(MAX_METRICS_HEADERS + 1));
         assert_eq!(parse(many.as_bytes()), Parsed::Other);
     }
 }

@@ -14,7 +14,7 @@ use crate::limits;
 
 /// The type of an audit event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Event {
+pub enum AuditEvent {
     /// A client failed TLS or SASL authentication.
     AuthenticationFailed,
     /// The ACLs denied an operation.
@@ -23,34 +23,40 @@ pub enum Event {
     Change,
     /// A requested change was rejected. Any client can cause this event, so it is rate-limited separately from real
     /// changes.
-    Refused,
+    Rejected,
     /// A delegation token was created, renewed or expired. This needs no permission, so it is also rate-limited
     /// separately.
     Token,
 }
 
-impl Event {
-    const ALL: [Event; 5] = [Event::AuthenticationFailed, Event::Denied, Event::Change, Event::Refused, Event::Token];
+impl AuditEvent {
+    const ALL: [AuditEvent; 5] = [
+        AuditEvent::AuthenticationFailed,
+        AuditEvent::Denied,
+        AuditEvent::Change,
+        AuditEvent::Rejected,
+        AuditEvent::Token,
+    ];
 
     fn name(self) -> &'static str {
         match self {
-            Event::AuthenticationFailed => "authentication_failed",
-            Event::Denied => "denied",
-            Event::Change => "change",
-            Event::Refused => "change_refused",
-            Event::Token => "token_change",
+            AuditEvent::AuthenticationFailed => "authentication_failed",
+            AuditEvent::Denied => "denied",
+            AuditEvent::Change => "change",
+            AuditEvent::Rejected => "change_refused",
+            AuditEvent::Token => "token_change",
         }
     }
 
     /// Returns the event type's rate limit. Changes get a higher one, because they matter most and only authorized
     /// clients cause them.
-    fn lines_a_second(self) -> u32 {
-        if self == Event::Change { 10 * limits::AUDIT_LINES_A_SECOND } else { limits::AUDIT_LINES_A_SECOND }
+    fn lines_per_second(self) -> u32 {
+        if self == AuditEvent::Change { 10 * limits::AUDIT_LINES_PER_SECOND } else { limits::AUDIT_LINES_PER_SECOND }
     }
 }
 
 /// The client that an audit event is about.
-pub struct Who<'a> {
+pub struct Actor<'a> {
     /// The principal, `User:name`. For a failed authentication this is the attempted user, if that user exists.
     pub principal: Option<&'a str>,
     /// The client's socket address.
@@ -66,7 +72,7 @@ pub struct Audit {
     /// Channel to the writer thread; `None` if auditing is disabled.
     lines: Option<SyncSender<String>>,
     /// Per event type: the lines written in the current second, and the dropped lines not yet reported.
-    counts: [(AtomicU32, AtomicU64); Event::ALL.len()],
+    counts: [(AtomicU32, AtomicU64); AuditEvent::ALL.len()],
 }
 
 impl Audit {
@@ -76,49 +82,49 @@ impl Audit {
     }
 
     /// Returns a handle with the same destination and its own rate limits.
-    pub fn another(&self) -> Audit {
+    pub fn fork(&self) -> Audit {
         Audit::new(self.lines.clone())
     }
 
     /// Returns true if auditing is enabled.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.lines.is_some()
     }
 
     /// Writes an audit line with the fields of the JSON object returned by `details`. The line is dropped and counted
     /// if it exceeds the rate limit or the queue is full.
-    pub fn note(&self, now_ms: i64, event: Event, who: &Who<'_>, what: impl FnOnce() -> Value) {
-        let (written, missing) = &self.counts[event as usize];
+    pub fn record(&self, now_ms: i64, event: AuditEvent, actor: &Actor<'_>, details: impl FnOnce() -> Value) {
+        let (written, dropped) = &self.counts[event as usize];
         let line = || {
-            let mut line = what();
-            line["principal"] = who.principal.map(short).into();
-            (line["peer"], line["listener"]) = (who.peer.to_string().into(), who.listener.into());
+            let mut line = details();
+            line["principal"] = actor.principal.map(truncate_text).into();
+            (line["peer"], line["listener"]) = (actor.peer.to_string().into(), actor.listener.into());
             line
         };
-        match written.load(Relaxed) < event.lines_a_second() {
-            _ if !self.is_on() => {}
+        match written.load(Relaxed) < event.lines_per_second() {
+            _ if !self.is_enabled() => {}
             true if self.send(now_ms, event.name(), line()) => _ = written.fetch_add(1, Relaxed),
-            _ => _ = missing.fetch_add(1, Relaxed),
+            _ => _ = dropped.fetch_add(1, Relaxed),
         }
     }
 
     /// Writes an audit line for a failed authentication.
-    pub fn note_failure(&self, now_ms: i64, who: &Who<'_>, mechanism: &str, reason: &str) {
-        self.note(
+    pub fn record_auth_failure(&self, now_ms: i64, actor: &Actor<'_>, mechanism: &str, reason: &str) {
+        self.record(
             now_ms,
-            Event::AuthenticationFailed,
-            who,
-            || json!({ "mechanism": mechanism, "reason": short(reason) }),
+            AuditEvent::AuthenticationFailed,
+            actor,
+            || json!({ "mechanism": mechanism, "reason": truncate_text(reason) }),
         );
     }
 
     /// Resets the rate limits and reports dropped lines. Must be called once per second.
     pub fn tick(&self, now_ms: i64) {
-        for (event, (written, missing)) in Event::ALL.iter().zip(&self.counts) {
+        for (event, (written, dropped)) in AuditEvent::ALL.iter().zip(&self.counts) {
             written.store(0, Relaxed);
-            let lines = missing.swap(0, Relaxed);
+            let lines = dropped.swap(0, Relaxed);
             if lines > 0 && !self.send(now_ms, "missing", json!({ "of": event.name(), "lines": lines })) {
-                missing.fetch_add(lines, Relaxed);
+                dropped.fetch_add(lines, Relaxed);
             }
         }
     }
@@ -130,16 +136,16 @@ impl Audit {
 }
 
 /// Truncates client-supplied text to the length allowed in an audit line.
-pub fn short(text: &str) -> &str {
+pub fn truncate_text(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::AUDIT_TEXT_BYTES)]
 }
 
 /// Splits `items` into at most `max` lists that each fit in one audit line. If items remain, the last list ends with
 /// their count.
-pub fn listed(items: impl IntoIterator<Item = impl ToString>, most: usize) -> Vec<Vec<String>> {
+pub fn split_into_lists(items: impl IntoIterator<Item = impl ToString>, max: usize) -> Vec<Vec<String>> {
     let (mut items, mut lists, mut bytes) = (items.into_iter(), Vec::<Vec<String>>::new(), limits::AUDIT_LIST_BYTES);
     while let Some(item) = items.next() {
-        if bytes >= limits::AUDIT_LIST_BYTES && lists.len() < most {
+        if bytes >= limits::AUDIT_LIST_BYTES && lists.len() < max {
             lists.push(Vec::new());
             bytes = 0;
         }
@@ -149,8 +155,8 @@ pub fn listed(items: impl IntoIterator<Item = impl ToString>, most: usize) -> Ve
             break;
         }
         let item = item.to_string();
-        bytes += short(&item).len() + "\"\",".len();
-        list.push(short(&item).to_owned());
+        bytes += truncate_text(&item).len() + "\"\",".len();
+        list.push(truncate_text(&item).to_owned());
     }
     lists
 }

@@ -17,49 +17,49 @@ use rustls::ServerConnection;
 
 use crate::apis::Api;
 use crate::broker::Broker;
-use crate::call::{Answer, Call, HangUp};
 use crate::client::Client;
-use crate::security::audit::Who;
-use crate::security::lobby::Seat;
+use crate::request::{ConnectionError, RequestContext, Response};
+use crate::security::audit::Actor;
+use crate::security::preauth::HandshakeSlot;
 use crate::security::principal::{ANONYMOUS, principal_of};
-use crate::security::sasl::{Exchange, Failure, Identity, Mechanism, Sasl, Step, World};
+use crate::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
 use crate::security::scope::CENTURY;
 use crate::{handlers, limits};
 
 /// Prepares a new connection for its first request, including the TLS handshake if the listener uses TLS. Returns the
 /// stream and, on a SASL listener, the authenticator that must check each request. Returns `None` if the connection
 /// must be closed.
-pub async fn begin(
+pub async fn establish(
     broker: &Broker,
     client: &Client,
     mut stream: Stream,
 ) -> Option<(Stream, Option<Box<Authenticator>>)> {
     let (listener, mut user) = (&client.listener, None);
-    let deadline = broker.io().now() + listener.patience;
+    let deadline = broker.io().now() + listener.handshake_timeout;
     let is_secured = listener.tls.is_some() || listener.sasl.is_some();
     let connections = || broker.max_connections() / broker.config.node.serving_cores();
-    let seat = if is_secured {
-        Some(broker.lobby.enter(&stream, client.address, deadline, connections()).await?)
+    let slot = if is_secured {
+        Some(broker.preauth.acquire(&stream, client.address, deadline, connections()).await?)
     } else {
         None
     };
     if let Some(tls) = &listener.tls {
         stream = stream.with_tls(ServerConnection::new(tls.config()).ok()?);
-        let known = match stream.handshake_by(&broker.lobby.ration).await {
+        let tls_user = match stream.handshake_with_budget(&broker.preauth.cpu_budget).await {
             Ok(()) => listener.user_of(&stream.peer_certificates(), broker.io().wall_clock_ms()),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error.to_string()),
             // The peer disconnected, as port probes do. This is not an authentication failure.
             Err(_) => return None,
         };
-        user = known.map_err(|reason| note_failure(broker, client, "TLS", None, &reason)).ok()?;
+        user = tls_user.map_err(|reason| audit_failure(broker, client, "TLS", None, &reason)).ok()?;
     }
     if listener.sasl.is_some() {
         return Some((
             stream,
-            Some(Box::new(Authenticator { state: State::New { has_versions: false }, session: None, seat })),
+            Some(Box::new(Authenticator { state: State::New { has_versions: false }, session: None, slot })),
         ));
     }
-    client.know(Identity::of(user.as_deref().unwrap_or(ANONYMOUS)));
+    client.set_identity(Identity::for_user(user.as_deref().unwrap_or(ANONYMOUS)));
     Some((stream, None))
 }
 
@@ -72,7 +72,7 @@ pub struct Authenticator {
     /// The session created by the last successful exchange.
     session: Option<Session>,
     /// The connection's handshake slot, held until the first exchange succeeds.
-    seat: Option<Seat>,
+    slot: Option<HandshakeSlot>,
 }
 
 enum State {
@@ -86,19 +86,19 @@ enum State {
         exchange: Exchange,
         is_raw: bool,
     },
-    Known,
+    Authenticated,
     Failed,
 }
 
 struct Session {
     mechanism: Mechanism,
     /// Time of the last re-authentication, if any.
-    renewed: Option<Instant>,
+    reauthenticated_at: Option<Instant>,
 }
 
 /// Result of processing a client's SASL token: the server's token and the session lifetime, or the error message for
 /// the client.
-type Reply = Result<(Vec<u8>, Option<Duration>), String>;
+type StepResult = Result<(Vec<u8>, Option<Duration>), String>;
 
 impl Authenticator {
     /// Returns true if the client has not yet authenticated on this connection.
@@ -107,26 +107,29 @@ impl Authenticator {
     }
 
     /// Returns true if the next frame is a bare SASL token, to be passed to [`Authenticator::handle_raw_token`].
-    pub fn wants_raw_token(&self) -> bool {
+    pub fn expects_raw_token(&self) -> bool {
         matches!(self.state, State::Exchanging { is_raw: true, .. })
     }
 
     /// Handles a SASL token sent as a bare frame (SaslHandshake v0). On failure the response closes the connection.
-    pub async fn raw_token(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> Answer {
-        let Ok((reply, _)) = self.step(broker, client, token).await else { return Answer::hang_up() };
+    pub async fn handle_raw_token(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> Response {
+        let Ok((reply, _)) = self.step(broker, client, token).await else { return Response::close_connection() };
         let frame = Bytes::from([&(reply.len() as u32).to_be_bytes()[..], &reply].concat());
-        Answer { memory: frame.len(), chunks: vec![frame], ..Answer::nothing() }
+        Response { memory: frame.len(), chunks: vec![frame], ..Response::empty() }
     }
 
     /// Returns true if the request may be passed to its handler, false if the authenticator must handle it.
-    pub fn lets_pass(&self, call: &Call, now: Instant) -> bool {
-        let (State::Known, Some(Session { renewed, .. })) = (&self.state, &self.session) else { return false };
-        let end = call.client.session_end.get();
-        match call.api {
+    pub fn permits(&self, context: &RequestContext, now: Instant) -> bool {
+        let (State::Authenticated, Some(Session { reauthenticated_at, .. })) = (&self.state, &self.session) else {
+            return false;
+        };
+        let end = context.client.session_end.get();
+        match context.api {
             // The session never expires, or it is too soon to re-authenticate. The ordinary handler rejects the
             // handshake, and the connection stays open.
             Api::SaslHandshake => {
-                end.is_none() || renewed.is_some_and(|last| now.since(last) < limits::REAUTHENTICATION_PAUSE)
+                end.is_none()
+                    || reauthenticated_at.is_some_and(|last| now.since(last) < limits::MIN_REAUTHENTICATION_INTERVAL)
             }
             _ => end.is_none_or(|end| now < end),
         }
@@ -136,63 +139,68 @@ impl Authenticator {
     ///
     /// # Errors
     /// If the request is not allowed in the current SASL state.
-    pub async fn answer(&mut self, broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
+    pub async fn reply(&mut self, broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
         let illegal = ErrorCode::IllegalSaslState.code();
-        let answer = match (&mut self.state, call.api) {
-            (State::Known | State::New { .. }, Api::SaslHandshake) => self.handshake(broker, call)?,
-            (State::Known, _) => return Err(self.refuse(broker, call, "the SASL session has expired")),
+        let reply = match (&mut self.state, context.api) {
+            (State::Authenticated | State::New { .. }, Api::SaslHandshake) => self.handshake(broker, context)?,
+            (State::Authenticated, _) => return Err(self.reject(broker, context, "the SASL session has expired")),
             (State::New { has_versions: has_versions @ false }, Api::ApiVersions) => {
-                *has_versions = handlers::api_versions::is_understood(call);
-                handlers::api_versions::api_versions(broker, call)?
+                *has_versions = handlers::api_versions::is_valid_request(context);
+                handlers::api_versions::api_versions(broker, context)?
             }
-            (State::Exchanging { .. }, Api::SaslAuthenticate) => self.authenticate(broker, call).await?,
+            (State::Exchanging { .. }, Api::SaslAuthenticate) => self.authenticate(broker, context).await?,
             (State::Exchanging { .. }, Api::SaslHandshake) => {
-                self.refuse(broker, call, "expected a SASL token but received another request");
-                call.answer(&SaslHandshakeResponse { error_code: illegal, ..Default::default() })?
+                self.reject(broker, context, "expected a SASL token but received another request");
+                context.respond(&SaslHandshakeResponse { error_code: illegal, ..Default::default() })?
             }
             (State::Exchanging { .. }, Api::ApiVersions) => {
-                self.refuse(broker, call, "expected a SASL token but received another request");
-                call.answer(&ApiVersionsResponse { error_code: illegal, ..Default::default() })?
+                self.reject(broker, context, "expected a SASL token but received another request");
+                context.respond(&ApiVersionsResponse { error_code: illegal, ..Default::default() })?
             }
-            (State::Failed, _) => return Err(HangUp::Unauthenticated("authentication has already failed on this connection")),
-            _ => return Err(self.refuse(broker, call, "the client sent a request before authenticating")),
+            (State::Failed, _) => {
+                return Err(ConnectionError::Unauthenticated("authentication has already failed on this connection"));
+            }
+            _ => return Err(self.reject(broker, context, "the client sent a request before authenticating")),
         };
-        call.count(&answer);
-        Ok(Answer { close: matches!(self.state, State::Failed), ..answer })
+        context.record_response(&reply);
+        Ok(Response { close: matches!(self.state, State::Failed), ..reply })
     }
 
-    fn refuse(&mut self, broker: &Broker, call: &Call, reason: &'static str) -> HangUp {
+    fn reject(&mut self, broker: &Broker, context: &RequestContext, reason: &'static str) -> ConnectionError {
         // An exchange in the `Failing` state has already been audited.
         if !matches!(
             std::mem::replace(&mut self.state, State::Failed),
-            State::Exchanging { exchange: Exchange::Doomed(_), .. }
+            State::Exchanging { exchange: Exchange::Failing(_), .. }
         ) {
-            note_failure(broker, &call.client, "SASL", call.client.known_user(), reason);
+            audit_failure(broker, &context.client, "SASL", context.client.authenticated_user(), reason);
         }
-        HangUp::Unauthenticated(reason)
+        ConnectionError::Unauthenticated(reason)
     }
 
-    fn handshake(&mut self, broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-        let request: SaslHandshakeRequest<'_> = call.decode()?;
-        let enabled = || sasl(&call.client).mechanisms.iter().map(|(mechanism, _)| *mechanism);
+    fn handshake(&mut self, broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+        let request: SaslHandshakeRequest<'_> = context.decode()?;
+        let enabled = || sasl(&context.client).mechanisms.iter().map(|(mechanism, _)| *mechanism);
         let error = match enabled().find(|mechanism| mechanism.name() == &*request.mechanism) {
             Some(mechanism) => {
-                self.state =
-                    State::Exchanging { mechanism, exchange: Exchange::Begun(mechanism), is_raw: call.version == 0 };
+                self.state = State::Exchanging {
+                    mechanism,
+                    exchange: Exchange::Started(mechanism),
+                    is_raw: context.version == 0,
+                };
                 ErrorCode::None
             }
             None => {
-                self.refuse(broker, call, "the requested SASL mechanism is not enabled");
+                self.reject(broker, context, "the requested SASL mechanism is not enabled");
                 ErrorCode::UnsupportedSaslMechanism
             }
         };
         let mechanisms = enabled().map(|mechanism| Str::Borrowed(mechanism.name())).collect();
-        call.answer(&SaslHandshakeResponse { error_code: error.code(), mechanisms })
+        context.respond(&SaslHandshakeResponse { error_code: error.code(), mechanisms })
     }
 
-    async fn authenticate(&mut self, broker: &Broker, call: &Call) -> Result<Answer, HangUp> {
-        let request: SaslAuthenticateRequest = call.decode()?;
-        call.answer(&match self.step(broker, &call.client, &request.auth_bytes).await {
+    async fn authenticate(&mut self, broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
+        let request: SaslAuthenticateRequest = context.decode()?;
+        context.respond(&match self.step(broker, &context.client, &request.auth_bytes).await {
             Ok((token, lifetime)) => SaslAuthenticateResponse {
                 error_code: ErrorCode::None.code(),
                 error_message: None,
@@ -207,48 +215,49 @@ impl Authenticator {
         })
     }
 
-    async fn step(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> Reply {
+    async fn step(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> StepResult {
         let State::Exchanging { mechanism, exchange, is_raw } = std::mem::replace(&mut self.state, State::Failed)
         else {
             unreachable!("SASL tokens are only processed during an exchange")
         };
-        let (io, was_doomed) = (broker.io(), matches!(exchange, Exchange::Doomed(_)));
+        let (io, was_failing) = (broker.io(), matches!(exchange, Exchange::Failing(_)));
         let (step, exchange) = {
             let (image, token_key) = (broker.image(), broker.config.security.token_key.as_ref());
             exchange.step(
                 token,
                 sasl(client),
-                &World { image: &image, token_key, now_ms: io.wall_clock_ms(), random: &|| io.random_u64() },
+                &SaslContext { image: &image, token_key, now_ms: io.wall_clock_ms(), random: &|| io.random_u64() },
             )
         };
         if let Some(exchange) = exchange {
             self.state = State::Exchanging { mechanism, exchange, is_raw };
         }
-        let note =
-            |failure: &Failure| note_failure(broker, client, mechanism.name(), failure.user.as_deref(), failure.reason);
+        let audit = |failure: &SaslFailure| {
+            audit_failure(broker, client, mechanism.name(), failure.user.as_deref(), failure.reason)
+        };
         let failure = match step {
-            Step::Challenge(challenge) => return Ok((challenge, None)),
-            Step::Doomed(failure) => {
-                note(&failure);
+            SaslStep::Challenge(challenge) => return Ok((challenge, None)),
+            SaslStep::ErrorChallenge(failure) => {
+                audit(&failure);
                 return Ok((failure.message.into(), None));
             }
-            Step::Done(last, identity) => match self.begin_session(broker, client, mechanism, identity) {
+            SaslStep::Done(last, identity) => match self.begin_session(broker, client, mechanism, identity) {
                 Ok(lifetime) => return Ok((last, lifetime)),
                 Err(failure) => failure,
             },
-            Step::Failed(failure) => failure,
+            SaslStep::Failed(failure) => failure,
         };
-        if !was_doomed {
-            note(&failure);
+        if !was_failing {
+            audit(&failure);
         }
         if planted!(IdentityOutlivesFailure) && self.session.is_some() {
-            self.state = State::Known;
+            self.state = State::Authenticated;
         }
         let end = io.now() + sasl(client).failure_delay;
         // End the delay early if the handshake slot is revoked, because an evicted connection still counts against the
         // connection limit.
-        while io.now() < end && self.seat.as_ref().is_none_or(Seat::is_held) {
-            io.sleep_until(end.min(io.now() + limits::LOBBY_INTERVAL)).await;
+        while io.now() < end && self.slot.as_ref().is_none_or(HandshakeSlot::is_held) {
+            io.sleep_until(end.min(io.now() + limits::PREAUTH_CHECK_INTERVAL)).await;
         }
         Err(failure.message)
     }
@@ -261,10 +270,10 @@ impl Authenticator {
         client: &Client,
         mechanism: Mechanism,
         identity: Identity,
-    ) -> Result<Option<Duration>, Failure> {
+    ) -> Result<Option<Duration>, SaslFailure> {
         if let Some(before) = &self.session {
-            let refused = |message: String, reason| {
-                Err(Failure { user: Some(client.user().to_owned()), ..Failure::new(message, reason) })
+            let rejected = |message: String, reason| {
+                Err(SaslFailure { user: Some(client.user().to_owned()), ..SaslFailure::new(message, reason) })
             };
             if identity.user != client.user() {
                 let message = format!(
@@ -272,25 +281,28 @@ impl Authenticator {
                     client.user(),
                     identity.user
                 );
-                return refused(message, "the client re-authenticated as a different user");
+                return rejected(message, "the client re-authenticated as a different user");
             }
             if mechanism != before.mechanism {
-                return refused(
+                return rejected(
                     "Cannot change the SASL mechanism during re-authentication".to_owned(),
                     "the client re-authenticated with a different SASL mechanism",
                 );
             }
         }
         let (now, now_ms) = (broker.io().now(), broker.io().wall_clock_ms());
-        let left =
+        let remaining =
             identity.expiry_ms.map(|ms| Duration::from_millis(ms.saturating_sub(now_ms).max(1) as u64).min(CENTURY));
-        let longest =
-            sasl(client).mechanisms.iter().find(|(enabled, _)| *enabled == mechanism).and_then(|(_, longest)| *longest);
-        let lifetime = left.into_iter().chain(longest).min();
-        self.session = Some(Session { mechanism, renewed: self.session.as_ref().map(|_| now) });
-        (self.state, self.seat) = (State::Known, None);
+        let max_lifetime = sasl(client)
+            .mechanisms
+            .iter()
+            .find(|(enabled, _)| *enabled == mechanism)
+            .and_then(|(_, max_lifetime)| *max_lifetime);
+        let lifetime = remaining.into_iter().chain(max_lifetime).min();
+        self.session = Some(Session { mechanism, reauthenticated_at: self.session.as_ref().map(|_| now) });
+        (self.state, self.slot) = (State::Authenticated, None);
         client.session_end.set(lifetime.map(|time| now + time));
-        client.know(identity);
+        client.set_identity(identity);
         Ok(lifetime)
     }
 }
@@ -299,9 +311,9 @@ fn sasl(client: &Client) -> &Sasl {
     client.listener.sasl.as_ref().expect("authenticators exist only on SASL listeners")
 }
 
-fn note_failure(broker: &Broker, client: &Client, mechanism: &str, user: Option<&str>, reason: &str) {
-    broker.io().stats().connections.refused.authentication.add(1);
+fn audit_failure(broker: &Broker, client: &Client, mechanism: &str, user: Option<&str>, reason: &str) {
+    broker.io().stats().connections.rejected.authentication.add(1);
     let principal = user.map(principal_of);
-    let who = Who { principal: principal.as_deref(), ..client.who() };
-    broker.audit.note_failure(broker.io().wall_clock_ms(), &who, mechanism, reason);
+    let actor = Actor { principal: principal.as_deref(), ..client.audit_actor() };
+    broker.audit.record_auth_failure(broker.io().wall_clock_ms(), &actor, mechanism, reason);
 }

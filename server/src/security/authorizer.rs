@@ -92,7 +92,7 @@ impl<'a> Resource<'a> {
 }
 
 /// Returns Kafka's error message for a code returned by [`Resource::error`].
-pub fn sentence(error: ErrorCode) -> &'static str {
+pub fn denial_message(error: ErrorCode) -> &'static str {
     match error {
         ErrorCode::TopicAuthorizationFailed => "Topic authorization failed.",
         ErrorCode::GroupAuthorizationFailed => "Group authorization failed.",
@@ -118,7 +118,7 @@ impl Authorizer {
         })
     }
 
-    pub(crate) fn is_super(&self, subject: Subject<'_>) -> bool {
+    pub(crate) fn is_super_user(&self, subject: Subject<'_>) -> bool {
         self.super_users.contains(subject.principal)
     }
 
@@ -129,8 +129,8 @@ impl Authorizer {
         operation: Operation,
         resource: Resource<'_>,
     ) -> bool {
-        self.is_super(subject)
-            || match acls.decide(subject, resource.kind(), resource.name(), operation) {
+        self.is_super_user(subject)
+            || match acls.authorize(subject, resource.kind(), resource.name(), operation) {
                 Decision::Allowed => true,
                 Decision::Denied | Decision::NoRule => false,
                 // A delegation token lets its holder act as the owner, so access always needs an explicit ACL.
@@ -147,20 +147,20 @@ impl Authorizer {
 /// The cache is set-associative with [`WAYS`] entries per set, and a new entry replaces the oldest in its set. An entry
 /// is valid only for the metadata image it was computed from.
 #[derive(Default)]
-pub struct Decisions(Vec<[Allowed; WAYS]>);
+pub struct AuthorizationCache(Vec<[CacheEntry; WAYS]>);
 
 /// Entries per set of the authorization cache. In a direct-mapped cache, an eighth of 500 entries would evict each
 /// other on every request.
 const WAYS: usize = 4;
 
 #[derive(Default)]
-struct Allowed {
+struct CacheEntry {
     /// The metadata image offset, the connection id and the operation. `None` for an unused entry.
     key: Option<(i64, u64, Operation)>,
     topic: String,
 }
 
-impl Decisions {
+impl AuthorizationCache {
     /// Returns whether `client` may perform `operation` on `topic` under the metadata image at `offset`. Calls `decide`
     /// on a cache miss. Denials are not cached.
     pub fn allows(
@@ -175,14 +175,15 @@ impl Decisions {
             return decide();
         }
         // Allocated on first use, so the cache costs nothing without an authorizer.
-        self.0.resize_with(limits::DECISIONS / WAYS, Default::default);
+        self.0.resize_with(limits::AUTHORIZATION_CACHE_ENTRIES / WAYS, Default::default);
         let mut key = Some((offset, client, operation));
         if planted!(DecisionOutlivesChange) {
             key = Some((0, client, operation));
         }
         let seed = (client as u32) << 4 | operation.code() as u32;
-        let set = &mut self.0[crc32c::crc32c_append(seed, topic.as_bytes()) as usize % (limits::DECISIONS / WAYS)];
-        if set.iter().any(|place| place.key == key && place.topic == topic) {
+        let set = &mut self.0
+            [crc32c::crc32c_append(seed, topic.as_bytes()) as usize % (limits::AUTHORIZATION_CACHE_ENTRIES / WAYS)];
+        if set.iter().any(|entry| entry.key == key && entry.topic == topic) {
             return true;
         }
         let is_allowed = decide();
@@ -211,8 +212,8 @@ mod tests {
     }
 
     #[test]
-    fn the_topics_of_a_producer_are_decided_once_for_each_image() {
-        let (mut decisions, decided) = (Decisions::default(), std::cell::Cell::new(0));
+    fn decisions_are_cached_per_metadata_image() {
+        let (mut decisions, decided) = (AuthorizationCache::default(), std::cell::Cell::new(0));
         for (offset, expected) in [(1, 500), (1, 0), (2, 500), (2, 0)] {
             for number in 0..500 {
                 let decide = || {

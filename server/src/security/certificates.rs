@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, KeyPair};
 use super::stores::Stores;
 
 /// Minimum length of the cluster secret in bytes. Anyone who can connect can attack the secret offline.
-const SECRET_BYTES: usize = 32;
+const MIN_SECRET_BYTES: usize = 32;
 /// The PKCS#8 header that precedes the seed of an Ed25519 private key (RFC 8410, section 7).
 const ED25519_PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 4, 0x22, 4, 0x20];
 
@@ -16,10 +16,12 @@ const ED25519_PKCS8: [u8; 16] = [0x30, 0x2e, 2, 1, 0, 0x30, 5, 6, 3, 0x2b, 0x65,
 ///
 /// # Errors
 /// If the secret is too short.
-pub fn of_secret(secret: &[u8]) -> Result<Stores, String> {
+pub fn stores_from_secret(secret: &[u8]) -> Result<Stores, String> {
     let secret = secret.trim_ascii();
-    if secret.len() < SECRET_BYTES {
-        return Err(format!("the secret has fewer than {SECRET_BYTES} bytes; generate one with `head -c 32 /dev/urandom | base64`"));
+    if secret.len() < MIN_SECRET_BYTES {
+        return Err(format!(
+            "the secret has fewer than {MIN_SECRET_BYTES} bytes; generate one with `head -c 32 /dev/urandom | base64`"
+        ));
     }
     let seed = Sha256.hmac(secret, b"Corelog: the key of all nodes");
     let key = KeyPair::try_from([&ED25519_PKCS8[..], &seed].concat()).map_err(failed)?;

@@ -9,42 +9,42 @@ use std::iter::once;
 use engine::controller::{ConfigResource, ControllerReply, ControllerRequest};
 use engine::metadata::acls::AclBinding;
 use engine::metadata::configs::broker_configs;
-use engine::protocol::{ErrorCode, Refusal};
+use engine::protocol::{ApiError, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::apis::Api;
 use crate::broker::Broker;
-use crate::call::Call;
-use crate::limits::{AUDIT_LINES_OF_REQUEST, AUDIT_REFUSED_ITEMS};
-use crate::security::access::is_held_by_acls;
-use crate::security::audit::{Event, listed};
+use crate::limits::{AUDIT_LINES_PER_REQUEST, AUDIT_REJECTED_ITEMS};
+use crate::request::RequestContext;
+use crate::security::access::is_subject_to_acls;
+use crate::security::audit::{AuditEvent, split_into_lists};
 
 /// Checks with the controller that this core has all ACLs committed before the request arrived, and sets
 /// `has_stale_acls` otherwise. The controller does not check ACLs itself, so users could otherwise restore their
 /// revoked permissions through a lagging node.
-pub async fn catch_up(broker: &Broker, call: &Call) {
-    if broker.config.node.cluster.is_some() && is_held_by_acls(broker, call) {
-        let is_abreast = match broker.core.controller(ControllerRequest::DescribeQuorum).await {
+pub async fn sync_acls(broker: &Broker, context: &RequestContext) {
+    if broker.config.node.cluster.is_some() && is_subject_to_acls(broker, context) {
+        let is_current = match broker.core.controller(ControllerRequest::DescribeQuorum).await {
             Some(ControllerReply::DescribeQuorum(Ok(Some(state)))) => broker.image().offset >= state.committed,
             _ => false,
         };
-        call.has_stale_acls.set(!is_abreast);
+        context.has_stale_acls.set(!is_current);
     }
 }
 
 /// Sends a client's change request to the controller and audits the result. Rejects the request if this node's ACLs are
 /// stale. Returns `None` if the node is stopping.
-pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Option<ControllerReply> {
-    let what = broker.audit.is_on().then(|| listed(items(&request), AUDIT_LINES_OF_REQUEST));
-    let reply = if call.has_stale_acls.get() {
-        let why = "This node cannot confirm that its ACLs are up to date, so nothing was changed. Check that a \
+pub async fn submit(broker: &Broker, context: &RequestContext, request: ControllerRequest) -> Option<ControllerReply> {
+    let descriptions = broker.audit.is_enabled().then(|| split_into_lists(items(&request), AUDIT_LINES_PER_REQUEST));
+    let reply = if context.has_stale_acls.get() {
+        let reason = "This node cannot confirm that its ACLs are up to date, so nothing was changed. Check that a \
              majority of the controllers is running.";
-        Some(request.refused(&Refusal::new(ErrorCode::RequestTimedOut, why)))
+        Some(request.rejected(&ApiError::new(ErrorCode::RequestTimedOut, reason)))
     } else {
         broker.core.controller(request).await
     };
-    if let Some(what) = what {
-        write(broker, call, what, reply.as_ref().map_or(vec![ErrorCode::RequestTimedOut], errors));
+    if let Some(descriptions) = descriptions {
+        write(broker, context, descriptions, reply.as_ref().map_or(vec![ErrorCode::RequestTimedOut], errors));
     }
     reply
 }
@@ -52,8 +52,8 @@ pub async fn ask(broker: &Broker, call: &Call, request: ControllerRequest) -> Op
 /// Audits a change that does not go through the controller. `items` pairs each affected item with its response error
 /// code. Only the items that fit in the audit lines are formatted, because a request may have a million with long
 /// names.
-pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (impl Display, i16)>) {
-    if broker.audit.is_on() {
+pub fn audit(broker: &Broker, context: &RequestContext, items: impl IntoIterator<Item = (impl Display, i16)>) {
+    if broker.audit.is_enabled() {
         let mut errors = Vec::new();
         let items = items
             .into_iter()
@@ -63,36 +63,36 @@ pub fn note(broker: &Broker, call: &Call, items: impl IntoIterator<Item = (impl 
             errors.push(error);
             item
         });
-        let what = listed(items, AUDIT_LINES_OF_REQUEST);
-        write(broker, call, what, errors);
+        let descriptions = split_into_lists(items, AUDIT_LINES_PER_REQUEST);
+        write(broker, context, descriptions, errors);
     }
 }
 
 /// Writes one audit line per list of items. Each line carries the results of the whole request, in response order.
-fn write(broker: &Broker, call: &Call, mut lists: Vec<Vec<String>>, mut errors: Vec<ErrorCode>) {
+fn write(broker: &Broker, context: &RequestContext, mut lists: Vec<Vec<String>>, mut errors: Vec<ErrorCode>) {
     // A change that timed out may still take effect.
     let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));
-    let event = match call.api {
-        _ if !may_be_done || call.has_stale_acls.get() => Event::Refused,
-        Api::CreateDelegationToken | Api::RenewDelegationToken | Api::ExpireDelegationToken => Event::Token,
-        _ => Event::Change,
+    let event = match context.api {
+        _ if !may_be_done || context.has_stale_acls.get() => AuditEvent::Rejected,
+        Api::CreateDelegationToken | Api::RenewDelegationToken | Api::ExpireDelegationToken => AuditEvent::Token,
+        _ => AuditEvent::Change,
     };
-    if event == Event::Refused {
+    if event == AuditEvent::Rejected {
         // Any client can trigger these lines, so keep them short.
         lists.truncate(1);
-        lists.iter_mut().for_each(|list| list.truncate(AUDIT_REFUSED_ITEMS));
-        errors.truncate(AUDIT_REFUSED_ITEMS);
+        lists.iter_mut().for_each(|list| list.truncate(AUDIT_REJECTED_ITEMS));
+        errors.truncate(AUDIT_REJECTED_ITEMS);
     }
     let result: Value = match errors.iter().all(|error| *error == ErrorCode::None) {
         true => "done".into(),
-        false => listed(errors.iter().map(|error| error.name()), 1).concat().into(),
+        false => split_into_lists(errors.iter().map(|error| error.name()), 1).concat().into(),
     };
-    for what in lists {
-        broker.audit.note(
+    for descriptions in lists {
+        broker.audit.record(
             broker.io().wall_clock_ms(),
             event,
-            &call.client.who(),
-            || json!({ "api": call.api_key.name(), "what": what, "result": result }),
+            &context.client.audit_actor(),
+            || json!({ "api": context.api_key.name(), "what": descriptions, "result": result }),
         );
     }
 }
@@ -124,7 +124,7 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         R::ElectLeaders { kind, partitions } => {
             Box::new(partitions.iter().map(move |(topic, index)| format!("{topic}-{index}: {kind:?}")))
         }
-        R::Reassign { wishes, .. } => {
+        R::Reassign { reassignments: wishes, .. } => {
             Box::new(wishes.iter().map(|it| format!("{}-{} to {:?}", it.topic, it.partition, it.replicas)))
         }
         R::UnregisterBroker(id) | R::AddVoter(id, _) | R::RemoveVoter(id, _) => Box::new(once(format!("node {id}"))),
@@ -137,7 +137,7 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
             format!("{} {} for mechanism {}", if it.secret.is_some() { "set" } else { "delete" }, it.user, it.mechanism)
         })),
         R::CreateDelegationToken(id, token) => Box::new(once(format!("{id} for {}", token.owner))),
-        R::EndDelegationToken { id, expiry_ms, .. } => Box::new(once(format!("{id} until {expiry_ms}"))),
+        R::SetDelegationTokenExpiry { id, expiry_ms, .. } => Box::new(once(format!("{id} until {expiry_ms}"))),
         R::UpdateFeatures { updates, validate_only: false } => {
             Box::new(updates.iter().map(|it| format!("{} to {}", it.name, it.level)))
         }
@@ -153,17 +153,17 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::FenceBrokers(_)
         | R::UnfenceBrokers(_)
         | R::AlterPartitions(_)
-        | R::Rebalance
-        | R::Tend
-        | R::Introduce(_)
-        | R::BeginScram { .. }
+        | R::RebalanceLeaders
+        | R::MaintainPartitions
+        | R::AnnounceNode(_)
+        | R::InitScram { .. }
         | R::DescribeQuorum => unreachable!("only changes requested by clients are audited"),
     }
 }
 
 fn config(resource: &ConfigResource, name: &str, operation: i8, value: Option<&str>) -> String {
     let is_plain = match resource {
-        ConfigResource::Broker(_) => broker_configs::may_be_shown(name),
+        ConfigResource::Broker(_) => broker_configs::is_safe_to_display(name),
         _ => !["password", "secret", "jaas", "ssl."].iter().any(|word| name.contains(word)),
     };
     let operation = ["set", "delete", "append", "subtract"].get(operation as usize).unwrap_or(&"?");
@@ -181,8 +181,8 @@ fn acl(AclBinding { resource, rule }: &AclBinding) -> String {
 
 fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
     use ControllerReply as R;
-    fn error<T>(result: &Result<T, Refusal>) -> ErrorCode {
-        result.as_ref().map_or_else(|refusal| refusal.error, |_| ErrorCode::None)
+    fn error<T>(result: &Result<T, ApiError>) -> ErrorCode {
+        result.as_ref().map_or_else(|api_error| api_error.error, |_| ErrorCode::None)
     }
     match reply {
         R::CreateTopics(topics) => topics.iter().map(|topic| error(&topic.result)).collect(),

@@ -7,10 +7,10 @@ use std::time::Duration;
 use engine::metadata::brokers::{Endpoint, EndpointType};
 use rustls::pki_types::CertificateDer;
 
-use super::principal::Rules;
+use super::principal::MappingRules;
 use super::sasl::Sasl;
 use super::scope::{Configs, Scope};
-use super::tls::{Names, Peers, Tls};
+use super::tls::{CertificateInfo, PeerAuth, Tls};
 use crate::limits;
 
 /// Kafka's security protocols.
@@ -28,7 +28,7 @@ pub enum Protocol {
 
 impl Protocol {
     /// Parses a protocol name, ignoring case.
-    pub fn named(name: &str) -> Option<Protocol> {
+    pub fn from_name(name: &str) -> Option<Protocol> {
         let all = [Protocol::Plaintext, Protocol::Ssl, Protocol::SaslPlaintext, Protocol::SaslSsl];
         all.into_iter().find(|protocol| protocol.name().eq_ignore_ascii_case(name.trim()))
     }
@@ -82,12 +82,12 @@ impl ListenerConfig {
 
     /// Returns the client certificate policy (`ssl.client.auth`). As in Kafka, a SASL listener honours only the
     /// listener-prefixed config (KIP-684).
-    pub fn peers(&self, configs: &Configs) -> Peers {
-        let scope = Scope::of(self.name(), configs);
-        match if self.protocol.has_sasl() { scope.own() } else { scope }.text("ssl.client.auth") {
-            Some("required") => Peers::Certified,
-            Some("requested") => Peers::Asked,
-            _ => Peers::Unknown,
+    pub fn peer_auth(&self, configs: &Configs) -> PeerAuth {
+        let scope = Scope::for_listener(self.name(), configs);
+        match if self.protocol.has_sasl() { scope.most_specific() } else { scope }.text("ssl.client.auth") {
+            Some("required") => PeerAuth::Required,
+            Some("requested") => PeerAuth::Requested,
+            _ => PeerAuth::Disabled,
         }
     }
 }
@@ -101,10 +101,10 @@ pub struct Listener {
     /// The SASL settings, if the protocol uses SASL.
     pub sasl: Option<Sasl>,
     /// Time allowed for a new connection to authenticate (`socket.connection.setup.timeout.ms`).
-    pub patience: Duration,
+    pub handshake_timeout: Duration,
     /// Number of open connections on this listener, across all cores.
     pub connections: AtomicUsize,
-    rules: Rules,
+    rules: MappingRules,
 }
 
 impl Listener {
@@ -113,15 +113,15 @@ impl Listener {
     /// # Errors
     /// A message that describes the invalid config and how to fix it.
     pub fn new(config: ListenerConfig, configs: &Configs) -> Result<Listener, String> {
-        let scope = Scope::of(config.name(), configs);
-        let of_listener = |why| format!("Cannot configure the listener {}: {why}", config.name());
-        let tls = config.protocol.has_tls().then(|| Tls::new(config.name(), config.peers(configs), configs));
-        let rules = Rules::parse(scope.text("ssl.principal.mapping.rules").unwrap_or("DEFAULT"));
+        let scope = Scope::for_listener(config.name(), configs);
+        let listener_error = |reason| format!("Cannot configure the listener {}: {reason}", config.name());
+        let tls = config.protocol.has_tls().then(|| Tls::new(config.name(), config.peer_auth(configs), configs));
+        let rules = MappingRules::parse(scope.text("ssl.principal.mapping.rules").unwrap_or("DEFAULT"));
         Ok(Listener {
-            tls: tls.transpose().map_err(of_listener)?,
-            sasl: config.protocol.has_sasl().then(|| Sasl::new(&scope)).transpose().map_err(of_listener)?,
-            rules: rules.map_err(of_listener)?,
-            patience: scope.duration("socket.connection.setup.timeout.ms"),
+            tls: tls.transpose().map_err(listener_error)?,
+            sasl: config.protocol.has_sasl().then(|| Sasl::new(&scope)).transpose().map_err(listener_error)?,
+            rules: rules.map_err(listener_error)?,
+            handshake_timeout: scope.duration("socket.connection.setup.timeout.ms"),
             connections: AtomicUsize::new(0),
             config,
         })
@@ -133,14 +133,14 @@ impl Listener {
     /// # Errors
     /// If the chain is too large, or the certificate has expired or matches no mapping rule.
     pub fn user_of(&self, chain: &[CertificateDer<'_>], now_ms: i64) -> Result<Option<String>, String> {
-        let Some(own) = chain.first() else { return Ok(None) };
+        let Some(leaf) = chain.first() else { return Ok(None) };
         // The TLS session retains the whole chain, including certificates that were not needed to verify it.
-        if chain.len() > limits::CERTIFICATES
-            || chain.iter().map(|it| it.len()).sum::<usize>() > limits::CERTIFICATES_BYTES
+        if chain.len() > limits::MAX_CHAIN_CERTIFICATES
+            || chain.iter().map(|it| it.len()).sum::<usize>() > limits::MAX_CHAIN_BYTES
         {
             return Err("the client's certificate chain is too long".to_owned());
         }
-        let Names { subject, expiry_s, .. } = Names::of(own)?;
+        let CertificateInfo { subject, expiry_s, .. } = CertificateInfo::parse(leaf)?;
         // A resumed session carries a certificate that may have been verified hours ago.
         if expiry_s < now_ms / 1000 {
             return Err(format!("the certificate of {subject} has expired"));
@@ -148,6 +148,9 @@ impl Listener {
         if self.sasl.is_some() {
             return Ok(None);
         }
-        self.rules.user(&subject).map(Some).ok_or(format!("no rule in ssl.principal.mapping.rules maps {subject} to a user"))
+        self.rules
+            .user(&subject)
+            .map(Some)
+            .ok_or(format!("no rule in ssl.principal.mapping.rules maps {subject} to a user"))
     }
 }

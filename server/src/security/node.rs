@@ -10,7 +10,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use engine::link::trust::{self, NODE_NAME};
 use engine::metadata::brokers::CLUSTER_LISTENER;
-use engine::metadata::configs::broker_configs::{self, BrokerValues, prefix_of};
+use engine::metadata::configs::broker_configs::{self, BrokerValues, listener_prefix};
 use engine::metadata::scram::ScramMechanism::Sha256;
 use engine::node::ClusterConfig;
 
@@ -18,30 +18,31 @@ use super::audit::Audit;
 use super::certificates;
 use super::listener::{Listener, ListenerConfig};
 use super::principal::{ANONYMOUS, principal_of, super_users};
-use super::sasl::are_same;
+use super::sasl::constant_time_eq;
 use super::scope::{Configs, Scope};
 use super::stores::{self, Stores, read_file, read_text};
-use super::tls::{self, Peers, Tls};
+use super::tls::{self, PeerAuth, Tls};
 use super::tokens::TokenKey;
 
 /// The listener name used in config prefixes for the metrics endpoint.
 pub const METRICS_LISTENER: &str = "METRICS";
 
 /// Minimum length of the metrics token or password in bytes. The endpoint does not slow down guessing.
-const METRICS_SECRET_BYTES: usize = 16;
+const MIN_METRICS_SECRET_BYTES: usize = 16;
 
 /// Prefixes of the security configs that can be set per listener.
-const OF_A_LISTENER: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
+const PER_LISTENER_PREFIXES: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
 
 /// Prefixes of the per-listener configs that cannot also be set per SASL mechanism.
-const NOT_OF_A_MECHANISM: [&str; 4] = ["ssl.", "sasl.enabled.", "sasl.server.max.", "connection.failed."];
+const LISTENER_WIDE_PREFIXES: [&str; 4] = ["ssl.", "sasl.enabled.", "sasl.server.max.", "connection.failed."];
 
 /// The connection limits that can be set per listener.
-const BOUNDS_OF_A_LISTENER: [&str; 3] =
+const PER_LISTENER_LIMITS: [&str; 3] =
     ["max.connections", "max.connection.creation.rate", "socket.connection.setup.timeout.ms"];
 
 /// Prefixes of the security configs that always apply to the whole node.
-const OF_THE_NODE: [&str; 5] = ["authorizer.", "super.users", "allow.everyone.", "delegation.", "listener.security."];
+const NODE_WIDE_PREFIXES: [&str; 5] =
+    ["authorizer.", "super.users", "allow.everyone.", "delegation.", "listener.security."];
 
 /// The security flags that have no Kafka config equivalent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -66,19 +67,19 @@ pub struct Security {
     /// The key that signs delegation tokens; `None` if they are disabled.
     pub token_key: Option<TokenKey>,
     /// Names and passwords of the SCRAM users to create if the cluster has none.
-    pub first_users: Vec<(String, String)>,
+    pub initial_users: Vec<(String, String)>,
     /// Authentication for the metrics endpoint; `None` if it is open.
-    pub metrics: Option<MetricsGuard>,
+    pub metrics: Option<MetricsAuth>,
     /// The audit handle of the inter-node and metrics listeners. Each core forks its own from it.
     pub audit: Arc<Audit>,
     /// TLS for inter-node connections, if they use configured certificates rather than the cluster secret.
-    of_nodes: Option<Tls>,
+    cluster_tls: Option<Tls>,
     /// The static configs that the node was started with.
     configs: Configs,
 }
 
 /// The TLS and HTTP authentication settings of the metrics endpoint.
-pub struct MetricsGuard {
+pub struct MetricsAuth {
     /// TLS for the endpoint; `None` if the node has no certificate.
     pub tls: Option<Tls>,
     scheme: &'static str,
@@ -96,34 +97,35 @@ impl Security {
         let listeners = listeners.iter().map(|config| Listener::new(config.clone(), configs).map(Arc::new));
         let security = Security {
             listeners: listeners.collect::<Result<_, _>>()?,
-            token_key: TokenKey::new(&Scope::of_all(configs)),
-            first_users: flags
+            token_key: TokenKey::new(&Scope::global(configs)),
+            initial_users: flags
                 .scram_users
                 .as_deref()
                 .map_or(Ok(Vec::new()), read_users)
-                .map_err(|why| format!("--scram-users: {why}"))?,
+                .map_err(|reason| format!("--scram-users: {reason}"))?,
             metrics: flags
                 .metrics_auth
                 .as_deref()
-                .map(|path| MetricsGuard::new(path, configs))
+                .map(|path| MetricsAuth::new(path, configs))
                 .transpose()
-                .map_err(|why| format!("Cannot set up --metrics-auth: {why}"))?,
+                .map_err(|reason| format!("Cannot set up --metrics-auth: {reason}"))?,
             configs: configs.clone(),
             ..Security::default()
         };
         if flags.scram_users.is_some() && !security.has_scram() && !security.listeners.is_empty() {
-            return Err(
-                "--scram-users has no effect because no listener uses SCRAM; listen on SASL_SSL://HOST:PORT."
-                    .to_owned(),
-            );
+            return Err("--scram-users has no effect because no listener uses SCRAM; listen on SASL_SSL://HOST:PORT."
+                .to_owned());
         }
-        let all = Scope::of_all(configs);
+        let all = Scope::global(configs);
         if all.text("super.users").is_some() && all.text("authorizer.class.name").is_none() {
             tracing::warn!("super.users has no effect without authorizer.class.name: every user may do everything");
         }
-        let asks_nobody = |it: &Arc<Listener>| matches!(it.config.peers(configs), Peers::Unknown);
+        let has_no_client_auth = |it: &Arc<Listener>| matches!(it.config.peer_auth(configs), PeerAuth::Disabled);
         let mut with_tls = security.listeners.iter().filter(|it| it.tls.is_some()).peekable();
-        if all.text("ssl.client.auth") == Some("required") && with_tls.peek().is_some() && with_tls.all(asks_nobody) {
+        if all.text("ssl.client.auth") == Some("required")
+            && with_tls.peek().is_some()
+            && with_tls.all(has_no_client_auth)
+        {
             tracing::warn!(
                 "ssl.client.auth=required has no effect: no client is asked for a certificate. For a SASL \
                  listener, set listener.name.NAME.ssl.client.auth=required"
@@ -144,19 +146,23 @@ impl Security {
     ///
     /// # Errors
     /// If the credentials are invalid, or if they are required but missing.
-    pub fn join(&mut self, cluster: &ClusterConfig, flags: &SecurityConfig) -> Result<(), String> {
+    pub fn configure_cluster(&mut self, cluster: &ClusterConfig, flags: &SecurityConfig) -> Result<(), String> {
         if let Some(path) = &flags.cluster_secret {
-            let stores = read_file(path).and_then(|secret| certificates::of_secret(&secret));
+            let stores = read_file(path).and_then(|secret| certificates::stores_from_secret(&secret));
             return stores
-                .and_then(|stores| tls::trust_in(stores, &cluster.trust))
-                .map_err(|why| format!("--cluster-secret: {why}"));
+                .and_then(|stores| tls::install_node_stores(stores, &cluster.trust))
+                .map_err(|reason| format!("--cluster-secret: {reason}"));
         }
-        let (scope, of_nodes) =
-            (Scope::of(CLUSTER_LISTENER, &self.configs), |why| format!("Cannot set up TLS between nodes: {why}"));
-        let has_own = scope.own().level_with(&["ssl.keystore.location", "ssl.keystore.key"]).is_some();
-        if has_own || Stores::read(&scope).map_err(of_nodes)?.chain().is_ok_and(|chain| trust::is_of_node(&chain[0])) {
-            self.of_nodes =
-                Some(Tls::new(CLUSTER_LISTENER, Peers::Nodes(cluster.trust.clone()), &self.configs).map_err(of_nodes)?);
+        let (scope, tls_error) = (Scope::for_listener(CLUSTER_LISTENER, &self.configs), |reason| {
+            format!("Cannot set up TLS between nodes: {reason}")
+        });
+        let has_own = scope.most_specific().level_with(&["ssl.keystore.location", "ssl.keystore.key"]).is_some();
+        if has_own
+            || Stores::read(&scope).map_err(tls_error)?.chain().is_ok_and(|chain| trust::is_node_certificate(&chain[0]))
+        {
+            self.cluster_tls = Some(
+                Tls::new(CLUSTER_LISTENER, PeerAuth::Nodes(cluster.trust.clone()), &self.configs).map_err(tls_error)?,
+            );
             return Ok(());
         }
         let remedy = format!(
@@ -185,7 +191,7 @@ impl Security {
     /// # Errors
     /// If a non-loopback address is not protected by both authentication and TLS, unless `--insecure` is set.
     pub fn check_metrics(&self, address: SocketAddr, flags: &SecurityConfig) -> Result<(), String> {
-        if is_local(address) || flags.is_insecure || self.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) {
+        if is_local(address) || flags.is_insecure || self.metrics.as_ref().is_some_and(|auth| auth.tls.is_some()) {
             return Ok(());
         }
         Err(format!(
@@ -206,19 +212,19 @@ impl Security {
 
     /// Returns every reloadable TLS context: client listeners, inter-node and metrics.
     pub fn all_tls(&self) -> impl Iterator<Item = &Tls> {
-        let of_metrics = self.metrics.iter().flat_map(|guard| &guard.tls);
-        self.listeners.iter().flat_map(|listener| &listener.tls).chain(&self.of_nodes).chain(of_metrics)
+        let metrics_tls = self.metrics.iter().flat_map(|auth| &auth.tls);
+        self.listeners.iter().flat_map(|listener| &listener.tls).chain(&self.cluster_tls).chain(metrics_tls)
     }
 
     /// Returns the static configs, overlaid with the dynamically configured keystores and truststores.
-    pub fn configs_in_force(&self, values: &BrokerValues<'_>) -> Configs {
+    pub fn effective_configs(&self, values: &BrokerValues<'_>) -> Configs {
         let mut configs = self.configs.clone();
-        configs.extend(values.all_set().into_iter().filter(|(name, _)| is_of_stores(name)));
+        configs.extend(values.all_set().into_iter().filter(|(name, _)| is_store_config(name)));
         configs
     }
 
     /// Applies one dynamic config change to `configs`. A `value` of `None` restores the static value.
-    pub fn change(&self, configs: &mut Configs, name: &str, value: Option<&str>) {
+    pub fn apply_change(&self, configs: &mut Configs, name: &str, value: Option<&str>) {
         match value.or_else(|| self.configs.get(name).map(String::as_str)) {
             Some(value) => configs.insert(name.to_owned(), value.to_owned()),
             None => configs.remove(name),
@@ -228,73 +234,88 @@ impl Security {
 
 /// Returns true if `name` is a listener's keystore or truststore config that can change dynamically. The inter-node
 /// stores cannot, because a node needs them to fetch the metadata.
-pub fn is_of_stores(name: &str) -> bool {
-    broker_configs::of_listener(name).is_some_and(|name| stores::CONFIGS.contains(&name))
-        && !name.starts_with(&prefix_of(CLUSTER_LISTENER))
-        && !is_of_mechanism(name)
+pub fn is_store_config(name: &str) -> bool {
+    broker_configs::strip_listener_prefix(name).is_some_and(|name| stores::CONFIGS.contains(&name))
+        && !name.starts_with(&listener_prefix(CLUSTER_LISTENER))
+        && !is_mechanism_config(name)
 }
 
 /// Returns true if config `name` is prefixed with both a listener and a SASL mechanism.
-fn is_of_mechanism(name: &str) -> bool {
-    let prefix = broker_configs::of_listener(name).and_then(|meant| name.strip_suffix(meant)).unwrap_or_default();
-    prefix.matches('.').count() > prefix_of("").matches('.').count()
+fn is_mechanism_config(name: &str) -> bool {
+    let prefix = broker_configs::strip_listener_prefix(name)
+        .and_then(|base_name| name.strip_suffix(base_name))
+        .unwrap_or_default();
+    prefix.matches('.').count() > listener_prefix("").matches('.').count()
 }
 
 /// Returns true if config `name` affects authentication or authorization.
-pub fn is_of_security(name: &str) -> bool {
-    let meant = broker_configs::of_listener(name).unwrap_or(name);
-    OF_A_LISTENER.iter().chain(&OF_THE_NODE).any(|beginning| meant.starts_with(beginning))
+pub fn is_security_config(name: &str) -> bool {
+    let base_name = broker_configs::strip_listener_prefix(name).unwrap_or(name);
+    PER_LISTENER_PREFIXES.iter().chain(&NODE_WIDE_PREFIXES).any(|prefix| base_name.starts_with(prefix))
 }
 
 /// Rejects or warns about listener-prefixed configs that would have no effect, since the operator presumably relies on
 /// them.
 fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(), String> {
     let served = listeners.iter().map(ListenerConfig::name).chain([CLUSTER_LISTENER, METRICS_LISTENER]);
-    let served: Vec<String> = served.map(prefix_of).collect();
+    let served: Vec<String> = served.map(listener_prefix).collect();
     // Nodes with different roles may share one configuration file.
     let mapped = configs.get("listener.security.protocol.map").into_iter().flat_map(|map| map.split(','));
     let mapped = mapped.filter_map(|entry| Some(entry.split_once(':')?.0.trim())).chain(["controller"]);
-    let of_others: Vec<String> = mapped.map(prefix_of).collect();
+    let other_listeners: Vec<String> = mapped.map(listener_prefix).collect();
     for name in configs.keys() {
-        let Some(meant) = broker_configs::of_listener(name) else { continue };
-        let is_of = |prefixes: &[String]| prefixes.iter().any(|prefix| name.starts_with(prefix));
+        let Some(base_name) = broker_configs::strip_listener_prefix(name) else { continue };
+        let has_prefix = |prefixes: &[String]| prefixes.iter().any(|prefix| name.starts_with(prefix));
         match () {
-            () if BOUNDS_OF_A_LISTENER.contains(&meant) && !is_of_mechanism(name) => {}
-            () if !is_of_security(name) => tracing::warn!("{name} has no effect: {meant} applies to all listeners and cannot be set per listener"),
-            () if is_of_mechanism(name) && NOT_OF_A_MECHANISM.iter().any(|beginning| meant.starts_with(beginning)) => {
+            () if PER_LISTENER_LIMITS.contains(&base_name) && !is_mechanism_config(name) => {}
+            () if !is_security_config(name) => tracing::warn!(
+                "{name} has no effect: {base_name} applies to all listeners and cannot be set per listener"
+            ),
+            () if is_mechanism_config(name)
+                && LISTENER_WIDE_PREFIXES.iter().any(|prefix| base_name.starts_with(prefix)) =>
+            {
                 return Err(format!(
-                    "{name} has no effect: {meant} applies to all mechanisms of a listener; remove the \
+                    "{name} has no effect: {base_name} applies to all mechanisms of a listener; remove the \
                      mechanism from the name."
                 ));
             }
-            () if OF_THE_NODE.iter().any(|beginning| meant.starts_with(beginning)) => {
-                return Err(format!("{name} has no effect: {meant} applies to all listeners; remove the listener prefix."));
+            () if NODE_WIDE_PREFIXES.iter().any(|prefix| base_name.starts_with(prefix)) => {
+                return Err(format!(
+                    "{name} has no effect: {base_name} applies to all listeners; remove the listener prefix."
+                ));
             }
-            () if is_of(&served) => {}
-            () if is_of(&of_others) => tracing::warn!("{name} has no effect: this node has no such listener"),
-            () => return Err(format!("{name} refers to an unknown listener; the valid prefixes are {}", served.join(" "))),
+            () if has_prefix(&served) => {}
+            () if has_prefix(&other_listeners) => {
+                tracing::warn!("{name} has no effect: this node has no such listener")
+            }
+            () => {
+                return Err(format!(
+                    "{name} refers to an unknown listener; the valid prefixes are {}",
+                    served.join(" ")
+                ));
+            }
         }
     }
     Ok(())
 }
 
-impl MetricsGuard {
-    fn new(path: &Path, configs: &Configs) -> Result<MetricsGuard, String> {
+impl MetricsAuth {
+    fn new(path: &Path, configs: &Configs) -> Result<MetricsAuth, String> {
         let text = read_text(path)?;
         let (scheme, secret, sent) = match text.trim().split_once(':') {
             Some((_, password)) => ("Basic", password, BASE64_STANDARD.encode(text.trim())),
             None => ("Bearer", text.trim(), text.trim().to_owned()),
         };
-        if secret.len() < METRICS_SECRET_BYTES || secret.contains('\n') {
+        if secret.len() < MIN_METRICS_SECRET_BYTES || secret.contains('\n') {
             return Err(format!(
                 "{} must contain one line with a token or USER:PASSWORD; the token or password must be \
-                 {METRICS_SECRET_BYTES} bytes or more",
+                 {MIN_METRICS_SECRET_BYTES} bytes or more",
                 path.display()
             ));
         }
-        let has_keys = Stores::read(&Scope::of(METRICS_LISTENER, configs))?.keys.is_some();
-        let tls = has_keys.then(|| Tls::new(METRICS_LISTENER, Peers::Unknown, configs)).transpose()?;
-        Ok(MetricsGuard { tls, scheme, hash: Sha256.hash(sent.as_bytes()) })
+        let has_keys = Stores::read(&Scope::for_listener(METRICS_LISTENER, configs))?.keys.is_some();
+        let tls = has_keys.then(|| Tls::new(METRICS_LISTENER, PeerAuth::Disabled, configs)).transpose()?;
+        Ok(MetricsAuth { tls, scheme, hash: Sha256.hash(sent.as_bytes()) })
     }
 
     /// Returns the HTTP authentication scheme: `Basic` or `Bearer`.
@@ -305,7 +326,7 @@ impl MetricsGuard {
     /// Returns true if the value of an Authorization header has the correct credentials.
     pub fn admits(&self, authorization: &str) -> bool {
         let (scheme, sent) = authorization.split_once(' ').unwrap_or_default();
-        scheme.eq_ignore_ascii_case(self.scheme) && are_same(&Sha256.hash(sent.trim().as_bytes()), &self.hash)
+        scheme.eq_ignore_ascii_case(self.scheme) && constant_time_eq(&Sha256.hash(sent.trim().as_bytes()), &self.hash)
     }
 }
 
@@ -314,15 +335,17 @@ fn is_local(address: SocketAddr) -> bool {
 }
 
 fn check_exposure(listener: &Listener, configs: &Configs) -> Result<(), String> {
-    let (config, all) = (&listener.config, Scope::of_all(configs));
-    let is_held_by_acls = all.text("authorizer.class.name").is_some() && !all.is("allow.everyone.if.no.acl.found");
-    let is_nobody_super = !super_users(all.text("super.users")).any(|it| it == principal_of(ANONYMOUS));
-    let knows_clients = listener.sasl.is_some() || matches!(config.peers(configs), Peers::Certified);
+    let (config, all) = (&listener.config, Scope::global(configs));
+    let denies_by_default =
+        all.text("authorizer.class.name").is_some() && !all.boolean("allow.everyone.if.no.acl.found");
+    let is_anonymous_restricted = !super_users(all.text("super.users")).any(|it| it == principal_of(ANONYMOUS));
+    let authenticates_clients = listener.sasl.is_some() || matches!(config.peer_auth(configs), PeerAuth::Required);
     let validator = listener.sasl.as_ref().and_then(|sasl| sasl.validator.as_ref());
     let (danger, remedy) = match (&listener.tls, &listener.sasl) {
-        _ if validator.is_some_and(|validator| validator.jwks.is_exposed()) => {
-            ("a network attacker forge OAuth tokens, because sasl.oauthbearer.jwks.endpoint.url does not use TLS", "Use an https URL")
-        }
+        _ if validator.is_some_and(|validator| validator.jwks.is_insecure()) => (
+            "a network attacker forge OAuth tokens, because sasl.oauthbearer.jwks.endpoint.url does not use TLS",
+            "Use an https URL",
+        ),
         _ if is_local(config.address) => return Ok(()),
         (None, None) => (
             "anyone who can reach this machine read and write all data, because the listener has no \
@@ -332,7 +355,7 @@ fn check_exposure(listener: &Listener, configs: &Configs) -> Result<(), String> 
         (None, Some(_)) => {
             ("an eavesdropper read records and credentials, because the listener has no encryption", "Use SASL_SSL")
         }
-        _ if knows_clients || is_held_by_acls && is_nobody_super => return Ok(()),
+        _ if authenticates_clients || denies_by_default && is_anonymous_restricted => return Ok(()),
         _ => (
             "anyone who can reach this machine read and write data, because the listener does not \
              authenticate clients",

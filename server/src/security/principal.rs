@@ -23,7 +23,10 @@ pub fn principal_of(user: &str) -> String {
 /// # Panics
 /// If the principal's type is not `User`.
 pub fn user_of(principal: &str) -> &str {
-    principal.strip_prefix(USER).and_then(|rest| rest.strip_prefix(':')).expect("an authenticated principal starts with User:")
+    principal
+        .strip_prefix(USER)
+        .and_then(|rest| rest.strip_prefix(':'))
+        .expect("an authenticated principal starts with User:")
 }
 
 /// Splits the semicolon-separated value of `super.users` into principals.
@@ -94,19 +97,19 @@ fn escaped(text: &str) -> String {
 }
 
 /// The parsed `ssl.principal.mapping.rules`. The first matching rule applies.
-pub struct Rules(Vec<Rule>);
+pub struct MappingRules(Vec<Rule>);
 
 enum Rule {
     Default,
     Replace { pattern: Regex, replacement: String, fold: fn(&str) -> String },
 }
 
-impl Rules {
+impl MappingRules {
     /// Parses a comma-separated list of `RULE:pattern/replacement/[L|U]` and `DEFAULT`.
     ///
     /// # Errors
     /// A message that quotes the invalid rule.
-    pub fn parse(mut text: &str) -> Result<Rules, String> {
+    pub fn parse(mut text: &str) -> Result<MappingRules, String> {
         let mut rules = Vec::new();
         while !text.trim().is_empty() {
             let rule;
@@ -118,7 +121,7 @@ impl Rules {
             })?;
             rules.push(rule);
         }
-        Ok(Rules(rules))
+        Ok(MappingRules(rules))
     }
 
     /// Maps a certificate subject to a user name. Returns `None` if no rule matches or the result is empty.
@@ -219,26 +222,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_rule_that_matches_all_of_a_subject_names_its_user() {
+    fn first_fully_matching_rule_determines_the_user() {
         let rules = r"RULE:^CN=([^,]+),OU=A,.*$/$1/U, RULE:CN=(\d+)\.(.*?),OU=a\/b/$2x$1\/$10$7/L,RULE:CN=none//";
-        let (strict, lax) = (Rules::parse(rules), Rules::parse(&format!("{rules},DEFAULT")));
+        let (strict, lax) = (MappingRules::parse(rules), MappingRules::parse(&format!("{rules},DEFAULT")));
         let (strict, lax) = (strict.expect("the rules are valid"), lax.expect("the rules are valid"));
         assert_eq!(strict.user("CN=bob,OU=A,O=x").as_deref(), Some("BOB"));
         assert_eq!(strict.user("CN=1.Prod,OU=a/b").as_deref(), Some("prodx1/10$7"));
         assert_eq!((strict.user("CN=1.Prod,OU=a/b,O=x"), lax.user("CN=none"), lax.user("")), (None, None, None));
         assert_eq!(lax.user("CN=other").as_deref(), Some("CN=other"));
-        let named = Rules::parse("RULE:CN=(?<cn>[^,]+).*/${cn}-$1/").expect("the rule is valid");
+        let named = MappingRules::parse("RULE:CN=(?<cn>[^,]+).*/${cn}-$1/").expect("the rule is valid");
         assert_eq!(named.user("CN=a,O=x").as_deref(), Some("a-a"));
-        let word = Rules::parse(r"RULE:^CN=([\w.]+)\W\\w$/$1/L").expect("the rule is valid");
+        let word = MappingRules::parse(r"RULE:^CN=([\w.]+)\W\\w$/$1/L").expect("the rule is valid");
         assert_eq!(word.user(r"CN=Kafka.1 \w").as_deref(), Some("kafka.1"));
         assert_eq!(word.user("CN=\u{212A}afka \\w"), None);
         for wrong in ["RULE:a/b", "RULE:(/b/", "RULE:a/b/X", "default", "DEFAULT,,DEFAULT"] {
-            assert!(Rules::parse(wrong).is_err(), "{wrong}");
+            assert!(MappingRules::parse(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn names_of_older_authorities_are_text() {
+    fn legacy_string_encodings_are_decoded() {
         use x509_parser::prelude::FromDer;
         let named = |tag: u8, value: [u8; 2]| {
             let der = [&b"\x30\x0d\x31\x0b\x30\x09\x06\x03\x55\x04\x03"[..], &[tag, 2], &value].concat();
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn no_value_passes_for_two_attributes() {
+    fn escaping_prevents_attribute_injection() {
         assert_eq!(escaped("a,OU=Admins"), r"a\,OU\=Admins");
         assert_eq!(escaped(" É x\0 "), r"\ É x\00\ ");
     }

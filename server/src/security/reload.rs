@@ -33,14 +33,16 @@ pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     if security.all_tls().next().is_some() {
         // Apply dynamically configured stores first. Otherwise a restart would trust peers that only the static stores
         // accept.
-        let (config, configs) = (broker.config.clone(), configs_in_force(broker));
+        let (config, configs) = (broker.config.clone(), effective_configs(broker));
         let read = move || config.security.all_tls().try_for_each(|tls| tls.reload(&configs).map(drop));
-        let read = io.beside(read).await.unwrap_or_else(|error| Err(error.to_string()));
-        read.map_err(|why| {
-            format!("Cannot load a dynamically configured keystore or truststore: {why}. Fix the store, or delete \
-                 that config through another node, then restart.")
+        let read = io.spawn_blocking(read).await.unwrap_or_else(|error| Err(error.to_string()));
+        read.map_err(|reason| {
+            format!(
+                "Cannot load a dynamically configured keystore or truststore: {reason}. Fix the store, or delete \
+                 that config through another node, then restart."
+            )
         })?;
-        io.spawn(Class::Background, Stores::default().watch(broker.clone()));
+        io.spawn(Class::Background, StoreWatcher::default().watch(broker.clone()));
     }
     let mut first_fetches = Vec::new();
     for listener in security.listeners.iter().filter(|listener| jwks(listener).is_some()) {
@@ -48,79 +50,79 @@ pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
         io.spawn(Class::Background, refresh_keys(io.clone(), listener.clone(), fetched));
         first_fetches.push(first_fetch);
     }
-    let deadline = io.now() + limits::JWKS_AT_START;
+    let deadline = io.now() + limits::JWKS_STARTUP_WAIT;
     for first_fetch in first_fetches {
         future::or(async { _ = first_fetch.await }, io.sleep_until(deadline)).await;
     }
-    begin_scram(broker).await
+    initialize_scram(broker).await
 }
 
 /// State of the TLS reload task: the configs and warnings of the last reload.
 #[derive(Default)]
-struct Stores {
+struct StoreWatcher {
     configs: Configs,
-    complaints: Vec<String>,
+    warnings: Vec<String>,
 }
 
-impl Stores {
+impl StoreWatcher {
     async fn watch(mut self, broker: Rc<Broker>) {
-        let (mut offset, mut next_look) = (broker.image().offset, broker.io().now());
+        let (mut offset, mut next_reload) = (broker.image().offset, broker.io().now());
         loop {
-            broker.io().sleep(limits::JANITOR_INTERVAL).await;
+            broker.io().sleep(limits::REAPER_INTERVAL).await;
             let is_new = std::mem::replace(&mut offset, broker.image().offset) != offset
-                && configs_in_force(&broker) != self.configs;
-            if is_new || broker.io().now() >= next_look {
-                next_look = broker.io().now() + limits::STORES_INTERVAL;
+                && effective_configs(&broker) != self.configs;
+            if is_new || broker.io().now() >= next_reload {
+                next_reload = broker.io().now() + limits::TLS_RELOAD_INTERVAL;
                 self.reload(&broker).await;
             }
         }
     }
 
     async fn reload(&mut self, broker: &Broker) {
-        self.configs = configs_in_force(broker);
-        let complaints = reload(broker).await;
-        complaints
-            .iter()
-            .filter(|it| !self.complaints.contains(it))
-            .for_each(|complaint| tracing::warn!("{complaint}"));
-        self.complaints = complaints;
+        self.configs = effective_configs(broker);
+        let warnings = reload(broker).await;
+        warnings.iter().filter(|it| !self.warnings.contains(it)).for_each(|warning| tracing::warn!("{warning}"));
+        self.warnings = warnings;
     }
 }
 
 /// Returns the static configs with the dynamic store overrides applied. See
 /// [`crate::security::node::Security::effective_configs`].
-pub fn configs_in_force(broker: &Broker) -> Configs {
-    broker.config.security.configs_in_force(&broker.image().broker_values(broker.settings()))
+pub fn effective_configs(broker: &Broker) -> Configs {
+    broker.config.security.effective_configs(&broker.image().broker_values(broker.settings()))
 }
 
 /// Reloads all keystores and truststores. Returns warnings about failed reloads and expiring certificates.
 pub async fn reload(broker: &Broker) -> Vec<String> {
     let (config, configs, now_s) =
-        (broker.config.clone(), configs_in_force(broker), broker.io().wall_clock_ms() / 1000);
+        (broker.config.clone(), effective_configs(broker), broker.io().wall_clock_ms() / 1000);
     let work = move || {
-        let mut complaints = Vec::new();
+        let mut warnings = Vec::new();
         for tls in config.security.all_tls() {
             let name = tls.listener();
             match tls.reload(&configs) {
                 Ok(true) => tracing::info!("the listener {name} has loaded new certificates"),
                 Ok(false) => {}
-                Err(why) => complaints.push(format!("reload failed, so the listener {name} keeps its old certificates: {why}")),
+                Err(reason) => {
+                    warnings.push(format!("reload failed, so the listener {name} keeps its old certificates: {reason}"))
+                }
             }
             match tls.expiry_s().map(|expiry_s| (expiry_s - now_s).div_euclid(86_400)) {
-                Some(..0) => complaints.push(format!("the certificate of the listener {name} has expired; replace it, or clients will fail to \
-                     connect")),
+                Some(..0) => warnings.push(format!(
+                    "the certificate of the listener {name} has expired; replace it, or clients will fail to \
+                     connect"
+                )),
                 Some(days @ ..limits::EXPIRY_WARNING_DAYS) => {
-                    complaints
-                        .push(format!("the certificate of the listener {name} expires within {} day(s)", days + 1));
+                    warnings.push(format!("the certificate of the listener {name} expires within {} day(s)", days + 1));
                 }
                 _ => {}
             }
         }
-        complaints
+        warnings
     };
     broker
         .io()
-        .beside(work)
+        .spawn_blocking(work)
         .await
         .unwrap_or_else(|error| vec![format!("cannot check for changed certificates; will retry: {error}")])
 }
@@ -131,7 +133,9 @@ fn jwks(listener: &Listener) -> Option<&Jwks> {
 
 async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
     let listener = listener.clone();
-    io.beside(move || jwks(&listener).map_or(Ok(()), Jwks::fetch)).await.unwrap_or_else(|error| Err(error.to_string()))
+    io.spawn_blocking(move || jwks(&listener).map_or(Ok(()), Jwks::fetch))
+        .await
+        .unwrap_or_else(|error| Err(error.to_string()))
 }
 
 /// Task that refreshes a listener's OAuth signing keys, with backoff after failures. Signals `tried` after the first
@@ -140,12 +144,12 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
     let mut fetched = fetch(&io, &listener).await;
     tried.send(());
     let (keys, mut failures) = (jwks(&listener).expect("the listener has a JWKS source"), 0);
-    let refresh = if keys.is_file() { keys.refresh.min(limits::STORES_INTERVAL) } else { keys.refresh };
+    let refresh = if keys.is_file() { keys.refresh.min(limits::TLS_RELOAD_INTERVAL) } else { keys.refresh };
     loop {
-        if let (Err(why), 0) = (&fetched, failures) {
+        if let (Err(reason), 0) = (&fetched, failures) {
             tracing::warn!(
                 "cannot refresh the OAuth signing keys (JWKS); the listener {} keeps its current keys and \
-                 will retry: {why}",
+                 will retry: {reason}",
                 listener.config.name()
             );
         }
@@ -156,8 +160,8 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
             let due = io.now() + refresh;
             // Unauthenticated clients can trigger an early refresh, so always wait the minimum interval.
             while io.now() < due {
-                io.sleep(limits::JWKS_PAUSE.min(refresh)).await;
-                if keys.take_wish() {
+                io.sleep(limits::MIN_JWKS_INTERVAL.min(refresh)).await;
+                if keys.take_refresh_request() {
                     break;
                 }
             }
@@ -168,11 +172,13 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
 
 /// Stores the cluster's SCRAM secret and initial users in the metadata, if they are missing. Retries until a controller
 /// is available.
-async fn begin_scram(broker: &Broker) -> Result<(), String> {
+async fn initialize_scram(broker: &Broker) -> Result<(), String> {
     let (security, random) = (&broker.config.security, || broker.io().random_u64());
-    let users = if broker.image().scram.is_empty() { &security.first_users[..] } else { &[] };
-    if users.len() < security.first_users.len() {
-        tracing::info!("ignoring --scram-users because the cluster already has SCRAM users; manage them with kafka-configs");
+    let users = if broker.image().scram.is_empty() { &security.initial_users[..] } else { &[] };
+    if users.len() < security.initial_users.len() {
+        tracing::info!(
+            "ignoring --scram-users because the cluster already has SCRAM users; manage them with kafka-configs"
+        );
     }
     if users.is_empty() && !(security.has_scram() && broker.image().scram_secret.0.is_empty()) {
         return Ok(());
@@ -186,16 +192,16 @@ async fn begin_scram(broker: &Broker) -> Result<(), String> {
         }
     }
     let request =
-        ControllerRequest::BeginScram { secret: Secret((0..4).flat_map(|_| random().to_le_bytes()).collect()), first };
+        ControllerRequest::InitScram { secret: Secret((0..4).flat_map(|_| random().to_le_bytes()).collect()), first };
     loop {
         match broker.core.controller(request.clone()).await {
-            Some(ControllerReply::Done(Err(refusal))) if refusal.error.retriable() => {
-                broker.io().sleep(limits::JANITOR_INTERVAL).await
+            Some(ControllerReply::Done(Err(api_error))) if api_error.error.retriable() => {
+                broker.io().sleep(limits::REAPER_INTERVAL).await
             }
-            Some(ControllerReply::Done(Err(refusal))) => {
+            Some(ControllerReply::Done(Err(api_error))) => {
                 return Err(format!(
                     "The users in --scram-users were rejected: {}",
-                    refusal.message.as_deref().unwrap_or(refusal.error.name())
+                    api_error.message.as_deref().unwrap_or(api_error.error.name())
                 ));
             }
             _ => return Ok(()),

@@ -30,7 +30,7 @@ pub enum Mechanism {
 
 impl Mechanism {
     /// Parses a mechanism name. The match is case-sensitive.
-    pub fn named(name: &str) -> Option<Mechanism> {
+    pub fn from_name(name: &str) -> Option<Mechanism> {
         let scram = [ScramMechanism::Sha256, ScramMechanism::Sha512].map(Mechanism::Scram);
         [Mechanism::Plain, Mechanism::OAuthBearer].into_iter().chain(scram).find(|mechanism| mechanism.name() == name)
     }
@@ -51,7 +51,7 @@ pub struct Sasl {
     /// The enabled mechanisms, each with its maximum session lifetime (`connections.max.reauth.ms`), if any.
     pub mechanisms: Vec<(Mechanism, Option<Duration>)>,
     /// Maximum request size before authentication, in bytes (`sasl.server.max.receive.size`).
-    pub request_bytes: usize,
+    pub max_request_bytes: usize,
     /// Delay before a failed authentication is reported to the client.
     pub failure_delay: Duration,
     /// The validator for OAUTHBEARER tokens. If `None`, all tokens are rejected.
@@ -67,22 +67,23 @@ impl Sasl {
     pub fn new(scope: &Scope<'_>) -> Result<Sasl, String> {
         let mut mechanisms = Vec::new();
         for name in scope.list("sasl.enabled.mechanisms") {
-            let longest = Some(scope.with(name).duration("connections.max.reauth.ms")).filter(|time| !time.is_zero());
-            match Mechanism::named(name) {
-                Some(mechanism) => mechanisms.push((mechanism, longest)),
+            let max_lifetime =
+                Some(scope.for_mechanism(name).duration("connections.max.reauth.ms")).filter(|time| !time.is_zero());
+            match Mechanism::from_name(name) {
+                Some(mechanism) => mechanisms.push((mechanism, max_lifetime)),
                 None => tracing::warn!("ignoring the unsupported mechanism {name} in sasl.enabled.mechanisms"),
             }
         }
         if mechanisms.is_empty() {
-            return Err(
-                "sasl.enabled.mechanisms must include at least one of PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 \
-                 and OAUTHBEARER".to_owned()
-            );
+            return Err("sasl.enabled.mechanisms must include at least one of PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 \
+                 and OAUTHBEARER"
+                .to_owned());
         }
-        let scope_of =
-            |wanted: Mechanism| mechanisms.iter().any(|(it, _)| *it == wanted).then(|| scope.with(wanted.name()));
+        let scope_of = |wanted: Mechanism| {
+            mechanisms.iter().any(|(it, _)| *it == wanted).then(|| scope.for_mechanism(wanted.name()))
+        };
         Ok(Sasl {
-            request_bytes: scope.number("sasl.server.max.receive.size") as usize,
+            max_request_bytes: scope.number("sasl.server.max.receive.size") as usize,
             failure_delay: scope.duration("connection.failed.authentication.delay.ms"),
             validator: scope_of(Mechanism::OAuthBearer).map_or(Ok(None), |scope| oauth::Validator::new(&scope))?,
             users: scope_of(Mechanism::Plain).map_or(Ok(Default::default()), |scope| plain::Users::new(&scope))?,
@@ -97,7 +98,7 @@ impl Sasl {
 }
 
 /// The current broker state that one step of a SASL exchange depends on.
-pub struct World<'a> {
+pub struct SaslContext<'a> {
     /// The metadata image, which holds the SCRAM credentials and delegation tokens.
     pub image: &'a MetadataImage,
     /// The key that signs delegation tokens; `None` if they are disabled.
@@ -114,21 +115,21 @@ pub struct Identity {
     /// The user name, without the `User:` prefix.
     pub user: String,
     /// Whether the client authenticated with a delegation token.
-    pub is_by_token: bool,
+    pub is_token_authenticated: bool,
     /// When the credential expires, in milliseconds since the Unix epoch; `None` if it never does.
     pub expiry_ms: Option<i64>,
 }
 
 impl Identity {
     /// Creates an identity for `user` that never expires.
-    pub fn of(user: &str) -> Identity {
-        Identity { user: user.to_owned(), is_by_token: false, expiry_ms: None }
+    pub fn for_user(user: &str) -> Identity {
+        Identity { user: user.to_owned(), is_token_authenticated: false, expiry_ms: None }
     }
 }
 
 /// The reason a SASL exchange failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct SaslFailure {
     /// The error message for the client, worded as in Kafka.
     pub message: String,
     /// The reason for the audit log, which may be more specific than `message`.
@@ -138,16 +139,16 @@ pub struct Failure {
     pub user: Option<String>,
 }
 
-impl Failure {
+impl SaslFailure {
     /// Creates a failure that is not attributed to a user.
-    pub fn new(message: impl Into<String>, reason: &'static str) -> Failure {
-        Failure { message: message.into(), reason, user: None }
+    pub fn new(message: impl Into<String>, reason: &'static str) -> SaslFailure {
+        SaslFailure { message: message.into(), reason, user: None }
     }
 
     /// Creates a failure with Kafka's generic "invalid credentials" message.
-    fn invalid(mechanism: Mechanism, reason: &'static str) -> Failure {
+    fn invalid(mechanism: Mechanism, reason: &'static str) -> SaslFailure {
         let name = mechanism.name();
-        Failure::new(
+        SaslFailure::new(
             format!(
                 "Authentication failed during authentication due to invalid credentials with SASL mechanism {name}"
             ),
@@ -155,64 +156,68 @@ impl Failure {
         )
     }
 
-    fn foreign_authorization_id() -> Failure {
+    fn foreign_authorization_id() -> SaslFailure {
         let message = "Authentication failed: Client requested an authorization id that is different from username";
-        Failure::new(message, "the authorization id differs from the user name")
+        SaslFailure::new(message, "the authorization id differs from the user name")
     }
 }
 
 /// The result of processing one client token.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum SaslStep {
     /// Send this challenge and wait for the client's next token.
     Challenge(Vec<u8>),
     /// Send this final token. The client is authenticated.
     Done(Vec<u8>, Identity),
     /// Send the failure message as a challenge. The exchange then fails whatever the client replies (RFC 7628, section
     /// 3.2.3).
-    Doomed(Failure),
+    ErrorChallenge(SaslFailure),
     /// Authentication has failed.
-    Failed(Failure),
+    Failed(SaslFailure),
 }
 
 /// The state of a SASL exchange in progress.
 pub enum Exchange {
     /// Waiting for the client's first token.
-    Begun(Mechanism),
+    Started(Mechanism),
     /// Waiting for the SCRAM client-final message.
     Challenged(Box<scram::Challenge>),
     /// Waiting for the client to acknowledge a [`SaslStep::ErrorChallenge`].
-    Doomed(Failure),
+    Failing(SaslFailure),
 }
 
 impl Exchange {
     /// Processes the client's next token. Also returns the next state if the exchange continues.
-    pub fn step(self, token: &[u8], sasl: &Sasl, world: &World<'_>) -> (Step, Option<Exchange>) {
+    pub fn step(self, token: &[u8], sasl: &Sasl, context: &SaslContext<'_>) -> (SaslStep, Option<Exchange>) {
         let step = match self {
-            Exchange::Begun(Mechanism::Plain) => {
-                sasl.users.judge(token).map(|identity| Step::Done(Vec::new(), identity))
+            Exchange::Started(Mechanism::Plain) => {
+                sasl.users.authenticate(token).map(|identity| SaslStep::Done(Vec::new(), identity))
             }
-            Exchange::Begun(Mechanism::OAuthBearer) => oauth::judge(token, sasl.validator.as_ref(), world.now_ms),
-            Exchange::Begun(Mechanism::Scram(mechanism)) => match scram::Challenge::new(mechanism, token, world) {
+            Exchange::Started(Mechanism::OAuthBearer) => {
+                oauth::authenticate(token, sasl.validator.as_ref(), context.now_ms)
+            }
+            Exchange::Started(Mechanism::Scram(mechanism)) => match scram::Challenge::new(mechanism, token, context) {
                 Ok(challenge) => {
-                    return (Step::Challenge(challenge.message()), Some(Exchange::Challenged(challenge.into())));
+                    return (SaslStep::Challenge(challenge.message()), Some(Exchange::Challenged(challenge.into())));
                 }
                 Err(failure) => Err(failure),
             },
             Exchange::Challenged(challenge) => {
-                challenge.judge(token, world).map(|(message, who)| Step::Done(message, who))
+                challenge.verify(token, context).map(|(message, identity)| SaslStep::Done(message, identity))
             }
-            Exchange::Doomed(failure) => Err(failure),
+            Exchange::Failing(failure) => Err(failure),
         };
-        match step.unwrap_or_else(Step::Failed) {
-            Step::Doomed(failure) => (Step::Doomed(failure.clone()), Some(Exchange::Doomed(failure))),
+        match step.unwrap_or_else(SaslStep::Failed) {
+            SaslStep::ErrorChallenge(failure) => {
+                (SaslStep::ErrorChallenge(failure.clone()), Some(Exchange::Failing(failure)))
+            }
             step => (step, None),
         }
     }
 }
 
 /// Compares two secrets of equal length in constant time.
-pub fn are_same(one: &[u8], other: &[u8]) -> bool {
+pub fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     aws_lc_rs::constant_time::verify_slices_are_equal(one, other).is_ok()
 }
 
@@ -225,7 +230,7 @@ fn unescaped(name: &str) -> Option<String> {
 }
 
 /// Parses a GS2 header without channel binding. Returns the authorization id, if any, and the rest of the message.
-fn gs2(message: &str) -> Option<(Option<String>, &str)> {
+fn parse_gs2_header(message: &str) -> Option<(Option<String>, &str)> {
     match message.strip_prefix("n,")?.split_once(',')? {
         ("", rest) => Some((None, rest)),
         (id, rest) => Some((Some(unescaped(id.strip_prefix("a=")?)?), rest)),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::metadata::configs::broker_configs::{default_of, prefix_of};
+use engine::metadata::configs::broker_configs::{default_of, listener_prefix};
 
 /// Validated config values, keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;
@@ -18,23 +18,23 @@ pub struct Scope<'c> {
 
 impl<'c> Scope<'c> {
     /// Returns the scope of the unprefixed configs, which apply to all listeners or to a client.
-    pub fn of_all(configs: &'c Configs) -> Scope<'c> {
+    pub fn global(configs: &'c Configs) -> Scope<'c> {
         Scope { configs, prefixes: vec![String::new()] }
     }
 
     /// Returns the scope of `listener`.
-    pub fn of(listener: &str, configs: &'c Configs) -> Scope<'c> {
-        Scope { configs, prefixes: vec![prefix_of(listener), String::new()] }
+    pub fn for_listener(listener: &str, configs: &'c Configs) -> Scope<'c> {
+        Scope { configs, prefixes: vec![listener_prefix(listener), String::new()] }
     }
 
     /// Narrows a listener's scope to one SASL mechanism.
-    pub fn with(&self, mechanism: &str) -> Scope<'c> {
+    pub fn for_mechanism(&self, mechanism: &str) -> Scope<'c> {
         let own = format!("{}{}.", self.prefixes[0], mechanism.to_ascii_lowercase());
         Scope { configs: self.configs, prefixes: [own].into_iter().chain(self.prefixes.clone()).collect() }
     }
 
     /// Returns only the most specific level of this scope, without the fallback to unprefixed keys.
-    pub fn own(&self) -> Scope<'c> {
+    pub fn most_specific(&self) -> Scope<'c> {
         Scope { configs: self.configs, prefixes: self.prefixes[..1].to_vec() }
     }
 
@@ -70,7 +70,7 @@ impl<'c> Scope<'c> {
     }
 
     /// Returns true if config `name` is `true`, ignoring case.
-    pub fn is(&self, name: &str) -> bool {
+    pub fn boolean(&self, name: &str) -> bool {
         self.text(name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
     }
 }
@@ -126,15 +126,15 @@ mod tests {
         let name = "connections.max.reauth.ms";
         let configs = [("", 1), ("listener.name.a.", 2), ("listener.name.a.plain.", 3)];
         let configs = configs.map(|(prefix, ms)| (format!("{prefix}{name}"), ms.to_string())).into();
-        let of = |listener, mechanism| Scope::of(listener, &configs).with(mechanism).number(name);
+        let of = |listener, mechanism| Scope::for_listener(listener, &configs).for_mechanism(mechanism).number(name);
         assert_eq!([of("B", "PLAIN"), of("A", "OAUTHBEARER"), of("A", "PLAIN")], [1, 2, 3]);
-        assert_eq!(Scope::of("B", &configs).own().number(name), 0);
+        assert_eq!(Scope::for_listener("B", &configs).most_specific().number(name), 0);
     }
 
     #[test]
-    fn options_of_jaas_are_read_whole_or_not_at_all() {
-        let options =
-            jaas_options(r#"a.B required user_a="x \"y\"; z"  user_b = 'p' debug=true ;"#).expect("the JAAS config is valid");
+    fn jaas_options_are_parsed_completely_or_rejected() {
+        let options = jaas_options(r#"a.B required user_a="x \"y\"; z"  user_b = 'p' debug=true ;"#)
+            .expect("the JAAS config is valid");
         assert_eq!(Vec::from_iter(options.into_values()), ["true", "x \"y\"; z", "p"]);
         assert_eq!(jaas_options("a.B required;"), Some(BTreeMap::new()));
         for wrong in [

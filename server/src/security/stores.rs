@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use super::scope::Scope;
 
 /// Maximum size of a file that is read, in bytes. A bundle of all public CAs takes about a quarter of this.
-pub const LARGEST_FILE: u64 = 1 << 20;
+pub const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The configs that define the keystore and truststore. No other security configs can change at runtime.
 pub const CONFIGS: [&str; 8] = [
@@ -58,8 +58,10 @@ impl Stores {
     /// # Errors
     /// If there is no keystore or it has no valid certificate.
     pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let keys =
-            self.keys.as_deref().ok_or("no certificate is configured: set --tls-cert FILE (`corelog cert` creates one)")?;
+        let keys = self
+            .keys
+            .as_deref()
+            .ok_or("no certificate is configured: set --tls-cert FILE (`corelog cert` creates one)")?;
         certificates(keys, "keystore")
     }
 
@@ -70,8 +72,9 @@ impl Stores {
     pub fn key(&self) -> Result<PrivateKeyDer<'static>, String> {
         let text = self.keys.as_deref().unwrap_or_default();
         let Some(encrypted) = section(text, "ENCRYPTED PRIVATE KEY") else {
-            return PrivateKeyDer::from_pem_slice(text.as_bytes())
-                .map_err(|_| "the keystore has no private key: put the key and the certificates into one file".to_owned());
+            return PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+                "the keystore has no private key: put the key and the certificates into one file".to_owned()
+            });
         };
         let password = self.password.as_deref().ok_or("the private key is encrypted: set ssl.key.password")?;
         let encrypted = BASE64_STANDARD.decode(encrypted).unwrap_or_default();
@@ -79,9 +82,12 @@ impl Stores {
             "the private key's encryption scheme is not supported: convert it with `openssl pkcs8 -topk8 -v2 \
              aes-256-cbc -in OLD -out NEW`"
         })?;
-        if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| is_bearable(&it.kdf)) {
-            return Err("the private key takes too much time or memory to decrypt: convert it with `openssl pkcs8 -topk8 \
-                 -v2 aes-256-cbc -in OLD -out NEW`".to_owned());
+        if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| has_acceptable_cost(&it.kdf)) {
+            return Err(
+                "the private key takes too much time or memory to decrypt: convert it with `openssl pkcs8 -topk8 \
+                 -v2 aes-256-cbc -in OLD -out NEW`"
+                    .to_owned(),
+            );
         }
         let key = encrypted.decrypt(password).map_err(|_| "ssl.key.password does not decrypt the private key")?;
         Ok(PrivatePkcs8KeyDer::from(key.as_bytes().to_vec()).into())
@@ -91,9 +97,9 @@ impl Stores {
     ///
     /// # Errors
     /// If the truststore is empty or malformed.
-    pub fn authorities_of_servers(&self) -> Result<Vec<CertificateDer<'static>>, String> {
-        let of_system = || Ok(rustls_native_certs::load_native_certs().certs);
-        self.trusted.as_deref().map_or_else(of_system, |trusted| certificates(trusted, "truststore"))
+    pub fn server_cas(&self) -> Result<Vec<CertificateDer<'static>>, String> {
+        let system_cas = || Ok(rustls_native_certs::load_native_certs().certs);
+        self.trusted.as_deref().map_or_else(system_cas, |trusted| certificates(trusted, "truststore"))
     }
 
     /// Returns the CAs for verifying clients. Never falls back to the system's CAs, since anyone can get a certificate
@@ -116,12 +122,13 @@ impl Stores {
 
 /// Returns true if the key derivation needs at most a few seconds and 32 MiB. Its cost parameters come from the key,
 /// which a client may have supplied.
-fn is_bearable(kdf: &Kdf) -> bool {
+fn has_acceptable_cost(kdf: &Kdf) -> bool {
     match kdf {
-        Kdf::Pbkdf2(of) => of.iteration_count <= 5_000_000,
+        Kdf::Pbkdf2(params) => params.iteration_count <= 5_000_000,
         // The product counts blocks of 128 bytes (RFC 7914, section 5).
-        Kdf::Scrypt(of) => {
-            u128::from(of.cost_parameter) * u128::from(of.block_size) * u128::from(of.parallelization) <= 1 << 18
+        Kdf::Scrypt(params) => {
+            u128::from(params.cost_parameter) * u128::from(params.block_size) * u128::from(params.parallelization)
+                <= 1 << 18
         }
         _ => false,
     }
@@ -137,10 +144,10 @@ fn is_bearable(kdf: &Kdf) -> bool {
 )]
 pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(LARGEST_FILE + 1).read_to_end(&mut bytes));
+    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     match read {
         Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
-        Ok(read) if read as u64 > LARGEST_FILE => Err(format!("{} is larger than 1 MiB", path.display())),
+        Ok(read) if read as u64 > MAX_FILE_BYTES => Err(format!("{} is larger than 1 MiB", path.display())),
         Ok(_) => Ok(bytes),
     }
 }
@@ -158,7 +165,7 @@ fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<
     let Some(level) = scope.level_with(&[&[location.as_str()], inline].concat()) else { return Ok(None) };
     let texts: Vec<&str> = inline.iter().filter_map(|name| level.text(name)).collect();
     let Some(path) = level.text(&location) else {
-        return Ok(Some(texts.iter().flat_map(|text| lines_of(text)).collect()));
+        return Ok(Some(texts.iter().flat_map(|text| normalize_pem(text)).collect()));
     };
     if !texts.is_empty() {
         return Err(format!("both {location} and {} are set; remove one of them", inline[0]));
@@ -180,7 +187,7 @@ fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<
 }
 
 /// Restores the line breaks of inline PEM, which Kafka allows to be omitted.
-fn lines_of(pem: &str) -> impl Iterator<Item = String> {
+fn normalize_pem(pem: &str) -> impl Iterator<Item = String> {
     pem.split("-----").enumerate().map(|(index, part)| match index % 2 {
         1 => format!("-----{part}-----\n"),
         _ => part.split_whitespace().flat_map(|word| [word, "\n"]).collect(),

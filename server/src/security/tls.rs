@@ -21,13 +21,13 @@ use super::stores::Stores;
 
 /// How a TLS listener authenticates its peers.
 #[derive(Clone)]
-pub enum Peers {
+pub enum PeerAuth {
     /// Clients are not asked for a certificate.
-    Unknown,
+    Disabled,
     /// Clients may present a certificate.
-    Asked,
+    Requested,
     /// Clients must present a certificate.
-    Certified,
+    Required,
     /// Peers are cluster nodes, with mutual TLS on both incoming and outgoing connections.
     Nodes(Trust),
 }
@@ -35,11 +35,11 @@ pub enum Peers {
 /// The reloadable TLS state of one listener. Shared by all cores.
 pub struct Tls {
     listener: String,
-    peers: Peers,
-    current: Mutex<Built>,
+    peer_auth: PeerAuth,
+    current: Mutex<LoadedTls>,
 }
 
-struct Built {
+struct LoadedTls {
     stores: Stores,
     server: Arc<ServerConfig>,
     /// The configuration for outgoing connections. Only the inter-node listener has one.
@@ -51,11 +51,11 @@ impl Tls {
     ///
     /// # Errors
     /// A message that describes the invalid config and how to fix it.
-    pub fn new(listener: &str, peers: Peers, configs: &Configs) -> Result<Tls, String> {
-        let scope = Scope::of(listener, configs);
-        let built = build(Stores::read(&scope)?, &peers, &scope)?;
-        built.publish(&peers);
-        Ok(Tls { listener: listener.to_owned(), peers, current: Mutex::new(built) })
+    pub fn new(listener: &str, peer_auth: PeerAuth, configs: &Configs) -> Result<Tls, String> {
+        let scope = Scope::for_listener(listener, configs);
+        let loaded = build(Stores::read(&scope)?, &peer_auth, &scope)?;
+        loaded.publish(&peer_auth);
+        Ok(Tls { listener: listener.to_owned(), peer_auth, current: Mutex::new(loaded) })
     }
 
     /// Returns the listener's name.
@@ -70,7 +70,7 @@ impl Tls {
 
     /// Returns the certificate's expiry time in seconds since the Unix epoch.
     pub fn expiry_s(&self) -> Option<i64> {
-        Some(Names::of(self.current().stores.chain().ok()?.first()?).ok()?.expiry_s)
+        Some(CertificateInfo::parse(self.current().stores.chain().ok()?.first()?).ok()?.expiry_s)
     }
 
     /// Re-reads the stores and returns true if they changed. Does blocking file I/O.
@@ -78,15 +78,15 @@ impl Tls {
     /// # Errors
     /// If the new stores are unusable. The previous configuration stays in effect.
     pub fn reload(&self, configs: &Configs) -> Result<bool, String> {
-        let scope = Scope::of(&self.listener, configs);
+        let scope = Scope::for_listener(&self.listener, configs);
         let stores = Stores::read(&scope)?;
         if stores == self.current().stores {
             return Ok(false);
         }
-        let built = build(stores, &self.peers, &scope)?;
-        self.check_renewal(&built.stores)?;
-        built.publish(&self.peers);
-        *self.current() = built;
+        let loaded = build(stores, &self.peer_auth, &scope)?;
+        self.check_replacement(&loaded.stores)?;
+        loaded.publish(&self.peer_auth);
+        *self.current() = loaded;
         Ok(true)
     }
 
@@ -96,22 +96,22 @@ impl Tls {
     /// # Errors
     /// The message for the admin client, worded as in Kafka.
     pub fn check_change(&self, configs: &Configs) -> Result<(), String> {
-        let scope = Scope::of(&self.listener, configs);
-        let built = Stores::read(&scope).and_then(|stores| build(stores, &self.peers, &scope));
-        let new = built.map_err(|why| format!("Failed to load PEM SSL keystore or truststore: {why}"))?.stores;
-        self.check_renewal(&new)?;
+        let scope = Scope::for_listener(&self.listener, configs);
+        let loaded = Stores::read(&scope).and_then(|stores| build(stores, &self.peer_auth, &scope));
+        let new = loaded.map_err(|reason| format!("Failed to load PEM SSL keystore or truststore: {reason}"))?.stores;
+        self.check_replacement(&new)?;
         let old = self.current().stores.clone();
-        let (old, new) = (Names::of(&old.chain()?[0])?, Names::of(&new.chain()?[0])?);
-        if old.subject != new.subject && !scope.is("ssl.allow.dn.changes") {
+        let (old, new) = (CertificateInfo::parse(&old.chain()?[0])?, CertificateInfo::parse(&new.chain()?[0])?);
+        if old.subject != new.subject && !scope.boolean("ssl.allow.dn.changes") {
             return Err(format!(
                 "Keystore DistinguishedName does not match: existing={}, new={}",
                 old.subject, new.subject
             ));
         }
-        if !old.alternatives.is_subset(&new.alternatives) && !scope.is("ssl.allow.san.changes") {
+        if !old.alt_names.is_subset(&new.alt_names) && !scope.boolean("ssl.allow.san.changes") {
             return Err(format!(
                 "Keystore SubjectAltNames do not match: existing={:?}, new={:?}",
-                old.alternatives, new.alternatives
+                old.alt_names, new.alt_names
             ));
         }
         Ok(())
@@ -119,19 +119,19 @@ impl Tls {
 
     /// Rejects replacing a usable certificate with an unusable one. A truststore change alone is always allowed, so
     /// that a CA can be removed at any time.
-    fn check_renewal(&self, new: &Stores) -> Result<(), String> {
+    fn check_replacement(&self, new: &Stores) -> Result<(), String> {
         let old = self.current().stores.clone();
-        if old.keys != new.keys && self.check_taken(&old).is_ok() { self.check_taken(new) } else { Ok(()) }
+        if old.keys != new.keys && self.check_acceptable(&old).is_ok() { self.check_acceptable(new) } else { Ok(()) }
     }
 
     /// Checks that the certificate has not expired and, for a node certificate, that the node's own truststore accepts
     /// it. Inter-node connections are long-lived, so a bad certificate would otherwise go unnoticed until a restart.
-    fn check_taken(&self, stores: &Stores) -> Result<(), String> {
+    fn check_acceptable(&self, stores: &Stores) -> Result<(), String> {
         let (chain, now) = (stores.chain()?, UnixTime::now());
-        if Names::of(&chain[0])?.expiry_s < now.as_secs() as i64 {
+        if CertificateInfo::parse(&chain[0])?.expiry_s < now.as_secs() as i64 {
             return Err("the new certificate has expired".to_owned());
         }
-        let Peers::Nodes(_) = self.peers else { return Ok(()) };
+        let PeerAuth::Nodes(_) = self.peer_auth else { return Ok(()) };
         let verifier =
             WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), aws_lc_rs::default_provider().into());
         verifier.build().map_err(unusable)?.verify_client_cert(&chain[0], &chain[1..], now).map(drop).map_err(|error| {
@@ -142,42 +142,46 @@ impl Tls {
         })
     }
 
-    fn current(&self) -> MutexGuard<'_, Built> {
+    fn current(&self) -> MutexGuard<'_, LoadedTls> {
         self.current.lock().expect("the TLS config lock is not poisoned")
     }
 }
 
-impl Built {
-    fn publish(&self, peers: &Peers) {
-        if let (Peers::Nodes(trust), Some(client)) = (peers, &self.client) {
+impl LoadedTls {
+    fn publish(&self, peer_auth: &PeerAuth) {
+        if let (PeerAuth::Nodes(trust), Some(client)) = (peer_auth, &self.client) {
             trust.set((self.server.clone(), client.clone()));
         }
     }
 }
 
 /// The names, expiry time and permitted use of an X.509 certificate.
-pub struct Names {
+pub struct CertificateInfo {
     /// The subject's distinguished name, in RFC 2253 format.
     pub subject: String,
-    alternatives: BTreeSet<String>,
+    alt_names: BTreeSet<String>,
     /// The expiry time in seconds since the Unix epoch.
     pub expiry_s: i64,
-    may_serve: bool,
+    allows_server_auth: bool,
 }
 
-impl Names {
+impl CertificateInfo {
     /// Parses a DER certificate.
     ///
     /// # Errors
     /// If it is not a valid X.509 certificate.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Names, String> {
+    pub fn parse(certificate: &CertificateDer<'_>) -> Result<CertificateInfo, String> {
         let (_, parsed) = X509Certificate::from_der(certificate).map_err(|_| "the certificate cannot be parsed")?;
-        let alternatives = parsed.subject_alternative_name().ok().flatten();
-        Ok(Names {
+        let alt_names = parsed.subject_alternative_name().ok().flatten();
+        Ok(CertificateInfo {
             subject: principal::distinguished_name(parsed.subject()),
-            alternatives: alternatives.iter().flat_map(|it| &it.value.general_names).map(ToString::to_string).collect(),
+            alt_names: alt_names.iter().flat_map(|it| &it.value.general_names).map(ToString::to_string).collect(),
             expiry_s: parsed.validity().not_after.timestamp(),
-            may_serve: parsed.extended_key_usage().ok().flatten().is_none_or(|it| it.value.server_auth || it.value.any),
+            allows_server_auth: parsed
+                .extended_key_usage()
+                .ok()
+                .flatten()
+                .is_none_or(|it| it.value.server_auth || it.value.any),
         })
     }
 }
@@ -186,11 +190,11 @@ impl Names {
 ///
 /// # Errors
 /// If the stores are unusable.
-pub fn trust_in(stores: Stores, trust: &Trust) -> Result<(), String> {
-    let peers = Peers::Nodes(trust.clone());
+pub fn install_node_stores(stores: Stores, trust: &Trust) -> Result<(), String> {
+    let peer_auth = PeerAuth::Nodes(trust.clone());
     // All peers are Corelog nodes, so older TLS versions are not needed.
     let configs = Configs::from([("ssl.enabled.protocols".to_owned(), "TLSv1.3".to_owned())]);
-    build(stores, &peers, &Scope::of_all(&configs)).map(|built| built.publish(&peers))
+    build(stores, &peer_auth, &Scope::global(&configs)).map(|loaded| loaded.publish(&peer_auth))
 }
 
 /// Builds a TLS client configuration. It verifies servers with the truststore, or else the system's CAs, and presents
@@ -200,7 +204,7 @@ pub fn trust_in(stores: Stores, trust: &Trust) -> Result<(), String> {
 /// If the stores are unusable.
 pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(stores.authorities_of_servers()?);
+    roots.add_parsable_certificates(stores.server_cas()?);
     let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().map_err(unusable)?.with_root_certificates(roots);
     match stores.keys {
@@ -209,18 +213,18 @@ pub fn client_config(stores: &Stores) -> Result<ClientConfig, String> {
     }
 }
 
-fn build(stores: Stores, peers: &Peers, scope: &Scope<'_>) -> Result<Built, String> {
+fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<LoadedTls, String> {
     let (provider, chain) = (Arc::new(provider(scope)), stores.chain()?);
-    let is_of_nodes = matches!(peers, Peers::Nodes(_));
-    if is_of_nodes && !trust::is_of_node(&chain[0]) {
-        return Err(format!("the certificate does not include the DNS name {NODE_NAME}, which identifies cluster nodes"));
+    let is_inter_node = matches!(peer_auth, PeerAuth::Nodes(_));
+    if is_inter_node && !trust::is_node_certificate(&chain[0]) {
+        return Err(format!(
+            "the certificate does not include the DNS name {NODE_NAME}, which identifies cluster nodes"
+        ));
     }
-    if !Names::of(&chain[0])?.may_serve {
-        return Err(
-            "the certificate is not valid for server authentication, so clients would reject it; create one \
+    if !CertificateInfo::parse(&chain[0])?.allows_server_auth {
+        return Err("the certificate is not valid for server authentication, so clients would reject it; create one \
              with `corelog cert --node`"
-                .to_owned(),
-        );
+            .to_owned());
     }
     let builder = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions(scope));
     let builder = builder.map_err(|_| {
@@ -229,22 +233,22 @@ fn build(stores: Stores, peers: &Peers, scope: &Scope<'_>) -> Result<Built, Stri
     })?;
     let verifier =
         || Ok::<_, String>(WebPkiClientVerifier::builder_with_provider(stores.roots()?.into(), provider.clone()));
-    let verifier = match peers {
-        Peers::Unknown => Ok(WebPkiClientVerifier::no_client_auth()),
-        Peers::Asked => verifier()?.allow_unauthenticated().build(),
-        Peers::Certified | Peers::Nodes(_) => verifier()?.build(),
+    let verifier = match peer_auth {
+        PeerAuth::Disabled => Ok(WebPkiClientVerifier::no_client_auth()),
+        PeerAuth::Requested => verifier()?.allow_unauthenticated().build(),
+        PeerAuth::Required | PeerAuth::Nodes(_) => verifier()?.build(),
     };
     let builder = builder.with_client_cert_verifier(verifier.map_err(unusable)?);
     let mut server = builder.with_single_cert(chain, stores.key()?).map_err(unusable)?;
     // Resume sessions only with tickets, because a session cache would need a lock shared by all cores. Each reload
     // creates new ticket keys, so a client that is no longer trusted cannot resume.
     server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = usize::from(!is_of_nodes);
-    if !is_of_nodes {
+    server.send_tls13_tickets = usize::from(!is_inter_node);
+    if !is_inter_node {
         server.ticketer = aws_lc_rs::Ticketer::new().map_err(unusable)?;
     }
-    let client = is_of_nodes.then(|| client_config(&stores)).transpose()?.map(Arc::new);
-    Ok(Built { stores, server: Arc::new(server), client })
+    let client = is_inter_node.then(|| client_config(&stores)).transpose()?.map(Arc::new);
+    Ok(LoadedTls { stores, server: Arc::new(server), client })
 }
 
 fn provider(scope: &Scope<'_>) -> CryptoProvider {

@@ -32,7 +32,7 @@ impl TokenKey {
     }
 
     /// Returns true if `token` was issued with this key. Changing the key invalidates all tokens.
-    pub fn has_made(&self, id: &str, token: &DelegationToken) -> bool {
+    pub fn has_issued(&self, id: &str, token: &DelegationToken) -> bool {
         digest(&self.hmac(id)) == token.digest
     }
 }

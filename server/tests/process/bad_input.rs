@@ -23,7 +23,7 @@ fn request(api_key: i16, version: i16, flexible: bool, body: &[u8]) -> Vec<u8> {
 }
 
 /// Returns inputs that must close the connection, each with a description.
-fn refused() -> Vec<(&'static str, Vec<u8>)> {
+fn invalid_frames() -> Vec<(&'static str, Vec<u8>)> {
     let claims = [0x7f, 0xff, 0xff, 0xff];
     vec![
         ("a negative frame", vec![0xff; 8]),
@@ -62,7 +62,7 @@ fn batch() -> BatchBuilder {
 
 /// Returns invalid batches as (description, bytes, expected error).
 fn bad_batches() -> Vec<(&'static str, Vec<u8>, ErrorCode)> {
-    let spoilt = |at: usize, byte: u8| {
+    let corrupted = |at: usize, byte: u8| {
         let mut bytes = batch().finish();
         bytes[at] ^= byte;
         bytes
@@ -78,10 +78,10 @@ fn bad_batches() -> Vec<(&'static str, Vec<u8>, ErrorCode)> {
     vec![
         ("nothing", Vec::new(), ErrorCode::InvalidRecord),
         ("half a batch", batch().finish()[..40].to_vec(), ErrorCode::InvalidRecord),
-        ("a wrong CRC", spoilt(20, 1), ErrorCode::CorruptMessage),
-        ("a flipped bit", spoilt(66, 1), ErrorCode::CorruptMessage),
-        ("an unknown magic", spoilt(16, 8), ErrorCode::CorruptMessage),
-        ("an old magic", spoilt(16, 3), ErrorCode::InvalidRecord),
+        ("a wrong CRC", corrupted(20, 1), ErrorCode::CorruptMessage),
+        ("a flipped bit", corrupted(66, 1), ErrorCode::CorruptMessage),
+        ("an unknown magic", corrupted(16, 8), ErrorCode::CorruptMessage),
+        ("an old magic", corrupted(16, 3), ErrorCode::InvalidRecord),
         ("a base offset", batch().base_offset(5).finish(), ErrorCode::InvalidRecord),
         ("two batches", [batch().finish(), batch().finish()].concat(), ErrorCode::InvalidRecord),
         ("a control batch", batch().control(true).finish(), ErrorCode::InvalidRecord),
@@ -103,54 +103,54 @@ impl Bystander {
         Bystander { client, sent: Vec::new() }
     }
 
-    fn goes_on(&mut self, after: &str) {
+    fn assert_can_produce(&mut self, after: &str) {
         let value = format!("after {after}").into_bytes();
-        let answer = self.client.produce(&value).unwrap_or_else(|error| panic!("after {after}: {error}"));
-        assert_eq!(answer, (0, self.sent.len() as i64), "after {after}");
+        let response = self.client.produce(&value).unwrap_or_else(|error| panic!("after {after}: {error}"));
+        assert_eq!(response, (0, self.sent.len() as i64), "after {after}");
         self.sent.push(value);
     }
 
-    fn finds_its_records(&mut self) {
+    fn assert_can_consume(&mut self) {
         assert_eq!(self.client.consume().expect("the broker responds"), self.sent);
     }
 }
 
 #[test]
-fn what_is_no_request_closes_its_connection_and_nothing_else() {
+fn invalid_frame_closes_only_its_connection() {
     let folder = Folder::new("bad-frames");
     let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut bystander = Bystander::new(&broker);
     let before = broker.resident_bytes();
-    for (what, bytes) in refused() {
+    for (description, bytes) in invalid_frames() {
         let mut client = Client::connect(broker.address).expect("the broker is listening");
-        client.send(&bytes).unwrap_or_else(|error| panic!("{what}: {error}"));
-        let answer = client.receive().unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert_eq!(answer, None, "{what}");
-        bystander.goes_on(what);
+        client.send(&bytes).unwrap_or_else(|error| panic!("{description}: {error}"));
+        let response = client.receive().unwrap_or_else(|error| panic!("{description}: {error}"));
+        assert_eq!(response, None, "{description}");
+        bystander.assert_can_produce(description);
     }
     let grown = broker.resident_bytes().saturating_sub(before);
     assert!(grown < GROWTH_BYTES, "resident memory grew by {grown} bytes");
-    bystander.finds_its_records();
+    bystander.assert_can_consume();
     assert!(broker.stop().status.success());
 }
 
 #[test]
-fn bad_batches_get_kafkas_errors_and_the_connection_goes_on() {
+fn invalid_batches_get_errors_and_keep_the_connection() {
     let folder = Folder::new("bad-batches");
     let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut bystander = Bystander::new(&broker);
     let mut client = Client::connect(broker.address).expect("the broker is listening");
-    for (what, batch, error) in bad_batches() {
-        let answer = client.produce_batch(batch).unwrap_or_else(|error| panic!("{what}: {error}"));
-        assert_eq!(answer, (error.code(), -1), "{what}");
-        bystander.goes_on(what);
+    for (description, batch, error) in bad_batches() {
+        let response = client.produce_batch(batch).unwrap_or_else(|error| panic!("{description}: {error}"));
+        assert_eq!(response, (error.code(), -1), "{description}");
+        bystander.assert_can_produce(description);
     }
-    bystander.finds_its_records();
+    bystander.assert_can_consume();
     assert!(broker.stop().status.success());
 }
 
 #[test]
-fn slow_and_silent_clients_hold_up_nobody() {
+fn slow_and_idle_clients_do_not_block_others() {
     let folder = Folder::new("slow");
     let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut bystander = Bystander::new(&broker);
@@ -161,33 +161,33 @@ fn slow_and_silent_clients_hold_up_nobody() {
     for (number, byte) in bytes.iter().enumerate() {
         slow.send(&[*byte]).expect("the broker reads");
         if number % 16 == 0 {
-            bystander.goes_on("a byte of a slow request");
+            bystander.assert_can_produce("a byte of a slow request");
         }
     }
     assert!(slow.receive().expect("the broker responds").is_some());
     bystander.sent.push(b"bad".to_vec());
 
     // Announce maximum-size requests, more than fit in memory, and never send them.
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for _ in 0..16 {
         let mut client = Client::connect(broker.address).expect("the broker is listening");
         client.send(&(100_i32 << 20).to_be_bytes()).expect("the broker reads");
-        silent.push(client);
+        idle.push(client);
     }
     // Make enough round trips for the broker to have read all the size prefixes.
-    (0..64).for_each(|_| bystander.goes_on("announcements"));
+    (0..64).for_each(|_| bystander.assert_can_produce("announcements"));
 
     // Clients that stop before sending anything, within the size prefix or within the request.
     let parts: [&[u8]; 4] = [&[], &[0, 0], &[0, 0, 0, 100], &bytes[..bytes.len() / 2]];
     for number in 0..128 {
         let mut client = Client::connect(broker.address).expect("the broker is listening");
         client.send(parts[number % parts.len()]).expect("the broker reads");
-        silent.push(client);
+        idle.push(client);
     }
-    bystander.goes_on("silence");
+    bystander.assert_can_produce("silence");
 
-    drop(silent);
-    bystander.goes_on("broken connections");
-    bystander.finds_its_records();
+    drop(idle);
+    bystander.assert_can_produce("broken connections");
+    bystander.assert_can_consume();
     assert!(broker.stop().status.success());
 }

@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Timeout for waiting on a broker, long enough for a heavily loaded machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(5);
 
 /// The message that the broker logs for each fault injected by `CORELOG_FAULT`.
@@ -52,16 +52,16 @@ pub(crate) struct Broker {
 
 /// The exit status and log of a broker process.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct Exited {
     /// The process's exit status.
     pub(crate) status: ExitStatus,
     /// Everything the process wrote to stderr.
     pub(crate) log: String,
 }
 
-impl Ended {
+impl Exited {
     /// Returns true if the broker exited with status 1 and an error message, rather than by a panic or signal.
-    pub(crate) fn failed_orderly(&self) -> bool {
+    pub(crate) fn failed_cleanly(&self) -> bool {
         self.status.code() == Some(1) && self.log.contains("corelog: ")
     }
 }
@@ -77,7 +77,7 @@ pub(crate) fn command(folder: &Folder) -> Command {
 
 impl Broker {
     /// Starts a broker with `CORELOG_FAULT` set to `faults`. Returns an error if it exits before listening.
-    pub(crate) fn start(folder: &Folder, faults: &str) -> Result<Broker, Ended> {
+    pub(crate) fn start(folder: &Folder, faults: &str) -> Result<Broker, Exited> {
         let mut command = command(folder);
         Broker::spawn(
             folder,
@@ -85,11 +85,11 @@ impl Broker {
         )
     }
 
-    pub(crate) fn spawn(folder: &Folder, command: &mut Command) -> Result<Broker, Ended> {
+    pub(crate) fn spawn(folder: &Folder, command: &mut Command) -> Result<Broker, Exited> {
         let log = folder.path("log");
         let output = File::create(&log).expect("the folder is writable");
         let mut child = command.stdout(Stdio::null()).stderr(output).spawn().expect("the broker's binary runs");
-        let ended = |status| Ended { status, log: fs::read_to_string(&log).expect("the broker's log is readable") };
+        let ended = |status| Exited { status, log: fs::read_to_string(&log).expect("the broker's log is readable") };
         let address = await_some("the broker to start", || {
             if let Some(status) = child.try_wait().expect("the process status is available") {
                 return Some(Err(ended(status)));
@@ -105,21 +105,26 @@ impl Broker {
     }
 
     /// Sends SIGTERM and waits for the broker to exit.
-    pub(crate) fn stop(self) -> Ended {
+    pub(crate) fn stop(self) -> Exited {
         terminate(&self.child);
-        self.end()
+        self.wait_for_exit()
     }
 
     /// Waits for the broker to exit.
-    pub(crate) fn end(mut self) -> Ended {
-        let status = await_some("the process to exit", || self.child.try_wait().expect("the process status is available"));
-        Ended { status, log: self.log() }
+    pub(crate) fn wait_for_exit(mut self) -> Exited {
+        let status =
+            await_some("the process to exit", || self.child.try_wait().expect("the process status is available"));
+        Exited { status, log: self.log() }
     }
 
     /// Returns the broker's anonymous resident memory (`RssAnon`) in bytes.
     pub(crate) fn resident_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).expect("the process runs");
-        let line = status.lines().find(|line| line.starts_with("RssAnon:")).expect("the process status has an RssAnon line").to_owned();
+        let line = status
+            .lines()
+            .find(|line| line.starts_with("RssAnon:"))
+            .expect("the process status has an RssAnon line")
+            .to_owned();
         line.split_whitespace().nth(1).and_then(|kib| kib.parse::<u64>().ok()).expect("a number") << 10
     }
 }
@@ -144,13 +149,13 @@ pub(crate) fn listening(log: &str) -> Option<SocketAddr> {
 }
 
 /// Calls `poll` until it returns a value. Panics after `TIMEOUT`.
-pub(crate) fn await_some<T>(what: &str, mut ask: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub(crate) fn await_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(answer) = ask() {
-            return answer;
+        if let Some(value) = poll() {
+            return value;
         }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for {description}");
         thread::sleep(TICK);
     }
 }

@@ -16,13 +16,13 @@ use engine::record::{BatchBuilder, Scratch, batches};
 
 /// Socket timeout. It is below the broker's 60 s timeout for unresponsive peers, so a request blocked by such a peer
 /// fails the test.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The topic of all tests, with one partition.
 pub(crate) const TOPIC: &str = "t";
 const PRODUCE: i16 = 12;
 const FETCH: i16 = 12;
-const LARGEST_ANSWER: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// A connection to a broker.
 pub(crate) struct Client {
@@ -34,8 +34,8 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) fn connect(address: SocketAddr) -> io::Result<Client> {
         let stream = TcpStream::connect(address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
         Ok(Client { stream, arrived: BytesMut::new(), sent: 0 })
     }
@@ -57,7 +57,9 @@ impl Client {
     /// Fails on a read timeout or another socket error.
     pub(crate) fn receive(&mut self) -> io::Result<Option<Bytes>> {
         loop {
-            if let Some(frame) = next_frame(&mut self.arrived, LARGEST_ANSWER).expect("the response is within the size limit") {
+            if let Some(frame) =
+                next_frame(&mut self.arrived, MAX_RESPONSE_BYTES).expect("the response is within the size limit")
+            {
                 return Ok(Some(frame));
             }
             let mut buffer = [0; 16 << 10];
@@ -71,7 +73,7 @@ impl Client {
     }
 
     /// Sends a request and passes its response to `read`. Fails if the connection is lost.
-    pub(crate) fn ask<'a, R: Request<'a>, T>(
+    pub(crate) fn request<'a, R: Request<'a>, T>(
         &mut self,
         request: &R,
         version: i16,
@@ -92,7 +94,7 @@ impl Client {
         let topic =
             CreatableTopic { name: TOPIC.into(), num_partitions: 1, replication_factor: 1, ..Default::default() };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-        self.ask(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code)
+        self.request(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code)
     }
 
     /// Produces one record with `acks=all`. Returns the error code and offset.
@@ -103,7 +105,7 @@ impl Client {
     }
 
     pub(crate) fn produce_batch(&mut self, batch: Vec<u8>) -> io::Result<(i16, i64)> {
-        self.ask(&produce_request(batch), PRODUCE, |response: ProduceResponse<'_>| {
+        self.request(&produce_request(batch), PRODUCE, |response: ProduceResponse<'_>| {
             let partition = &response.responses[0].partition_responses[0];
             (partition.error_code, partition.base_offset)
         })
@@ -122,7 +124,7 @@ impl Client {
             let topic = FetchTopic { topic: TOPIC.into(), partitions: vec![partition], ..Default::default() };
             let request = FetchRequest { min_bytes: 0, max_bytes: 8 << 20, topics: vec![topic], ..Default::default() };
             let before = values.len();
-            self.ask(&request, FETCH, |response: FetchResponse<'_>| {
+            self.request(&request, FETCH, |response: FetchResponse<'_>| {
                 let partition = &response.responses[0].partitions[0];
                 assert_eq!((response.error_code, partition.error_code), (0, 0));
                 let records = partition.records.as_ref().expect("records");

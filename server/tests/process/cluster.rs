@@ -21,7 +21,7 @@ use serde_json::Value;
 
 use crate::broker::{Folder, await_some, command, listening, terminate};
 use crate::client::{Client, TOPIC};
-use crate::security::{corelog, put};
+use crate::security::{corelog, write_file};
 
 /// A cluster of broker processes. A node's number is its id unless `--node-id` is given. Each node has its own loopback
 /// address to avoid port conflicts.
@@ -66,7 +66,7 @@ impl Cluster {
         SocketAddr::from(([127, 77, self.name, number + 1], port + 2 * process))
     }
 
-    fn of_clients(&self, number: u8) -> SocketAddr {
+    fn client_address(&self, number: u8) -> SocketAddr {
         self.address(number, 14_000)
     }
 
@@ -74,7 +74,9 @@ impl Cluster {
         let listed: Vec<String> = self.listed.iter().map(|it| format!("{it}@{}", self.address(*it, 14_001))).collect();
         let mut command = command(&self.folders[number as usize]);
         let protocol = if flags.contains(&"--tls-cert") { "SSL://" } else { "" };
-        command.args(["--metrics", "off", "--listen", &format!("{protocol}{}", self.of_clients(number))]).args(flags);
+        command
+            .args(["--metrics", "off", "--listen", &format!("{protocol}{}", self.client_address(number))])
+            .args(flags);
         if !flags.contains(&"--node-id") {
             command.args(["--node-id", &number.to_string()]);
         }
@@ -93,13 +95,18 @@ impl Cluster {
         fs::read_to_string(self.folders[number as usize].path("log")).expect("the broker's log is readable")
     }
 
-    fn await_said(&self, number: u8, words: &str) {
+    fn await_log(&self, number: u8, words: &str) {
         await_some(words, || self.log(number).contains(words).then_some(()));
     }
 
     fn await_ready(&mut self, number: u8) {
         await_some(&format!("the start of node {number}"), || {
-            let status = self.nodes.get_mut(&number).expect("the node was started").try_wait().expect("the process status is available");
+            let status = self
+                .nodes
+                .get_mut(&number)
+                .expect("the node was started")
+                .try_wait()
+                .expect("the process status is available");
             assert_eq!(status, None, "node {number} has exited: {}", self.log(number));
             listening(&self.log(number))
         });
@@ -112,10 +119,10 @@ impl Cluster {
 
     fn kill(&mut self, number: u8) {
         self.nodes.get_mut(&number).expect("the process runs").kill().ok();
-        self.await_end(number);
+        self.await_exit(number);
     }
 
-    fn await_end(&mut self, number: u8) {
+    fn await_exit(&mut self, number: u8) {
         let node = self.nodes.get_mut(&number).expect("the node was started");
         await_some("the process to exit", || node.try_wait().expect("the process status is available"));
         self.nodes.remove(&number);
@@ -128,32 +135,35 @@ impl Cluster {
 
     /// Runs `corelog` and returns its stdout on success or its stderr on failure.
     fn run(&self, words: &[&str]) -> Result<String, String> {
-        let output =
-            Command::new(env!("CARGO_BIN_EXE_corelog")).args(words).stdin(Stdio::null()).output().expect("the process runs");
+        let output = Command::new(env!("CARGO_BIN_EXE_corelog"))
+            .args(words)
+            .stdin(Stdio::null())
+            .output()
+            .expect("the process runs");
         let text = |bytes| String::from_utf8(bytes).expect("valid UTF-8");
         if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
-    fn operate(&self, through: u8, words: &[&str]) -> Result<String, String> {
-        self.run(&[&["cluster"], words, &["-b", &self.of_clients(through).to_string()]].concat())
+    fn cluster_command(&self, through: u8, words: &[&str]) -> Result<String, String> {
+        self.run(&[&["cluster"], words, &["-b", &self.client_address(through).to_string()]].concat())
     }
 
-    fn await_status(&self, through: u8, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
-        let status = || serde_json::from_str(&self.operate(through, &["status", "--json"]).ok()?).ok();
-        await_some(what, || status().filter(&holds))
+    fn await_status(&self, through: u8, description: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        let status = || serde_json::from_str(&self.cluster_command(through, &["status", "--json"]).ok()?).ok();
+        await_some(description, || status().filter(&holds))
     }
 
     /// Retries a voter change until it succeeds, since the controller may not yet have seen the node start or stop.
     fn await_voters(&self, through: u8, words: &[&str], voters: &str) {
         let is_done = || {
-            let said = self.operate(through, words).unwrap_or_else(|why| why);
-            (said.contains(voters) || said.contains("has a vote already")).then_some(())
+            let message = self.cluster_command(through, words).unwrap_or_else(|why| why);
+            (message.contains(voters) || message.contains("has a vote already")).then_some(())
         };
         await_some(voters, is_done);
     }
 
     fn client(&self, number: u8) -> Client {
-        Client::connect(self.of_clients(number)).expect("the broker is listening")
+        Client::connect(self.client_address(number)).expect("the broker is listening")
     }
 
     fn create_topic(&self, replicas: &[i32]) {
@@ -166,20 +176,24 @@ impl Cluster {
             ..Default::default()
         };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-        assert_eq!(self.client(0).ask(&request, 7, |response| response.topics[0].error_code).expect("the broker responds"), 0);
+        assert_eq!(
+            self.client(0).request(&request, 7, |response| response.topics[0].error_code).expect("the broker responds"),
+            0
+        );
     }
 
     /// Returns the partition's leader according to node `through`, if that leader is running.
     fn leader(&self, through: u8) -> Option<u8> {
         let request = MetadataRequest { topics: None, ..Default::default() };
-        let leader =
-            self.client(through).ask(&request, 12, |response| Some(response.topics.first()?.partitions[0].leader_id));
+        let leader = self
+            .client(through)
+            .request(&request, 12, |response| Some(response.topics.first()?.partitions[0].leader_id));
         u8::try_from(leader.ok()??).ok().filter(|leader| self.nodes.contains_key(leader))
     }
 
     fn produce(&self, through: u8, value: &[u8]) {
         await_some("an acknowledgement", || {
-            self.client(self.leader(through)?).produce(value).ok().filter(|told| told.0 == 0)
+            self.client(self.leader(through)?).produce(value).ok().filter(|response| response.0 == 0)
         });
     }
 
@@ -187,15 +201,17 @@ impl Cluster {
     /// have been appended.
     fn values(&self, through: u8) -> Vec<String> {
         self.produce(through, b"end");
-        let values = self.client(await_some("a leader", || self.leader(through))).consume().expect("the fetch succeeds");
-        let mut values: Vec<String> = values.into_iter().map(|value| String::from_utf8(value).expect("valid UTF-8")).collect();
+        let values =
+            self.client(await_some("a leader", || self.leader(through))).consume().expect("the fetch succeeds");
+        let mut values: Vec<String> =
+            values.into_iter().map(|value| String::from_utf8(value).expect("valid UTF-8")).collect();
         values.retain(|value| value != "end");
         values.dedup();
         values
     }
 }
 
-fn is_whole(status: &Value) -> bool {
+fn is_healthy(status: &Value) -> bool {
     let is_up = |node: &Value| node["state"] == "up";
     status["controller"].is_i64()
         && status["unhealthy_partitions"] == Value::Array(Vec::new())
@@ -219,7 +235,7 @@ fn check_min_isr(name: u8, flags: &[&str], min: u8, source: ConfigSource) {
         configuration_keys: Some(vec!["min.insync.replicas".into()]),
     };
     let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
-    let described = cluster.client(0).ask(&request, 4, |response| {
+    let described = cluster.client(0).request(&request, 4, |response| {
         let config = &response.results[0].configs[0];
         (config.value.as_deref().map(str::to_owned), config.config_source)
     });
@@ -246,39 +262,42 @@ fn a_static_min_isr_overrides_the_default() {
 }
 
 #[test]
-fn a_leader_is_killed_and_comes_back_with_a_blank_disk() {
+fn killed_leader_rejoins_with_empty_disk() {
     let mut cluster = Cluster::of_three(1, &[0, 1, 2]);
     cluster.lose_disk(0);
     cluster.produce(1, b"second");
     cluster.await_status(1, "the ISR to shrink", |status| {
         status["under_replicated"] == 1 && status["nodes"][0]["state"] == "fenced"
     });
-    let table = cluster.operate(1, &["status"]).expect("a table");
+    let table = cluster.cluster_command(1, &["status"]).expect("a table");
     assert!(
         table.contains("under-replicated 1, under min ISR 0, leaderless 0") && table.contains("[0, 1, 2]"),
         "{table}"
     );
-    let is_refused = || cluster.operate(1, &["status", "--json"]).is_ok_and(|it| it.contains("\"metadata_lag\":null"));
-    await_some("an unresponsive voter", || is_refused().then_some(()));
-    let refusal = cluster.operate(1, &["remove-controller", "2"]).expect_err("one of the two remaining voters would be down");
-    assert!(refusal.contains("no majority"), "{refusal}");
+    let is_unresponsive =
+        || cluster.cluster_command(1, &["status", "--json"]).is_ok_and(|it| it.contains("\"metadata_lag\":null"));
+    await_some("an unresponsive voter", || is_unresponsive().then_some(()));
+    let error = cluster
+        .cluster_command(1, &["remove-controller", "2"])
+        .expect_err("one of the two remaining voters would be down");
+    assert!(error.contains("no majority"), "{error}");
 
     cluster.restart(0);
-    cluster.await_said(0, "joins without a vote");
+    cluster.await_log(0, "joins without a vote");
     cluster.await_voters(1, &["replace-disk", "0"], "[0, 1, 2]");
-    cluster.await_status(1, "a healthy cluster", is_whole);
+    cluster.await_status(1, "a healthy cluster", is_healthy);
     // Fencing node 1 now requires the vote of the replaced disk.
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first", "second"]);
 }
 
 #[test]
-fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
+fn single_node_grows_to_three_and_is_removed() {
     let mut cluster = Cluster::new(2, &[]);
     cluster.restart(0);
     cluster.create_topic(&[0]);
     cluster.produce(0, b"first");
-    let id = cluster.await_status(0, "a healthy single-node broker", is_whole)["cluster_id"].clone();
+    let id = cluster.await_status(0, "a healthy single-node broker", is_healthy)["cluster_id"].clone();
     cluster.kill(0);
     cluster.listed = vec![0];
     (0..3).for_each(|number| cluster.restart(number));
@@ -287,7 +306,7 @@ fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
     cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
     cluster.await_voters(1, &["remove-controller", "0"], "[1, 2]");
     terminate(&cluster.nodes[&0]);
-    cluster.await_end(0);
+    cluster.await_exit(0);
     let status = cluster
         .await_status(2, "a leaderless partition", |status| status["leaderless"] == 1 && status["controller"].is_i64());
     assert_eq!(status["cluster_id"], id);
@@ -298,28 +317,31 @@ fn a_broker_that_was_alone_grows_to_three_and_can_be_done_without() {
     for number in 1..3 {
         let (data, confirm) =
             (cluster.folders[number as usize].data(), format!("--confirm={}", id.as_str().expect("an id")));
-        cluster.run(&["metadata", "force-standalone", &data.display().to_string(), &confirm]).expect("force-standalone succeeds on a voter");
+        cluster
+            .run(&["metadata", "force-standalone", &data.display().to_string(), &confirm])
+            .expect("force-standalone succeeds on a voter");
         cluster.restart(number);
     }
-    cluster.await_said(1, "only one of the two can be kept");
-    (1..3)
-        .for_each(|number| drop(cluster.await_status(number, "the node to be its own controller", |status| status["controller"] == number)));
+    cluster.await_log(1, "only one of the two can be kept");
+    (1..3).for_each(|number| {
+        drop(cluster.await_status(number, "the node to be its own controller", |status| status["controller"] == number))
+    });
 }
 
 #[test]
-fn the_first_node_of_a_grown_cluster_founds_no_second_one_on_a_blank_disk() {
+fn first_node_with_empty_disk_does_not_bootstrap_again() {
     let mut cluster = Cluster::new(11, &[0]);
     (0..3).for_each(|number| cluster.restart(number));
     cluster.create_topic(&[0, 1, 2]);
     cluster.produce(0, b"first");
     cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
     cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
-    cluster.await_said(0, "add the other voters");
+    cluster.await_log(0, "add the other voters");
     cluster.lose_disk(0);
     cluster.produce(1, b"second");
     cluster.start(0, &[]);
-    cluster.await_end(0);
-    cluster.await_said(0, "it would found a second cluster");
+    cluster.await_exit(0);
+    cluster.await_log(0, "it would found a second cluster");
 
     cluster.listed = vec![0, 1, 2];
     cluster.restart(0);
@@ -328,16 +350,18 @@ fn the_first_node_of_a_grown_cluster_founds_no_second_one_on_a_blank_disk() {
 }
 
 #[test]
-fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back() {
+fn old_voters_rejoin_after_force_standalone() {
     let mut cluster = Cluster::of_three(3, &[0, 1, 2]);
-    let id = cluster.await_status(0, "a healthy cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
+    let id = cluster.await_status(0, "a healthy cluster", is_healthy)["cluster_id"].as_str().expect("an id").to_owned();
     (0..3).for_each(|number| cluster.kill(number));
     let data = cluster.folders[0].data().display().to_string();
-    let refusal = cluster.run(&["metadata", "force-standalone", &data]).expect_err("the command requires confirmation");
-    assert!(refusal.contains("nothing is changed"), "{refusal}");
-    let refusal = cluster.run(&["cluster", "abort-bootstrap", &data]).expect_err("the metadata log has entries");
-    assert!(refusal.contains("force-standalone"), "{refusal}");
-    cluster.run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")]).expect("force-standalone succeeds on a voter");
+    let error = cluster.run(&["metadata", "force-standalone", &data]).expect_err("the command requires confirmation");
+    assert!(error.contains("nothing is changed"), "{error}");
+    let error = cluster.run(&["cluster", "abort-bootstrap", &data]).expect_err("the metadata log has entries");
+    assert!(error.contains("force-standalone"), "{error}");
+    cluster
+        .run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")])
+        .expect("force-standalone succeeds on a voter");
     cluster.restart(0);
     cluster.await_status(0, "a leader", |status| {
         status["controller"] == 0 && status["unhealthy_partitions"][0]["leader"] == 0
@@ -346,20 +370,20 @@ fn one_voter_of_three_goes_on_alone_and_the_others_give_way_when_they_come_back(
     // These two nodes are a majority of the old quorum.
     (1..3).for_each(|number| cluster.start(number, &[]));
     for number in 1..3 {
-        cluster.await_end(number);
-        cluster.await_said(number, "start it again");
+        cluster.await_exit(number);
+        cluster.await_log(number, "start it again");
     }
     (1..3).for_each(|number| cluster.restart(number));
     cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
     cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
-    cluster.await_status(0, "a healthy cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_healthy);
     cluster.produce(0, b"second");
     cluster.kill(0);
     assert_eq!(cluster.values(1), ["first", "second"]);
 }
 
 /// Returns a cluster in which node 2 is the only electable replica. Node 1 is down and does not have the second record.
-fn with_last_seat(name: u8) -> Cluster {
+fn with_one_electable_replica(name: u8) -> Cluster {
     let mut cluster = Cluster::of_three(name, &[2, 1]);
     cluster.kill(1);
     cluster.produce(0, b"second");
@@ -369,12 +393,12 @@ fn with_last_seat(name: u8) -> Cluster {
 
 fn elect_uncleanly(cluster: &Cluster) {
     let request = ElectLeadersRequest { election_type: 1, topic_partitions: None, timeout_ms: 10_000 };
-    cluster.client(0).ask(&request, 2, |_| ()).expect("the broker responds");
+    cluster.client(0).request(&request, 2, |_| ()).expect("the broker responds");
 }
 
 #[test]
-fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
-    let mut cluster = with_last_seat(4);
+fn partition_waits_for_last_electable_replica_until_unclean_election() {
+    let mut cluster = with_one_electable_replica(4);
     cluster.kill(2);
     cluster.restart(1);
     cluster.await_status(0, "a leaderless partition", |status| status["leaderless"] == 1);
@@ -383,7 +407,7 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
     let (data, unmounted) = (cluster.folders[2].data(), cluster.folders[2].path("unmounted"));
     fs::rename(&data, &unmounted).expect("the path exists");
     cluster.start(2, &[]);
-    cluster.await_said(2, "Give it its own directory back");
+    cluster.await_log(2, "Give it its own directory back");
     cluster.lose_disk(2);
     assert_eq!(cluster.leader(0), None);
 
@@ -392,14 +416,14 @@ fn a_last_seat_waits_for_its_disk_until_an_operator_gives_it_up() {
     // The old disk's extra record must be discarded when it returns.
     fs::rename(&unmounted, &data).expect("the path exists");
     cluster.restart(2);
-    cluster.await_status(0, "a healthy cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_healthy);
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first"]);
 }
 
 #[test]
-fn a_blank_disk_that_has_had_the_last_seat_is_not_elected_before_a_replica_with_records() {
-    let mut cluster = with_last_seat(10);
+fn unclean_election_prefers_replica_with_records() {
+    let mut cluster = with_one_electable_replica(10);
     cluster.lose_disk(2);
     cluster.restart(1);
     cluster.start(2, &["--accept-loss"]);
@@ -415,14 +439,16 @@ fn a_disk_that_is_marked_as_restored_catches_up_and_gets_a_new_vote() {
     cluster.kill(2);
     assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().expect("the process runs").success());
     cluster.restart(2);
-    cluster.await_status(0, "a healthy cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_healthy);
     cluster.produce(0, b"second");
     cluster.lose_disk(2);
     fs::rename(&copy, &data).expect("the path exists");
-    cluster.run(&["cluster", "mark-restored", &data.display().to_string()]).expect("mark-restored succeeds on a stopped node");
+    cluster
+        .run(&["cluster", "mark-restored", &data.display().to_string()])
+        .expect("mark-restored succeeds on a stopped node");
     cluster.restart(2);
     cluster.await_voters(0, &["replace-disk", "2"], "[0, 1, 2]");
-    cluster.await_status(0, "a healthy cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_healthy);
     cluster.kill(1);
     assert_eq!(cluster.values(0), ["first", "second"]);
 }
@@ -430,21 +456,23 @@ fn a_disk_that_is_marked_as_restored_catches_up_and_gets_a_new_vote() {
 #[test]
 fn a_cluster_whose_voters_are_all_marked_as_restored_still_has_its_metadata() {
     let mut cluster = Cluster::of_three(12, &[0, 1, 2]);
-    let id = cluster.await_status(0, "a healthy cluster", is_whole)["cluster_id"].as_str().expect("an id").to_owned();
+    let id = cluster.await_status(0, "a healthy cluster", is_healthy)["cluster_id"].as_str().expect("an id").to_owned();
     (0..3).for_each(|number| cluster.kill(number));
     let data = [0, 1, 2].map(|number| cluster.folders[number].data().display().to_string());
     for number in [0, 1, 2, 0] {
         cluster.run(&["cluster", "mark-restored", &data[number]]).expect("mark-restored succeeds on a stopped node");
     }
     cluster.start(0, &[]);
-    cluster.await_said(0, "journals are read");
+    cluster.await_log(0, "journals are read");
     cluster.kill(0);
 
-    cluster.run(&["metadata", "force-standalone", &data[0], &format!("--confirm={id}")]).expect("force-standalone succeeds on a former voter");
+    cluster
+        .run(&["metadata", "force-standalone", &data[0], &format!("--confirm={id}")])
+        .expect("force-standalone succeeds on a former voter");
     cluster.restart(0);
     for number in 1..3 {
         cluster.start(number, &[]);
-        cluster.await_end(number);
+        cluster.await_exit(number);
         cluster.start(number, &["--accept-loss"]);
         cluster.await_ready(number);
     }
@@ -460,27 +488,29 @@ fn a_voter_comes_back_under_another_address() {
     let moved = cluster.address(3, 14_001).to_string();
     cluster.start(2, &["--cluster-listen", &moved, "--cluster-advertise", &moved]);
     cluster.await_ready(2);
-    cluster.await_status(0, "a healthy cluster", is_whole);
+    cluster.await_status(0, "a healthy cluster", is_healthy);
     cluster.kill(0);
     assert_eq!(cluster.values(1), ["first", "second"]);
 }
 
 #[test]
-fn a_second_node_with_an_id_is_told_so_and_disturbs_nobody() {
+fn duplicate_node_id_is_reported_and_harmless() {
     let mut cluster = Cluster::of_three(5, &[1]);
     let advertised = cluster.address(3, 14_001).to_string();
-    let controller = cluster.await_status(0, "a healthy cluster", is_whole)["controller"].as_i64().expect("a controller is active");
+    let controller = cluster.await_status(0, "a healthy cluster", is_healthy)["controller"]
+        .as_i64()
+        .expect("a controller is active");
     // Duplicate the active controller's id and one other. One of the two is the partition leader's.
     for id in [controller, if controller == 1 { 0 } else { 1 }] {
         cluster.start(3, &["--node-id", &id.to_string(), "--cluster-advertise", &advertised]);
-        cluster.await_said(3, "this broker is not registered yet");
+        cluster.await_log(3, "this broker is not registered yet");
         assert_eq!((cluster.values(0), cluster.leader(0)), (vec!["first".to_owned()], Some(1)));
         cluster.lose_disk(3);
     }
 }
 
 #[test]
-fn controllers_serve_who_comes_for_them_also_without_being_brokers() {
+fn controller_listener_works_with_or_without_broker_role() {
     let mut cluster = Cluster::new(7, &[0, 1]);
     let endpoints = [0, 1].map(|number| cluster.address(number, 20_000));
     cluster.start(0, &["--controller-listen", &endpoints[0].to_string()]);
@@ -488,14 +518,21 @@ fn controllers_serve_who_comes_for_them_also_without_being_brokers() {
     (0..2).for_each(|number| cluster.await_ready(number));
     let active = cluster.await_status(0, "a controller", |status| status["controller"].is_i64())["controller"].clone();
     let describe = |address, endpoint_type| {
-        let read = |told: DescribeClusterResponse<'_>| {
-            let nodes = told.brokers.iter().map(|node| format!("{}:{}", node.host, node.port));
-            (ErrorCode::from_code(told.error_code).expect("a code"), told.controller_id, nodes.collect::<Vec<_>>())
+        let read = |response: DescribeClusterResponse<'_>| {
+            let nodes = response.brokers.iter().map(|node| format!("{}:{}", node.host, node.port));
+            (
+                ErrorCode::from_code(response.error_code).expect("a code"),
+                response.controller_id,
+                nodes.collect::<Vec<_>>(),
+            )
         };
         let request = DescribeClusterRequest { endpoint_type, ..Default::default() };
-        Client::connect(address).expect("the broker is listening").ask(&request, 2, read).expect("the broker responds")
+        Client::connect(address)
+            .expect("the broker is listening")
+            .request(&request, 2, read)
+            .expect("the broker responds")
     };
-    assert_eq!(describe(cluster.of_clients(0), 2).0, ErrorCode::MismatchedEndpointType);
+    assert_eq!(describe(cluster.client_address(0), 2).0, ErrorCode::MismatchedEndpointType);
     for (endpoint, name) in endpoints.into_iter().zip(["one", "other"]) {
         let (error, controller, nodes) =
             await_some("both", || Some(describe(endpoint, 2)).filter(|it| it.2.len() == 2));
@@ -507,47 +544,57 @@ fn controllers_serve_who_comes_for_them_also_without_being_brokers() {
         let topic =
             CreatableTopic { name: name.into(), num_partitions: 1, replication_factor: 1, ..Default::default() };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-        assert_eq!(client.ask(&request, 7, |told| told.topics[0].error_code).expect("the broker responds"), 0);
+        assert_eq!(
+            client.request(&request, 7, |response| response.topics[0].error_code).expect("the broker responds"),
+            0
+        );
         let request = DeleteTopicsRequest { topic_names: vec![name.into()], timeout_ms: 10_000, ..Default::default() };
-        assert_eq!(client.ask(&request, 5, |told| told.responses[0].error_code).expect("the broker responds"), 0);
-        let names_topics =
-            |told: ApiVersionsResponse<'_>| told.api_keys.iter().any(|it| it.api_key == ApiKey::Metadata.code());
-        assert!(!client.ask(&ApiVersionsRequest::default(), 2, names_topics).expect("the broker responds"));
-        client.ask(&MetadataRequest::default(), 12, |_| ()).expect_err("a Metadata request must close the connection");
+        assert_eq!(
+            client.request(&request, 5, |response| response.responses[0].error_code).expect("the broker responds"),
+            0
+        );
+        let names_topics = |response: ApiVersionsResponse<'_>| {
+            response.api_keys.iter().any(|it| it.api_key == ApiKey::Metadata.code())
+        };
+        assert!(!client.request(&ApiVersionsRequest::default(), 2, names_topics).expect("the broker responds"));
+        client
+            .request(&MetadataRequest::default(), 12, |_| ())
+            .expect_err("a Metadata request must close the connection");
     }
     terminate(&cluster.nodes[&1]);
-    cluster.await_end(1);
-    cluster.await_said(1, "stopped, everything");
+    cluster.await_exit(1);
+    cluster.await_log(1, "stopped, everything");
 }
 
 #[test]
-fn a_founding_whose_third_never_comes_is_begun_anew_with_two() {
+fn incomplete_bootstrap_restarts_with_two_nodes() {
     let mut cluster = Cluster::new(6, &[0, 1, 2]);
     (0..2).for_each(|number| cluster.start(number, &[]));
-    cluster.await_said(0, "before the nodes [2] are heard");
+    cluster.await_log(0, "before the nodes [2] are heard");
     (0..2).for_each(|number| cluster.kill(number));
     cluster.listed.pop();
     cluster.start(0, &[]);
-    cluster.await_end(0);
-    cluster.await_said(0, "empty it on every node to begin anew");
+    cluster.await_exit(0);
+    cluster.await_log(0, "empty it on every node to begin anew");
     (0..2).for_each(|number| fs::remove_dir_all(cluster.folders[number].data()).expect("the data directory exists"));
     (0..2).for_each(|number| cluster.start(number, &[]));
-    cluster.await_status(0, "a healthy cluster", |status| is_whole(status) && status["nodes"][1]["id"] == 1);
+    cluster.await_status(0, "a healthy cluster", |status| is_healthy(status) && status["nodes"][1]["id"] == 1);
 }
 
 #[test]
-fn nodes_know_each_other_by_certificates_and_take_no_client_for_one() {
+fn cluster_listener_accepts_only_node_certificates() {
     let (mut cluster, certs) = (Cluster::new(40, &[0, 1, 2]), Folder::new("cluster-certs"));
-    let nodes = (0..3).map(|number| format!("--node {}", cluster.of_clients(number).ip())).collect::<Vec<_>>();
+    let nodes = (0..3).map(|number| format!("--node {}", cluster.client_address(number).ip())).collect::<Vec<_>>();
     corelog(&certs, &format!("cert . {} --client admin", nodes.join(" "))).expect("the certificates are created");
     let path = |name: &str| certs.path(name).display().to_string();
     for number in 0..3 {
-        let own = path(&format!("node-{}.pem", cluster.of_clients(number).ip()));
+        let own = path(&format!("node-{}.pem", cluster.client_address(number).ip()));
         cluster.start(number, &["--tls-cert", &own, "--tls-ca", &path("ca.pem")]);
     }
-    let status = format!("cluster status --json -b {} --command-config client-admin.properties", cluster.of_clients(0));
+    let status =
+        format!("cluster status --json -b {} --command-config client-admin.properties", cluster.client_address(0));
     await_some("three nodes", || corelog(&certs, &status).ok().filter(|json| json.matches("\"up\"").count() == 3));
-    cluster.operate(0, &["status"]).expect_err("a plaintext client must be rejected");
+    cluster.cluster_command(0, &["status"]).expect_err("a plaintext client must be rejected");
 
     let stores = Stores {
         keys: read_text(&certs.path("client-admin.pem")).ok(),
@@ -560,19 +607,19 @@ fn nodes_know_each_other_by_certificates_and_take_no_client_for_one() {
         std::net::TcpStream::connect_timeout(&cluster.address(0, 14_001), std::time::Duration::from_secs(60))
             .expect("the broker is listening");
     client.complete_io(&mut socket).expect("the certificate is signed by the CA");
-    cluster.await_said(0, "lacks the name corelog-node");
+    cluster.await_log(0, "lacks the name corelog-node");
 
-    let node = cluster.of_clients(2).ip();
+    let node = cluster.client_address(2).ip();
     corelog(&certs, &format!("cert other --node {node}")).expect("a second CA is created");
     fs::rename(path(&format!("other/node-{node}.pem")), path(&format!("node-{node}.pem"))).expect("the path exists");
-    cluster.await_said(2, "other nodes would not take the new certificate");
+    cluster.await_log(2, "other nodes would not take the new certificate");
 }
 
 #[test]
-fn nodes_replicate_under_a_shared_secret_and_take_in_none_with_another() {
+fn cluster_listener_requires_the_shared_secret() {
     let (mut cluster, secrets) = (Cluster::new(41, &[0, 1, 2]), Folder::new("cluster-secrets"));
     let [right, other] = ["right", "other"].map(|name| {
-        put(&secrets, name, &name.repeat(8));
+        write_file(&secrets, name, &name.repeat(8));
         secrets.path(name).display().to_string()
     });
     (0..3).for_each(|number| cluster.start(number, &["--cluster-secret", &right]));
@@ -580,6 +627,6 @@ fn nodes_replicate_under_a_shared_secret_and_take_in_none_with_another() {
     cluster.create_topic(&[0, 1, 2]);
     cluster.produce(0, b"first");
     cluster.start(3, &["--cluster-secret", &other]);
-    cluster.await_said(3, "do not take each other for nodes");
+    cluster.await_log(3, "do not take each other for nodes");
     assert_eq!(listening(&cluster.log(3)), None);
 }

@@ -7,7 +7,7 @@ use std::fs;
 
 use engine::protocol::ErrorCode;
 
-use super::broker::{Broker, Ended, Folder, INJECTED};
+use super::broker::{Broker, Exited, Folder, INJECTED};
 use super::client::Client;
 
 /// Large enough to tell a record's commit group from other writes by its size.
@@ -20,16 +20,16 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 /// Produces up to `max` records, stopping at the first failure. Returns the number acknowledged.
-fn produce_until_the_end(client: &mut Client, most: usize) -> usize {
-    for number in 0..most {
+fn produce_until_failure(client: &mut Client, max: usize) -> usize {
+    for number in 0..max {
         match client.produce(&value(number)) {
             // The disk has failed, but the process has not exited yet.
             Ok((code, _)) if code == ErrorCode::KafkaStorageError.code() => return number,
-            Ok(answer) => assert_eq!(answer, (0, number as i64), "record {number}"),
+            Ok(response) => assert_eq!(response, (0, number as i64), "record {number}"),
             Err(_) => return number,
         }
     }
-    most
+    max
 }
 
 fn values(folder: &Folder) -> Vec<Vec<u8>> {
@@ -41,7 +41,7 @@ fn values(folder: &Folder) -> Vec<Vec<u8>> {
 }
 
 /// Returns the size in bytes of the operation that the fault was injected into.
-fn struck_bytes(log: &str) -> usize {
+fn faulted_bytes(log: &str) -> usize {
     let line = log.lines().find(|line| line.contains(INJECTED)).expect("a fault");
     let (_, result) = line.split_once("result=").expect("the log line has a result field");
     let result = result.split_whitespace().next().expect("a value");
@@ -50,41 +50,46 @@ fn struck_bytes(log: &str) -> usize {
 
 #[test]
 fn nothing_is_acknowledged_after_a_failed_journal_write() {
-    let mut records_struck = 0;
+    let mut faulted_records = 0;
     for (fault, number) in [("eio", 24), ("eio", 31), ("ecanceled", 27), ("ecanceled", 40)] {
         let folder = Folder::new("failed-write");
-        let broker = Broker::start(&folder, &format!("{fault}:durable-write:{number}")).expect("startup finishes before the injected fault");
+        let broker = Broker::start(&folder, &format!("{fault}:durable-write:{number}"))
+            .expect("startup finishes before the injected fault");
         let mut client = Client::connect(broker.address).expect("the broker is listening");
         assert_eq!(client.create_topic().expect("the broker responds"), 0);
-        let acknowledged = produce_until_the_end(&mut client, 1000);
-        let ended = broker.end();
+        let acknowledged = produce_until_failure(&mut client, 1000);
+        let ended = broker.wait_for_exit();
         assert!(ended.log.contains(INJECTED), "{ended:?}");
-        assert!(ended.failed_orderly() && ended.log.contains("the disk has failed"), "{ended:?}");
+        assert!(ended.failed_cleanly() && ended.log.contains("the disk has failed"), "{ended:?}");
 
         let kept = values(&folder);
         let expected: Vec<_> = (0..kept.len()).map(value).collect();
         assert!(kept == expected, "{fault} {number}: the records are those that were sent, in order");
         // The kernel did perform the write that was reported as failed. If it held a record, that record is on disk but
         // must be unacknowledged. No later record was written, because the broker exited first.
-        if struck_bytes(&ended.log) >= RECORD_BYTES {
-            records_struck += 1;
-            assert_eq!(kept.len(), acknowledged + 1, "{fault} {number}: the record whose write failed must not be acknowledged");
+        if faulted_bytes(&ended.log) >= RECORD_BYTES {
+            faulted_records += 1;
+            assert_eq!(
+                kept.len(),
+                acknowledged + 1,
+                "{fault} {number}: the record whose write failed must not be acknowledged"
+            );
         } else {
             assert!(kept.len() >= acknowledged, "{fault} {number}: {acknowledged} acknowledged, {}", kept.len());
         }
     }
-    assert!(records_struck > 0, "no fault hit the write of a record");
+    assert!(faulted_records > 0, "no fault hit the write of a record");
 }
 
 /// Starts, loads and stops a broker whose `number`-th flush fails. Returns its exit and the acknowledged record count,
 /// or `None` if it made fewer flushes.
-fn with_failing_flush(folder: &Folder, number: usize) -> Option<(Ended, usize)> {
+fn with_failing_flush(folder: &Folder, number: usize) -> Option<(Exited, usize)> {
     let (ended, acknowledged) = match Broker::start(folder, &format!("eio:sync:{number}")) {
         Err(ended) => (ended, 0),
         Ok(broker) => {
             // The process may end at any moment.
             let load = |mut client: Client| match client.create_topic() {
-                Ok(0) => produce_until_the_end(&mut client, 48),
+                Ok(0) => produce_until_failure(&mut client, 48),
                 _ => 0,
             };
             let acknowledged = Client::connect(broker.address).map_or(0, load);
@@ -100,19 +105,19 @@ fn with_failing_flush(folder: &Folder, number: usize) -> Option<(Ended, usize)> 
 
 #[test]
 fn a_failed_flush_ends_the_process_and_loses_nothing() {
-    let mut struck = 0;
+    let mut injected = 0;
     for number in 1..100 {
         let folder = Folder::new("failed-flush");
         let Some((ended, acknowledged)) = with_failing_flush(&folder, number) else { break };
-        struck += 1;
+        injected += 1;
         // No record depends on meta.properties, so failing to write it is not fatal.
-        let is_of_none = ended.status.success() && ended.log.contains("meta.properties cannot be written");
-        assert!(is_of_none || ended.failed_orderly(), "flush {number}: {ended:?}");
+        let is_harmless = ended.status.success() && ended.log.contains("meta.properties cannot be written");
+        assert!(is_harmless || ended.failed_cleanly(), "flush {number}: {ended:?}");
         let kept = if acknowledged > 0 { values(&folder) } else { Vec::new() };
         assert!(kept.len() >= acknowledged, "flush {number}: {} of {acknowledged}", kept.len());
         assert!(kept.iter().enumerate().all(|(number, kept)| *kept == value(number)));
     }
-    assert!(struck >= 4, "only {struck} flushes were tested");
+    assert!(injected >= 4, "only {injected} flushes were tested");
 }
 
 #[test]
@@ -123,12 +128,12 @@ fn short_writes_and_delays_are_survived() {
     let broker = Broker::start(&folder, rules).expect("the broker starts");
     let mut client = Client::connect(broker.address).expect("the broker is listening");
     assert_eq!(client.create_topic().expect("the broker responds"), 0);
-    assert_eq!(produce_until_the_end(&mut client, 64), 64, "{}", broker.log());
+    assert_eq!(produce_until_failure(&mut client, 64), 64, "{}", broker.log());
     let ended = broker.stop();
     assert!(ended.status.success(), "{ended:?}");
     for fault in ["Short", "Delay"] {
-        let struck = ended.log.lines().filter(|line| line.contains(INJECTED) && line.contains(fault)).count();
-        assert!(struck >= 2, "{fault} was injected only {struck} times: {}", ended.log);
+        let injected = ended.log.lines().filter(|line| line.contains(INJECTED) && line.contains(fault)).count();
+        assert!(injected >= 2, "{fault} was injected only {injected} times: {}", ended.log);
     }
     assert!(values(&folder).into_iter().eq((0..64).map(value)));
 }
@@ -139,7 +144,7 @@ fn a_broker_whose_journal_or_metadata_is_removed_ends() {
         let folder = Folder::new("removed");
         let broker = Broker::start(&folder, "").expect("the broker starts");
         fs::remove_dir_all(folder.data().join(removed)).expect("the folder is writable");
-        let ended = broker.end();
-        assert!(ended.failed_orderly() && ended.log.contains("removed under this broker"), "{removed}: {ended:?}");
+        let ended = broker.wait_for_exit();
+        assert!(ended.failed_cleanly() && ended.log.contains("removed under this broker"), "{removed}: {ended:?}");
     }
 }

@@ -14,7 +14,7 @@ use engine::protocol::messages::{
 };
 use engine::record::BatchBuilder;
 
-use crate::broker::{Broker, Ended, Folder, await_some, command};
+use crate::broker::{Broker, Exited, Folder, await_some, command};
 use crate::client::{Client, TOPIC};
 
 const DESCRIPTORS: usize = 256;
@@ -29,7 +29,7 @@ fn start(folder: &Folder) -> Broker {
     start_under(folder, &format!("ulimit -n {DESCRIPTORS}")).expect("the broker starts")
 }
 
-fn start_under(folder: &Folder, limit: &str) -> Result<Broker, Ended> {
+fn start_under(folder: &Folder, limit: &str) -> Result<Broker, Exited> {
     let broker = command(folder);
     let mut limited = Command::new("sh");
     limited.args(["-c", &format!("{limit}; exec \"$0\" \"$@\"")]).arg(broker.get_program());
@@ -42,7 +42,7 @@ fn create(client: &mut Client) {
     let topic =
         CreatableTopic { name: TOPIC.into(), num_partitions: PARTITIONS, replication_factor: 1, ..Default::default() };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-    let made = client.ask(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code);
+    let made = client.request(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code);
     assert_eq!(made.expect("the broker responds"), 0);
 }
 
@@ -55,7 +55,7 @@ fn produce(client: &mut Client, partitions: std::ops::Range<i32>) {
     let topic =
         TopicProduceData { name: TOPIC.into(), partition_data: partitions.map(data).collect(), ..Default::default() };
     let request = ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() };
-    let errors = client.ask(&request, 12, |response: ProduceResponse<'_>| {
+    let errors = client.request(&request, 12, |response: ProduceResponse<'_>| {
         response.responses[0].partition_responses.iter().map(|part| part.error_code).collect::<Vec<_>>()
     });
     let errors = errors.expect("the broker responds");
@@ -67,7 +67,7 @@ fn first_record(client: &mut Client, partition: i32) -> (i64, bool) {
     let partition = FetchPartition { partition, partition_max_bytes: 1, ..Default::default() };
     let topic = FetchTopic { topic: TOPIC.into(), partitions: vec![partition], ..Default::default() };
     let request = FetchRequest { min_bytes: 0, max_bytes: 1 << 20, topics: vec![topic], ..Default::default() };
-    let found = client.ask(&request, 12, |response: FetchResponse<'_>| {
+    let found = client.request(&request, 12, |response: FetchResponse<'_>| {
         let partition = &response.responses[0].partitions[0];
         let bytes: usize = partition.records.iter().flat_map(|records| records.slices()).map(<[u8]>::len).sum();
         (partition.high_watermark, bytes > RECORD_BYTES)
@@ -76,7 +76,7 @@ fn first_record(client: &mut Client, partition: i32) -> (i64, bool) {
 }
 
 #[test]
-fn more_partitions_and_connections_than_descriptors_are_served_or_told_to_wait() {
+fn broker_works_with_few_file_descriptors() {
     let folder = Folder::new("few-descriptors");
     let broker = start(&folder);
     let mut client = Client::connect(broker.address).expect("the broker is listening");
@@ -107,11 +107,11 @@ fn more_partitions_and_connections_than_descriptors_are_served_or_told_to_wait()
 }
 
 #[test]
-fn a_process_that_may_have_too_little_is_told_so_at_the_start() {
+fn insufficient_ulimits_are_reported_at_startup() {
     let folder = Folder::new("too-little");
-    for (limit, said) in [("ulimit -v 1500000", "address space"), ("ulimit -n 24", "24 descriptors")] {
+    for (limit, message) in [("ulimit -v 1500000", "address space"), ("ulimit -n 24", "24 descriptors")] {
         let ended = start_under(&folder, limit).err().expect("the broker must fail to start");
         assert!(!ended.status.success());
-        assert!(ended.log.contains(said) && ended.log.contains(&limit[..9]), "{}", ended.log);
+        assert!(ended.log.contains(message) && ended.log.contains(&limit[..9]), "{}", ended.log);
     }
 }

@@ -14,7 +14,7 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_topic_that_no_checkpoint_knows_yet_keeps_its_files_and_nothing_is_said_of_it() {
+fn uncheckpointed_topic_keeps_its_files_without_warnings() {
     let folder = Folder::new("first-checkpoint");
     let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut client = Client::connect(broker.address).expect("the broker is listening");

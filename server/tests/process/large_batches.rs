@@ -18,8 +18,8 @@ fn batch(bytes: usize) -> Vec<u8> {
         batch.append(1, None, Some(&vec![7; value]), &[]);
         batch.finish()
     };
-    let around = of(bytes - 100).len() - (bytes - 100);
-    let batch = of(bytes - around);
+    let overhead = of(bytes - 100).len() - (bytes - 100);
+    let batch = of(bytes - overhead);
     assert_eq!(batch.len(), bytes);
     batch
 }
@@ -29,7 +29,7 @@ fn read(client: &mut Client, fetch_offset: i64) -> Vec<u8> {
     let partition = FetchPartition { fetch_offset, partition_max_bytes: 1 << 20, ..Default::default() };
     let topic = FetchTopic { topic: TOPIC.into(), partitions: vec![partition], ..Default::default() };
     let request = FetchRequest { min_bytes: 0, max_bytes: 1 << 20, topics: vec![topic], ..Default::default() };
-    let read = client.ask(&request, 12, |response: FetchResponse<'_>| {
+    let read = client.request(&request, 12, |response: FetchResponse<'_>| {
         let partition = &response.responses[0].partitions[0];
         assert_eq!(partition.error_code, 0);
         partition.records.iter().flat_map(|records| records.slices()).flatten().copied().collect()
@@ -38,7 +38,7 @@ fn read(client: &mut Client, fetch_offset: i64) -> Vec<u8> {
 }
 
 #[test]
-fn a_batch_that_no_ordinary_journal_file_holds_is_kept_like_any_other() {
+fn batch_larger_than_journal_file_is_durable() {
     let folder = Folder::new("large-batches");
     let broker = Broker::start(&folder, "").expect("the broker starts");
     let mut client = Client::connect(broker.address).expect("the broker is listening");
@@ -51,7 +51,7 @@ fn a_batch_that_no_ordinary_journal_file_holds_is_kept_like_any_other() {
         ..Default::default()
     };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-    let made = client.ask(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code);
+    let made = client.request(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code);
     assert_eq!(made.expect("the broker responds"), 0);
     let large = batch(BATCH_BYTES);
     // The first large batch starts the log. The second reuses its journal file, once a checkpoint has released it.

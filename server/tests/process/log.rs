@@ -12,7 +12,7 @@ use super::client::Client;
 const CONNECTIONS: usize = 2_000;
 
 #[test]
-fn no_client_waits_for_who_reads_the_log() {
+fn stalled_log_reader_does_not_block_clients() {
     let folder = Folder::new("log");
     let mut command = command(&folder);
     command.args(["--listen", "127.0.0.1:0", "--metrics", "off"]).env("CORELOG_LOG", "trace");
@@ -25,24 +25,24 @@ fn no_client_waits_for_who_reads_the_log() {
             break address;
         }
     };
-    let serves = || {
+    let assert_serves = || {
         let mut client = Client::connect(address).expect("a connection");
         let request = ApiVersionsRequest::default();
-        let error = client.ask(&request, 0, |response: ApiVersionsResponse<'_>| response.error_code);
+        let error = client.request(&request, 0, |response: ApiVersionsResponse<'_>| response.error_code);
         assert_eq!(error.expect("the broker responds"), 0);
     };
     // Each connection closed for invalid input logs a line.
-    let sends_nonsense = || {
+    let send_invalid_frame = || {
         let mut client = Client::connect(address).expect("a connection");
         client.send(&[0xff; 8]).expect("the socket accepts the bytes");
         assert_eq!(client.receive().expect("the broker closes the connection"), None);
     };
     // The pipe is no longer read.
-    (0..CONNECTIONS).for_each(|_| sends_nonsense());
-    serves();
+    (0..CONNECTIONS).for_each(|_| send_invalid_frame());
+    assert_serves();
     drop(log);
-    sends_nonsense();
-    serves();
+    send_invalid_frame();
+    assert_serves();
     terminate(&child);
     let status = await_some("the process to exit", || child.try_wait().expect("the process status is available"));
     assert!(status.success(), "{status}");

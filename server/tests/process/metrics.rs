@@ -9,7 +9,7 @@ use super::broker::{Broker, Folder, await_some, command};
 use super::client::Client;
 
 /// Starts a broker with metrics enabled. Returns it and the metrics address.
-fn watched(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
+fn start_with_metrics(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
     let mut command = command(folder);
     command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).args(flags);
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
@@ -20,31 +20,31 @@ fn watched(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
 }
 
 /// Sends a raw HTTP request and returns the response's status and body.
-fn ask(address: SocketAddr, request: &str) -> (u16, String) {
+fn http_request(address: SocketAddr, request: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the broker is listening");
     stream.write_all(request.as_bytes()).expect("the broker accepts the bytes");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("text until the end");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("text until the end");
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     assert!(head.contains(&format!("Content-Length: {}", body.len())), "{head}");
     (status, body.to_owned())
 }
 
 fn get(address: SocketAddr, path: &str) -> (u16, String) {
-    ask(address, &format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n"))
+    http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n"))
 }
 
 /// Strictly parsed metrics in the Prometheus text format.
-struct Figures {
+struct Scrape {
     /// Each family's type.
     kinds: BTreeMap<String, String>,
     /// Each sample, by its name with its labels.
     samples: BTreeMap<String, f64>,
 }
 
-impl Figures {
-    fn of(text: &str) -> Figures {
+impl Scrape {
+    fn parse(text: &str) -> Scrape {
         assert!(text.ends_with('\n'), "the output must end with a newline");
         let (mut kinds, mut samples) = (BTreeMap::new(), BTreeMap::new());
         let (mut helped, mut family) = (String::new(), String::new());
@@ -63,14 +63,16 @@ impl Figures {
             } else {
                 let (name, value) = line.rsplit_once(' ').expect("a sample");
                 let bare = name.split('{').next().expect("a name");
-                let part = bare.strip_prefix(family.as_str()).unwrap_or_else(|| panic!("{line} does not belong to the family {family}"));
+                let part = bare
+                    .strip_prefix(family.as_str())
+                    .unwrap_or_else(|| panic!("{line} does not belong to the family {family}"));
                 let parts: &[&str] = if kinds[&family] == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
                 assert!(parts.contains(&part), "{line} does not belong to the family {family}");
                 let value = value.parse().unwrap_or_else(|_| panic!("{line} does not end with a number"));
                 assert!(samples.insert(name.to_owned(), value).is_none(), "duplicate sample: {line}");
             }
         }
-        Figures { kinds, samples }
+        Scrape { kinds, samples }
     }
 
     /// The value of a sample; 0 if there is none.
@@ -79,14 +81,14 @@ impl Figures {
     }
 }
 
-fn figures(address: SocketAddr) -> Figures {
+fn scrape(address: SocketAddr) -> Scrape {
     let (status, body) = get(address, "/metrics");
     assert_eq!(status, 200, "{body}");
-    Figures::of(&body)
+    Scrape::parse(&body)
 }
 
 /// The rows of `docs/metrics.md`: name and type.
-fn table() -> BTreeMap<String, String> {
+fn documented_metrics() -> BTreeMap<String, String> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md");
     let text = std::fs::read_to_string(page).expect("the metrics page");
     let row = |line: &str| {
@@ -101,16 +103,16 @@ fn table() -> BTreeMap<String, String> {
 #[test]
 fn a_running_broker_serves_the_documented_metrics() {
     let folder = Folder::new("metrics-names");
-    let (broker, address) = watched(&folder, &[]);
-    assert_eq!(figures(address).kinds, table());
+    let (broker, address) = start_with_metrics(&folder, &[]);
+    assert_eq!(scrape(address).kinds, documented_metrics());
     assert!(broker.stop().status.success());
 }
 
 #[test]
-fn what_clients_do_is_counted() {
+fn client_activity_is_counted() {
     let folder = Folder::new("metrics-counts");
-    let (broker, address) = watched(&folder, &[]);
-    let before = figures(address);
+    let (broker, address) = start_with_metrics(&folder, &[]);
+    let before = scrape(address);
     assert_eq!(before.value("corelog_requests_total{api=\"Produce\"}"), 0.0);
     let mut client = Client::connect(broker.address).expect("the broker is listening");
     assert_eq!(client.create_topic().expect("the broker responds"), 0);
@@ -122,7 +124,7 @@ fn what_clients_do_is_counted() {
     nonsense.send(&[0, 0, 0, 4, 0x7f, 0xff, 0, 0]).expect("the broker accepts the bytes");
     assert!(nonsense.receive().expect("the read does not time out").is_none(), "the connection must be closed");
 
-    let after = figures(address);
+    let after = scrape(address);
     let grown = |name: &str| after.value(name) - before.value(name);
     assert_eq!(grown("corelog_requests_total{api=\"Produce\"}"), 3.0);
     assert_eq!(grown("corelog_request_seconds_count{api=\"Produce\"}"), 3.0);
@@ -142,34 +144,34 @@ fn what_clients_do_is_counted() {
     assert_eq!(buckets.len(), engine::stats::BUCKETS + 1);
     assert_eq!(after.value("corelog_request_seconds_bucket{api=\"Produce\",le=\"+Inf\"}"), 3.0);
     // Gauges are published once per second.
-    await_some("the partition gauge", || (figures(address).value("corelog_partitions") == 1.0).then_some(()));
-    await_some("the connection", || (figures(address).value("corelog_connections") == 1.0).then_some(()));
+    await_some("the partition gauge", || (scrape(address).value("corelog_partitions") == 1.0).then_some(()));
+    await_some("the connection", || (scrape(address).value("corelog_connections") == 1.0).then_some(()));
     assert!(after.value("process_resident_memory_bytes") > 1e6);
     assert!(broker.stop().status.success());
 }
 
 #[test]
-fn it_says_whether_it_is_ready_and_alive() {
+fn readiness_and_liveness_probes_respond() {
     let folder = Folder::new("metrics-ready");
-    let (broker, address) = watched(&folder, &[]);
+    let (broker, address) = start_with_metrics(&folder, &[]);
     assert_eq!(get(address, "/ready"), (200, "ok\n".to_owned()));
     assert_eq!(get(address, "/live"), (200, "ok\n".to_owned()));
     assert_eq!(get(address, "/elsewhere").0, 404);
-    assert_eq!(ask(address, "POST /metrics HTTP/1.1\r\n\r\n").0, 400);
-    assert_eq!(ask(address, "\0\0\0\u{8}nonsense").0, 400);
+    assert_eq!(http_request(address, "POST /metrics HTTP/1.1\r\n\r\n").0, 400);
+    assert_eq!(http_request(address, "\0\0\0\u{8}nonsense").0, 400);
     assert!(broker.stop().status.success());
 }
 
 #[test]
-fn a_port_of_metrics_in_use_is_refused_if_it_was_named() {
+fn explicit_metrics_port_in_use_fails_startup() {
     let folder = Folder::new("metrics-port");
-    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = taken.local_addr().expect("the listener has an address").to_string();
+    let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = occupied.local_addr().expect("the listener has an address").to_string();
     let mut command = command(&folder);
     let ended = Broker::spawn(&folder, command.args(["--listen", "127.0.0.1:0", "--metrics", &address]));
     let Err(ended) = ended else { panic!("the broker started although its metrics port is in use") };
     assert!(
-        ended.failed_orderly() && ended.log.contains(&address) && ended.log.contains("--metrics off"),
+        ended.failed_cleanly() && ended.log.contains(&address) && ended.log.contains("--metrics off"),
         "{}",
         ended.log
     );
@@ -177,14 +179,14 @@ fn a_port_of_metrics_in_use_is_refused_if_it_was_named() {
 
 /// If the default metrics port is in use, by this test or another broker, the broker runs without metrics.
 #[test]
-fn the_default_port_in_use_costs_a_warning() {
+fn default_metrics_port_in_use_only_warns() {
     let folder = Folder::new("metrics-default");
-    let taken = TcpListener::bind("127.0.0.1:9644");
+    let occupied = TcpListener::bind("127.0.0.1:9644");
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--memory", "64MiB", "--journal", "16MiB", "--listen", "127.0.0.1:0", "--data-dir"]);
     let broker = Broker::spawn(&folder, command.arg(folder.data())).expect("the broker starts without metrics");
     assert_eq!(broker.log().matches("no metrics: cannot listen on 127.0.0.1:9644").count(), 1, "{}", broker.log());
     assert!(Client::connect(broker.address).and_then(|mut client| client.create_topic()).is_ok_and(|error| error == 0));
-    drop(taken);
+    drop(occupied);
     assert!(broker.stop().status.success());
 }

@@ -19,7 +19,7 @@ pub(crate) fn corelog(folder: &Folder, words: &str) -> Result<String, String> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "a test makes the files of a process")]
-pub(crate) fn put(folder: &Folder, name: &str, text: &str) {
+pub(crate) fn write_file(folder: &Folder, name: &str, text: &str) {
     fs::write(folder.path(name), text).expect("the folder is writable");
 }
 
@@ -33,14 +33,14 @@ fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
 }
 
 #[test]
-fn nothing_is_open_by_accident() {
+fn insecure_configurations_are_rejected() {
     let folder = Folder::new("security-refusals");
     corelog(&folder, "cert . --node a --client admin").expect("the certificates are created");
-    put(&folder, "short", "secret");
-    put(&folder, "store.p12", "0\u{82}");
-    put(&folder, "tls.properties", "controller.quorum.voters=1@127.0.0.1:2\nsecurity.inter.broker.protocol=SSL");
-    put(&folder, "provider.properties", "delegation.token.secret.key=${vault:/a:key}");
-    put(&folder, "pasted.properties", "ssl.keystore.key=\n-----BEGIN PRIVATE KEY-----\nMIG2");
+    write_file(&folder, "short", "secret");
+    write_file(&folder, "store.p12", "0\u{82}");
+    write_file(&folder, "tls.properties", "controller.quorum.voters=1@127.0.0.1:2\nsecurity.inter.broker.protocol=SSL");
+    write_file(&folder, "provider.properties", "delegation.token.secret.key=${vault:/a:key}");
+    write_file(&folder, "pasted.properties", "ssl.keystore.key=\n-----BEGIN PRIVATE KEY-----\nMIG2");
     let (open, tls) = ("0.0.0.0:1 --advertise a:1", "--listen SSL://127.0.0.1:0 --tls-cert");
     for (flags, remedy) in [
         (format!("--listen {open}"), "--insecure"),
@@ -65,20 +65,20 @@ fn nothing_is_open_by_accident() {
         ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=GSSAPI".to_owned(), "has none of"),
         ("--listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER --set sasl.oauthbearer.jwks.endpoint.url=http://a/".to_owned(), "https"),
     ] {
-        let said = start(&folder, &flags).err().unwrap_or_else(|| panic!("the broker unexpectedly started with {flags}"));
-        assert!(said.contains(remedy), "{flags}: {said}");
+        let message = start(&folder, &flags).err().unwrap_or_else(|| panic!("the broker unexpectedly started with {flags}"));
+        assert!(message.contains(remedy), "{flags}: {message}");
     }
 }
 
 #[test]
-fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
+fn initial_scram_users_authenticate_and_failures_are_audited() {
     let folder = Folder::new("security-scram");
     corelog(&folder, "cert . --node 127.0.0.1").expect("the certificates are created");
-    put(&folder, "users", "# The first ones.\nadmin=p\u{e4}ss=word\n");
+    write_file(&folder, "users", "# The first ones.\nadmin=p\u{e4}ss=word\n");
     let flags = "--listen SASL_SSL://127.0.0.1:0 --tls-cert node-127.0.0.1.pem --scram-users users --audit-log audit";
     let status = |address: SocketAddr, password: &str| {
         let client = "security.protocol=SASL_SSL\nssl.truststore.location=ca.pem\nsasl.mechanism=SCRAM-SHA-512";
-        put(
+        write_file(
             &folder,
             "client",
             &format!("{client}\nsasl.jaas.config=ScramLoginModule required username=admin password=\"{password}\";"),
@@ -87,7 +87,11 @@ fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
     };
     let broker = start(&folder, flags).expect("the broker starts");
     status(broker.address, "p\\u00e4ss=word").expect("the correct password is accepted");
-    assert!(status(broker.address, "guessed").expect_err("a wrong password must be rejected").contains("invalid credentials"));
+    assert!(
+        status(broker.address, "guessed")
+            .expect_err("a wrong password must be rejected")
+            .contains("invalid credentials")
+    );
     let audit =
         await_some("a line", || fs::read_to_string(folder.path("audit")).ok().filter(|text| text.ends_with('\n')));
     let line: serde_json::Value = serde_json::from_str(&audit).expect("one line of JSON");
@@ -97,7 +101,7 @@ fn the_first_users_come_in_by_scram_under_tls_and_others_are_in_the_audit() {
     );
     broker.stop();
 
-    put(&folder, "users", "admin=another\n");
+    write_file(&folder, "users", "admin=another\n");
     let broker = start(&folder, flags).expect("the broker restarts");
     status(broker.address, "another").expect_err("the users file must be ignored once the cluster has users");
     status(broker.address, "p\\u00e4ss=word").expect("the original password still works");

@@ -12,8 +12,8 @@ use engine::protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity}
 use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment, SyncGroupResponse};
 
 use crate::clients::error;
-use crate::members::{CLASSIC, Gone, Member};
-use crate::shared::{Shared, list, may_pass};
+use crate::members::{CLASSIC, Member, MembershipEnd};
+use crate::shared::{Shared, is_transient, partition_key_of};
 
 /// Session timeout of a member.
 const SESSION_MS: i32 = 1_000;
@@ -25,73 +25,73 @@ const HEARTBEAT: i16 = 4;
 const LEAVE: i16 = 5;
 
 /// Runs one group member after another until the workload stops.
-pub(crate) async fn take_part(shared: Rc<Shared>, io: Io, number: u64) {
-    let mut chance = shared.chance(0x700 + number);
+pub(crate) async fn run_member(shared: Rc<Shared>, io: Io, number: u64) {
+    let mut rng = shared.rng(0x700 + number);
     let topic = shared.topic(&io).await;
     while !shared.is_stopping() {
-        let own = shared.chance(0x70_0000 + shared.number());
-        let mut member = Member::new(shared.clone(), io.clone(), own, topic.clone(), CLASSIC);
-        let gone = loop {
+        let member_rng = shared.rng(0x70_0000 + shared.next_number());
+        let mut member = Member::new(shared.clone(), io.clone(), member_rng, topic.clone(), CLASSIC);
+        let reason = loop {
             match member.generation().await {
                 Ok(()) => {}
-                Err(gone) => break gone,
+                Err(reason) => break reason,
             }
         };
-        tracing::debug!(member = member.committer.member, ?gone, "classic group member stopped");
-        if chance.one_in(2) {
-            member.haunt(|shared| shared.groups.borrow().newest(CLASSIC));
+        tracing::debug!(member = member.committer.member, ?reason, "classic group member stopped");
+        if rng.one_in(2) {
+            member.spawn_zombie_commit(|shared| shared.groups.borrow().newest(CLASSIC));
         }
-        member.line.pause(chance.log_below(10)).await;
+        member.connection.pause(rng.log_below(10)).await;
     }
 }
 
 impl Member {
     /// Joins, syncs and consumes for one generation. Returns an error when the membership ends.
-    async fn generation(&mut self) -> Result<(), Gone> {
+    async fn generation(&mut self) -> Result<(), MembershipEnd> {
         let before = self.committer.generation;
         let joined = self.join().await?;
         // These positions belong to the previous generation and must not be committed in the new one.
         self.positions.clear();
         let partitions = self.sync(joined).await?;
         let Some(partitions) = partitions else { return Ok(()) };
-        let shared = self.line.shared.clone();
-        let places: Vec<Partition> = partitions.iter().map(|index| list(&self.topic, *index)).collect();
+        let shared = self.connection.shared.clone();
+        let assigned: Vec<Partition> = partitions.iter().map(|index| partition_key_of(&self.topic, *index)).collect();
         let generation = self.committer.generation;
-        shared.groups.borrow_mut().synced(CLASSIC, generation, &self.committer.member, &places);
+        shared.groups.borrow_mut().synced(CLASSIC, generation, &self.committer.member, &assigned);
         tracing::debug!(member = self.committer.member, generation, ?partitions, "synced");
-        self.begin(&partitions).await?;
-        if before >= 0 && before < generation && self.chance.one_in(2) {
+        self.init_positions(&partitions).await?;
+        if before >= 0 && before < generation && self.rng.one_in(2) {
             let newest = shared.groups.borrow().newest(CLASSIC);
-            self.commit_late(before, newest).await?;
+            self.commit_stale(before, newest).await?;
         }
         loop {
-            if shared.is_stopping() || self.chance.one_in(60) {
+            if shared.is_stopping() || self.rng.one_in(60) {
                 self.leave().await?;
-                return Err(Gone::Out);
+                return Err(MembershipEnd::Removed);
             }
-            match self.chance.below(80) {
-                0 => return Err(Gone::Out), // without sending LeaveGroup
-                1 => self.line.pause(2 * SESSION_MS as u64).await,
+            match self.rng.below(80) {
+                0 => return Err(MembershipEnd::Removed), // without sending LeaveGroup
+                1 => self.connection.pause(2 * SESSION_MS as u64).await,
                 2 => return Ok(()), // rejoin, as if the subscription had changed
-                _ => self.line.pause(self.chance.between(5, 150)).await,
+                _ => self.connection.pause(self.rng.between(5, 150)).await,
             }
             let newest = shared.groups.borrow().newest(CLASSIC);
-            let told = if self.chance.one_in(3) { self.beat().await? } else { self.consume(newest).await? };
-            match told {
+            let code = if self.rng.one_in(3) { self.heartbeat().await? } else { self.consume(newest).await? };
+            match code {
                 ErrorCode::None => {}
                 ErrorCode::RebalanceInProgress => return Ok(()),
-                _ => return Err(Gone::Out),
+                _ => return Err(MembershipEnd::Removed),
             }
         }
     }
 
     /// Joins the group. Returns all member ids if this member is the leader, otherwise an empty list.
-    async fn join(&mut self) -> Result<Vec<String>, Gone> {
+    async fn join(&mut self) -> Result<Vec<String>, MembershipEnd> {
         // Changed metadata makes the coordinator start a new generation.
-        let metadata = subscription(&self.topic.name, self.chance.next());
+        let metadata = subscription(&self.topic.name, self.rng.next());
         loop {
-            if self.line.shared.is_stopping() {
-                return Err(Gone::Out);
+            if self.connection.shared.is_stopping() {
+                return Err(MembershipEnd::Removed);
             }
             let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: metadata.clone().into() };
             let request = JoinGroupRequest {
@@ -103,8 +103,8 @@ impl Member {
                 protocols: vec![protocol],
                 ..Default::default()
             };
-            let answer = self.line.ask(&request, JOIN).await?;
-            let response: JoinGroupResponse<'_> = answer.message();
+            let reply = self.connection.request(&request, JOIN).await?;
+            let response: JoinGroupResponse<'_> = reply.message();
             match error(response.error_code) {
                 ErrorCode::None => {
                     self.committer.member = response.member_id.to_string();
@@ -112,14 +112,16 @@ impl Member {
                     return Ok(response.members.iter().map(|member| member.member_id.to_string()).collect());
                 }
                 ErrorCode::MemberIdRequired => self.committer.member = response.member_id.to_string(),
-                other if may_pass(other) || other == ErrorCode::RebalanceInProgress => self.line.pause(20).await,
-                _ => return Err(Gone::Out),
+                other if is_transient(other) || other == ErrorCode::RebalanceInProgress => {
+                    self.connection.pause(20).await
+                }
+                _ => return Err(MembershipEnd::Removed),
             }
         }
     }
 
     /// Sends SyncGroup and returns the assigned partitions, or `None` if another rebalance has started.
-    async fn sync(&mut self, members: Vec<String>) -> Result<Option<Vec<i32>>, Gone> {
+    async fn sync(&mut self, members: Vec<String>) -> Result<Option<Vec<i32>>, MembershipEnd> {
         let share = |at: usize| {
             let own = |index: &i32| *index as usize % members.len() == at;
             assignment(&self.topic.name, (0..self.topic.partitions).filter(own))
@@ -138,33 +140,33 @@ impl Member {
             ..Default::default()
         };
         loop {
-            let answer = self.line.ask(&request, SYNC).await?;
-            let response: SyncGroupResponse<'_> = answer.message();
+            let reply = self.connection.request(&request, SYNC).await?;
+            let response: SyncGroupResponse<'_> = reply.message();
             match error(response.error_code) {
                 ErrorCode::None => return Ok(Some(partitions(&response.assignment))),
                 ErrorCode::RebalanceInProgress => return Ok(None),
-                other if may_pass(other) => self.line.pause(20).await,
-                _ => return Err(Gone::Out),
+                other if is_transient(other) => self.connection.pause(20).await,
+                _ => return Err(MembershipEnd::Removed),
             }
         }
     }
 
-    async fn beat(&mut self) -> Result<ErrorCode, Gone> {
+    async fn heartbeat(&mut self) -> Result<ErrorCode, MembershipEnd> {
         let request = HeartbeatRequest {
             group_id: CLASSIC.into(),
             generation_id: self.committer.generation,
             member_id: self.committer.member.clone().into(),
             ..Default::default()
         };
-        let answer = self.line.ask(&request, HEARTBEAT).await?;
-        let told = error(answer.message::<HeartbeatResponse>().error_code);
-        Ok(if may_pass(told) { ErrorCode::None } else { told })
+        let reply = self.connection.request(&request, HEARTBEAT).await?;
+        let code = error(reply.message::<HeartbeatResponse>().error_code);
+        Ok(if is_transient(code) { ErrorCode::None } else { code })
     }
 
-    async fn leave(&mut self) -> Result<(), Gone> {
+    async fn leave(&mut self) -> Result<(), MembershipEnd> {
         let identity = MemberIdentity { member_id: self.committer.member.clone().into(), ..Default::default() };
         let request = LeaveGroupRequest { group_id: CLASSIC.into(), members: vec![identity], ..Default::default() };
-        self.line.ask(&request, LEAVE).await?;
+        self.connection.request(&request, LEAVE).await?;
         Ok(())
     }
 }
@@ -175,11 +177,11 @@ fn put_string(out: &mut Vec<u8>, text: &str) {
 }
 
 /// Encodes a version 0 ConsumerProtocolSubscription with one topic and the given user data.
-fn subscription(topic: &str, own: u64) -> Vec<u8> {
+fn subscription(topic: &str, user_data: u64) -> Vec<u8> {
     let mut out = vec![0, 0, 0, 0, 0, 1];
     put_string(&mut out, topic);
     out.extend_from_slice(&8i32.to_be_bytes());
-    out.extend_from_slice(&own.to_be_bytes());
+    out.extend_from_slice(&user_data.to_be_bytes());
     out
 }
 

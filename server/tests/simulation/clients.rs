@@ -19,8 +19,8 @@ use engine::protocol::messages::describe_log_dirs::{DescribeLogDirsRequest, Desc
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use engine::protocol::{ErrorCode, Uuid};
 
-use crate::chance::Chance;
-use crate::connection::{Connection, Lost};
+use crate::connection::{Connection, ConnectionLost};
+use crate::rng::TestRng;
 use crate::{consumer, producer};
 
 /// The topic that is repeatedly deleted and recreated under load.
@@ -36,7 +36,7 @@ pub(crate) struct Topic {
 
 /// The client workload of one seed.
 #[derive(Debug, Clone)]
-pub(crate) struct Load {
+pub(crate) struct WorkloadConfig {
     pub(crate) idempotent_producers: usize,
     pub(crate) plain_producers: usize,
     pub(crate) consumers: usize,
@@ -48,18 +48,18 @@ pub(crate) struct Load {
     /// The longest pause of a producer between rounds, in milliseconds.
     pub(crate) pause_ms: u64,
     /// Average number of rounds before a producer gets a new producer id. With 1, partitions see hundreds of producers.
-    pub(crate) rounds_of_id: u64,
+    pub(crate) rounds_per_producer_id: u64,
     /// Configs for the created topics.
     pub(crate) configs: Vec<(String, String)>,
     /// Whether every record has a key. Keys are unique, so compaction removes no record.
     pub(crate) all_have_keys: bool,
     /// Minimum time that topics retain a record; `None` means forever.
-    pub(crate) keeps: Option<Duration>,
+    pub(crate) min_retention: Option<Duration>,
     /// Whether partitions are moved between data directories.
-    pub(crate) are_moved: bool,
+    pub(crate) moves_log_dirs: bool,
 }
 
-impl Load {
+impl WorkloadConfig {
     /// Configures topics to be compacted as often as possible.
     pub(crate) fn compact(&mut self) {
         self.all_have_keys = true;
@@ -69,12 +69,12 @@ impl Load {
     }
 
     /// Configures topics with a random time-based or size-based retention limit.
-    pub(crate) fn retain(&mut self, chance: &mut Chance) {
-        let (name, value) = match chance.one_in(2) {
-            true => ("retention.ms", *chance.pick(&[0, 500, 4_000])),
-            false => ("retention.bytes", *chance.pick(&[0, 4 << 10, 64 << 10])),
+    pub(crate) fn retain(&mut self, rng: &mut TestRng) {
+        let (name, value) = match rng.one_in(2) {
+            true => ("retention.ms", *rng.pick(&[0, 500, 4_000])),
+            false => ("retention.bytes", *rng.pick(&[0, 4 << 10, 64 << 10])),
         };
-        self.keeps = Some(Duration::from_millis(if name == "retention.ms" { value } else { 0 }));
+        self.min_retention = Some(Duration::from_millis(if name == "retention.ms" { value } else { 0 }));
         self.configure(name, &value.to_string());
         self.configure("segment.ms", "50");
         let is_compacted = self.configs.iter().any(|(name, _)| name == "cleanup.policy");
@@ -83,7 +83,7 @@ impl Load {
 
     /// Returns whether clock jumps may be injected. A forward jump would expire records before their retention time.
     pub(crate) fn clocks_may_jump(&self) -> bool {
-        self.keeps.is_none_or(|keeps| keeps.is_zero())
+        self.min_retention.is_none_or(|min_retention| min_retention.is_zero())
     }
 
     fn configure(&mut self, name: &str, value: &str) {
@@ -95,12 +95,12 @@ impl Load {
 /// State shared by all clients of one seed.
 pub(crate) struct Clients {
     pub(crate) seed: u64,
-    pub(crate) load: Load,
+    pub(crate) load: WorkloadConfig,
     pub(crate) address: SocketAddr,
     pub(crate) history: RefCell<History>,
     pub(crate) topics: RefCell<Vec<Topic>>,
     /// Whether faults may corrupt stored data, in which case the broker may reject a producer's sequence number.
-    pub(crate) damage: bool,
+    pub(crate) corruption: bool,
     /// Number of broker crashes so far.
     pub(crate) crashes: Cell<u64>,
     /// For each value, the crash count when a client first learned that the value was stored.
@@ -109,7 +109,7 @@ pub(crate) struct Clients {
     names: RefCell<BTreeMap<[u8; 16], String>>,
     next_value: Cell<u64>,
     /// Creation time of each range of values, keyed by its first value.
-    made: RefCell<BTreeMap<u64, Instant>>,
+    created: RefCell<BTreeMap<u64, Instant>>,
     next_stream: Cell<u64>,
     pub(crate) stopping: Cell<bool>,
     /// Whether the outcome of a DeleteTopics request is still unknown.
@@ -117,7 +117,7 @@ pub(crate) struct Clients {
     pub(crate) running: Cell<usize>,
 }
 
-pub(crate) fn place(topic: Uuid, partition: i32) -> Partition {
+pub(crate) fn partition_key(topic: Uuid, partition: i32) -> Partition {
     Partition { topic: topic.0, number: partition }
 }
 
@@ -126,19 +126,19 @@ pub(crate) fn error(code: i16) -> ErrorCode {
 }
 
 impl Clients {
-    pub(crate) fn new(seed: u64, load: Load, address: SocketAddr, damage: bool) -> Rc<Clients> {
+    pub(crate) fn new(seed: u64, load: WorkloadConfig, address: SocketAddr, corruption: bool) -> Rc<Clients> {
         Rc::new(Clients {
             seed,
             load,
             address,
             history: RefCell::default(),
             topics: RefCell::default(),
-            damage,
+            corruption,
             crashes: Cell::new(0),
             known: RefCell::default(),
             names: RefCell::default(),
             next_value: Cell::new(0),
-            made: RefCell::default(),
+            created: RefCell::default(),
             next_stream: Cell::new(0),
             stopping: Cell::new(false),
             deleting: Cell::new(false),
@@ -149,9 +149,9 @@ impl Clients {
     /// Starts all clients on the machine of `io`.
     pub(crate) fn start(self: &Rc<Clients>, io: &Io) {
         let load = &self.load;
-        self.run(io, administrate);
-        if load.are_moved {
-            self.run(io, rearrange);
+        self.run(io, run_admin);
+        if load.moves_log_dirs {
+            self.run(io, run_log_dir_moves);
         }
         for number in 0..load.idempotent_producers + load.plain_producers {
             let idempotent = number < load.idempotent_producers;
@@ -179,7 +179,7 @@ impl Clients {
     /// Allocates `count` unique record values.
     pub(crate) fn values(&self, count: u64, now: Instant) -> std::ops::Range<u64> {
         let first = self.next_value.get();
-        self.made.borrow_mut().insert(first, now);
+        self.created.borrow_mut().insert(first, now);
         self.next_value.set(first + count);
         first..first + count
     }
@@ -197,15 +197,22 @@ impl Clients {
         let mut history = self.history.borrow_mut();
         history.start_seen(partition, floor, start);
         let Some(value) = history.value_before(partition, start) else { return };
-        let made = self.made.borrow().range(..=value).next_back().map(|(_, made)| *made).expect("every value has a creation time");
-        if self.load.keeps.is_none_or(|keeps| now.since(made) < keeps) {
-            let what = format!("the log starts at {start}, but the earlier value {value} is still within retention");
-            history.broken(Rule::WentBack, Some(partition), what);
+        let created = self
+            .created
+            .borrow()
+            .range(..=value)
+            .next_back()
+            .map(|(_, created)| *created)
+            .expect("every value has a creation time");
+        if self.load.min_retention.is_none_or(|min_retention| now.since(created) < min_retention) {
+            let description =
+                format!("the log starts at {start}, but the earlier value {value} is still within retention");
+            history.report_violation(Rule::WentBack, Some(partition), description);
         }
     }
 
     /// Records that a client learned, after `crashes` crashes, that these values are stored.
-    pub(crate) fn note_known(&self, values: impl Iterator<Item = u64>, crashes: u64) {
+    pub(crate) fn record_observed(&self, values: impl Iterator<Item = u64>, crashes: u64) {
         let mut known = self.known.borrow_mut();
         for value in values {
             known.entry(value).or_insert(crashes);
@@ -213,7 +220,7 @@ impl Clients {
     }
 
     /// Returns the crash count when a client first learned that `value` was stored.
-    pub(crate) fn known_since(&self, value: u64) -> u64 {
+    pub(crate) fn crashes_when_observed(&self, value: u64) -> u64 {
         self.known.borrow().get(&value).copied().unwrap_or(0)
     }
 
@@ -223,12 +230,12 @@ impl Clients {
         format!("{}-{}", names.get(&partition.topic).map_or("", String::as_str), partition.number)
     }
 
-    pub(crate) fn chance(&self, name: u64) -> Chance {
-        Chance::new(self.seed, name)
+    pub(crate) fn rng(&self, name: u64) -> TestRng {
+        TestRng::new(self.seed, name)
     }
 
     /// Waits for the topics to exist and picks 1 to `max` partitions. Returns none if the workload stops first.
-    pub(crate) async fn some_partitions(&self, io: &Io, chance: &mut Chance, most: u64) -> Vec<(Topic, i32)> {
+    pub(crate) async fn random_partitions(&self, io: &Io, rng: &mut TestRng, max: u64) -> Vec<(Topic, i32)> {
         loop {
             let topics = self.topics.borrow().clone();
             if self.is_stopping() {
@@ -237,14 +244,14 @@ impl Clients {
             if topics.len() >= self.load.topics {
                 let mut all: Vec<_> =
                     topics.iter().flat_map(|topic| (0..topic.partitions).map(|index| (topic.clone(), index))).collect();
-                let count = chance.between(1, most).min(all.len() as u64);
-                return (0..count).map(|_| all.swap_remove(chance.below(all.len() as u64) as usize)).collect();
+                let count = rng.between(1, max).min(all.len() as u64);
+                return (0..count).map(|_| all.swap_remove(rng.below(all.len() as u64) as usize)).collect();
             }
             io.sleep(Duration::from_millis(5)).await;
         }
     }
 
-    fn learn(&self, topic: Topic, deleted_before: bool) {
+    fn record_topic(&self, topic: Topic, deleted_before: bool) {
         self.history.borrow_mut().topic_seen(topic.id.0, deleted_before);
         self.names.borrow_mut().insert(topic.id.0, topic.name.clone());
         let mut topics = self.topics.borrow_mut();
@@ -254,10 +261,10 @@ impl Clients {
 }
 
 /// Lists all topics with a Metadata request.
-pub(crate) async fn list_topics(connection: &mut Connection) -> Result<Vec<Topic>, Lost> {
+pub(crate) async fn list_topics(connection: &mut Connection) -> Result<Vec<Topic>, ConnectionLost> {
     let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
-    let answer = connection.ask(&request, 12).await?;
-    let response: MetadataResponse<'_> = answer.message();
+    let reply = connection.request(&request, 12).await?;
+    let response: MetadataResponse<'_> = reply.message();
     let topic = |topic: &engine::protocol::messages::metadata::MetadataResponseTopic<'_>| Topic {
         name: topic.name.as_deref().unwrap_or_default().to_owned(),
         id: topic.topic_id,
@@ -267,8 +274,8 @@ pub(crate) async fn list_topics(connection: &mut Connection) -> Result<Vec<Topic
 }
 
 /// Creates the topics, then deletes and recreates the churn topic until the workload stops.
-async fn administrate(clients: Rc<Clients>, io: Io) {
-    let mut chance = clients.chance(1);
+async fn run_admin(clients: Rc<Clients>, io: Io) {
+    let mut rng = clients.rng(1);
     let mut wanted: Vec<String> = (0..clients.load.topics).map(|number| format!("topic-{number}")).collect();
     if clients.load.churn {
         wanted.push(CHURN.to_owned());
@@ -281,7 +288,7 @@ async fn administrate(clients: Rc<Clients>, io: Io) {
             continue;
         };
         while !is_done() {
-            if step(&clients, &io, &mut chance, &mut connection, &wanted).await.is_err() {
+            if step(&clients, &io, &mut rng, &mut connection, &wanted).await.is_err() {
                 break;
             }
         }
@@ -289,29 +296,36 @@ async fn administrate(clients: Rc<Clients>, io: Io) {
 }
 
 /// Moves partitions from one data directory to another for as long as the clients run.
-async fn rearrange(clients: Rc<Clients>, io: Io) {
-    let mut chance = clients.chance(3);
+async fn run_log_dir_moves(clients: Rc<Clients>, io: Io) {
+    let mut rng = clients.rng(3);
     while !clients.is_stopping() {
         if let Ok(mut connection) = Connection::open(&io, clients.address, clients.crashes.get()).await {
-            while !clients.is_stopping() && move_some(&clients, &io, &mut chance, &mut connection).await.is_ok() {}
+            while !clients.is_stopping()
+                && move_random_partitions(&clients, &io, &mut rng, &mut connection).await.is_ok()
+            {}
         }
         io.sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn move_some(clients: &Clients, io: &Io, chance: &mut Chance, connection: &mut Connection) -> Result<(), Lost> {
-    io.sleep(Duration::from_millis(chance.log_below(9))).await;
-    let some = clients.some_partitions(io, chance, 4).await;
-    let described = connection.ask(&DescribeLogDirsRequest { topics: None }, 4).await?;
+async fn move_random_partitions(
+    clients: &Clients,
+    io: &Io,
+    rng: &mut TestRng,
+    connection: &mut Connection,
+) -> Result<(), ConnectionLost> {
+    io.sleep(Duration::from_millis(rng.log_below(9))).await;
+    let some = clients.random_partitions(io, rng, 4).await;
+    let described = connection.request(&DescribeLogDirsRequest { topics: None }, 4).await?;
     let described: DescribeLogDirsResponse<'_> = described.message();
     let topic = |(topic, partition): (Topic, i32)| AlterReplicaLogDirTopic {
         name: topic.name.into(),
         partitions: vec![partition],
     };
-    let path = chance.pick(&described.results).log_dir.clone();
+    let path = rng.pick(&described.results).log_dir.clone();
     let dir = AlterReplicaLogDir { path, topics: some.into_iter().map(topic).collect() };
-    let answer = connection.ask(&AlterReplicaLogDirsRequest { dirs: vec![dir] }, 2).await?;
-    let response: AlterReplicaLogDirsResponse<'_> = answer.message();
+    let reply = connection.request(&AlterReplicaLogDirsRequest { dirs: vec![dir] }, 2).await?;
+    let response: AlterReplicaLogDirsResponse<'_> = reply.message();
     for partition in response.results.iter().flat_map(|topic| &topic.partitions) {
         match error(partition.error_code) {
             // The disk fails, or the topic has been deleted.
@@ -319,7 +333,11 @@ async fn move_some(clients: &Clients, io: &Io, chance: &mut Chance, connection: 
             | ErrorCode::KafkaStorageError
             | ErrorCode::UnknownTopicOrPartition
             | ErrorCode::ReplicaNotAvailable => {}
-            other => clients.history.borrow_mut().broken(Rule::Topic, None, format!("AlterReplicaLogDirs returned {other:?}")),
+            other => clients.history.borrow_mut().report_violation(
+                Rule::Topic,
+                None,
+                format!("AlterReplicaLogDirs returned {other:?}"),
+            ),
         }
     }
     Ok(())
@@ -328,24 +346,29 @@ async fn move_some(clients: &Clients, io: &Io, chance: &mut Chance, connection: 
 async fn step(
     clients: &Clients,
     io: &Io,
-    chance: &mut Chance,
+    rng: &mut TestRng,
     connection: &mut Connection,
     wanted: &[String],
-) -> Result<(), Lost> {
+) -> Result<(), ConnectionLost> {
     let known = |name: &String| clients.topics.borrow().iter().any(|topic| topic.name == *name);
     if let Some(missing) = wanted.iter().find(|name| !known(name)) {
-        return make(clients, chance, connection, missing).await;
+        return make(clients, rng, connection, missing).await;
     }
-    io.sleep(Duration::from_millis(chance.between(20, 400))).await;
-    let wants = clients.load.churn && !clients.is_stopping() && chance.one_in(2);
+    io.sleep(Duration::from_millis(rng.between(20, 400))).await;
+    let wants = clients.load.churn && !clients.is_stopping() && rng.one_in(2);
     if wants || clients.deleting.get() {
         delete(clients, connection).await?;
     }
     Ok(())
 }
 
-async fn make(clients: &Clients, chance: &mut Chance, connection: &mut Connection, name: &str) -> Result<(), Lost> {
-    let partitions = chance.between(1, 4) as i32;
+async fn make(
+    clients: &Clients,
+    rng: &mut TestRng,
+    connection: &mut Connection,
+    name: &str,
+) -> Result<(), ConnectionLost> {
+    let partitions = rng.between(1, 4) as i32;
     let configs = clients.load.configs.iter();
     let config = |(name, value): &(String, String)| CreatableTopicConfig {
         name: name.clone().into(),
@@ -359,48 +382,50 @@ async fn make(clients: &Clients, chance: &mut Chance, connection: &mut Connectio
         ..Default::default()
     };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-    let answer = connection.ask(&request, 7).await?;
-    let response: CreateTopicsResponse<'_> = answer.message();
-    let made = &response.topics[0];
-    match error(made.error_code) {
-        ErrorCode::None => clients.learn(Topic { name: name.to_owned(), id: made.topic_id, partitions }, false),
-        ErrorCode::TopicAlreadyExists => find(clients, connection, name).await?,
+    let reply = connection.request(&request, 7).await?;
+    let response: CreateTopicsResponse<'_> = reply.message();
+    let created = &response.topics[0];
+    match error(created.error_code) {
+        ErrorCode::None => {
+            clients.record_topic(Topic { name: name.to_owned(), id: created.topic_id, partitions }, false)
+        }
+        ErrorCode::TopicAlreadyExists => find_existing_topic(clients, connection, name).await?,
         // The disk is full or failing; the caller retries.
-        ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut => return Err(Lost),
+        ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut => return Err(ConnectionLost),
         other => panic!("CreateTopics {name}: {other:?}"),
     }
     Ok(())
 }
 
 /// Looks up a topic that was created by an earlier request whose response was lost.
-async fn find(clients: &Clients, connection: &mut Connection, name: &str) -> Result<(), Lost> {
+async fn find_existing_topic(clients: &Clients, connection: &mut Connection, name: &str) -> Result<(), ConnectionLost> {
     for topic in list_topics(connection).await? {
         let deleted = clients.history.borrow().is_deleted(topic.id.0);
         if topic.name == name {
-            clients.learn(topic, deleted);
+            clients.record_topic(topic, deleted);
         }
     }
     Ok(())
 }
 
-async fn delete(clients: &Clients, connection: &mut Connection) -> Result<(), Lost> {
+async fn delete(clients: &Clients, connection: &mut Connection) -> Result<(), ConnectionLost> {
     let Some(topic) = clients.topics.borrow().iter().find(|topic| topic.name == CHURN).cloned() else { return Ok(()) };
     clients.deleting.set(true);
     clients.history.borrow_mut().topic_delete_sent(topic.id.0);
     let state = DeleteTopicState { name: None, topic_id: topic.id };
     let request = DeleteTopicsRequest { topics: vec![state], timeout_ms: 10_000, ..Default::default() };
-    let answer = connection.ask(&request, 6).await?;
-    let response: DeleteTopicsResponse<'_> = answer.message();
+    let reply = connection.request(&request, 6).await?;
+    let response: DeleteTopicsResponse<'_> = reply.message();
     match error(response.responses[0].error_code) {
         // UnknownTopicId: an earlier request deleted the topic, but its response was lost.
         ErrorCode::None | ErrorCode::UnknownTopicId => {
             clients.history.borrow_mut().topic_deleted(topic.id.0);
             clients.topics.borrow_mut().retain(|known| known.id != topic.id);
         }
-        ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut => return Err(Lost),
+        ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut => return Err(ConnectionLost),
         other => {
-            let what = format!("DeleteTopics returned {other:?}");
-            clients.history.borrow_mut().broken(Rule::Topic, None, what);
+            let description = format!("DeleteTopics returned {other:?}");
+            clients.history.borrow_mut().report_violation(Rule::Topic, None, description);
         }
     }
     clients.deleting.set(false);

@@ -10,21 +10,21 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use corelog::broker::{BrokerConfig, Shared};
+use corelog::broker::{BrokerConfig, SharedState};
 use corelog::run;
 use corelog::security::listener::{ListenerConfig, Protocol};
 use corelog::security::node::{Security, SecurityConfig};
-use engine::accounts::{Accounts, Class as Memory};
 use engine::io::sim::{Faults, NodeId, World};
 use engine::limits::{
     CHECKPOINT_RESERVE_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS, log_descriptors,
 };
+use engine::memory::{Class as Memory, MemoryBudget};
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
 use engine::node::{ClusterConfig, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
 
-use watch::Watch;
+use watch::InvariantMonitor;
 
 // The explicit path is needed by tests that include this file with a `path` attribute.
 #[path = "watch.rs"]
@@ -38,7 +38,7 @@ const DISK_BYTES: u64 = 1 << 40;
 
 /// The broker options that vary by seed.
 #[derive(Debug, Clone)]
-pub(crate) struct Layout {
+pub(crate) struct BrokerOptions {
     /// Journal size per shard. Kept small so that journal files are reused within one seed.
     pub(crate) journal_bytes: u64,
     /// Memory per shard. Kept small so that reads go to disk.
@@ -46,7 +46,7 @@ pub(crate) struct Layout {
     /// Broker configs that differ from their defaults.
     pub(crate) settings: BTreeMap<String, String>,
     /// Batches of at least this size bypass the journal and are written directly to their segment.
-    pub(crate) past_journal_bytes: Option<usize>,
+    pub(crate) journal_bypass_bytes: Option<usize>,
     /// Growth of a coordinator's log that triggers a snapshot. Kept small so that snapshots are frequent.
     pub(crate) snapshot_after_bytes: Option<u64>,
     /// Limit on open segment files per shard; `None` means unlimited.
@@ -68,17 +68,17 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     /// Creates a single-broker cluster. `ready` is set once a started broker accepts connections.
-    pub(crate) fn new(seed: u64, faults: Faults, layout: Layout, ready: Rc<Cell<bool>>) -> Cluster {
-        Cluster::of(World::new(seed, faults), vec![(layout, ready)])
+    pub(crate) fn new(seed: u64, faults: Faults, options: BrokerOptions, ready: Rc<Cell<bool>>) -> Cluster {
+        Cluster::with_brokers(World::new(seed, faults), vec![(options, ready)])
     }
 
     /// Creates one broker per entry, with node ids starting at 1.
-    pub(crate) fn of(world: World, brokers: Vec<(Layout, Rc<Cell<bool>>)>) -> Cluster {
+    pub(crate) fn with_brokers(world: World, brokers: Vec<(BrokerOptions, Rc<Cell<bool>>)>) -> Cluster {
         let world = Rc::new(world);
-        let broker = |(node_id, (layout, ready))| Broker::new(&world, node_id, layout, ready);
+        let broker = |(node_id, (options, ready))| Broker::new(&world, node_id, options, ready);
         let brokers: Vec<Broker> = (1..).zip(brokers).map(broker).collect();
         let watches: Vec<_> = brokers.iter().map(|broker| broker.watch.clone()).collect();
-        world.watch(watch::LOOK, move |now| watches.iter().for_each(|watch| watch.look(now)));
+        world.watch(watch::CHECK_INTERVAL, move |now| watches.iter().for_each(|watch| watch.check(now)));
         Cluster { brokers, clients: world.add_node() }
     }
 
@@ -88,9 +88,10 @@ impl Cluster {
 
     /// Configures the brokers to form one cluster at their next start. The first `controllers` brokers bootstrap the
     /// quorum.
-    pub(crate) fn tie_together(&self, controllers: usize) {
-        let for_nodes = |broker: &Broker| SocketAddr::new(broker.address.ip(), PORT + 1);
-        let listed = self.brokers[..controllers].iter().map(|broker| (broker.node_id, for_nodes(broker).to_string()));
+    pub(crate) fn form_cluster(&self, controllers: usize) {
+        let cluster_address = |broker: &Broker| SocketAddr::new(broker.address.ip(), PORT + 1);
+        let listed =
+            self.brokers[..controllers].iter().map(|broker| (broker.node_id, cluster_address(broker).to_string()));
         for broker in &self.brokers {
             let endpoint = |listener: &str, port| Endpoint {
                 listener: listener.to_owned(),
@@ -100,7 +101,7 @@ impl Cluster {
             let endpoints = vec![endpoint(broker.protocol().name(), PORT), endpoint(CLUSTER_LISTENER, PORT + 1)];
             broker.cluster.replace(Some(ClusterConfig {
                 controllers: listed.clone().collect(),
-                listen: for_nodes(broker),
+                listen: cluster_address(broker),
                 trust: Default::default(),
                 endpoints,
                 controller_endpoint: None,
@@ -124,7 +125,7 @@ pub(crate) struct Broker {
     pub(crate) broker: NodeId,
     pub node_id: i32,
     pub(crate) address: SocketAddr,
-    layout: RefCell<Layout>,
+    options: RefCell<BrokerOptions>,
     cluster: RefCell<Option<ClusterConfig>>,
     /// Shard count of the latest run.
     shards: Cell<usize>,
@@ -133,12 +134,12 @@ pub(crate) struct Broker {
     ready: Rc<Cell<bool>>,
     failures: Rc<RefCell<Vec<String>>>,
     /// Configuration of the latest run, which gives access to the per-core stats.
-    life: RefCell<Option<Arc<BrokerConfig>>>,
-    watch: Rc<Watch>,
+    current_config: RefCell<Option<Arc<BrokerConfig>>>,
+    watch: Rc<InvariantMonitor>,
 }
 
 impl Broker {
-    fn new(world: &Rc<World>, node_id: i32, layout: Layout, ready: Rc<Cell<bool>>) -> Broker {
+    fn new(world: &Rc<World>, node_id: i32, options: BrokerOptions, ready: Rc<Cell<bool>>) -> Broker {
         let broker = world.add_node();
         DATA_DIRS.iter().for_each(|dir| world.mount_disk(broker, dir.as_ref(), DISK_BYTES));
         Broker {
@@ -146,37 +147,37 @@ impl Broker {
             broker,
             node_id,
             address: SocketAddr::new(world.address(broker), PORT),
-            layout: RefCell::new(layout),
+            options: RefCell::new(options),
             cluster: RefCell::default(),
             shards: Cell::new(1),
             data_dirs: RefCell::new(DATA_DIRS.map(PathBuf::from).to_vec()),
             ready,
             failures: Rc::default(),
-            life: RefCell::default(),
+            current_config: RefCell::default(),
             watch: Rc::default(),
         }
     }
 
     /// Returns the options for the next start.
-    pub(crate) fn layout(&self) -> Layout {
-        self.layout.borrow().clone()
+    pub(crate) fn options(&self) -> BrokerOptions {
+        self.options.borrow().clone()
     }
 
     /// Replaces the options for later starts, as an operator may do at any restart.
-    pub(crate) fn redraw(&self, layout: Layout) {
-        *self.layout.borrow_mut() = layout;
+    pub(crate) fn set_options(&self, options: BrokerOptions) {
+        *self.options.borrow_mut() = options;
     }
 
     /// Sets the per-shard journal and memory sizes for later starts.
     pub(crate) fn resize(&self, journal_bytes: u64, memory_bytes: u64) {
-        let mut layout = self.layout.borrow_mut();
-        (layout.journal_bytes, layout.memory_bytes) = (journal_bytes, memory_bytes);
+        let mut options = self.options.borrow_mut();
+        (options.journal_bytes, options.memory_bytes) = (journal_bytes, memory_bytes);
     }
 
     /// Returns the per-shard (journal, memory) sizes in bytes for the next start.
     pub(crate) fn sizes(&self) -> (u64, u64) {
-        let layout = self.layout.borrow();
-        (layout.journal_bytes, layout.memory_bytes)
+        let options = self.options.borrow();
+        (options.journal_bytes, options.memory_bytes)
     }
 
     /// Starts the broker with `shards` shards and one metadata core, rotating the order of the data directories.
@@ -184,7 +185,7 @@ impl Broker {
     /// As in `main`, a failing core ends the process. `accept_loss` is the operator's consent to serve logs whose end
     /// is uncertain because of corruption.
     pub(crate) fn start(&self, shards: usize, accept_loss: bool) {
-        let data_dirs = self.layout.borrow().data_dirs;
+        let data_dirs = self.options.borrow().data_dirs;
         self.data_dirs.borrow_mut().truncate(data_dirs);
         self.data_dirs.borrow_mut().rotate_left(1 % data_dirs);
         self.start_again(shards, accept_loss);
@@ -192,11 +193,11 @@ impl Broker {
 
     /// Returns the security protocol named by the `listeners` setting, or plaintext by default.
     pub(crate) fn protocol(&self) -> Protocol {
-        self.layout
+        self.options
             .borrow()
             .settings
             .get("listeners")
-            .and_then(|name| Protocol::named(name))
+            .and_then(|name| Protocol::from_name(name))
             .unwrap_or(Protocol::Plaintext)
     }
 
@@ -204,19 +205,19 @@ impl Broker {
     pub(crate) fn start_again(&self, shards: usize, accept_loss: bool) {
         self.ready.set(false);
         self.shards.set(shards);
-        let layout = self.layout.borrow().clone();
+        let options = self.options.borrow().clone();
         let node = NodeConfig {
             data_dirs: self.data_dirs.borrow().clone(),
             retired_dirs: 0,
             node_id: self.node_id,
             shards,
-            journal_bytes: layout.journal_bytes * shards as u64,
-            memory_bytes: layout.memory_bytes * shards as u64,
-            settings: Settings::new(self.node_id, layout.settings).expect("the test's settings are valid"),
+            journal_bytes: options.journal_bytes * shards as u64,
+            memory_bytes: options.memory_bytes * shards as u64,
+            settings: Settings::new(self.node_id, options.settings).expect("the test's settings are valid"),
             accept_loss,
-            past_journal_bytes: layout.past_journal_bytes,
-            snapshot_after_bytes: layout.snapshot_after_bytes,
-            descriptors: layout.segment_descriptors.map(|segments| descriptors(shards, segments)),
+            journal_bypass_bytes: options.journal_bypass_bytes,
+            snapshot_after_bytes: options.snapshot_after_bytes,
+            descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: None,
             cluster: self.cluster.borrow().clone(),
         };
@@ -225,20 +226,20 @@ impl Broker {
         let security =
             Security::new(&[ListenerConfig::new(self.protocol(), self.address)], &node.settings.static_configs, &flags);
         let security = security.expect("the test's security settings are valid");
-        let config = Arc::new(BrokerConfig { node: Arc::new(node), security, shared: Shared::default() });
-        *self.life.borrow_mut() = Some(config.clone());
-        self.watch.begin();
+        let config = Arc::new(BrokerConfig { node: Arc::new(node), security, shared: SharedState::default() });
+        *self.current_config.borrow_mut() = Some(config.clone());
+        self.watch.reset();
         self.world.start(self.broker, shards + 1, |io| {
             let mailbox = mailboxes[io.core()].take().expect("a core starts once");
             let (config, ready, failures) = (config.clone(), self.ready.clone(), self.failures.clone());
             let (killer, watch) = (self.world.killer(self.broker), self.watch.clone());
-            let live = async move {
+            let run_core = async move {
                 let core = run::start_core(io, mailbox, &config).await?;
                 watch.add(&core);
                 run::run_started(core, config, |_, _| ready.set(true)).await
             };
             async move {
-                if let Err(failure) = live.await {
+                if let Err(failure) = run_core.await {
                     failures.borrow_mut().push(failure.to_string());
                     killer.kill();
                     std::future::pending::<()>().await;
@@ -249,10 +250,10 @@ impl Broker {
 
     /// Returns an error message if the peak number of open files exceeded the storage layer's limit.
     pub(crate) fn too_many_files(&self) -> Option<String> {
-        let segments = self.layout.borrow().segment_descriptors?;
-        let (most, may_be) =
-            (self.world.most_open_files(self.broker), log_descriptors(descriptors(self.shards.get(), segments)));
-        (most > may_be).then(|| format!("{most} files were open, but the limit is {may_be}"))
+        let segments = self.options.borrow().segment_descriptors?;
+        let (peak, limit) =
+            (self.world.max_open_files(self.broker), log_descriptors(descriptors(self.shards.get(), segments)));
+        (peak > limit).then(|| format!("{peak} files were open, but the limit is {limit}"))
     }
 
     /// Leaves at most `spare` bytes free on all disks, or on the disk of the data directory with index `only`.
@@ -266,7 +267,7 @@ impl Broker {
     }
 
     /// Restores the full capacity of all disks.
-    pub(crate) fn give_room(&self) {
+    pub(crate) fn restore_disk_space(&self) {
         self.world.set_disk_capacity(self.broker, DISK_BYTES);
     }
 
@@ -287,7 +288,7 @@ impl Broker {
     }
 
     /// Makes later runs use only the copy made by `copy_disk`.
-    pub(crate) fn go_back_to_copy(&self) {
+    pub(crate) fn restore_disk_copy(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[2].into()]);
     }
 
@@ -317,15 +318,16 @@ impl Broker {
 
     /// Returns an error message if a log has two directories or a move left a temporary copy. Call after all moves have
     /// finished.
-    pub(crate) fn misplaced(&self) -> Option<String> {
-        let mut places: BTreeMap<OsString, PathBuf> = BTreeMap::new();
+    pub(crate) fn find_misplaced_log(&self) -> Option<String> {
+        let mut dirs: BTreeMap<OsString, PathBuf> = BTreeMap::new();
         self.world.files(self.broker).into_iter().find_map(|(path, _)| {
             let dir = path.parent()?;
             let name = dir.file_name()?.to_owned();
             let is_copy = name.to_string_lossy().starts_with("@moving-");
-            let place = places.entry(name).or_insert_with(|| dir.to_owned());
+            let first_dir = dirs.entry(name).or_insert_with(|| dir.to_owned());
             let is_log = path.extension().is_some_and(|extension| extension == "log");
-            (is_copy || is_log && place != dir).then(|| format!("{} is also in {}", path.display(), place.display()))
+            (is_copy || is_log && first_dir != dir)
+                .then(|| format!("{} is also in {}", path.display(), first_dir.display()))
         })
     }
 
@@ -348,25 +350,27 @@ impl Broker {
     ///
     /// No request may be waiting, all request memory must be released, and batch memory must fit the cache limit plus
     /// the data not yet drained to segments.
-    pub(crate) fn restless(&self) -> Option<String> {
-        let budgets = Accounts::new(self.sizes().1);
+    pub(crate) fn find_idle_leak(&self) -> Option<String> {
+        let budgets = MemoryBudget::new(self.sizes().1);
         // Borrowing idle memory at most doubles the cache limit.
         let kept = 2 * budgets.limit(Memory::TailCache) + budgets.limit(Memory::Undrained);
-        let of_requests = [
-            Memory::ReceivedSmall,
-            Memory::Received,
-            Memory::ReceivedLarge,
-            Memory::AnswersSmall,
-            Memory::Answers,
-            Memory::Waiters,
+        let request_classes = [
+            Memory::RequestsSmall,
+            Memory::Requests,
+            Memory::RequestsLarge,
+            Memory::ResponsesSmall,
+            Memory::Responses,
+            Memory::Purgatory,
         ];
         let cores = self.stats();
         cores.iter().find_map(|core| {
-            let held = |class: Memory| usize::try_from(core.accounts[class as usize].get()).expect("memory usage is not negative");
+            let held = |class: Memory| {
+                usize::try_from(core.memory[class as usize].get()).expect("memory usage is not negative")
+            };
             if core.waiting.get() > 0 {
                 return Some(format!("{} requests are still waiting on an idle broker", core.waiting.get()));
             }
-            if let Some(class) = of_requests.into_iter().find(|class| held(*class) > 0) {
+            if let Some(class) = request_classes.into_iter().find(|class| held(*class) > 0) {
                 return Some(format!("{class:?} still holds {} bytes on an idle broker", held(class)));
             }
             let (tail, undrained) = (held(Memory::TailCache), held(Memory::Undrained));
@@ -377,25 +381,25 @@ impl Broker {
     }
 
     /// Returns the bytes in use per memory class, omitting empty classes and those used by logs.
-    pub(crate) fn remembered(&self) -> Vec<(Memory, i64)> {
+    pub(crate) fn non_log_memory(&self) -> Vec<(Memory, i64)> {
         let cores = self.stats();
         let is_other = |class: &Memory| !matches!(class, Memory::TailCache | Memory::Undrained | Memory::Partitions);
         let others = Memory::ALL.into_iter().filter(is_other);
-        let held = others.map(|class| (class, cores.iter().map(|core| core.accounts[class as usize].get()).sum()));
+        let held = others.map(|class| (class, cores.iter().map(|core| core.memory[class as usize].get()).sum()));
         held.filter(|(_, bytes)| *bytes > 0).collect()
     }
 
     /// Returns the bytes in the tail caches of all cores.
     pub(crate) fn tail_bytes(&self) -> i64 {
         let cores = self.stats();
-        cores.iter().map(|core| core.accounts[Memory::TailCache as usize].get()).sum()
+        cores.iter().map(|core| core.memory[Memory::TailCache as usize].get()).sum()
     }
 
     /// Returns the per-core stats of the latest run.
     pub(crate) fn stats(&self) -> Vec<Arc<CoreStats>> {
-        let life = self.life.borrow();
-        let life = life.as_ref().expect("the broker has been started");
-        life.shared.stats.lock().expect("the stats lock is not poisoned").clone()
+        let current_config = self.current_config.borrow();
+        let current_config = current_config.as_ref().expect("the broker has been started");
+        current_config.shared.stats.lock().expect("the stats lock is not poisoned").clone()
     }
 
     /// Returns the fatal errors that stopped the broker since the last call.

@@ -15,16 +15,16 @@ use engine::protocol::messages::offset_for_leader_epoch::{
 use engine::protocol::{ErrorCode, Uuid};
 use engine::record::{BatchView, Scratch, batches};
 
-use crate::chance::Chance;
-use crate::clients::{CHURN, Clients, error, place};
-use crate::connection::{Connection, Lost};
+use crate::clients::{CHURN, Clients, error, partition_key};
+use crate::connection::{Connection, ConnectionLost};
+use crate::rng::TestRng;
 
 /// The ListOffsets timestamp that requests the log end offset.
 const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
 
 /// A consumer's position in one partition.
-pub(crate) struct Followed {
+pub(crate) struct FetchPosition {
     pub(crate) name: String,
     pub(crate) topic: Uuid,
     pub(crate) partition: i32,
@@ -32,32 +32,32 @@ pub(crate) struct Followed {
     /// The highest (end, start) offsets that any client had seen before the current request was sent.
     floor: (i64, i64),
     /// Whether retention has deleted the record at `offset`.
-    is_behind: bool,
+    is_out_of_range: bool,
     pub(crate) closed: bool,
 }
 
-impl Followed {
-    pub(crate) fn new(name: String, topic: Uuid, partition: i32) -> Followed {
-        Followed { name, topic, partition, offset: 0, floor: (0, 0), is_behind: false, closed: false }
+impl FetchPosition {
+    pub(crate) fn new(name: String, topic: Uuid, partition: i32) -> FetchPosition {
+        FetchPosition { name, topic, partition, offset: 0, floor: (0, 0), is_out_of_range: false, closed: false }
     }
 
-    fn note_floor(&mut self, clients: &Clients) {
-        let (history, place) = (clients.history.borrow(), place(self.topic, self.partition));
-        self.floor = (history.end(place), history.start(place));
+    fn update_floor(&mut self, clients: &Clients) {
+        let (history, key) = (clients.history.borrow(), partition_key(self.topic, self.partition));
+        self.floor = (history.end(key), history.start(key));
     }
 }
 
 struct Consumer {
     clients: Rc<Clients>,
     io: Io,
-    chance: Chance,
-    followed: Vec<Followed>,
+    rng: TestRng,
+    followed: Vec<FetchPosition>,
 }
 
 /// Consumes until the clients stop.
 pub(crate) async fn consume(clients: Rc<Clients>, io: Io, number: u64) {
-    let chance = clients.chance(0x200 + number);
-    let mut consumer = Consumer { clients, io, chance, followed: Vec::new() };
+    let rng = clients.rng(0x200 + number);
+    let mut consumer = Consumer { clients, io, rng, followed: Vec::new() };
     while !consumer.clients.is_stopping() {
         let Ok(mut connection) =
             Connection::open(&consumer.io, consumer.clients.address, consumer.clients.crashes.get()).await
@@ -74,65 +74,67 @@ pub(crate) async fn consume(clients: Rc<Clients>, io: Io, number: u64) {
 }
 
 impl Consumer {
-    async fn step(&mut self, connection: &mut Connection) -> Result<(), Lost> {
+    async fn step(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
         self.followed.retain(|followed| !followed.closed);
-        if self.followed.is_empty() || self.chance.one_in(100) {
-            let some = self.clients.some_partitions(&self.io, &mut self.chance, 6).await;
-            self.followed = some.into_iter().map(|(topic, index)| Followed::new(topic.name, topic.id, index)).collect();
+        if self.followed.is_empty() || self.rng.one_in(100) {
+            let some = self.clients.random_partitions(&self.io, &mut self.rng, 6).await;
+            self.followed =
+                some.into_iter().map(|(topic, index)| FetchPosition::new(topic.name, topic.id, index)).collect();
         }
-        match self.chance.below(20) {
+        match self.rng.below(20) {
             0 => self.list_offsets(connection).await,
-            1 => self.ask_epochs(connection).await,
+            1 => self.query_epochs(connection).await,
             2 => {
                 // Seek backwards to reread records, possibly from disk.
                 for followed in &mut self.followed {
-                    followed.offset = self.chance.below(followed.offset as u64 + 1) as i64;
+                    followed.offset = self.rng.below(followed.offset as u64 + 1) as i64;
                 }
                 Ok(())
             }
             _ => {
-                let wait = self.chance.log_below(10) as i32;
-                let most = 100 << self.chance.below(14);
-                let version = self.chance.between(12, 17) as i16;
-                let gave = fetch(&self.clients, connection, &mut self.followed, (version, wait, most)).await?;
-                if !gave {
-                    self.io.sleep(Duration::from_millis(self.chance.between(1, 20))).await;
+                let wait = self.rng.log_below(10) as i32;
+                let max_bytes = 100 << self.rng.below(14);
+                let version = self.rng.between(12, 17) as i16;
+                let got_records =
+                    fetch(&self.clients, connection, &mut self.followed, (version, wait, max_bytes)).await?;
+                if !got_records {
+                    self.io.sleep(Duration::from_millis(self.rng.between(1, 20))).await;
                 }
                 Ok(())
             }
         }
     }
 
-    async fn list_offsets(&mut self, connection: &mut Connection) -> Result<(), Lost> {
-        let timestamp = *self.chance.pick(&[LATEST, EARLIEST]);
-        self.followed.iter_mut().for_each(|followed| followed.note_floor(&self.clients));
-        let request = ends_of(self.followed.iter(), timestamp);
-        let answer = connection.ask(&request, self.chance.between(4, 9) as i16).await?;
-        let response: ListOffsetsResponse<'_> = answer.message();
+    async fn list_offsets(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
+        let timestamp = *self.rng.pick(&[LATEST, EARLIEST]);
+        self.followed.iter_mut().for_each(|followed| followed.update_floor(&self.clients));
+        let request = list_offsets_request(self.followed.iter(), timestamp);
+        let reply = connection.request(&request, self.rng.between(4, 9) as i16).await?;
+        let response: ListOffsetsResponse<'_> = reply.message();
         for (followed, topic) in self.followed.iter().zip(&response.topics) {
-            let told = &topic.partitions[0];
-            let place = place(followed.topic, followed.partition);
-            match error(told.error_code) {
-                ErrorCode::None if is_stable(&self.clients, followed) && timestamp == LATEST => {
-                    self.clients.history.borrow_mut().end_seen(place, followed.floor.0, told.offset);
+            let reported = &topic.partitions[0];
+            let key = partition_key(followed.topic, followed.partition);
+            match error(reported.error_code) {
+                ErrorCode::None if has_stable_name(&self.clients, followed) && timestamp == LATEST => {
+                    self.clients.history.borrow_mut().end_seen(key, followed.floor.0, reported.offset);
                 }
-                ErrorCode::None if is_stable(&self.clients, followed) => {
-                    self.clients.start_seen(place, followed.floor.1, told.offset, self.io.now());
+                ErrorCode::None if has_stable_name(&self.clients, followed) => {
+                    self.clients.start_seen(key, followed.floor.1, reported.offset, self.io.now());
                 }
                 ErrorCode::None | ErrorCode::UnknownTopicOrPartition => {}
                 ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => {}
                 other => {
-                    let what = format!("ListOffsets returned {other:?}");
-                    self.clients.history.borrow_mut().broken(Rule::Stuck, Some(place), what);
+                    let description = format!("ListOffsets returned {other:?}");
+                    self.clients.history.borrow_mut().report_violation(Rule::Stuck, Some(key), description);
                 }
             }
         }
         Ok(())
     }
 
-    async fn ask_epochs(&mut self, connection: &mut Connection) -> Result<(), Lost> {
-        self.followed.iter_mut().for_each(|followed| followed.note_floor(&self.clients));
-        let topic = |followed: &Followed| OffsetForLeaderTopic {
+    async fn query_epochs(&mut self, connection: &mut Connection) -> Result<(), ConnectionLost> {
+        self.followed.iter_mut().for_each(|followed| followed.update_floor(&self.clients));
+        let topic = |followed: &FetchPosition| OffsetForLeaderTopic {
             topic: followed.name.clone().into(),
             partitions: vec![OffsetForLeaderPartition {
                 partition: followed.partition,
@@ -142,15 +144,17 @@ impl Consumer {
         };
         let topics = self.followed.iter().map(topic).collect();
         let request = OffsetForLeaderEpochRequest { replica_id: -1, topics };
-        let answer = connection.ask(&request, 4).await?;
-        let response: OffsetForLeaderEpochResponse<'_> = answer.message();
+        let reply = connection.request(&request, 4).await?;
+        let response: OffsetForLeaderEpochResponse<'_> = reply.message();
         for (followed, topic) in self.followed.iter().zip(&response.topics) {
-            let told = &topic.partitions[0];
+            let reported = &topic.partitions[0];
             // There is only one leader epoch, so its end offset is the durable end of the log.
-            if error(told.error_code) == ErrorCode::None && told.leader_epoch == 0 && is_stable(&self.clients, followed)
+            if error(reported.error_code) == ErrorCode::None
+                && reported.leader_epoch == 0
+                && has_stable_name(&self.clients, followed)
             {
-                let place = place(followed.topic, followed.partition);
-                self.clients.history.borrow_mut().end_seen(place, followed.floor.0, told.end_offset);
+                let key = partition_key(followed.topic, followed.partition);
+                self.clients.history.borrow_mut().end_seen(key, followed.floor.0, reported.end_offset);
             }
         }
         Ok(())
@@ -158,8 +162,11 @@ impl Consumer {
 }
 
 /// Builds a ListOffsets request for the given partitions.
-fn ends_of<'a>(followed: impl Iterator<Item = &'a Followed>, timestamp: i64) -> ListOffsetsRequest<'static> {
-    let topic = |followed: &Followed| ListOffsetsTopic {
+fn list_offsets_request<'a>(
+    followed: impl Iterator<Item = &'a FetchPosition>,
+    timestamp: i64,
+) -> ListOffsetsRequest<'static> {
+    let topic = |followed: &FetchPosition| ListOffsetsTopic {
         name: followed.name.clone().into(),
         partitions: vec![ListOffsetsPartition {
             partition_index: followed.partition,
@@ -171,37 +178,42 @@ fn ends_of<'a>(followed: impl Iterator<Item = &'a Followed>, timestamp: i64) -> 
 }
 
 /// Resets out-of-range positions to the log start offset. Returns true if any position was reset.
-async fn catch_up(clients: &Clients, connection: &mut Connection, followed: &mut [Followed]) -> Result<bool, Lost> {
-    let mut behind: Vec<_> = followed.iter_mut().filter(|followed| followed.is_behind).collect();
+async fn reset_to_earliest(
+    clients: &Clients,
+    connection: &mut Connection,
+    followed: &mut [FetchPosition],
+) -> Result<bool, ConnectionLost> {
+    let mut behind: Vec<_> = followed.iter_mut().filter(|followed| followed.is_out_of_range).collect();
     if behind.is_empty() {
         return Ok(false);
     }
-    let request = ends_of(behind.iter().map(|followed| &**followed), EARLIEST);
-    let answer = connection.ask(&request, 4).await?;
-    let response: ListOffsetsResponse<'_> = answer.message();
-    let mut gets_on = false;
+    let request = list_offsets_request(behind.iter().map(|followed| &**followed), EARLIEST);
+    let reply = connection.request(&request, 4).await?;
+    let response: ListOffsetsResponse<'_> = reply.message();
+    let mut advanced = false;
     for (followed, topic) in behind.iter_mut().zip(&response.topics) {
-        let told = &topic.partitions[0];
-        if error(told.error_code) != ErrorCode::None {
+        let reported = &topic.partitions[0];
+        if error(reported.error_code) != ErrorCode::None {
             continue;
         }
-        if is_stable(clients, followed) {
-            let place = place(followed.topic, followed.partition);
-            clients.start_seen(place, followed.floor.1, told.offset, connection.now());
-            if told.offset <= followed.offset {
-                let what = format!("offset {} is out of range, but the log begins at {}", followed.offset, told.offset);
-                clients.history.borrow_mut().broken(Rule::WentBack, Some(place), what);
+        if has_stable_name(clients, followed) {
+            let key = partition_key(followed.topic, followed.partition);
+            clients.start_seen(key, followed.floor.1, reported.offset, connection.now());
+            if reported.offset <= followed.offset {
+                let description =
+                    format!("offset {} is out of range, but the log begins at {}", followed.offset, reported.offset);
+                clients.history.borrow_mut().report_violation(Rule::WentBack, Some(key), description);
                 followed.closed = true;
             }
         }
-        (followed.offset, followed.is_behind, gets_on) = (told.offset, false, true);
+        (followed.offset, followed.is_out_of_range, advanced) = (reported.offset, false, true);
     }
-    Ok(gets_on)
+    Ok(advanced)
 }
 
 /// Returns whether the topic name identifies a single topic. The churn topic is recreated under the same name, so
 /// responses by name are ambiguous.
-fn is_stable(clients: &Clients, followed: &Followed) -> bool {
+fn has_stable_name(clients: &Clients, followed: &FetchPosition) -> bool {
     !clients.load.churn || followed.name != CHURN
 }
 
@@ -209,12 +221,12 @@ fn is_stable(clients: &Clients, followed: &Followed) -> bool {
 pub(crate) async fn fetch(
     clients: &Clients,
     connection: &mut Connection,
-    followed: &mut [Followed],
+    followed: &mut [FetchPosition],
     (version, max_wait_ms, max_bytes): (i16, i32, i32),
-) -> Result<bool, Lost> {
-    followed.iter_mut().for_each(|followed| followed.note_floor(clients));
+) -> Result<bool, ConnectionLost> {
+    followed.iter_mut().for_each(|followed| followed.update_floor(clients));
     let mut topics: Vec<FetchTopic<'_>> = Vec::new();
-    for followed in followed.iter().filter(|followed| version >= 13 || is_stable(clients, followed)) {
+    for followed in followed.iter().filter(|followed| version >= 13 || has_stable_name(clients, followed)) {
         let partition = FetchPartition {
             partition: followed.partition,
             fetch_offset: followed.offset,
@@ -230,32 +242,37 @@ pub(crate) async fn fetch(
         }
     }
     let request = FetchRequest { max_wait_ms, min_bytes: 1, max_bytes: 1 << 20, topics, ..Default::default() };
-    let answer = connection.ask(&request, version).await?;
-    let response: FetchResponse<'_> = answer.message();
-    let mut gave = false;
+    let reply = connection.request(&request, version).await?;
+    let response: FetchResponse<'_> = reply.message();
+    let mut got_records = false;
     for topic in &response.responses {
         for data in &topic.partitions {
-            let is_it = |followed: &&mut Followed| {
+            let is_match = |followed: &&mut FetchPosition| {
                 followed.partition == data.partition_index
                     && (if version < 13 { followed.name == *topic.topic } else { followed.topic == topic.topic_id })
             };
-            let followed = followed.iter_mut().find(is_it).expect("the response contains only requested partitions");
-            gave |= take(clients, connection, followed, data);
+            let followed = followed.iter_mut().find(is_match).expect("the response contains only requested partitions");
+            got_records |= handle_partition_data(clients, connection, followed, data);
         }
     }
-    Ok(gave | catch_up(clients, connection, followed).await?)
+    Ok(got_records | reset_to_earliest(clients, connection, followed).await?)
 }
 
 /// Records one partition of a Fetch response in the history. Returns true if it had records or a corrupt offset was
 /// skipped.
-fn take(clients: &Clients, connection: &Connection, followed: &mut Followed, data: &PartitionData<'_>) -> bool {
-    let place = place(followed.topic, followed.partition);
+fn handle_partition_data(
+    clients: &Clients,
+    connection: &Connection,
+    followed: &mut FetchPosition,
+    data: &PartitionData<'_>,
+) -> bool {
+    let key = partition_key(followed.topic, followed.partition);
     let mut history = clients.history.borrow_mut();
-    tracing::trace!(%place, offset = followed.offset, error = ?error(data.error_code), hw = data.high_watermark, bytes = data.records.as_ref().map_or(0, |r| r.slices().map(|s| s.len()).sum::<usize>()), "take");
+    tracing::trace!(%key, offset = followed.offset, error = ?error(data.error_code), hw = data.high_watermark, bytes = data.records.as_ref().map_or(0, |r| r.slices().map(|s| s.len()).sum::<usize>()), "take");
     match error(data.error_code) {
         ErrorCode::None => {}
         ErrorCode::CorruptMessage => {
-            history.read_damaged(place, followed.offset);
+            history.read_corrupt(key, followed.offset);
             followed.offset += 1;
             return true;
         }
@@ -263,39 +280,43 @@ fn take(clients: &Clients, connection: &Connection, followed: &mut Followed, dat
             followed.closed = history.is_delete_sent(followed.topic.0);
             return false;
         }
-        ErrorCode::OffsetOutOfRange if clients.load.keeps.is_some() => {
-            followed.is_behind = true;
+        ErrorCode::OffsetOutOfRange if clients.load.min_retention.is_some() => {
+            followed.is_out_of_range = true;
             return false;
         }
         ErrorCode::OffsetOutOfRange => {
-            history.end_seen(place, followed.offset, -1);
+            history.end_seen(key, followed.offset, -1);
             followed.closed = true;
             return false;
         }
         ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => return false,
         other => {
-            history.broken(Rule::Stuck, Some(place), format!("Fetch returned {other:?}"));
+            history.report_violation(Rule::Stuck, Some(key), format!("Fetch returned {other:?}"));
             followed.closed = true;
             return false;
         }
     }
-    history.end_seen(place, followed.floor.0, data.high_watermark);
+    history.end_seen(key, followed.floor.0, data.high_watermark);
     drop(history);
-    clients.start_seen(place, followed.floor.1, data.log_start_offset, connection.now());
+    clients.start_seen(key, followed.floor.1, data.log_start_offset, connection.now());
     let mut history = clients.history.borrow_mut();
     let bytes: Vec<u8> =
         data.records.as_ref().map_or(Vec::new(), |records| records.slices().collect::<Vec<_>>().concat());
     let mut records = Vec::new();
-    if let Err(what) = unpack(&bytes, &mut records) {
-        history.read_garbage(place, followed.offset, what);
+    if let Err(description) = unpack(&bytes, &mut records) {
+        history.read_garbage(key, followed.offset, description);
         followed.closed = true;
         return false;
     }
-    history.read(place, followed.offset, data.high_watermark, &records);
-    clients.note_known(records.iter().map(|(_, value)| *value), connection.crashes);
+    history.read(key, followed.offset, data.high_watermark, &records);
+    clients.record_observed(records.iter().map(|(_, value)| *value), connection.crashes);
     if let Some((last, _)) = records.last() {
         if *last < followed.offset {
-            history.broken(Rule::Gap, Some(place), format!("a fetch from offset {} returned only earlier records", followed.offset));
+            history.report_violation(
+                Rule::Gap,
+                Some(key),
+                format!("a fetch from offset {} returned only earlier records", followed.offset),
+            );
             followed.closed = true;
         }
         followed.offset = followed.offset.max(last + 1);

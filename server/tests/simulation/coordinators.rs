@@ -12,63 +12,63 @@ use std::rc::Rc;
 use checker::Summary;
 use engine::io::Instant;
 
-use crate::chance::Chance;
-use crate::cluster::{Cluster, Layout};
-use crate::lives::{RECOVERY, Run, Workload};
-use crate::readers::{How, fetch, list_offsets};
-use crate::seed::{Outcome, draw_faults};
-use crate::shared::{Line, Load, Shared, administrate, list};
+use crate::cluster::{BrokerOptions, Cluster};
+use crate::readers::{FetchOptions, fetch, list_offsets};
+use crate::rng::TestRng;
+use crate::runs::{RECOVERY_TIMEOUT, SeedRun, Workload};
+use crate::seed::{Outcome, random_faults};
+use crate::shared::{CoordinatorLoad, ReconnectingClient, Shared, partition_key_of, run_admin};
 use crate::{classic, offsets, operator, readers, reconciling, transactions};
 
 /// Minimum number of acknowledged transaction ends and offset commits per seed.
-pub(crate) const LEAST_ACKNOWLEDGED: u64 = 150;
+pub(crate) const MIN_ACKNOWLEDGED: u64 = 150;
 /// Random stream id, distinct from that of the produce/consume workload so that equal seeds behave differently.
 const STREAM: u64 = 0x636f_6f72_6400;
 
 /// Runs the workload for one seed.
-pub(crate) fn live(seed: u64) -> Outcome {
-    let mut chance = Chance::new(seed, STREAM);
+pub(crate) fn run_seed(seed: u64) -> Outcome {
+    let mut rng = TestRng::new(seed, STREAM);
     let ready = Rc::new(Cell::new(false));
-    let world = chance.next();
-    let mut faults = draw_faults(world, false, &mut chance, ready.clone());
-    let load = draw_load(&mut chance);
+    let world = rng.next();
+    let mut faults = random_faults(world, false, &mut rng, ready.clone());
+    let load = random_load(&mut rng);
     if !load.clocks_jump {
         faults.clock_jump = 0.0;
     }
-    let cluster = Cluster::new(world, faults, draw_layout(&mut chance), ready);
+    let cluster = Cluster::new(world, faults, random_options(&mut rng), ready);
     crate::guarded::prepare(&cluster);
     let shared = Shared::new(world, load, vec![cluster.address]);
     start(&shared, &cluster);
-    let mut run = Run::new(cluster, shared, chance);
-    run.hard_times();
-    run.peace();
-    judge(run)
+    let mut run = SeedRun::new(cluster, shared, rng);
+    run.run_with_faults();
+    run.run_without_faults();
+    check_run(run)
 }
 
-fn draw_load(chance: &mut Chance) -> Load {
-    Load {
-        writers: chance.between(2, 4),
-        readers: chance.between(2, 3),
-        classic_members: chance.below(4),
-        consumer_members: chance.below(4),
-        partitions: chance.between(2, 5) as i32,
-        clocks_jump: chance.one_in(3),
-        pause_ms: *chance.pick(&[0, 5, 40]),
+fn random_load(rng: &mut TestRng) -> CoordinatorLoad {
+    CoordinatorLoad {
+        writers: rng.between(2, 4),
+        readers: rng.between(2, 3),
+        classic_members: rng.below(4),
+        consumer_members: rng.below(4),
+        partitions: rng.between(2, 5) as i32,
+        clocks_jump: rng.one_in(3),
+        pause_ms: *rng.pick(&[0, 5, 40]),
     }
 }
 
-fn draw_sizes(chance: &mut Chance) -> (u64, u64) {
+fn random_sizes(rng: &mut TestRng) -> (u64, u64) {
     // 128 KiB is the smallest journal file that fits a coordinator's largest batch.
-    let journal_bytes = 8 * *chance.pick(&[128 << 10, 128 << 10, 256 << 10, 1 << 20]);
-    (journal_bytes, *chance.pick(&[16 << 10, 128 << 10, 32 << 20]))
+    let journal_bytes = 8 * *rng.pick(&[128 << 10, 128 << 10, 256 << 10, 1 << 20]);
+    (journal_bytes, *rng.pick(&[16 << 10, 128 << 10, 32 << 20]))
 }
 
-fn draw_layout(chance: &mut Chance) -> Layout {
+fn random_options(rng: &mut TestRng) -> BrokerOptions {
     let sessions = crate::reconciling::SESSION_MS.to_string();
     let settings = [
         ("offsets.topic.num.partitions", "3"),
         ("transaction.state.log.num.partitions", "3"),
-        ("group.initial.rebalance.delay.ms", *chance.pick(&["0", "50"])),
+        ("group.initial.rebalance.delay.ms", *rng.pick(&["0", "50"])),
         ("group.min.session.timeout.ms", "100"),
         ("group.consumer.heartbeat.interval.ms", "100"),
         ("group.consumer.min.heartbeat.interval.ms", "100"),
@@ -77,12 +77,12 @@ fn draw_layout(chance: &mut Chance) -> Layout {
         // Clocks may jump by a year.
         ("offsets.retention.minutes", "2147483647"),
     ];
-    let (journal_bytes, memory_bytes) = draw_sizes(chance);
-    Layout {
+    let (journal_bytes, memory_bytes) = random_sizes(rng);
+    BrokerOptions {
         journal_bytes,
         memory_bytes,
-        past_journal_bytes: *chance.pick(&[None, Some(1), Some(1500), Some(6000)]),
-        snapshot_after_bytes: *chance.pick(&[Some(400), Some(2_000), Some(10_000), None]),
+        journal_bypass_bytes: *rng.pick(&[None, Some(1), Some(1500), Some(6000)]),
+        snapshot_after_bytes: *rng.pick(&[Some(400), Some(2_000), Some(10_000), None]),
         segment_descriptors: None,
         settings: settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         data_dirs: 1,
@@ -92,7 +92,7 @@ fn draw_layout(chance: &mut Chance) -> Layout {
 /// Starts all clients.
 fn start(shared: &Rc<Shared>, cluster: &Cluster) {
     let io = cluster.world.io(cluster.clients, 0);
-    shared.run(&io, administrate(shared.clone(), io.clone()));
+    shared.run(&io, run_admin(shared.clone(), io.clone()));
     for writer in 0..shared.load.writers {
         shared.run(&io, transactions::write(shared.clone(), io.clone(), writer));
     }
@@ -100,24 +100,24 @@ fn start(shared: &Rc<Shared>, cluster: &Cluster) {
         shared.run(&io, readers::read(shared.clone(), io.clone(), number));
     }
     for number in 0..shared.load.classic_members {
-        shared.run(&io, classic::take_part(shared.clone(), io.clone(), number));
+        shared.run(&io, classic::run_member(shared.clone(), io.clone(), number));
     }
     for number in 0..shared.load.consumer_members {
-        shared.run(&io, reconciling::take_part(shared.clone(), io.clone(), number));
+        shared.run(&io, reconciling::run_member(shared.clone(), io.clone(), number));
     }
     shared.run(&io, offsets::observe(shared.clone(), io.clone()));
-    shared.run(&io, operator::operate(shared.clone(), io.clone()));
+    shared.run(&io, operator::send_stale_markers(shared.clone(), io.clone()));
 }
 
 impl Workload for Shared {
-    const LEAST_ACKNOWLEDGED: u64 = LEAST_ACKNOWLEDGED;
+    const MIN_ACKNOWLEDGED: u64 = MIN_ACKNOWLEDGED;
 
     fn acknowledged(&self) -> u64 {
         self.acknowledged.get()
     }
 
-    fn draw_sizes(chance: &mut Chance) -> (u64, u64) {
-        draw_sizes(chance)
+    fn random_sizes(rng: &mut TestRng) -> (u64, u64) {
+        random_sizes(rng)
     }
 
     fn crashed(&self, crashes: u64) {
@@ -136,86 +136,86 @@ impl Workload for Shared {
         self.running.get() == 0
     }
 
-    fn stuck(&self, what: &str) {
-        self.transactions.borrow_mut().broken(checker::Rule::Stuck, None, what.to_owned());
+    fn report_stuck(&self, description: &str) {
+        self.transactions.borrow_mut().report_violation(checker::Rule::Stuck, None, description.to_owned());
     }
 
     /// Waits until no transaction is open, reads every partition in full, and fetches the committed offsets.
     fn sweep(self: Rc<Self>, cluster: &Cluster) {
         let shared = self.clone();
         let is_swept = cluster.world.block_on(cluster.clients, move |io| async move {
-            let deadline = io.now() + RECOVERY;
-            let late = {
+            let deadline = io.now() + RECOVERY_TIMEOUT;
+            let timeout = {
                 let io = io.clone();
                 async move {
                     io.sleep_until(deadline).await;
                     false
                 }
             };
-            futures_lite::future::or(sweep(shared, io), late).await
+            futures_lite::future::or(sweep(shared, io), timeout).await
         });
         if !is_swept {
-            self.stuck("a transaction never ended, or committed offsets could not be fetched");
+            self.report_stuck("a transaction never ended, or committed offsets could not be fetched");
         }
     }
 }
 
 async fn sweep(shared: Rc<Shared>, io: engine::io::Io) -> bool {
     let topic = shared.topic(&io).await;
-    let mut chance = shared.chance(0x900);
-    let mut line = Line::new(shared.clone(), io);
+    let mut rng = shared.rng(0x900);
+    let mut connection = ReconnectingClient::new(shared.clone(), io);
     shared.transactions.borrow_mut().begin_sweep();
     for partition in 0..topic.partitions {
         let mut offset = 0;
         let end = loop {
-            let all = How { committed: false, version: 17, wait_ms: 0, max_bytes: 1 << 20 };
-            let committed = How { committed: true, ..all };
-            let Ok(fetched) = fetch(&mut line, &topic, partition, offset, committed).await else { continue };
+            let all = FetchOptions { committed: false, version: 17, wait_ms: 0, max_bytes: 1 << 20 };
+            let committed = FetchOptions { committed: true, ..all };
+            let Ok(fetched) = fetch(&mut connection, &topic, partition, offset, committed).await else { continue };
             let moved = fetched.next > offset;
             offset = fetched.next;
             if moved {
                 continue;
             }
-            let Ok(fetched) = fetch(&mut line, &topic, partition, offset, all).await else { continue };
+            let Ok(fetched) = fetch(&mut connection, &topic, partition, offset, all).await else { continue };
             if fetched.end == offset {
                 break offset;
             }
-            line.pause(20).await;
+            connection.pause(20).await;
         };
-        shared.groups.borrow_mut().end_is(list(&topic, partition), end);
+        shared.groups.borrow_mut().check_end_offset(partition_key_of(&topic, partition), end);
     }
-    while list_offsets(&mut line, &mut chance, &topic).await.is_err() {}
+    while list_offsets(&mut connection, &mut rng, &topic).await.is_err() {}
     let mut committed = BTreeMap::new();
     for writer in 0..shared.load.writers {
         let offset = loop {
-            match offsets::committed_by(&mut line, &mut chance, &topic, writer).await {
+            match offsets::committed_by(&mut connection, &mut rng, &topic, writer).await {
                 Ok(Some(offset)) => break offset,
-                _ => line.pause(20).await,
+                _ => connection.pause(20).await,
             }
         };
         committed.insert(writer, offset);
     }
     let partitions: Vec<i32> = (0..topic.partitions).collect();
     for group in [crate::members::CLASSIC, crate::members::CONSUMER] {
-        while !matches!(offsets::committed(&mut line, &mut chance, &topic, group, &partitions).await, Ok(Some(_))) {
-            line.pause(20).await;
+        while !matches!(offsets::committed(&mut connection, &mut rng, &topic, group, &partitions).await, Ok(Some(_))) {
+            connection.pause(20).await;
         }
     }
     shared.transactions.borrow_mut().end_sweep(&committed);
     true
 }
 
-fn judge(run: Run<Shared>) -> Outcome {
+fn check_run(run: SeedRun<Shared>) -> Outcome {
     let shared = run.clients;
     let (transactions, groups) = (shared.transactions.take(), shared.groups.take());
     let (committed, aborted, read) = transactions.counts();
-    let (commits, shown, assignments) = groups.counts();
+    let (commits, observed, assignments) = groups.counts();
     let mut tally = shared.tally.take();
     tally.extend([
         ("transactions committed", committed),
         ("transactions aborted", aborted),
         ("offsets committed", commits),
-        ("offsets shown", shown),
+        ("offsets shown", observed),
         ("assignments", assignments),
     ]);
     let mut violations = transactions.finish();
@@ -230,7 +230,7 @@ fn judge(run: Run<Shared>) -> Outcome {
         excused: BTreeMap::new(),
         violations,
         trace: world.trace_hash(),
-        lived: world.now().since(Instant::default()),
+        virtual_time: world.now().since(Instant::default()),
         tally,
     }
 }

@@ -12,27 +12,27 @@ use engine::io::{Class, Io};
 use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 
-use crate::chance::Chance;
-use crate::cluster::{Cluster, Layout};
+use crate::cluster::{BrokerOptions, Cluster};
 use crate::connection::{self, Connection};
+use crate::rng::TestRng;
 use crate::secured::change_acl;
 use crate::seed::Outcome;
 
 const USER: &str = "admin";
 /// Limit on ACL changes per seed, because some seeds run for simulated hours.
-const CHANGES: usize = 300;
+const MAX_CHANGES: usize = 300;
 
 thread_local! {
     /// Number of ACL changes made by the seed running on this thread.
-    static MADE: Cell<u64> = const { Cell::new(0) };
+    static APPLIED_CHANGES: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Runs one seed of `workload` with SASL and changing ACLs.
-pub(crate) fn live(workload: fn(u64) -> Outcome, seed: u64) -> Outcome {
+pub(crate) fn run_seed(workload: fn(u64) -> Outcome, seed: u64) -> Outcome {
     connection::USER.set(Some(USER));
     let mut outcome = workload(seed);
     connection::USER.set(None);
-    outcome.tally.insert("changes of ACLs", MADE.take());
+    outcome.tally.insert("changes of ACLs", APPLIED_CHANGES.take());
     outcome
 }
 
@@ -50,25 +50,25 @@ pub(crate) fn prepare(cluster: &Cluster) {
         ("allow.everyone.if.no.acl.found", "true"),
     ];
     for broker in cluster.brokers() {
-        let mut layout: Layout = broker.layout();
-        layout.settings.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
-        broker.redraw(layout);
+        let mut options: BrokerOptions = broker.options();
+        options.settings.extend(settings.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        broker.set_options(options);
     }
     let (io, addresses) = (cluster.world.io(cluster.clients, 0), cluster.brokers().iter().map(|it| it.address));
     io.spawn(
         Class::Foreground,
-        change_acls(io.clone(), addresses.collect(), Chance::new(cluster.world.seed(), 0x61636c)),
+        change_acls(io.clone(), addresses.collect(), TestRng::new(cluster.world.seed(), 0x61636c)),
     );
 }
 
-async fn change_acls(io: Io, addresses: Vec<SocketAddr>, mut chance: Chance) {
-    for _ in 0..CHANGES {
-        io.sleep(Duration::from_millis(chance.between(1, 300))).await;
-        let Ok(mut connection) = Connection::open(&io, *chance.pick(&addresses), 0).await else { continue };
-        let kind = *chance.pick(&[ResourceType::Topic, ResourceType::Group, ResourceType::TransactionalId]);
+async fn change_acls(io: Io, addresses: Vec<SocketAddr>, mut rng: TestRng) {
+    for _ in 0..MAX_CHANGES {
+        io.sleep(Duration::from_millis(rng.between(1, 300))).await;
+        let Ok(mut connection) = Connection::open(&io, *rng.pick(&addresses), 0).await else { continue };
+        let kind = *rng.pick(&[ResourceType::Topic, ResourceType::Group, ResourceType::TransactionalId]);
         let (resource, rule) = ((kind, PatternType::Literal, "*"), (USER, Operation::All, Permission::Allow));
-        if change_acl(&mut connection, resource, rule, chance.one_in(2)).await.is_ok() {
-            MADE.set(MADE.get() + 1);
+        if change_acl(&mut connection, resource, rule, rng.one_in(2)).await.is_ok() {
+            APPLIED_CHANGES.set(APPLIED_CHANGES.get() + 1);
         }
     }
 }

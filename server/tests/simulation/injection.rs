@@ -27,47 +27,47 @@ use engine::io::buffer::Buffer;
 use engine::io::sim::{CrashKind, FaultClass, Faults};
 use engine::io::{Class, Io, OpenMode};
 
-use crate::caller::{Caller, Known, Step};
-use crate::cluster::{Cluster, DATA_DIR, Layout};
-use crate::{log_time_of, setting, show_log};
+use crate::cluster::{BrokerOptions, Cluster, DATA_DIR};
+use crate::scripted_client::{AckedState, ScriptedClient, Step};
+use crate::{env_number, init_logging, use_virtual_log_time};
 
 use Step::{Append, Commit, Create, Delete, DeleteRecords, Restart, Transaction, Wait};
 
 /// How long a step may take before it counts as stuck, in virtual time.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a step is tried on a disk that stays full.
-const FULL_PATIENCE: Duration = Duration::from_secs(2);
+const FULL_DISK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after which all of the broker's pending retries have finished.
-const QUIET: Duration = Duration::from_secs(4);
+const SETTLE_TIME: Duration = Duration::from_secs(4);
 const BLOCK: u64 = 4096;
 /// How often a client task checks whether it was cancelled.
-const GLANCE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum startup time, in virtual time.
-const START: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// A `segment.ms` so long that segments roll only by size.
-const STILL: &str = "604800000";
+const NO_ROLL_MS: &str = "604800000";
 
 /// A broker configuration and the steps to run against it.
 struct Script {
     name: &'static str,
     shards: usize,
     journal_bytes: u64,
-    past_journal_bytes: Option<usize>,
+    journal_bypass_bytes: Option<usize>,
     steps: &'static [Step],
 }
 
 const fn script(name: &'static str, shards: usize, steps: &'static [Step]) -> Script {
-    Script { name, shards, journal_bytes: 512 << 10, past_journal_bytes: None, steps }
+    Script { name, shards, journal_bytes: 512 << 10, journal_bypass_bytes: None, steps }
 }
 
 /// Builds a script with the smallest journal that fits a coordinator's largest batch.
-const fn coordinators(name: &'static str, shards: usize, steps: &'static [Step]) -> Script {
+const fn coordinator_script(name: &'static str, shards: usize, steps: &'static [Step]) -> Script {
     Script { journal_bytes: 1 << 20, ..script(name, shards, steps) }
 }
 
 /// All scripts. A 512 KiB journal has 64 KiB files, so a few 20 kB batches trigger a checkpoint.
 const SCRIPTS: [Script; 15] = [
-    script("drain", 1, &[Create("t", 1, STILL), Append("t", 0, 12, 20_000), Wait(1500), Append("t", 0, 2, 100)]),
+    script("drain", 1, &[Create("t", 1, NO_ROLL_MS), Append("t", 0, 12, 20_000), Wait(1500), Append("t", 0, 2, 100)]),
     script(
         "segment_roll",
         1,
@@ -77,20 +77,20 @@ const SCRIPTS: [Script; 15] = [
         "recreate",
         1,
         &[
-            Create("t", 2, STILL),
+            Create("t", 2, NO_ROLL_MS),
             Append("t", 0, 8, 20_000),
             Delete("t"),
-            Create("t", 2, STILL),
+            Create("t", 2, NO_ROLL_MS),
             Append("t", 1, 8, 20_000),
         ],
     ),
-    script("full_journal", 1, &[Create("t", 3, STILL), Append("t", 0, 30, 20_000), Append("t", 1, 6, 20_000)]),
+    script("full_journal", 1, &[Create("t", 3, NO_ROLL_MS), Append("t", 0, 30, 20_000), Append("t", 1, 6, 20_000)]),
     // A 40,000-byte batch does not fit a regular journal file. Smaller batches follow after the restart.
     script(
         "large_batches",
         2,
         &[
-            Create("t", 2, STILL),
+            Create("t", 2, NO_ROLL_MS),
             Append("t", 0, 1, 100),
             Append("t", 0, 2, 40_000),
             Append("t", 1, 1, 90_000),
@@ -104,13 +104,13 @@ const SCRIPTS: [Script; 15] = [
     script(
         "idle_beside_hot",
         1,
-        &[Create("t", 2, STILL), Append("t", 1, 2, 50), Append("t", 0, 16, 20_000), Append("t", 1, 1, 50)],
+        &[Create("t", 2, NO_ROLL_MS), Append("t", 1, 2, 50), Append("t", 0, 16, 20_000), Append("t", 1, 1, 50)],
     ),
     script(
         "other_cores",
         3,
         &[
-            Create("t", 4, STILL),
+            Create("t", 4, NO_ROLL_MS),
             Append("t", 0, 3, 5_000),
             Append("t", 3, 3, 5_000),
             Restart(Some(CrashKind::Kill), 1),
@@ -123,29 +123,29 @@ const SCRIPTS: [Script; 15] = [
         "clean_stop",
         2,
         &[
-            Create("t", 2, STILL),
+            Create("t", 2, NO_ROLL_MS),
             Append("t", 0, 2, 9_000),
             Restart(None, 2),
             Append("t", 1, 2, 9_000),
             Restart(None, 1),
         ],
     ),
-    coordinators(
+    coordinator_script(
         "groups",
         1,
-        &[Create("t", 1, STILL), Append("t", 0, 1, 10), Commit("t", 1), Commit("t", 2), Wait(200)],
+        &[Create("t", 1, NO_ROLL_MS), Append("t", 0, 1, 10), Commit("t", 1), Commit("t", 2), Wait(200)],
     ),
-    coordinators(
+    coordinator_script(
         "groups_restart",
         2,
-        &[Create("t", 1, STILL), Commit("t", 1), Restart(Some(CrashKind::TotalPowerLoss), 1), Commit("t", 2)],
+        &[Create("t", 1, NO_ROLL_MS), Commit("t", 1), Restart(Some(CrashKind::TotalPowerLoss), 1), Commit("t", 2)],
     ),
-    coordinators(
+    coordinator_script(
         "transactions",
         1,
-        &[Create("t", 2, STILL), Transaction("t", true), Transaction("t", false), Transaction("t", true)],
+        &[Create("t", 2, NO_ROLL_MS), Transaction("t", true), Transaction("t", false), Transaction("t", true)],
     ),
-    coordinators(
+    coordinator_script(
         "transactions_drained",
         2,
         &[
@@ -174,106 +174,107 @@ const SCRIPTS: [Script; 15] = [
         "many_topics",
         2,
         &[
-            Create("a", 8, STILL),
-            Create("b", 8, STILL),
+            Create("a", 8, NO_ROLL_MS),
+            Create("b", 8, NO_ROLL_MS),
             Delete("a"),
-            Create("c", 8, STILL),
+            Create("c", 8, NO_ROLL_MS),
             Append("b", 7, 1, 10),
             Delete("b"),
             Append("c", 2, 1, 10),
         ],
     ),
     Script {
-        past_journal_bytes: Some(6000),
+        journal_bypass_bytes: Some(6000),
         ..script(
             "past_journal",
             1,
-            &[Create("t", 2, STILL), Append("t", 0, 3, 20_000), Append("t", 0, 3, 100), Append("t", 1, 6, 20_000)],
+            &[Create("t", 2, NO_ROLL_MS), Append("t", 0, 3, 20_000), Append("t", 0, 3, 100), Append("t", 1, 6, 20_000)],
         )
     },
 ];
 
-const BAD_FILE: Script = coordinators(
+const BAD_FILE: Script = coordinator_script(
     "bad_file",
     1,
-    &[Create("t", 2, STILL), Transaction("t", false), Append("t", 0, 8, 20_000), Append("t", 1, 2, 20_000)],
+    &[Create("t", 2, NO_ROLL_MS), Transaction("t", false), Append("t", 0, 8, 20_000), Append("t", 1, 2, 20_000)],
 );
 
 /// A fault applied to a file while the broker is stopped.
 #[derive(Debug, Clone, Copy)]
-enum Harm {
+enum FileFault {
     Lost,
-    Shortened,
+    Truncated,
     /// The last block is unreadable until it is rewritten.
     Unreadable,
     /// The last block is permanently unreadable.
-    Dead,
-    AllDead,
+    PermanentlyUnreadable,
+    FullyUnreadable,
 }
 
 /// The error that a failed disk operation returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Error {
+enum InjectedError {
     NoSpace,
     NoDescriptor,
     NoMemory,
     Broken,
 }
 
-impl Error {
-    const ALL: [Error; 4] = [Error::NoSpace, Error::NoDescriptor, Error::NoMemory, Error::Broken];
+impl InjectedError {
+    const ALL: [InjectedError; 4] =
+        [InjectedError::NoSpace, InjectedError::NoDescriptor, InjectedError::NoMemory, InjectedError::Broken];
 
     fn code(self) -> i32 {
         match self {
-            Error::NoSpace => libc::ENOSPC,
-            Error::NoDescriptor => libc::EMFILE,
-            Error::NoMemory => libc::ENOMEM,
-            Error::Broken => libc::EIO,
+            InjectedError::NoSpace => libc::ENOSPC,
+            InjectedError::NoDescriptor => libc::EMFILE,
+            InjectedError::NoMemory => libc::ENOMEM,
+            InjectedError::Broken => libc::EIO,
         }
     }
 }
 
 /// One execution of a script.
-struct Life {
+struct ScriptRun {
     script: &'static Script,
     cluster: Cluster,
-    known: Rc<Known>,
+    acked: Rc<AckedState>,
     shards: usize,
     /// The error injected in this run, if any.
-    error: Option<Error>,
+    error: Option<InjectedError>,
     /// Number of times the broker exited by itself.
-    ends: u64,
+    exits: u64,
 }
 
 /// Statistics of a successful script run.
-struct Lived {
+struct RunStats {
     operations: u64,
     /// Whether the error was actually injected.
-    struck: bool,
-    ends: u64,
+    injected: bool,
+    exits: u64,
 }
 
-impl Life {
-    fn begin(script: &'static Script, number: u64) -> Life {
-        let layout = Layout {
+impl ScriptRun {
+    fn new(script: &'static Script, number: u64) -> ScriptRun {
+        let options = BrokerOptions {
             journal_bytes: script.journal_bytes,
             memory_bytes: 1 << 20,
             settings: [("offsets.topic.num.partitions", "2"), ("transaction.state.log.num.partitions", "2")]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
-            past_journal_bytes: script.past_journal_bytes,
+            journal_bypass_bytes: script.journal_bypass_bytes,
             snapshot_after_bytes: None,
             segment_descriptors: None,
             data_dirs: 1,
         };
-        let cluster = Cluster::new(number, Faults::none(), layout, Rc::default());
-        log_time_of(&cluster.world);
-        Life { script, cluster, known: Rc::default(), shards: script.shards, error: None, ends: 0 }
+        let cluster = Cluster::new(number, Faults::none(), options, Rc::default());
+        use_virtual_log_time(&cluster.world);
+        ScriptRun { script, cluster, acked: Rc::default(), shards: script.shards, error: None, exits: 0 }
     }
 
     /// Runs the script, cuts the power, restarts and checks the data. `fault` gives the index of the failing operation
     /// and its error.
-    fn live(mut self, fault: Option<(u64, Error)>) -> Result<Lived, String> {
+    fn execute(mut self, fault: Option<(u64, InjectedError)>) -> Result<RunStats, String> {
         if let Some((nth, error)) = fault {
             self.error = Some(error);
             self.cluster.world.fail_operations(self.cluster.broker, nth..nth + 1, error.code());
@@ -282,14 +283,14 @@ impl Life {
         for step in self.script.steps {
             self.step(*step)?;
         }
-        self.watch(QUIET, || false)?;
+        self.run_until(SETTLE_TIME, || false)?;
         let operations = self.cluster.world.disk_operations(self.cluster.broker);
         self.crash(CrashKind::TotalPowerLoss);
         self.cluster.world.fail_operations(self.cluster.broker, 0..0, 0);
-        self.start_in_peace()?;
+        self.start_without_faults()?;
         self.check(true)?;
-        let struck = self.cluster.world.coverage().count(FaultClass::Planned) > 0;
-        Ok(Lived { operations, struck, ends: self.ends })
+        let injected = self.cluster.world.coverage().count(FaultClass::Planned) > 0;
+        Ok(RunStats { operations, injected, exits: self.exits })
     }
 
     fn crash(&mut self, kind: CrashKind) {
@@ -306,22 +307,22 @@ impl Life {
     }
 
     /// Starts the broker and waits until it is ready.
-    fn start_in_peace(&mut self) -> Result<(), String> {
+    fn start_without_faults(&mut self) -> Result<(), String> {
         let (world, cluster) = (&self.cluster.world, &self.cluster);
         cluster.start(self.shards, false);
-        world.run_until(START, || cluster.is_ready() || !cluster.is_running());
+        world.run_until(START_TIMEOUT, || cluster.is_ready() || !cluster.is_running());
         let is_up = cluster.is_ready() && cluster.is_running();
         if is_up { Ok(()) } else { Err(format!("the broker failed to start: {:?}", cluster.take_failures())) }
     }
 
     fn step(&mut self, step: Step) -> Result<(), String> {
         match step {
-            Wait(milliseconds) => self.watch(Duration::from_millis(milliseconds), || false).map(drop),
+            Wait(milliseconds) => self.run_until(Duration::from_millis(milliseconds), || false).map(drop),
             Restart(how, shards) => {
                 self.shards = shards;
                 self.restart(how)
             }
-            step => match self.attempt(step, PATIENCE)? {
+            step => match self.attempt(step, STEP_TIMEOUT)? {
                 true => Ok(()),
                 false => Err(format!("{step:?} is stuck")),
             },
@@ -329,26 +330,26 @@ impl Life {
     }
 
     /// Runs a step on a new client. Returns whether it finished within `timeout`.
-    fn attempt(&mut self, step: Step, patience: Duration) -> Result<bool, String> {
+    fn attempt(&mut self, step: Step, timeout: Duration) -> Result<bool, String> {
         let done = Rc::new(Cell::new(false));
         let io = self.cluster.world.io(self.cluster.clients, 0);
-        let mut caller = Caller::new(&io, self.cluster.address);
-        let (known, ended, given_up) = (self.known.clone(), done.clone(), Rc::new(Cell::new(false)));
-        let (stop, clock) = (given_up.clone(), io.clone());
+        let mut client = ScriptedClient::new(&io, self.cluster.address);
+        let (acked, ended, cancelled) = (self.acked.clone(), done.clone(), Rc::new(Cell::new(false)));
+        let (stop, clock) = (cancelled.clone(), io.clone());
         io.spawn(Class::Foreground, async move {
             let work = async {
-                caller.act(&known, step).await;
+                client.run_step(&acked, step).await;
                 ended.set(true);
             };
-            let give_up = async {
+            let cancellation = async {
                 while !stop.get() {
-                    clock.sleep(GLANCE).await;
+                    clock.sleep(POLL_INTERVAL).await;
                 }
             };
-            futures_lite::future::or(work, give_up).await;
+            futures_lite::future::or(work, cancellation).await;
         });
-        let result = self.watch(patience, || done.get());
-        given_up.set(true);
+        let result = self.run_until(timeout, || done.get());
+        cancelled.set(true);
         result
     }
 
@@ -364,7 +365,7 @@ impl Life {
     fn stop(&mut self) -> Result<(), String> {
         self.cluster.world.stop(self.cluster.broker);
         let cluster = &self.cluster;
-        if !cluster.world.run_until(PATIENCE, || !cluster.is_running()) {
+        if !cluster.world.run_until(STEP_TIMEOUT, || !cluster.is_running()) {
             return Err("the broker does not stop".to_owned());
         }
         self.cluster.take_failures();
@@ -373,52 +374,52 @@ impl Life {
 
     /// Corrupts a file of partition 0, or a checkpoint mirror, while the broker is stopped. Checks that everything else
     /// keeps working, also after a power loss.
-    fn live_with_bad_file(mut self, harm: Harm, ending: &str, holds_records: bool) -> Result<(), String> {
-        self.start_in_peace()?;
+    fn run_with_bad_file(mut self, file_fault: FileFault, suffix: &str, holds_records: bool) -> Result<(), String> {
+        self.start_without_faults()?;
         for step in self.script.steps {
             self.step(*step)?;
         }
         self.stop()?;
-        let is_it = |path: &Path| {
+        let is_match = |path: &Path| {
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            let is_mirror = ending == "-a" && name.starts_with("checkpoint-");
-            name.ends_with(ending) && (is_mirror || path.parent().is_some_and(|parent| parent.ends_with("t-0")))
+            let is_mirror = suffix == "-a" && name.starts_with("checkpoint-");
+            name.ends_with(suffix) && (is_mirror || path.parent().is_some_and(|parent| parent.ends_with("t-0")))
         };
         let mut files = self.cluster.world.files(self.cluster.broker);
-        files.retain(|(path, len)| *len > 0 && is_it(path));
-        let (path, len) = files.pop().ok_or_else(|| format!("no file name ends with {ending}"))?;
-        self.harm(harm, &path, len);
+        files.retain(|(path, len)| *len > 0 && is_match(path));
+        let (path, len) = files.pop().ok_or_else(|| format!("no file name ends with {suffix}"))?;
+        self.file_fault(file_fault, &path, len);
         if holds_records {
-            let topic = self.known.topics.borrow()[0].id.0;
-            self.known.excused.borrow_mut().insert((topic, 0));
+            let topic = self.acked.topics.borrow()[0].id.0;
+            self.acked.exempt.borrow_mut().insert((topic, 0));
         }
-        self.start_in_peace()?;
+        self.start_without_faults()?;
         self.step(Append("t", 1, 6, 20_000))?;
         // The affected partition may reject this write. The journal must wrap around either way.
-        self.attempt(Append("t", 0, 2, 20_000), FULL_PATIENCE)?;
+        self.attempt(Append("t", 0, 2, 20_000), FULL_DISK_TIMEOUT)?;
         self.step(Append("t", 1, 80, 20_000))?;
-        self.watch(QUIET, || false)?;
+        self.run_until(SETTLE_TIME, || false)?;
         self.check(true)?;
         self.crash(CrashKind::TotalPowerLoss);
-        self.start_in_peace()?;
+        self.start_without_faults()?;
         self.check(true)
     }
 
-    fn harm(&self, harm: Harm, path: &Path, len: u64) {
+    fn file_fault(&self, file_fault: FileFault, path: &Path, len: u64) {
         let (world, broker) = (&self.cluster.world, self.cluster.broker);
         let last_block = len.saturating_sub(1) / BLOCK * BLOCK;
-        match harm {
-            Harm::Lost => world.lose_file(broker, path).expect("the file exists"),
-            Harm::Shortened => world.shorten_file(broker, path, len / 2 / BLOCK * BLOCK).expect("the file exists"),
-            Harm::Unreadable => assert!(world.make_unreadable(broker, path, last_block..len, false)),
-            Harm::Dead => assert!(world.make_unreadable(broker, path, last_block..len, true)),
-            Harm::AllDead => assert!(world.make_unreadable(broker, path, 0..len, true)),
+        match file_fault {
+            FileFault::Lost => world.lose_file(broker, path).expect("the file exists"),
+            FileFault::Truncated => world.shorten_file(broker, path, len / 2 / BLOCK * BLOCK).expect("the file exists"),
+            FileFault::Unreadable => assert!(world.make_unreadable(broker, path, last_block..len, false)),
+            FileFault::PermanentlyUnreadable => assert!(world.make_unreadable(broker, path, last_block..len, true)),
+            FileFault::FullyUnreadable => assert!(world.make_unreadable(broker, path, 0..len, true)),
         }
     }
 
     /// Runs until `done` holds or `limit` passes, restarting the broker after permitted exits. Returns whether `done`
     /// held.
-    fn watch(&mut self, limit: Duration, done: impl Fn() -> bool) -> Result<bool, String> {
+    fn run_until(&mut self, limit: Duration, done: impl Fn() -> bool) -> Result<bool, String> {
         let end = self.cluster.world.now() + limit;
         loop {
             let left = end.since(self.cluster.world.now());
@@ -427,15 +428,15 @@ impl Life {
             if self.cluster.is_running() {
                 return Ok(done());
             }
-            self.ends += 1;
+            self.exits += 1;
             let failures = self.cluster.take_failures();
-            let may_end = !self.cluster.is_ready()
-                || self.error == Some(Error::Broken)
+            let may_exit = !self.cluster.is_ready()
+                || self.error == Some(InjectedError::Broken)
                 || failures.iter().any(|failure| failure.contains("flush failed"));
-            if !may_end {
+            if !may_exit {
                 return Err(format!("the broker exited unexpectedly: {failures:?}"));
             }
-            if self.ends > 3 {
+            if self.exits > 3 {
                 return Err(format!("the broker exited repeatedly: {failures:?}"));
             }
             self.cluster.world.run_for(Duration::from_millis(1));
@@ -444,18 +445,18 @@ impl Life {
     }
 
     /// Checks that all acknowledged data is readable and, with `check_writable`, that every partition accepts writes.
-    fn check(&self, takes_more: bool) -> Result<(), String> {
-        let (known, address) = (self.known.clone(), self.cluster.address);
+    fn check(&self, check_writable: bool) -> Result<(), String> {
+        let (acked, address) = (self.acked.clone(), self.cluster.address);
         let found: Rc<RefCell<Option<Result<(), String>>>> = Rc::default();
         let result = found.clone();
         let io = self.cluster.world.io(self.cluster.clients, 0);
-        let mut caller = Caller::new(&io, address);
+        let mut client = ScriptedClient::new(&io, address);
         io.spawn(Class::Foreground, async move {
-            let outcome = caller.check(&known, takes_more).await;
+            let outcome = client.check(&acked, check_writable).await;
             *result.borrow_mut() = Some(outcome);
         });
         let cluster = &self.cluster;
-        cluster.world.run_until(PATIENCE, || found.borrow().is_some() || !cluster.is_running());
+        cluster.world.run_until(STEP_TIMEOUT, || found.borrow().is_some() || !cluster.is_running());
         let outcome = found.borrow_mut().take();
         outcome.unwrap_or_else(|| Err(format!("some data is unavailable: {:?}", cluster.take_failures())))
     }
@@ -464,240 +465,260 @@ impl Life {
 /// Totals over all runs of one script.
 #[derive(Default)]
 struct Tally {
-    lives: u64,
-    struck: u64,
-    ends: u64,
+    runs: u64,
+    injected: u64,
+    exits: u64,
 }
 
 /// Runs each script with an error at every `every`th operation and returns the failures. Each worker thread calls
 /// `prepare` first.
-fn strike(
-    errors: &[Error],
+fn inject_errors(
+    errors: &[InjectedError],
     every: u64,
     prepare: impl Fn() + Sync,
-    live: impl Fn(Life, u64, Error) -> Result<Lived, String> + Sync,
+    execute: impl Fn(ScriptRun, u64, InjectedError) -> Result<RunStats, String> + Sync,
 ) -> Vec<String> {
     let tallies = Mutex::new(BTreeMap::<&str, Tally>::new());
-    let wrong = each(&jobs(errors, every), prepare, |(number, error, nth)| {
+    let failures = run_jobs(&jobs(errors, every), prepare, |(number, error, nth)| {
         let script = &SCRIPTS[*number];
-        tallies.lock().expect("the lock is not poisoned").entry(script.name).or_default().lives += 1;
-        let lived = live(Life::begin(script, *number as u64), *nth, *error)
-            .map_err(|what| format!("LIFE={} CODE={error:?} NTH={nth}: {what}", script.name))?;
+        tallies.lock().expect("the lock is not poisoned").entry(script.name).or_default().runs += 1;
+        let result = execute(ScriptRun::new(script, *number as u64), *nth, *error)
+            .map_err(|description| format!("LIFE={} CODE={error:?} NTH={nth}: {description}", script.name))?;
         let mut tallies = tallies.lock().expect("the lock is not poisoned");
         let tally = tallies.entry(script.name).or_default();
-        tally.struck += u64::from(lived.struck);
-        tally.ends += lived.ends;
+        tally.injected += u64::from(result.injected);
+        tally.exits += result.exits;
         Ok(())
     });
-    for (name, Tally { lives, struck, ends }) in tallies.into_inner().expect("the lock is not poisoned") {
-        println!("{name}: {lives} runs, {struck} errors injected, {ends} broker exits");
+    for (name, Tally { runs, injected, exits }) in tallies.into_inner().expect("the lock is not poisoned") {
+        println!("{name}: {runs} runs, {injected} errors injected, {exits} broker exits");
     }
-    wrong
+    failures
 }
 
 /// Runs the jobs on worker threads that call `prepare` first. Returns the failures, including panics.
-fn each<J: Sync + std::fmt::Debug>(
+fn run_jobs<J: Sync + std::fmt::Debug>(
     jobs: &[J],
     prepare: impl Fn() + Sync,
-    live: impl Fn(&J) -> Result<(), String> + Sync,
+    execute: impl Fn(&J) -> Result<(), String> + Sync,
 ) -> Vec<String> {
     let next = AtomicUsize::new(0);
-    let wrong = Mutex::new(Vec::new());
+    let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..setting("THREADS").unwrap_or(2) {
+        for _ in 0..env_number("THREADS").unwrap_or(2) {
             scope.spawn(|| {
                 prepare();
                 while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let lived = catch_unwind(AssertUnwindSafe(|| live(job)));
-                    if let Err(what) = lived.unwrap_or_else(|_| Err(format!("{job:?}: panicked"))) {
-                        wrong.lock().expect("the lock is not poisoned").push(what);
+                    let result = catch_unwind(AssertUnwindSafe(|| execute(job)));
+                    if let Err(description) = result.unwrap_or_else(|_| Err(format!("{job:?}: panicked"))) {
+                        failures.lock().expect("the lock is not poisoned").push(description);
                     }
                 }
             });
         }
     });
-    let mut wrong = wrong.into_inner().expect("the lock is not poisoned");
-    wrong.sort();
-    wrong
+    let mut failures = failures.into_inner().expect("the lock is not poisoned");
+    failures.sort();
+    failures
 }
 
 /// Returns the (script index, error, operation index) combinations to run.
-fn jobs(errors: &[Error], every: u64) -> Vec<(usize, Error, u64)> {
+fn jobs(errors: &[InjectedError], every: u64) -> Vec<(usize, InjectedError, u64)> {
     let (only, code) = (std::env::var("LIFE").ok(), std::env::var("CODE").ok());
     let mut jobs = Vec::new();
     for (number, script) in SCRIPTS.iter().enumerate() {
         if only.as_ref().is_some_and(|only| only != script.name) {
             continue;
         }
-        let lived = Life::begin(script, number as u64).live(None);
-        let operations = lived.unwrap_or_else(|what| panic!("{}: {what}", script.name)).operations;
+        let result = ScriptRun::new(script, number as u64).execute(None);
+        let operations = result.unwrap_or_else(|description| panic!("{}: {description}", script.name)).operations;
         println!("{}: {operations} operations", script.name);
         for (index, error) in errors.iter().enumerate() {
             if code.as_ref().is_some_and(|code| *code != format!("{error:?}")) {
                 continue;
             }
-            let from = (setting("FROM").unwrap_or(0) + 17 * index as u64) % every;
-            let places: Vec<u64> = match setting("NTH") {
+            let from = (env_number("FROM").unwrap_or(0) + 17 * index as u64) % every;
+            let indexes: Vec<u64> = match env_number("NTH") {
                 Some(nth) => vec![nth],
                 None => (from..operations).step_by(every as usize).collect(),
             };
-            jobs.extend(places.into_iter().map(|nth| (number, *error, nth)));
+            jobs.extend(indexes.into_iter().map(|nth| (number, *error, nth)));
         }
     }
     jobs
 }
 
 /// Applies each file fault to each kind of file and returns the failures.
-fn harm_files() -> Vec<String> {
+fn run_bad_file_cases() -> Vec<String> {
     // (file name suffix, whether the file has the only copy of some records)
     let files = [(".log", true), (".index", false), (".txnindex", false), ("-a", false)];
-    let mut wrong = Vec::new();
-    for (ending, holds_records) in files {
-        for harm in [Harm::Lost, Harm::Shortened, Harm::Unreadable, Harm::Dead, Harm::AllDead] {
+    let mut failures = Vec::new();
+    for (suffix, holds_records) in files {
+        for file_fault in [
+            FileFault::Lost,
+            FileFault::Truncated,
+            FileFault::Unreadable,
+            FileFault::PermanentlyUnreadable,
+            FileFault::FullyUnreadable,
+        ] {
             // A disk that cannot store a checkpoint counts as failed.
-            if ending == "-a" && matches!(harm, Harm::Dead | Harm::AllDead) {
+            if suffix == "-a" && matches!(file_fault, FileFault::PermanentlyUnreadable | FileFault::FullyUnreadable) {
                 continue;
             }
-            let live = || Life::begin(&BAD_FILE, 1).live_with_bad_file(harm, ending, holds_records);
-            let lived = catch_unwind(AssertUnwindSafe(live)).unwrap_or_else(|_| Err("panicked".to_owned()));
-            wrong.extend(lived.err().map(|what| format!("{ending} {harm:?}: {what}")));
+            let execute = || ScriptRun::new(&BAD_FILE, 1).run_with_bad_file(file_fault, suffix, holds_records);
+            let result = catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|_| Err("panicked".to_owned()));
+            failures.extend(result.err().map(|description| format!("{suffix} {file_fault:?}: {description}")));
         }
     }
-    wrong
+    failures
 }
 
 #[test]
-fn one_bad_file_costs_its_partition_alone() {
-    show_log();
-    let wrong = harm_files();
-    assert!(wrong.is_empty(), "{} runs failed:\n{}", wrong.len(), wrong.join("\n"));
+fn bad_file_affects_only_its_partition() {
+    init_logging();
+    let failures = run_bad_file_cases();
+    assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures.join("\n"));
 }
 
 /// Runs the bad-file cases with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
-pub(crate) fn found_by_bad_files(bug: engine::planted::Bug) -> Vec<String> {
+pub(crate) fn bad_file_failures_with_bug(bug: engine::planted::Bug) -> Vec<String> {
     engine::planted::plant(Some(bug));
-    let wrong = harm_files();
+    let failures = run_bad_file_cases();
     engine::planted::plant(None);
-    wrong
+    failures
 }
 
 /// Injects errors at every `every`th operation with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
 pub(crate) fn found(bug: engine::planted::Bug, every: u64) -> Vec<String> {
     let plant = || engine::planted::plant(Some(bug));
-    strike(&Error::ALL, every, plant, |life, nth, error| life.live(Some((nth, error))))
+    inject_errors(&InjectedError::ALL, every, plant, |run, nth, error| run.execute(Some((nth, error))))
 }
 
 fn every() -> u64 {
-    setting("EVERY").unwrap_or(13)
+    env_number("EVERY").unwrap_or(13)
 }
 
 #[test]
 fn an_error_at_any_operation_loses_nothing() {
-    show_log();
-    let wrong = strike(&Error::ALL, every(), || {}, |life, nth, error| life.live(Some((nth, error))));
-    assert!(wrong.is_empty(), "{} runs failed:\n{}", wrong.len(), wrong.join("\n"));
+    init_logging();
+    let failures =
+        inject_errors(&InjectedError::ALL, every(), || {}, |run, nth, error| run.execute(Some((nth, error))));
+    assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures.join("\n"));
 }
 
 /// A script that leaves a topic whose records are drained to segments but which is in no checkpoint yet.
 const YOUNG: Script = Script {
     journal_bytes: 64 << 20,
-    ..script("young", 2, &[Create("t", 2, STILL), Append("t", 0, 16, 40_000), Append("t", 1, 16, 40_000), Wait(1000)])
+    ..script(
+        "young",
+        2,
+        &[Create("t", 2, NO_ROLL_MS), Append("t", 0, 16, 40_000), Append("t", 1, 16, 40_000), Wait(1000)],
+    )
 };
 
-fn young_life() -> Life {
-    let mut life = Life::begin(&YOUNG, 1);
-    life.start_in_peace().expect("the broker starts without faults");
+fn run_before_first_checkpoint() -> ScriptRun {
+    let mut run = ScriptRun::new(&YOUNG, 1);
+    run.start_without_faults().expect("the broker starts without faults");
     for step in YOUNG.steps {
-        life.step(*step).expect("the step succeeds without faults");
+        run.step(*step).expect("the step succeeds without faults");
     }
-    life
+    run
 }
 
 #[test]
-fn a_start_removes_what_the_metadata_log_says_is_deleted_and_nothing_else() {
-    let mut life = young_life();
-    let young = [life.files("t-0"), life.files("t-1")];
-    assert!(young.iter().all(|files| files.len() == 3), "each partition has a segment, an index and partition.metadata: {young:?}");
-    life.step(Create("gone", 1, STILL)).expect("the topic is created");
-    let gone = life.known.topics.borrow().iter().find(|topic| topic.name == "gone").expect("the topic exists").id;
-    life.step(Delete("gone")).expect("the topic is deleted");
-    life.crash(CrashKind::Kill);
-    life.cluster.world.block_on(life.cluster.broker, |io| async move {
-        leave(&io, "gone-0", Some(&format!("version: 0\ntopic_id: {gone}")), true).await;
-        leave(&io, "lost-0", Some("version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABQ"), true).await;
-        leave(&io, "unsaid-0", None, true).await;
-        leave(&io, "empty-0", None, false).await;
+fn startup_removes_only_deleted_or_empty_partition_dirs() {
+    let mut run = run_before_first_checkpoint();
+    let young = [run.files("t-0"), run.files("t-1")];
+    assert!(
+        young.iter().all(|files| files.len() == 3),
+        "each partition has a segment, an index and partition.metadata: {young:?}"
+    );
+    run.step(Create("gone", 1, NO_ROLL_MS)).expect("the topic is created");
+    let deleted = run.acked.topics.borrow().iter().find(|topic| topic.name == "gone").expect("the topic exists").id;
+    run.step(Delete("gone")).expect("the topic is deleted");
+    run.crash(CrashKind::Kill);
+    run.cluster.world.block_on(run.cluster.broker, |io| async move {
+        create_stray_dir(&io, "gone-0", Some(&format!("version: 0\ntopic_id: {deleted}")), true).await;
+        create_stray_dir(&io, "lost-0", Some("version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABQ"), true).await;
+        create_stray_dir(&io, "unsaid-0", None, true).await;
+        create_stray_dir(&io, "empty-0", None, false).await;
     });
-    life.crash(CrashKind::Kill);
+    run.crash(CrashKind::Kill);
     let mirror = Path::new(DATA_DIR).join("@metadata/log-b");
-    life.cluster.world.lose_file(life.cluster.broker, &mirror).expect("the mirror exists");
-    life.start_in_peace().expect("one mirror is enough");
-    life.crash(CrashKind::Kill);
-    life.start_in_peace().expect("the broker starts without faults");
-    assert!(life.files("gone-0").is_empty() && life.files("empty-0").is_empty(), "nobody's");
-    assert!(!life.files("unsaid-0").is_empty(), "records without a topic id are kept");
-    assert!(!life.files("lost-0").is_empty(), "an unknown topic is kept because the metadata log may have lost it");
-    assert_eq!([life.files("t-0"), life.files("t-1")], young, "files of a known topic are kept");
-    life.check(true).expect("no acknowledged data is lost");
-    life.crash(CrashKind::Kill);
+    run.cluster.world.lose_file(run.cluster.broker, &mirror).expect("the mirror exists");
+    run.start_without_faults().expect("one mirror is enough");
+    run.crash(CrashKind::Kill);
+    run.start_without_faults().expect("the broker starts without faults");
+    assert!(run.files("gone-0").is_empty() && run.files("empty-0").is_empty(), "nobody's");
+    assert!(!run.files("unsaid-0").is_empty(), "records without a topic id are kept");
+    assert!(!run.files("lost-0").is_empty(), "an unknown topic is kept because the metadata log may have lost it");
+    assert_eq!([run.files("t-0"), run.files("t-1")], young, "files of a known topic are kept");
+    run.check(true).expect("no acknowledged data is lost");
+    run.crash(CrashKind::Kill);
     for mirror in ["@metadata/log-a", "@metadata/log-b"] {
-        life.cluster.world.lose_file(life.cluster.broker, &Path::new(DATA_DIR).join(mirror)).expect("both mirrors exist");
+        run.cluster.world.lose_file(run.cluster.broker, &Path::new(DATA_DIR).join(mirror)).expect("both mirrors exist");
     }
-    life.start_in_peace().expect_err("startup must fail: a new cluster would discard all records");
-    assert_eq!([life.files("t-0"), life.files("t-1")], young, "the failed start leaves the files unchanged");
+    run.start_without_faults().expect_err("startup must fail: a new cluster would discard all records");
+    assert_eq!([run.files("t-0"), run.files("t-1")], young, "the failed start leaves the files unchanged");
 }
 
 #[test]
-fn an_older_copy_of_the_metadata_log_gives_no_topic_up() {
-    let mut life = young_life();
-    life.crash(CrashKind::Kill);
-    let (world, broker) = (life.cluster.world.clone(), life.cluster.broker);
+fn stale_metadata_log_does_not_delete_topics() {
+    let mut run = run_before_first_checkpoint();
+    run.crash(CrashKind::Kill);
+    let (world, broker) = (run.cluster.world.clone(), run.cluster.broker);
     let mirrors = ["@metadata/log-a", "@metadata/log-b"].map(|mirror| Path::new(DATA_DIR).join(mirror));
     let read = || mirrors.each_ref().map(|mirror| world.file_content(broker, mirror).expect("the mirror exists"));
     let older = read();
-    life.start_in_peace().expect("the broker starts without faults");
-    life.step(Create("new", 1, STILL)).expect("the topic is created");
-    life.step(Append("new", 0, 1, 100)).expect("the append succeeds");
-    life.crash(CrashKind::Kill);
+    run.start_without_faults().expect("the broker starts without faults");
+    run.step(Create("new", 1, NO_ROLL_MS)).expect("the topic is created");
+    run.step(Append("new", 0, 1, 100)).expect("the append succeeds");
+    run.crash(CrashKind::Kill);
     let newest = read();
     let put = |contents: &[Vec<u8>; 2]| {
         mirrors.iter().zip(contents).for_each(|(mirror, content)| world.put_file(broker, mirror, content));
     };
     put(&older);
-    life.start_in_peace().expect_err("startup must fail: the new topic's records would be deleted");
+    run.start_without_faults().expect_err("startup must fail: the new topic's records would be deleted");
     put(&newest);
-    life.start_in_peace().expect("the broker starts with the current metadata log");
-    life.check(true).expect("no acknowledged data is lost");
+    run.start_without_faults().expect("the broker starts with the current metadata log");
+    run.check(true).expect("no acknowledged data is lost");
 }
 
 /// Regression test: startup always failed if corruption hit the only commit groups that listed a partition whose
 /// records were already in a segment.
 #[test]
-fn records_that_a_damaged_journal_does_not_name_keep_nobody_from_starting() {
-    let mut life = young_life();
-    let (world, broker) = (life.cluster.world.clone(), life.cluster.broker);
-    let before = life.files("t-0");
+fn partition_missing_from_corrupt_journal_does_not_block_startup() {
+    let mut run = run_before_first_checkpoint();
+    let (world, broker) = (run.cluster.world.clone(), run.cluster.broker);
+    let before = run.files("t-0");
     assert_eq!(before.len(), 3, "the partition has a segment, an index and partition.metadata");
-    life.crash(CrashKind::Kill);
+    run.crash(CrashKind::Kill);
     for (path, _) in world.files(broker) {
         if path.extension().is_some_and(|extension| extension == "journal") {
             world.lose_file(broker, &path).expect("the file exists");
         }
     }
     for _ in 0..2 {
-        life.start_in_peace().expect("the broker starts in order to serve other partitions");
-        assert!(!life.attempt(Append("t", 0, 1, 100), QUIET).expect("the broker keeps running"), "writes are rejected until the operator accepts the loss");
-        life.crash(CrashKind::Kill);
+        run.start_without_faults().expect("the broker starts in order to serve other partitions");
+        assert!(
+            !run.attempt(Append("t", 0, 1, 100), SETTLE_TIME).expect("the broker keeps running"),
+            "writes are rejected until the operator accepts the loss"
+        );
+        run.crash(CrashKind::Kill);
     }
-    life.cluster.start(2, true);
-    assert!(life.attempt(Append("t", 0, 1, 100), PATIENCE).expect("the broker keeps running"), "writes succeed once the loss is accepted");
-    assert_eq!(life.files("t-0"), before, "the directory that the journal no longer lists is kept");
+    run.cluster.start(2, true);
+    assert!(
+        run.attempt(Append("t", 0, 1, 100), STEP_TIMEOUT).expect("the broker keeps running"),
+        "writes succeed once the loss is accepted"
+    );
+    assert_eq!(run.files("t-0"), before, "the directory that the journal no longer lists is kept");
 }
 
 /// Creates a partition directory such as an earlier process might have left behind.
-async fn leave(io: &Io, name: &str, metadata: Option<&str>, has_records: bool) {
+async fn create_stray_dir(io: &Io, name: &str, metadata: Option<&str>, has_records: bool) {
     let dir = Path::new(DATA_DIR).join(name);
     io.create_dir(&dir).await.expect("the directory is created");
     let mut files = vec![("leader-epoch-checkpoint", "0")];

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use checker::Partition;
 use engine::io::sim::{NodeId, World};
 use engine::log::PartitionId;
-use engine::log::partition::directory::other_name;
+use engine::log::partition::directory::fallback_name;
 use engine::protocol::Uuid;
 use engine::record::batches;
 
@@ -34,21 +34,21 @@ const ENTRY: usize = 61;
 const FILE_MAGIC: &[u8] = b"CLJF";
 
 /// An offset range that a commit group held under an owner epoch.
-struct Held {
-    ownership: u64,
+struct JournaledRange {
+    owner_epoch: u64,
     offsets: Range<i64>,
     /// True if read from the intact commit group itself, false if known only from its successor.
-    whole: bool,
+    is_intact: bool,
 }
 
 /// The state of the journals at a crash. Recorded only if they contain corruption.
 #[derive(Default)]
 struct Snapshot {
-    held: BTreeMap<Partition, Vec<Held>>,
+    held: BTreeMap<Partition, Vec<JournaledRange>>,
     /// Whether corruption hit the end of a journal, where no later commit group proves what was synced.
     ambiguous: bool,
     /// Whether two adjacent commit groups are corrupt, so that the contents of the first are unknown.
-    unproved: bool,
+    has_unknown_gap: bool,
 }
 
 /// The topic id in a directory's `partition.metadata`, if readable. Directory names can be reused.
@@ -70,7 +70,7 @@ struct BadFile {
 
 /// All corruption injected so far.
 #[derive(Default)]
-pub(crate) struct Ledger {
+pub(crate) struct CorruptionLedger {
     bad_files: BTreeSet<BadFile>,
     /// Base and end offsets of the segments at the end of the test, by directory and topic id.
     segments: BTreeMap<(String, Owner), BTreeMap<i64, i64>>,
@@ -82,7 +82,7 @@ pub(crate) struct Ledger {
 
 /// The injected corruption that explains a lost record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Excuse {
+pub(crate) enum LossCause {
     /// The record's segment or one of its indexes is corrupt.
     Segment,
     /// The commit group that held the record is corrupt.
@@ -92,20 +92,20 @@ pub(crate) enum Excuse {
     Tail,
 }
 
-impl Ledger {
+impl CorruptionLedger {
     /// Records newly corrupted files; cheap if there are none. Rewritten data still counts as corrupt, because
     /// reopening a segment reads the start of its last block from disk.
-    pub(crate) fn look(&mut self, world: &World, broker: NodeId) {
-        world.take_struck(broker).iter().for_each(|path| self.spoilt(world, broker, path));
+    pub(crate) fn poll(&mut self, world: &World, broker: NodeId) {
+        world.take_corrupted_files(broker).iter().for_each(|path| self.record_bad_file(world, broker, path));
     }
 
     /// Records that a file has been or is about to be corrupted.
-    pub(crate) fn spoilt(&mut self, world: &World, broker: NodeId, path: &Path) {
+    pub(crate) fn record_bad_file(&mut self, world: &World, broker: NodeId, path: &Path) {
         let Some(base_offset) = base_offset(path) else { return };
-        let Some((directory, owner)) = home(world, broker, path) else { return };
+        let Some((directory, owner)) = dir_and_owner(world, broker, path) else { return };
         tracing::debug!(?path, ?owner, "file corrupted");
-        let of_same = |other: &PathBuf| other.parent() == path.parent();
-        let files = world.files(broker).into_iter().map(|(other, _)| other).filter(of_same);
+        let is_in_same_dir = |other: &PathBuf| other.parent() == path.parent();
+        let files = world.files(broker).into_iter().map(|(other, _)| other).filter(is_in_same_dir);
         let next = files.filter_map(|other| self::base_offset(&other)).filter(|other| *other > base_offset).min();
         let is_index = path.extension().is_some_and(|extension| extension != "log");
         self.bad_files.insert(BadFile { is_index, directory, owner, base_offset, next, crashes: self.crashes });
@@ -121,8 +121,10 @@ impl Ledger {
             return;
         }
         for path in world.files(broker).into_iter().map(|(path, _)| path).collect::<BTreeSet<_>>() {
-            let (Some(base_offset), Some(home)) = (base_offset(&path), home(world, broker, &path)) else { continue };
-            let of_log = self.segments.entry(home).or_default();
+            let (Some(base_offset), Some(key)) = (base_offset(&path), dir_and_owner(world, broker, &path)) else {
+                continue;
+            };
+            let of_log = self.segments.entry(key).or_default();
             let is_within = of_log.range(..base_offset).next_back().is_some_and(|(_, end)| base_offset < *end);
             tracing::debug!(?path, is_within, "final segment");
             if !is_within {
@@ -134,29 +136,29 @@ impl Ledger {
 
     /// Inspects the journals after crash `number`.
     pub(crate) fn crash(&mut self, world: &World, broker: NodeId, number: u64) {
-        self.look(world, broker);
+        self.poll(world, broker);
         self.crashes = number + 1;
-        let mut damage: BTreeMap<PathBuf, Vec<Range<u64>>> = BTreeMap::new();
-        for found in world.damage(broker) {
+        let mut corruption: BTreeMap<PathBuf, Vec<Range<u64>>> = BTreeMap::new();
+        for found in world.corruption(broker) {
             if let Some(path) = found.path.filter(|path| is_journal(path)) {
-                damage.entry(path).or_default().push(found.range);
+                corruption.entry(path).or_default().push(found.range);
             }
         }
-        if damage.is_empty() {
+        if corruption.is_empty() {
             return;
         }
         let mut snapshot = Snapshot::default();
         let mut sequences: BTreeMap<PathBuf, BTreeSet<(u64, u64)>> = BTreeMap::new();
         for (path, _) in world.files(broker).into_iter().filter(|(path, _)| is_journal(path)) {
             let bytes = world.file_content(broker, &path).expect("a listed file exists");
-            let ranges = damage.get(&path).map_or(&[][..], Vec::as_slice);
-            let mut groups = whole_groups(&bytes);
+            let ranges = corruption.get(&path).map_or(&[][..], Vec::as_slice);
+            let mut groups = intact_groups(&bytes);
             // Ignore misdirected writes: the commit group is intact, but recovery does not look for it there.
             groups.retain(|group| !ranges.iter().any(|range| range.start < group.end && group.start < range.end));
             tracing::debug!(?path, ?ranges, "journal at crash {number}");
             for group in &groups {
                 let held: Vec<_> = entries(&bytes, group)
-                    .map(|(p, h)| format!("{p} {:?} o{} {}", h.offsets, h.ownership, h.whole))
+                    .map(|(p, h)| format!("{p} {:?} o{} {}", h.offsets, h.owner_epoch, h.is_intact))
                     .collect();
                 tracing::trace!(
                     start = group.start,
@@ -170,17 +172,17 @@ impl Ledger {
                 snapshot.held.entry(partition).or_default().push(held);
             }
             let journal = path.parent().expect("a journal file has a parent directory").to_owned();
-            let Use { file, incarnation, last_sequence } = use_of(&bytes);
+            let FileHeader { file, incarnation, last_sequence } = file_header(&bytes);
             let present = groups.iter().filter(|group| group.incarnation == incarnation);
             let of_file = present.map(|group| (file, group.sequence)).chain([(file, last_sequence)]);
             sequences.entry(journal).or_default().extend(of_file);
             // Without its header, an otherwise empty file looks like a free one.
-            snapshot.unproved |= ranges.iter().any(|range| range.start == 0 && range.end >= 2 * BLOCK as u64);
+            snapshot.has_unknown_gap |= ranges.iter().any(|range| range.start == 0 && range.end >= 2 * BLOCK as u64);
             snapshot.ambiguous |= ranges.iter().any(|range| is_at_end(&bytes, &groups, range));
         }
-        let lacks_two =
+        let misses_two =
             |of: &BTreeSet<(u64, u64)>| of.iter().zip(of.iter().skip(1)).any(|(one, next)| next.1 > one.1 + 2);
-        snapshot.unproved |= sequences.values().any(lacks_two);
+        snapshot.has_unknown_gap |= sequences.values().any(misses_two);
         self.snapshots.insert(number, snapshot);
     }
 
@@ -188,48 +190,49 @@ impl Ledger {
     ///
     /// `since` is the crash count when a client first saw the record, and `directory` is the partition's directory
     /// name. Only [`LossCause::Tail`] explains a loss that was not reported to clients.
-    pub(crate) fn excuse(
+    pub(crate) fn loss_cause(
         &self,
         partition: Partition,
         directory: &str,
         offset: i64,
         since: u64,
-        told: bool,
-    ) -> Option<Excuse> {
-        let is_in_bad_file = self.is_segment_damaged(partition, directory, offset)
+        was_reported: bool,
+    ) -> Option<LossCause> {
+        let is_in_bad_file = self.is_segment_corrupt(partition, directory, offset)
             || self.was_in_bad_file(partition, directory, offset, since);
-        let in_segment = is_in_bad_file.then_some(Excuse::Segment);
-        let in_journal = self.snapshots.range(since..).filter_map(|(_, snapshot)| snapshot.excuse(partition, offset));
-        in_segment.into_iter().chain(in_journal).find(|excuse| told || *excuse == Excuse::Tail)
+        let in_segment = is_in_bad_file.then_some(LossCause::Segment);
+        let in_journal =
+            self.snapshots.range(since..).filter_map(|(_, snapshot)| snapshot.loss_cause(partition, offset));
+        in_segment.into_iter().chain(in_journal).find(|loss_cause| was_reported || *loss_cause == LossCause::Tail)
     }
 
     /// Returns whether corruption hit any file that may have held this partition's records.
-    pub(crate) fn is_touched(&self, directory: &str) -> bool {
+    pub(crate) fn is_affected(&self, directory: &str) -> bool {
         // Directories starting with '@' are named by id and may belong to any partition.
-        let is_its = |bad: &BadFile| bad.directory == directory || bad.directory.starts_with('@');
-        !self.snapshots.is_empty() || self.bad_files.iter().any(is_its)
+        let may_belong = |bad: &BadFile| bad.directory == directory || bad.directory.starts_with('@');
+        !self.snapshots.is_empty() || self.bad_files.iter().any(may_belong)
     }
 
     /// Returns whether a journal was corrupt at any crash.
-    pub(crate) fn is_any_journal_damaged(&self) -> bool {
+    pub(crate) fn is_any_journal_corrupt(&self) -> bool {
         !self.snapshots.is_empty()
     }
 
     /// Returns whether a log may have resumed from an earlier end offset. That happens if a journal's end was corrupt,
     /// or the operator accepted the loss of commit groups with unknown contents.
     pub(crate) fn was_ambiguous(&self) -> bool {
-        self.snapshots.values().any(|snapshot| snapshot.ambiguous || snapshot.unproved)
+        self.snapshots.values().any(|snapshot| snapshot.ambiguous || snapshot.has_unknown_gap)
     }
 
     /// Returns whether the segment for `offset`, or one of its indexes, was ever corrupt, in the partition's regular or
     /// alternative directory.
-    pub(crate) fn is_segment_damaged(&self, partition: Partition, directory: &str, offset: i64) -> bool {
+    pub(crate) fn is_segment_corrupt(&self, partition: Partition, directory: &str, offset: i64) -> bool {
         self.bad_files_at(partition, directory, offset).next().is_some()
     }
 
     /// Returns whether both the segment for `offset` and one of its indexes were corrupt. A misdirected write leaves
     /// valid batches in the wrong file, which only the index checksums can detect.
-    pub(crate) fn may_hold_others_records(&self, partition: Partition, directory: &str, offset: i64) -> bool {
+    pub(crate) fn may_hold_foreign_records(&self, partition: Partition, directory: &str, offset: i64) -> bool {
         let mut kinds: Vec<_> = self.bad_files_at(partition, directory, offset).map(|bad| bad.is_index).collect();
         kinds.sort_unstable();
         kinds.dedup();
@@ -257,7 +260,7 @@ impl Ledger {
     fn bad_files_of(&self, partition: Partition, directory: &str) -> impl Iterator<Item = &BadFile> {
         let topic_id = Uuid(partition.topic);
         let owner = Some(topic_id.to_string());
-        let other = other_name(PartitionId { topic_id, partition: partition.number });
+        let other = fallback_name(PartitionId { topic_id, partition: partition.number });
         self.bad_files.iter().filter(move |bad| {
             let is_there = bad.directory == directory || bad.directory == other;
             is_there && (bad.owner.is_none() || bad.owner == owner)
@@ -266,18 +269,18 @@ impl Ledger {
 }
 
 impl Snapshot {
-    fn excuse(&self, partition: Partition, offset: i64) -> Option<Excuse> {
+    fn loss_cause(&self, partition: Partition, offset: i64) -> Option<LossCause> {
         if self.ambiguous {
-            return Some(Excuse::Tail);
+            return Some(LossCause::Tail);
         }
         let held = self.held.get(&partition).map_or(&[][..], Vec::as_slice);
-        let newest = held.iter().map(|held| held.ownership).max();
-        let copies = || held.iter().filter(|held| Some(held.ownership) == newest && held.offsets.contains(&offset));
-        let is_whole = copies().any(|held| held.whole);
+        let newest = held.iter().map(|held| held.owner_epoch).max();
+        let copies = || held.iter().filter(|held| Some(held.owner_epoch) == newest && held.offsets.contains(&offset));
+        let is_whole = copies().any(|held| held.is_intact);
         let is_named = copies().next().is_some();
-        match self.unproved {
-            true => Some(Excuse::Tail),
-            false => (!is_whole && is_named).then_some(Excuse::Journal),
+        match self.has_unknown_gap {
+            true => Some(LossCause::Tail),
+            false => (!is_whole && is_named).then_some(LossCause::Journal),
         }
     }
 }
@@ -296,11 +299,14 @@ fn end_offset(content: &[u8], base_offset: i64) -> i64 {
 
 /// Returns the directory name and topic id for a partition's file. The id is `None` if `partition.metadata` is missing
 /// or corrupt.
-fn home(world: &World, broker: NodeId, path: &Path) -> Option<(String, Owner)> {
+fn dir_and_owner(world: &World, broker: NodeId, path: &Path) -> Option<(String, Owner)> {
     let directory = path.parent()?;
-    let says = directory.join("partition.metadata");
-    let whole = !world.is_damaged(broker, &says, 0..u64::MAX / 2);
-    let text = world.file_content(broker, &says).filter(|_| whole).and_then(|bytes| String::from_utf8(bytes).ok());
+    let metadata_path = directory.join("partition.metadata");
+    let is_intact = !world.is_corrupt(broker, &metadata_path, 0..u64::MAX / 2);
+    let text = world
+        .file_content(broker, &metadata_path)
+        .filter(|_| is_intact)
+        .and_then(|bytes| String::from_utf8(bytes).ok());
     let owner = text.and_then(|text| Some(text.split_once("topic_id: ")?.1.lines().next()?.to_owned()));
     Some((directory.file_name()?.to_str()?.to_owned(), owner))
 }
@@ -309,7 +315,7 @@ fn is_journal(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "journal")
 }
 
-struct Group {
+struct CommitGroup {
     start: u64,
     end: u64,
     /// File position of the group's entries, which are followed by those of the previous group.
@@ -330,15 +336,15 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 /// Returns the commit groups with a valid checksum, including those left from earlier uses of the file.
-fn whole_groups(bytes: &[u8]) -> Vec<Group> {
+fn intact_groups(bytes: &[u8]) -> Vec<CommitGroup> {
     let starts = (0..bytes.len()).step_by(BLOCK).filter(|at| bytes[*at..].starts_with(GROUP_MAGIC));
     starts.filter_map(|at| group_at(bytes, at)).collect()
 }
 
-fn group_at(bytes: &[u8], start: usize) -> Option<Group> {
+fn group_at(bytes: &[u8], start: usize) -> Option<CommitGroup> {
     let header = bytes.get(start..start + GROUP_HEADER)?;
     let checked = bytes.get(start + 12..start + u32_at(header, 12) as usize)?;
-    (crc32c::crc32c(checked) == u32_at(header, 8)).then(|| Group {
+    (crc32c::crc32c(checked) == u32_at(header, 8)).then(|| CommitGroup {
         start: start as u64,
         end: start as u64 + u64::from(u32_at(header, 12)),
         directory: start + GROUP_HEADER + u32_at(header, 68) as usize,
@@ -351,13 +357,13 @@ fn group_at(bytes: &[u8], start: usize) -> Option<Group> {
 }
 
 /// Returns the ranges that an intact commit group lists for itself and for its predecessor.
-fn entries<'a>(bytes: &'a [u8], group: &Group) -> impl Iterator<Item = (Partition, Held)> + 'a {
+fn entries<'a>(bytes: &'a [u8], group: &CommitGroup) -> impl Iterator<Item = (Partition, JournaledRange)> + 'a {
     let (from, own, all) = (group.directory, group.entries, group.entries + group.previous);
     (0..all).map(move |index| {
         let entry = &bytes[from + index * ENTRY..from + (index + 1) * ENTRY];
         let topic = entry[1..17].try_into().expect("16 bytes");
         let offsets = u64_at(entry, 29) as i64..u64_at(entry, 37) as i64;
-        let held = Held { ownership: u64_at(entry, 21), offsets, whole: index < own };
+        let held = JournaledRange { owner_epoch: u64_at(entry, 21), offsets, is_intact: index < own };
         (Partition { topic, number: u32_at(entry, 17) as i32 }, held)
     })
 }
@@ -365,18 +371,18 @@ fn entries<'a>(bytes: &'a [u8], group: &Group) -> impl Iterator<Item = (Partitio
 /// Returns true if no later intact commit group of the file's current incarnation proves that the corrupt range was
 /// synced. The last groups are written concurrently. A newer file may still prove it, in which case the loss is
 /// reported.
-fn is_at_end(bytes: &[u8], groups: &[Group], damage: &Range<u64>) -> bool {
-    let Use { incarnation, last_sequence, .. } = use_of(bytes);
+fn is_at_end(bytes: &[u8], groups: &[CommitGroup], corruption: &Range<u64>) -> bool {
+    let FileHeader { incarnation, last_sequence, .. } = file_header(bytes);
     let present = || groups.iter().filter(|group| group.incarnation == incarnation);
-    let before = present().filter(|group| group.end <= damage.start).map(|group| group.sequence).max();
+    let before = present().filter(|group| group.end <= corruption.start).map(|group| group.sequence).max();
     let before = before.unwrap_or(last_sequence);
-    let mut behind = present().filter(|group| group.start >= damage.end);
-    !behind.any(|group| group.synced_up_to > before)
+    let mut after = present().filter(|group| group.start >= corruption.end);
+    !after.any(|group| group.synced_up_to > before)
 }
 
 /// The header fields that identify the current use of a journal file.
 #[derive(Default)]
-struct Use {
+struct FileHeader {
     file: u64,
     incarnation: u64,
     /// Sequence of the last commit group before this file.
@@ -384,10 +390,13 @@ struct Use {
 }
 
 /// Parses the first header copy that has the magic. Returns zeros if there is none.
-fn use_of(bytes: &[u8]) -> Use {
+fn file_header(bytes: &[u8]) -> FileHeader {
     let copies = [bytes.get(..BLOCK), bytes.get(BLOCK..2 * BLOCK)];
     let header = copies.into_iter().flatten().find(|block| block.starts_with(FILE_MAGIC));
-    let read =
-        |block| Use { file: u64_at(block, 24), incarnation: u64_at(block, 32), last_sequence: u64_at(block, 40) };
-    header.map_or_else(Use::default, read)
+    let read = |block| FileHeader {
+        file: u64_at(block, 24),
+        incarnation: u64_at(block, 32),
+        last_sequence: u64_at(block, 40),
+    };
+    header.map_or_else(FileHeader::default, read)
 }

@@ -19,12 +19,9 @@
 //! `replicated` has the cluster workloads; `secured` and `guarded` cover SASL and ACLs.
 //!
 //! `cargo test -p corelog --test simulation` runs 200 seeds of the first workload and 100 of the second. `SEEDS` sets
-//! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
+//! the count, `SEED` the first seed (default 0) and `THREAD_COUNT_CONFIGS` the parallelism (default 2). `SEED=123 cargo test -p
 //! corelog --test simulation NAME` replays one seed of the named test; add `CORELOG_LOG=info` for the broker's log.
 
-mod alone;
-mod caller;
-mod chance;
 mod classic;
 mod clients;
 mod cluster;
@@ -34,7 +31,6 @@ mod coordinators;
 mod guarded;
 mod injection;
 mod ledger;
-mod lives;
 mod members;
 mod offsets;
 mod operator;
@@ -45,9 +41,13 @@ mod readers;
 mod reconciling;
 mod replicated;
 mod report;
+mod rng;
+mod runs;
+mod scripted_client;
 mod secured;
 mod seed;
 mod shared;
+mod sole_member;
 mod transactions;
 mod uneven;
 
@@ -57,55 +57,63 @@ use std::rc::{Rc, Weak};
 
 use engine::io::Instant;
 use engine::io::sim::World;
-use report::{Kind, run_seeds};
+use report::{WorkloadSpec, run_seeds};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
 /// Producers and consumers.
-const RECORDS: Kind = Kind {
+const RECORDS: WorkloadSpec = WorkloadSpec {
     test: "acknowledged_records_are_kept",
-    live: seed::live,
-    least_acknowledged: seed::LEAST_ACKNOWLEDGED,
-    damages: true,
+    run_seed: seed::run_seed,
+    min_acknowledged: seed::MIN_ACKNOWLEDGED,
+    corrupts_disk: true,
 };
 /// Groups and transactions.
-const COORDINATORS: Kind = Kind {
+const COORDINATORS: WorkloadSpec = WorkloadSpec {
     test: "coordinators_keep_their_word",
-    live: coordinators::live,
-    least_acknowledged: coordinators::LEAST_ACKNOWLEDGED,
-    damages: false,
+    run_seed: coordinators::run_seed,
+    min_acknowledged: coordinators::MIN_ACKNOWLEDGED,
+    corrupts_disk: false,
 };
 
 /// A cluster of three brokers.
-const THREE: Kind = Kind {
+const THREE_BROKERS: WorkloadSpec = WorkloadSpec {
     test: "three_brokers_keep_what_they_acknowledge",
-    live: replicated::live_of_three,
-    least_acknowledged: replicated::LEAST_ACKNOWLEDGED,
-    damages: false,
+    run_seed: replicated::run_three_brokers,
+    min_acknowledged: replicated::MIN_ACKNOWLEDGED,
+    corrupts_disk: false,
 };
 /// A cluster of five brokers.
-const FIVE: Kind = Kind { test: "five_brokers_keep_what_they_acknowledge", live: replicated::live_of_five, ..THREE };
+const FIVE_BROKERS: WorkloadSpec = WorkloadSpec {
+    test: "five_brokers_keep_what_they_acknowledge",
+    run_seed: replicated::run_five_brokers,
+    ..THREE_BROKERS
+};
 /// Bit flips on one of three replicas.
-const REPAIRS: Kind = Kind { test: "damage_on_one_replica_is_repaired", live: replicated::live_of_damage, ..THREE };
+const REPAIRS: WorkloadSpec =
+    WorkloadSpec { test: "damage_on_one_replica_is_repaired", run_seed: replicated::run_corruption, ..THREE_BROKERS };
 /// A compacted partition whose replicas are reassigned and crash.
-const COMPACTED: Kind = Kind {
+const COMPACTED: WorkloadSpec = WorkloadSpec {
     test: "replicas_of_a_compacted_log_are_alike",
-    live: replicated::compacted::live,
-    least_acknowledged: 100,
-    damages: false,
+    run_seed: replicated::compacted::run_seed,
+    min_acknowledged: 100,
+    corrupts_disk: false,
 };
 /// Disaster recovery in which one of three voters is forced to continue standalone.
-const RESCUED: Kind =
-    Kind { test: "a_voter_that_goes_on_alone_gets_the_others_back", live: replicated::rescue::live, ..COMPACTED };
+const UNSAFE_RECOVERY: WorkloadSpec = WorkloadSpec {
+    test: "a_voter_that_goes_on_alone_gets_the_others_back",
+    run_seed: replicated::unsafe_recovery::run_seed,
+    ..COMPACTED
+};
 /// Transactions and offset commits on three brokers.
-const MOVING_COORDINATORS: Kind = Kind {
+const MOVING_COORDINATORS: WorkloadSpec = WorkloadSpec {
     test: "three_brokers_keep_transactions_and_offsets",
-    live: replicated::live_of_coordinators,
-    least_acknowledged: replicated::LEAST_IN_TRANSACTIONS,
-    damages: false,
+    run_seed: replicated::run_coordinators,
+    min_acknowledged: replicated::MIN_IN_TRANSACTIONS,
+    corrupts_disk: false,
 };
 
-fn setting(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }
 
@@ -127,7 +135,7 @@ impl FormatTime for VirtualTime {
 }
 
 /// Enables broker logging if `CORELOG_LOG` is set, for example to `debug`.
-fn show_log() {
+fn init_logging() {
     if let Ok(filter) = std::env::var("CORELOG_LOG") {
         let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_timer(VirtualTime).with_target(false);
         subscriber.try_init().ok();
@@ -135,86 +143,90 @@ fn show_log() {
 }
 
 /// Makes log lines on this thread use the virtual time of `world`.
-fn log_time_of(world: &Rc<World>) {
+fn use_virtual_log_time(world: &Rc<World>) {
     WORLD.set(Rc::downgrade(world));
 }
 
 /// Runs `seeds` seeds, or those selected by `SEED` and `SEEDS`, and panics if any fails.
-fn keeps_its_promises(kind: Kind, seeds: u64) {
-    show_log();
-    let first = setting("SEED");
-    let seeds = setting("SEEDS").unwrap_or(if first.is_some() { 1 } else { seeds });
+fn check_workload(kind: WorkloadSpec, seeds: u64) {
+    init_logging();
+    let first = env_number("SEED");
+    let seeds = env_number("SEEDS").unwrap_or(if first.is_some() { 1 } else { seeds });
     let first = first.unwrap_or(0);
-    let threads = setting("THREADS").unwrap_or(2);
+    let threads = env_number("THREADS").unwrap_or(2);
     let report = run_seeds(kind, first..first + seeds, threads as usize);
     println!("{report}");
-    let red = report.red();
-    assert!(red.is_empty(), "{}", red.join("\n"));
+    let failures = report.failures();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
 #[test]
 fn acknowledged_records_are_kept() {
-    keeps_its_promises(RECORDS, 200);
+    check_workload(RECORDS, 200);
 }
 
 #[test]
 fn coordinators_keep_their_word() {
-    keeps_its_promises(COORDINATORS, 100);
+    check_workload(COORDINATORS, 100);
 }
 
 #[test]
 fn three_brokers_keep_what_they_acknowledge() {
-    keeps_its_promises(THREE, 24);
+    check_workload(THREE_BROKERS, 24);
 }
 
 #[test]
 fn damage_on_one_replica_is_repaired() {
-    keeps_its_promises(REPAIRS, 4);
+    check_workload(REPAIRS, 4);
 }
 
 #[test]
 fn replicas_of_a_compacted_log_are_alike() {
-    keeps_its_promises(COMPACTED, 20);
+    check_workload(COMPACTED, 20);
 }
 
 #[test]
 fn a_voter_that_goes_on_alone_gets_the_others_back() {
-    keeps_its_promises(RESCUED, 8);
+    check_workload(UNSAFE_RECOVERY, 8);
 }
 
 #[test]
 fn five_brokers_keep_what_they_acknowledge() {
-    keeps_its_promises(FIVE, 6);
+    check_workload(FIVE_BROKERS, 6);
 }
 
 #[test]
 fn three_brokers_keep_transactions_and_offsets() {
-    keeps_its_promises(MOVING_COORDINATORS, 12);
+    check_workload(MOVING_COORDINATORS, 12);
 }
 
 #[test]
 fn records_are_kept_over_sasl() {
-    let live = |seed| guarded::live(RECORDS.live, seed);
-    keeps_its_promises(Kind { test: "records_are_kept_over_sasl", live, ..RECORDS }, 16);
+    let run_seed = |seed| guarded::run_seed(RECORDS.run_seed, seed);
+    check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 16);
 }
 
 #[test]
 fn groups_and_transactions_hold_over_sasl() {
-    let live = |seed| guarded::live(COORDINATORS.live, seed);
-    keeps_its_promises(Kind { test: "groups_and_transactions_hold_over_sasl", live, ..COORDINATORS }, 8);
+    let run_seed = |seed| guarded::run_seed(COORDINATORS.run_seed, seed);
+    check_workload(WorkloadSpec { test: "groups_and_transactions_hold_over_sasl", run_seed, ..COORDINATORS }, 8);
 }
 
 #[test]
 fn a_cluster_holds_over_sasl() {
-    let live = |seed| guarded::live(MOVING_COORDINATORS.live, seed);
-    keeps_its_promises(Kind { test: "a_cluster_holds_over_sasl", live, ..MOVING_COORDINATORS }, 2);
+    let run_seed = |seed| guarded::run_seed(MOVING_COORDINATORS.run_seed, seed);
+    check_workload(WorkloadSpec { test: "a_cluster_holds_over_sasl", run_seed, ..MOVING_COORDINATORS }, 2);
 }
 
 #[test]
-fn a_seed_is_one_history() {
-    assert_eq!(replicated::live_of_three(7).trace, replicated::live_of_three(7).trace, "seed 7 of a cluster");
+fn seeds_are_deterministic() {
+    assert_eq!(replicated::run_three_brokers(7).trace, replicated::run_three_brokers(7).trace, "seed 7 of a cluster");
     for seed in [7, 8] {
-        assert_eq!(seed::live(seed).trace, seed::live(seed).trace, "seed {seed}");
-        assert_eq!(coordinators::live(seed).trace, coordinators::live(seed).trace, "seed {seed} of coordinators");
+        assert_eq!(seed::run_seed(seed).trace, seed::run_seed(seed).trace, "seed {seed}");
+        assert_eq!(
+            coordinators::run_seed(seed).trace,
+            coordinators::run_seed(seed).trace,
+            "seed {seed} of coordinators"
+        );
     }
 }

@@ -12,11 +12,11 @@ use engine::protocol::messages::offset_fetch::{
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopics, OffsetFetchResponse,
 };
 
-use crate::chance::Chance;
 use crate::clients::{Topic, error};
-use crate::connection::Lost;
+use crate::connection::ConnectionLost;
 use crate::members::{CLASSIC, CONSUMER};
-use crate::shared::{Line, Shared, list, may_pass};
+use crate::rng::TestRng;
+use crate::shared::{ReconnectingClient, Shared, is_transient, partition_key_of};
 use crate::transactions::group_of;
 
 /// The member identity sent with an offset commit.
@@ -30,100 +30,102 @@ pub(crate) struct Committer {
 
 /// Commits one offset and returns the error code. `Err` means the connection was lost and the outcome is unknown.
 pub(crate) async fn commit(
-    line: &mut Line,
+    connection: &mut ReconnectingClient,
     topic: &Topic,
     committer: &Committer,
     (partition, offset): (i32, i64),
     newest: i32,
-) -> Result<ErrorCode, Lost> {
-    let shared = line.shared.clone();
-    let place = list(topic, partition);
-    shared.groups.borrow_mut().commit_sent(committer.group, place, offset);
-    let asked =
+) -> Result<ErrorCode, ConnectionLost> {
+    let shared = connection.shared.clone();
+    let partition_id = partition_key_of(topic, partition);
+    shared.groups.borrow_mut().commit_sent(committer.group, partition_id, offset);
+    let requested =
         OffsetCommitRequestPartition { partition_index: partition, committed_offset: offset, ..Default::default() };
     let request = OffsetCommitRequest {
         group_id: committer.group.into(),
         generation_id_or_member_epoch: committer.generation,
         member_id: committer.member.clone().into(),
-        topics: vec![OffsetCommitRequestTopic { name: topic.name.clone().into(), partitions: vec![asked] }],
+        topics: vec![OffsetCommitRequestTopic { name: topic.name.clone().into(), partitions: vec![requested] }],
         ..Default::default()
     };
-    let answer = line.ask(&request, 9).await?;
-    let told = error(answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code);
-    tracing::debug!(?committer, partition, offset, ?told, "commit");
-    if told == ErrorCode::None {
+    let reply = connection.request(&request, 9).await?;
+    let reported = error(reply.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code);
+    tracing::debug!(?committer, partition, offset, ?reported, "commit");
+    if reported == ErrorCode::None {
         let mut groups = shared.groups.borrow_mut();
-        groups.accepted(committer.group, place, committer.generation, newest);
-        groups.commit_acknowledged(committer.group, place, offset);
-        shared.note_acknowledged();
+        groups.accepted(committer.group, partition_id, committer.generation, newest);
+        groups.commit_acknowledged(committer.group, partition_id, offset);
+        shared.record_acknowledged();
     }
-    Ok(told)
+    Ok(reported)
 }
 
 /// Fetches and checks the committed offset of each partition (-1 if none). Returns `None` on an error response.
 pub(crate) async fn committed(
-    line: &mut Line,
-    chance: &mut Chance,
+    connection: &mut ReconnectingClient,
+    rng: &mut TestRng,
     topic: &Topic,
     group: &str,
     partitions: &[i32],
-) -> Result<Option<Vec<i64>>, Lost> {
-    let shared = line.shared.clone();
-    let floors: Vec<i64> =
-        partitions.iter().map(|index| shared.groups.borrow().told(group, list(topic, *index))).collect();
-    let Some(offsets) = ask(line, chance, topic, group, partitions).await? else { return Ok(None) };
+) -> Result<Option<Vec<i64>>, ConnectionLost> {
+    let shared = connection.shared.clone();
+    let floors: Vec<i64> = partitions
+        .iter()
+        .map(|index| shared.groups.borrow().observed_offset(group, partition_key_of(topic, *index)))
+        .collect();
+    let Some(offsets) = fetch_offsets(connection, rng, topic, group, partitions).await? else { return Ok(None) };
     for ((partition, floor), offset) in partitions.iter().zip(floors).zip(&offsets) {
-        shared.groups.borrow_mut().shown(group, list(topic, *partition), floor, *offset);
+        shared.groups.borrow_mut().offset_fetched(group, partition_key_of(topic, *partition), floor, *offset);
     }
     Ok(Some(offsets))
 }
 
-async fn ask(
-    line: &mut Line,
-    chance: &mut Chance,
+async fn fetch_offsets(
+    connection: &mut ReconnectingClient,
+    rng: &mut TestRng,
     topic: &Topic,
     group: &str,
     partitions: &[i32],
-) -> Result<Option<Vec<i64>>, Lost> {
+) -> Result<Option<Vec<i64>>, ConnectionLost> {
     let topics =
         vec![OffsetFetchRequestTopics { name: topic.name.clone().into(), partition_indexes: partitions.to_vec() }];
-    let asked = OffsetFetchRequestGroup {
+    let requested = OffsetFetchRequestGroup {
         group_id: group.to_owned().into(),
         member_epoch: -1,
         topics: Some(topics),
         ..Default::default()
     };
-    let request = OffsetFetchRequest { groups: vec![asked], require_stable: chance.one_in(2), ..Default::default() };
-    let answer = line.ask(&request, chance.between(8, 9) as i16).await?;
-    let response: OffsetFetchResponse<'_> = answer.message();
-    let told = &response.groups[0];
-    let whole = error(told.error_code);
-    if whole != ErrorCode::None {
-        if !may_pass(whole) {
-            shared_broken(&line.shared, format!("OffsetFetch for {group} returned {whole:?}"));
+    let request = OffsetFetchRequest { groups: vec![requested], require_stable: rng.one_in(2), ..Default::default() };
+    let reply = connection.request(&request, rng.between(8, 9) as i16).await?;
+    let response: OffsetFetchResponse<'_> = reply.message();
+    let reported = &response.groups[0];
+    let group_error = error(reported.error_code);
+    if group_error != ErrorCode::None {
+        if !is_transient(group_error) {
+            report_violation(&connection.shared, format!("OffsetFetch for {group} returned {group_error:?}"));
         }
         return Ok(None);
     }
-    let told = &told.topics[0].partitions;
-    let is_told = told.iter().all(|partition| error(partition.error_code) == ErrorCode::None);
-    Ok(is_told.then(|| told.iter().map(|partition| partition.committed_offset).collect()))
+    let reported = &reported.topics[0].partitions;
+    let is_complete = reported.iter().all(|partition| error(partition.error_code) == ErrorCode::None);
+    Ok(is_complete.then(|| reported.iter().map(|partition| partition.committed_offset).collect()))
 }
 
-fn shared_broken(shared: &Shared, what: String) {
-    shared.groups.borrow_mut().broken(Rule::Stuck, what);
+fn report_violation(shared: &Shared, description: String) {
+    shared.groups.borrow_mut().report_violation(Rule::Stuck, description);
 }
 
 /// Fetches and checks the offset that a writer committed transactionally (0 if none). Returns `None` on an error
 /// response.
 pub(crate) async fn committed_by(
-    line: &mut Line,
-    chance: &mut Chance,
+    connection: &mut ReconnectingClient,
+    rng: &mut TestRng,
     topic: &Topic,
     writer: u64,
-) -> Result<Option<u64>, Lost> {
-    let shared = line.shared.clone();
+) -> Result<Option<u64>, ConnectionLost> {
+    let shared = connection.shared.clone();
     let floor = shared.transactions.borrow().offset(writer);
-    let Some(offsets) = ask(line, chance, topic, &group_of(writer), &[0]).await? else { return Ok(None) };
+    let Some(offsets) = fetch_offsets(connection, rng, topic, &group_of(writer), &[0]).await? else { return Ok(None) };
     let offset = offsets[0].max(0) as u64;
     match offset {
         0 if floor == 0 => {}
@@ -134,18 +136,18 @@ pub(crate) async fn committed_by(
 
 /// Fetches committed offsets until the workload stops.
 pub(crate) async fn observe(shared: Rc<Shared>, io: Io) {
-    let mut chance = shared.chance(0x600);
+    let mut rng = shared.rng(0x600);
     let topic = shared.topic(&io).await;
-    let mut line = Line::new(shared.clone(), io);
+    let mut connection = ReconnectingClient::new(shared.clone(), io);
     let partitions: Vec<i32> = (0..topic.partitions).collect();
     while !shared.is_stopping() {
-        line.pause(chance.between(1, 40)).await;
-        let _ = match chance.below(3) {
-            0 => committed(&mut line, &mut chance, &topic, CLASSIC, &partitions).await.map(drop),
-            1 => committed(&mut line, &mut chance, &topic, CONSUMER, &partitions).await.map(drop),
+        connection.pause(rng.between(1, 40)).await;
+        let _ = match rng.below(3) {
+            0 => committed(&mut connection, &mut rng, &topic, CLASSIC, &partitions).await.map(drop),
+            1 => committed(&mut connection, &mut rng, &topic, CONSUMER, &partitions).await.map(drop),
             _ => {
-                let writer = chance.below(shared.load.writers);
-                committed_by(&mut line, &mut chance, &topic, writer).await.map(drop)
+                let writer = rng.below(shared.load.writers);
+                committed_by(&mut connection, &mut rng, &topic, writer).await.map(drop)
             }
         };
     }

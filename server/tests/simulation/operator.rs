@@ -11,27 +11,27 @@ use engine::protocol::messages::write_txn_markers::{
 };
 
 use crate::clients::error;
-use crate::shared::{Line, Shared, list, may_pass};
+use crate::shared::{ReconnectingClient, Shared, is_transient, partition_key_of};
 
 /// A coordinator epoch higher than any real one.
 const COORDINATOR_EPOCH: i32 = 1_000;
 
 /// Sends markers until the clients stop.
-pub(crate) async fn operate(shared: Rc<Shared>, io: Io) {
-    let mut chance = shared.chance(0x500);
+pub(crate) async fn send_stale_markers(shared: Rc<Shared>, io: Io) {
+    let mut rng = shared.rng(0x500);
     let topic = shared.topic(&io).await;
-    let mut line = Line::new(shared.clone(), io);
+    let mut connection = ReconnectingClient::new(shared.clone(), io);
     while !shared.is_stopping() {
-        line.pause(chance.between(1, 100)).await;
+        connection.pause(rng.between(1, 100)).await;
         let stale = shared.stale.borrow().clone();
         if stale.is_empty() {
             continue;
         }
-        let stale = *chance.pick(&stale);
+        let stale = *rng.pick(&stale);
         let marker = WritableTxnMarker {
             producer_id: stale.producer_id,
             producer_epoch: stale.epoch,
-            transaction_result: chance.one_in(2),
+            transaction_result: rng.one_in(2),
             topics: vec![WritableTxnMarkerTopic {
                 name: topic.name.clone().into(),
                 partition_indexes: vec![stale.partition],
@@ -39,14 +39,14 @@ pub(crate) async fn operate(shared: Rc<Shared>, io: Io) {
             coordinator_epoch: COORDINATOR_EPOCH,
         };
         let request = WriteTxnMarkersRequest { markers: vec![marker] };
-        let Ok(answer) = line.ask(&request, 1).await else { continue };
-        let response: WriteTxnMarkersResponse<'_> = answer.message();
-        let told = error(response.markers[0].topics[0].partitions[0].error_code);
+        let Ok(reply) = connection.request(&request, 1).await else { continue };
+        let response: WriteTxnMarkersResponse<'_> = reply.message();
+        let reported = error(response.markers[0].topics[0].partitions[0].error_code);
         shared.count("stale markers");
-        if told != ErrorCode::InvalidProducerEpoch && !may_pass(told) {
-            let what = format!("a marker with a stale producer epoch returned {told:?}: {stale:?}");
-            let place = list(&topic, stale.partition);
-            shared.transactions.borrow_mut().broken(Rule::Fenced, Some(place), what);
+        if reported != ErrorCode::InvalidProducerEpoch && !is_transient(reported) {
+            let description = format!("a marker with a stale producer epoch returned {reported:?}: {stale:?}");
+            let partition_id = partition_key_of(&topic, stale.partition);
+            shared.transactions.borrow_mut().report_violation(Rule::Fenced, Some(partition_id), description);
         }
     }
 }

@@ -9,15 +9,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::planted::{Bug, plant};
 
-use crate::replicated::{commit_nothing_at_a_coordinator_that_is_cut_off, compacted, wake_a_coordinator};
-use crate::report::{Kind, judge, text_of};
-use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE, setting};
+use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, resume_deposed_coordinator};
+use crate::report::{WorkloadSpec, check_seed, panic_message};
+use crate::{COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, env_number};
 
 /// Bugs that need the group and transaction workload.
-const OF_COORDINATORS: [Bug; 7] = [
+const COORDINATOR_BUGS: [Bug; 7] = [
     Bug::AssignBeforeRevoke,
     Bug::FencedGenerationCommits,
-    Bug::CoordinatorAnswersEarly,
+    Bug::CoordinatorRespondsEarly,
     Bug::MarkerOfPreviousEpochAccepted,
     Bug::StableOffsetAheadOfOpenTransaction,
     Bug::PruneBeforeSnapshotIsWhole,
@@ -25,31 +25,32 @@ const OF_COORDINATORS: [Bug; 7] = [
 ];
 
 /// Bugs that need an error at one specific disk operation, each with the stride at which errors are injected.
-const OF_INJECTION: [(Bug, u64); 4] = [
+const INJECTION_BUGS: [(Bug, u64); 4] = [
     (Bug::DirectoryForgottenAfterFullDisk, 3),
     (Bug::EmfileIsDiskFailure, 3),
-    (Bug::LackEndsJournal, 13),
+    (Bug::ExhaustionFailsJournal, 13),
     (Bug::LargeBatchNotAdopted, 13),
 ];
 
 /// Bugs that need a crash while the disk is full.
-const OF_FULL_DISKS: [Bug; 3] = [Bug::StartKeepsNoReserve, Bug::CutOffStartCounts, Bug::RoomBeforeDecision];
+const FULL_DISK_BUGS: [Bug; 3] =
+    [Bug::StartKeepsNoReserve, Bug::InterruptedStartCounts, Bug::BackpressureBeforeDecision];
 
 /// Bugs that need the abusive clients or topic deletions of the uneven-load tests.
-const OF_UNEVEN: [Bug; 9] = [
+const UNEVEN_LOAD_BUGS: [Bug; 9] = [
     Bug::WaiterOutlivesFetch,
     Bug::RemovedTopicKeepsTail,
-    Bug::LongWorkInOneTurn,
+    Bug::LongWorkNeverYields,
     Bug::ReservedByAnnouncement,
     Bug::ChangeWaitsForUnlinks,
     Bug::ProducersWithoutBound,
     Bug::SessionsWithoutBound,
-    Bug::AnswersWithoutBound,
+    Bug::ResponsesWithoutBound,
     Bug::LargeRecordReloads,
 ];
 
 /// Bugs that need a directory that cannot be modified.
-const OF_STUCK: [Bug; 4] = [
+const STUCK_DIRECTORY_BUGS: [Bug; 4] = [
     Bug::StuckDirectoryIsDiskFailure,
     Bug::UnwritablePartitionPinsJournal,
     Bug::UnwritablePartitionHoldsMemory,
@@ -60,7 +61,7 @@ const OF_STUCK: [Bug; 4] = [
 const RARE: Bug = Bug::IgnorePreviousDirectory;
 
 /// Returns the seeds that detect the bug, and the failure message of the first.
-fn found_by(kind: Kind, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u64>, String) {
+fn detecting_seeds(kind: WorkloadSpec, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u64>, String) {
     let next = AtomicU64::new(0);
     let found = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
@@ -68,8 +69,8 @@ fn found_by(kind: Kind, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u6
             scope.spawn(|| {
                 plant(bug);
                 while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds) {
-                    if let Err(wrong) = judge(kind, seed) {
-                        found.lock().expect("the lock is not poisoned").push((seed, wrong[0].clone()));
+                    if let Err(failures) = check_seed(kind, seed) {
+                        found.lock().expect("the lock is not poisoned").push((seed, failures[0].clone()));
                     }
                 }
             });
@@ -77,40 +78,40 @@ fn found_by(kind: Kind, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u6
     });
     let mut found = found.into_inner().expect("the lock is not poisoned");
     found.sort();
-    let what = found.first().map_or(String::new(), |(_, what)| what.clone());
-    (found.into_iter().map(|(seed, _)| seed).collect(), what)
+    let description = found.first().map_or(String::new(), |(_, description)| description.clone());
+    (found.into_iter().map(|(seed, _)| seed).collect(), description)
 }
 
 #[test]
 fn planted_bugs_are_found() {
-    let seeds = setting("SEEDS").unwrap_or(200);
-    let threads = setting("THREADS").unwrap_or(2) as usize;
+    let seeds = env_number("SEEDS").unwrap_or(200);
+    let threads = env_number("THREADS").unwrap_or(2) as usize;
     let only = std::env::var("BUG").ok();
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     let bugs: Vec<Bug> = match &only {
         Some(only) => {
-            let all = Bug::OF_BROKERS
+            let all = Bug::BROKER_BUGS
                 .into_iter()
-                .chain(Bug::OF_LOGS)
-                .chain(Bug::OF_CLUSTERS)
-                .chain(Bug::OF_COMPACTED_REPLICAS);
+                .chain(Bug::LOG_BUGS)
+                .chain(Bug::CLUSTER_BUGS)
+                .chain(Bug::COMPACTED_REPLICA_BUGS);
             all.filter(|bug| *only == format!("{bug:?}")).collect()
         }
-        None => [&Bug::OF_BROKERS[..], &Bug::OF_CLUSTERS, &Bug::OF_COMPACTED_REPLICAS].concat(),
+        None => [&Bug::BROKER_BUGS[..], &Bug::CLUSTER_BUGS, &Bug::COMPACTED_REPLICA_BUGS].concat(),
     };
     for bug in bugs {
-        let every = OF_INJECTION.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
+        let every = INJECTION_BUGS.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
         if every.is_some()
             || bug == Bug::BadFileIsDiskFailure
-            || OF_STUCK.contains(&bug)
-            || OF_FULL_DISKS.contains(&bug)
+            || STUCK_DIRECTORY_BUGS.contains(&bug)
+            || FULL_DISK_BUGS.contains(&bug)
         {
             let found = match every {
                 Some(every) => crate::injection::found(bug, every),
-                None if OF_STUCK.contains(&bug) => crate::injection::stuck::found(bug),
-                None if OF_FULL_DISKS.contains(&bug) => crate::injection::full::found(bug),
-                None => crate::injection::found_by_bad_files(bug),
+                None if STUCK_DIRECTORY_BUGS.contains(&bug) => crate::injection::stuck::failures_with_bug(bug),
+                None if FULL_DISK_BUGS.contains(&bug) => crate::injection::full::failures_with_bug(bug),
+                None => crate::injection::bad_file_failures_with_bug(bug),
             };
             println!("{bug:?}: {} failing runs; {:.90}", found.len(), found.first().map_or("-", String::as_str));
             if found.is_empty() {
@@ -119,25 +120,25 @@ fn planted_bugs_are_found() {
             continue;
         }
         let seeds = if bug == RARE { 10 * seeds } else { seeds };
-        let kind = if OF_COORDINATORS.contains(&bug) {
+        let kind = if COORDINATOR_BUGS.contains(&bug) {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {
             MOVING_COORDINATORS
         } else if bug == Bug::AckPastHole {
             REPAIRS
-        } else if Bug::OF_COMPACTED_REPLICAS.contains(&bug) {
+        } else if Bug::COMPACTED_REPLICA_BUGS.contains(&bug) {
             COMPACTED
-        } else if Bug::OF_CLUSTERS.contains(&bug) {
-            THREE
+        } else if Bug::CLUSTER_BUGS.contains(&bug) {
+            THREE_BROKERS
         } else {
             RECORDS
         };
-        let (found, what) = match OF_UNEVEN.contains(&bug) {
-            true => crate::uneven::found(bug, seeds),
-            false => found_by(kind, Some(bug), seeds, threads),
+        let (found, description) = match UNEVEN_LOAD_BUGS.contains(&bug) {
+            true => crate::uneven::detecting_seeds(bug, seeds),
+            false => detecting_seeds(kind, Some(bug), seeds, threads),
         };
         let first = found.first().map_or("-".to_owned(), u64::to_string);
-        println!("{bug:?}: first seed {first}, {} of {seeds} seeds; {what:.90}", found.len());
+        println!("{bug:?}: first seed {first}, {} of {seeds} seeds; {description:.90}", found.len());
         if found.is_empty() {
             missed.push(bug);
         }
@@ -149,19 +150,19 @@ fn planted_bugs_are_found() {
 #[test]
 fn planted_bugs_of_clusters_are_found_by_scenarios() {
     let scenarios: [(Bug, fn(), &str); 9] = [
-        (Bug::DeposedCoordinatorRefuses, commit_nothing_at_a_coordinator_that_is_cut_off, "reported a fatal producer error"),
-        (Bug::WaitingKeepAliveCounts, wake_a_coordinator, "right: NotCoordinator"),
-        (Bug::BoundsNotCheckpointed, compacted::lead_with_a_copy, "only compaction leaves a gap"),
-        (Bug::HolesNotInherited, compacted::read_a_copy_after_its_crash, "a state that never existed"),
-        (Bug::GoneNotInherited, compacted::lead_with_a_copy, "(Keyed, 0) on broker 3"),
-        (Bug::HolesKeptAcrossUnclean, compacted::elect_half_a_copy, "(Risky, 0) on broker 3"),
-        (Bug::CleansBelowHoles, compacted::elect_half_a_copy, "a partial replica is not compacted"),
-        (Bug::ServesBelowHoles, compacted::read_a_copy_after_its_crash, "a state that never existed"),
+        (Bug::DeposedCoordinatorRejects, commit_empty_txn_at_isolated_coordinator, "reported a fatal producer error"),
+        (Bug::WaitingKeepAliveCounts, resume_deposed_coordinator, "right: NotCoordinator"),
+        (Bug::BoundsNotCheckpointed, compacted::elect_replica_of_compacted_log, "only compaction leaves a gap"),
+        (Bug::HolesNotInherited, compacted::read_follower_after_crash, "a state that never existed"),
+        (Bug::TombstoneRemovalNotInherited, compacted::elect_replica_of_compacted_log, "(Keyed, 0) on broker 3"),
+        (Bug::HolesKeptAcrossUnclean, compacted::elect_partial_replica, "(Risky, 0) on broker 3"),
+        (Bug::CleansBelowHoles, compacted::elect_partial_replica, "a partial replica is not compacted"),
+        (Bug::ServesBelowHoles, compacted::read_follower_after_crash, "a state that never existed"),
         (Bug::TransactionsStayOpen, compacted::miss_a_commit_marker, "a transaction is open"),
     ];
     let is_missed = |(bug, scenario, expected): &(Bug, fn(), &str)| {
         plant(Some(*bug));
-        !std::panic::catch_unwind(scenario).is_err_and(|panic| text_of(&*panic).contains(expected))
+        !std::panic::catch_unwind(scenario).is_err_and(|panic| panic_message(&*panic).contains(expected))
     };
     let missed: Vec<Bug> = scenarios.into_iter().filter(is_missed).map(|(bug, ..)| bug).collect();
     assert_eq!(missed, []);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use checker::{Rule, Seen};
+use checker::{CommittedRead, Rule};
 use engine::io::Io;
 use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
 use engine::protocol::messages::list_offsets::{
@@ -13,18 +13,18 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::record::batches;
 use engine::record::control::parse_marker;
 
-use crate::chance::Chance;
 use crate::clients::{Topic, error};
-use crate::connection::Lost;
+use crate::connection::ConnectionLost;
 use crate::consumer::unpack_batch;
-use crate::shared::{Line, Shared, list, may_pass};
+use crate::rng::TestRng;
+use crate::shared::{ReconnectingClient, Shared, is_transient, partition_key_of};
 
 /// The first Fetch version that identifies topics by id.
-const BY_ID: i16 = 13;
+const MIN_TOPIC_ID_VERSION: i16 = 13;
 
 /// Parameters of a Fetch request.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct How {
+pub(crate) struct FetchOptions {
     pub(crate) committed: bool,
     pub(crate) version: i16,
     pub(crate) wait_ms: i32,
@@ -34,7 +34,7 @@ pub(crate) struct How {
 /// The result of fetching one partition.
 #[derive(Default)]
 pub(crate) struct Fetched {
-    pub(crate) seen: Seen,
+    pub(crate) seen: CommittedRead,
     /// The next offset to fetch.
     pub(crate) next: i64,
     /// The last stable offset or the high watermark, depending on the isolation level.
@@ -43,85 +43,96 @@ pub(crate) struct Fetched {
 
 /// Reads until the clients stop.
 pub(crate) async fn read(shared: Rc<Shared>, io: Io, number: u64) {
-    let mut chance = shared.chance(0x400 + number);
+    let mut rng = shared.rng(0x400 + number);
     let topic = shared.topic(&io).await;
-    let mut line = Line::new(shared.clone(), io);
+    let mut connection = ReconnectingClient::new(shared.clone(), io);
     let mut offsets = vec![0; topic.partitions as usize];
     let committed = number % 3 != 2;
     while !shared.is_stopping() {
-        let partition = chance.below(topic.partitions as u64) as i32;
+        let partition = rng.below(topic.partitions as u64) as i32;
         let offset = &mut offsets[partition as usize];
-        match chance.below(24) {
-            0 => drop(list_offsets(&mut line, &mut chance, &topic).await),
-            1 => *offset = chance.below(*offset as u64 + 1) as i64,
+        match rng.below(24) {
+            0 => drop(list_offsets(&mut connection, &mut rng, &topic).await),
+            1 => *offset = rng.below(*offset as u64 + 1) as i64,
             _ => {
-                let how = How { committed, ..draw_how(&mut chance) };
-                if let Ok(fetched) = fetch(&mut line, &topic, partition, *offset, how).await {
-                    let gave = fetched.next > *offset;
+                let options = FetchOptions { committed, ..random_fetch_options(&mut rng) };
+                if let Ok(fetched) = fetch(&mut connection, &topic, partition, *offset, options).await {
+                    let advanced = fetched.next > *offset;
                     *offset = fetched.next;
-                    let longest = if gave { 5 } else { 40 };
-                    line.pause(chance.between(1, longest)).await;
+                    let max = if advanced { 5 } else { 40 };
+                    connection.pause(rng.between(1, max)).await;
                 }
             }
         }
     }
 }
 
-pub(crate) fn draw_how(chance: &mut Chance) -> How {
-    How {
+pub(crate) fn random_fetch_options(rng: &mut TestRng) -> FetchOptions {
+    FetchOptions {
         committed: true,
-        version: chance.between(11, 17) as i16,
-        wait_ms: chance.log_below(8) as i32,
-        max_bytes: 100 << chance.below(12),
+        version: rng.between(11, 17) as i16,
+        wait_ms: rng.log_below(8) as i32,
+        max_bytes: 100 << rng.below(12),
     }
 }
 
 /// Fetches one partition and passes the response to the checker. An error code yields an empty result.
 pub(crate) async fn fetch(
-    line: &mut Line,
+    connection: &mut ReconnectingClient,
     topic: &Topic,
     partition: i32,
     offset: i64,
-    how: How,
-) -> Result<Fetched, Lost> {
-    let shared = line.shared.clone();
-    let floor = shared.transactions.borrow().stable(list(topic, partition));
-    let asked =
-        FetchPartition { partition, fetch_offset: offset, partition_max_bytes: how.max_bytes, ..Default::default() };
-    let (name, topic_id) = if how.version < BY_ID { (&*topic.name, Uuid::ZERO) } else { ("", topic.id) };
-    let request = FetchRequest {
-        max_wait_ms: how.wait_ms,
-        min_bytes: 1,
-        max_bytes: 1 << 20,
-        isolation_level: i8::from(how.committed),
-        topics: vec![FetchTopic { topic: name.into(), topic_id, partitions: vec![asked] }],
+    options: FetchOptions,
+) -> Result<Fetched, ConnectionLost> {
+    let shared = connection.shared.clone();
+    let floor = shared.transactions.borrow().stable(partition_key_of(topic, partition));
+    let requested = FetchPartition {
+        partition,
+        fetch_offset: offset,
+        partition_max_bytes: options.max_bytes,
         ..Default::default()
     };
-    let answer = line.ask(&request, how.version).await?;
-    let response: FetchResponse<'_> = answer.message();
+    let (name, topic_id) =
+        if options.version < MIN_TOPIC_ID_VERSION { (&*topic.name, Uuid::ZERO) } else { ("", topic.id) };
+    let request = FetchRequest {
+        max_wait_ms: options.wait_ms,
+        min_bytes: 1,
+        max_bytes: 1 << 20,
+        isolation_level: i8::from(options.committed),
+        topics: vec![FetchTopic { topic: name.into(), topic_id, partitions: vec![requested] }],
+        ..Default::default()
+    };
+    let reply = connection.request(&request, options.version).await?;
+    let response: FetchResponse<'_> = reply.message();
     let data = &response.responses[0].partitions[0];
     match error(data.error_code) {
-        ErrorCode::None => Ok(take(&shared, topic, (partition, offset, floor), how.committed, data)),
+        ErrorCode::None => {
+            Ok(check_partition_data(&shared, topic, (partition, offset, floor), options.committed, data))
+        }
         other => {
-            if !may_pass(other) {
-                let what = format!("Fetch from offset {offset} returned {other:?}");
-                shared.transactions.borrow_mut().broken(Rule::Stuck, Some(list(topic, partition)), what);
+            if !is_transient(other) {
+                let description = format!("Fetch from offset {offset} returned {other:?}");
+                shared.transactions.borrow_mut().report_violation(
+                    Rule::Stuck,
+                    Some(partition_key_of(topic, partition)),
+                    description,
+                );
             }
             Ok(Fetched { next: offset, end: offset, ..Fetched::default() })
         }
     }
 }
 
-fn take(
+fn check_partition_data(
     shared: &Shared,
     topic: &Topic,
     (partition, offset, floor): (i32, i64, i64),
     committed: bool,
     data: &PartitionData<'_>,
 ) -> Fetched {
-    let place = list(topic, partition);
+    let partition_id = partition_key_of(topic, partition);
     let mut history = shared.transactions.borrow_mut();
-    history.ends_seen(place, floor, data.high_watermark, data.last_stable_offset);
+    history.ends_seen(partition_id, floor, data.high_watermark, data.last_stable_offset);
     let bytes: Vec<u8> =
         data.records.as_ref().map_or(Vec::new(), |records| records.slices().collect::<Vec<_>>().concat());
     let mut aborted: Vec<(i64, i64)> =
@@ -130,9 +141,9 @@ fn take(
     let end = if committed { data.last_stable_offset } else { data.high_watermark };
     let mut fetched = Fetched { next: offset, end, ..Fetched::default() };
     match unpack(&bytes, offset, aborted, &mut fetched) {
-        Err((rule, what)) => history.broken(rule, Some(place), what),
-        Ok(()) if committed => history.read_committed(place, end, &fetched.seen),
-        Ok(()) => history.read_uncommitted(place, &fetched.seen.shown),
+        Err((rule, description)) => history.report_violation(rule, Some(partition_id), description),
+        Ok(()) if committed => history.read_committed(partition_id, end, &fetched.seen),
+        Ok(()) => history.read_uncommitted(partition_id, &fetched.seen.committed),
     }
     fetched
 }
@@ -161,34 +172,40 @@ fn unpack(bytes: &[u8], from: i64, mut aborted: Vec<(i64, i64)>, fetched: &mut F
             continue;
         }
         let is_hidden = batch.attributes().is_transactional() && skipping.contains(&batch.producer_id());
-        let records = if is_hidden { &mut fetched.seen.hidden } else { &mut fetched.seen.shown };
-        unpack_batch(&batch, records).map_err(|what| (Rule::Corrupt, what))?;
+        let records = if is_hidden { &mut fetched.seen.aborted } else { &mut fetched.seen.committed };
+        unpack_batch(&batch, records).map_err(|description| (Rule::Corrupt, description))?;
     }
     Ok(())
 }
 
 /// Returns the last stable offset of each partition, or -1 after a transient error.
-pub(crate) async fn list_offsets(line: &mut Line, chance: &mut Chance, topic: &Topic) -> Result<Vec<i64>, Lost> {
-    let shared = line.shared.clone();
-    let floors: Vec<_> =
-        (0..topic.partitions).map(|index| shared.transactions.borrow().stable(list(topic, index))).collect();
+pub(crate) async fn list_offsets(
+    connection: &mut ReconnectingClient,
+    rng: &mut TestRng,
+    topic: &Topic,
+) -> Result<Vec<i64>, ConnectionLost> {
+    let shared = connection.shared.clone();
+    let floors: Vec<_> = (0..topic.partitions)
+        .map(|index| shared.transactions.borrow().stable(partition_key_of(topic, index)))
+        .collect();
     let partition = |partition_index| ListOffsetsPartition { partition_index, current_leader_epoch: -1, timestamp: -1 };
-    let asked = ListOffsetsTopic {
+    let requested = ListOffsetsTopic {
         name: topic.name.clone().into(),
         partitions: (0..topic.partitions).map(partition).collect(),
     };
-    let request = ListOffsetsRequest { replica_id: -1, isolation_level: 1, topics: vec![asked], ..Default::default() };
-    let answer = line.ask(&request, chance.between(4, 9) as i16).await?;
-    let response: ListOffsetsResponse<'_> = answer.message();
+    let request =
+        ListOffsetsRequest { replica_id: -1, isolation_level: 1, topics: vec![requested], ..Default::default() };
+    let reply = connection.request(&request, rng.between(4, 9) as i16).await?;
+    let response: ListOffsetsResponse<'_> = reply.message();
     let mut ends = Vec::new();
-    for (told, floor) in response.topics[0].partitions.iter().zip(floors) {
-        match error(told.error_code) {
+    for (reported, floor) in response.topics[0].partitions.iter().zip(floors) {
+        match error(reported.error_code) {
             ErrorCode::None => {
-                let place = list(topic, told.partition_index);
-                shared.transactions.borrow_mut().ends_seen(place, floor, told.offset, told.offset);
-                ends.push(told.offset);
+                let partition_id = partition_key_of(topic, reported.partition_index);
+                shared.transactions.borrow_mut().ends_seen(partition_id, floor, reported.offset, reported.offset);
+                ends.push(reported.offset);
             }
-            other if may_pass(other) => ends.push(-1),
+            other if is_transient(other) => ends.push(-1),
             other => panic!("ListOffsets returned {other:?}"),
         }
     }

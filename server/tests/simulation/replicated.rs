@@ -7,16 +7,16 @@
 
 mod atomic;
 pub(crate) mod compacted;
-mod damage;
+mod corruption;
 mod holdups;
 mod known;
 mod load;
 mod nemesis;
-pub(crate) mod rescue;
 mod router;
 mod scenarios;
 mod scripted;
 mod sharing;
+pub(crate) mod unsafe_recovery;
 mod voters;
 
 use std::cell::Cell;
@@ -29,77 +29,80 @@ use checker::Summary;
 use engine::io::Instant;
 use engine::io::sim::{Faults, World};
 
-use crate::chance::Chance;
-use crate::cluster::{Cluster, Layout};
+use crate::cluster::{BrokerOptions, Cluster};
+use crate::rng::TestRng;
 use crate::seed::Outcome;
-pub(crate) use damage::live_of_damage;
+pub(crate) use corruption::run_corruption;
 use known::Topic;
 use load::Clients;
 use nemesis::Nemesis;
 pub(crate) use router::Router;
 #[cfg(feature = "planted")]
-pub(crate) use scenarios::{commit_nothing_at_a_coordinator_that_is_cut_off, wake_a_coordinator};
+pub(crate) use scenarios::{commit_empty_txn_at_isolated_coordinator, resume_deposed_coordinator};
 
 /// Minimum number of acknowledged records per seed.
-pub(crate) const LEAST_ACKNOWLEDGED: u64 = 1_000;
-pub(crate) const LEAST_IN_TRANSACTIONS: u64 = 150;
+pub(crate) const MIN_ACKNOWLEDGED: u64 = 1_000;
+pub(crate) const MIN_IN_TRANSACTIONS: u64 = 150;
 /// Minimum number of nemesis faults per seed, in addition to random disk and connection faults.
-const LEAST_FAULTS: u64 = 12;
+const MIN_FAULTS: u64 = 12;
 
 fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
 /// Runs one seed on three brokers with producers and consumers.
-pub(crate) fn live_of_three(seed: u64) -> Outcome {
-    live(seed, 3, false)
+pub(crate) fn run_three_brokers(seed: u64) -> Outcome {
+    run_seed(seed, 3, false)
 }
 
 /// Runs one seed on five brokers, of which three or all are controllers.
-pub(crate) fn live_of_five(seed: u64) -> Outcome {
-    live(seed, 5, false)
+pub(crate) fn run_five_brokers(seed: u64) -> Outcome {
+    run_seed(seed, 5, false)
 }
 
 /// Runs one seed on three brokers with transactions, both group protocols and a share group.
-pub(crate) fn live_of_coordinators(seed: u64) -> Outcome {
-    live(seed, 3, true)
+pub(crate) fn run_coordinators(seed: u64) -> Outcome {
+    run_seed(seed, 3, true)
 }
 
-fn live(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
-    let mut chance = Chance::new(seed, 0);
+fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
+    let mut rng = TestRng::new(seed, 0);
     let mut faults = Faults::swarm(seed, false);
-    crate::seed::draw_lacks(seed, &mut faults);
-    let cluster = cluster_of(World::new(seed, faults), (0..count).map(|_| layout(&mut chance)).collect());
+    crate::seed::add_exhaustion_faults(seed, &mut faults);
+    let cluster = cluster_of(World::new(seed, faults), (0..count).map(|_| broker_options(&mut rng)).collect());
     crate::guarded::prepare(&cluster);
-    cluster.tie_together(*chance.pick(&[3, 3, count]));
+    cluster.form_cluster(*rng.pick(&[3, 3, count]));
     let topics: &[Topic] = match has_coordinators {
         true => &[Topic::Atomic, Topic::Kept],
         false => &[Topic::Kept, Topic::Keyed, Topic::Short, Topic::Risky],
     };
-    let factors = *chance.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
-    let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut chance);
-    let mut nemesis = Nemesis::new(&cluster, &clients, chance);
+    let factors = *rng.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
+    let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut rng);
+    let mut nemesis = Nemesis::new(&cluster, &clients, rng);
     nemesis.begin();
     let has_enough = || match has_coordinators {
-        true => clients.known.borrow().in_transactions >= LEAST_IN_TRANSACTIONS,
-        false => clients.known.borrow().acknowledged >= LEAST_ACKNOWLEDGED,
+        true => clients.known.borrow().in_transactions >= MIN_IN_TRANSACTIONS,
+        false => clients.known.borrow().acknowledged >= MIN_ACKNOWLEDGED,
     };
     // Some seeds' faults leave hardly any time in which something can be acknowledged.
-    while nemesis.faults < LEAST_FAULTS || !has_enough() {
-        nemesis.strike();
-        if nemesis.faults > 10 * LEAST_FAULTS {
-            nemesis.calm_down();
+    while nemesis.faults < MIN_FAULTS || !has_enough() {
+        nemesis.inject_fault();
+        if nemesis.faults > 10 * MIN_FAULTS {
+            nemesis.stop_random_faults();
         }
-        assert!(nemesis.faults < 20 * LEAST_FAULTS, "nothing is acknowledged any more: {}", nemesis.state());
+        assert!(nemesis.faults < 20 * MIN_FAULTS, "nothing is acknowledged any more: {}", nemesis.describe_state());
     }
-    nemesis.peace();
+    nemesis.quiesce();
     sweep(&cluster, &clients);
     outcome(&cluster, &clients, nemesis)
 }
 
-fn cluster_of(world: World, layouts: Vec<Layout>) -> Cluster {
-    let cluster = Cluster::of(world, layouts.into_iter().map(|layout| (layout, Rc::new(Cell::new(false)))).collect());
-    crate::log_time_of(&cluster.world);
+fn cluster_of(world: World, options: Vec<BrokerOptions>) -> Cluster {
+    let cluster = Cluster::with_brokers(
+        world,
+        options.into_iter().map(|broker_options| (broker_options, Rc::new(Cell::new(false)))).collect(),
+    );
+    crate::use_virtual_log_time(&cluster.world);
     cluster
 }
 
@@ -122,8 +125,8 @@ fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcom
         ("records in transactions", known.in_transactions),
         ("commits of members", commits),
         ("assignments", assignments),
-        ("records accepted in a share group", clients.given.borrow().accepted),
-        ("records lost to unclean elections", known.given_up),
+        ("records accepted in a share group", clients.deliveries.borrow().accepted),
+        ("records lost to unclean elections", known.overwritten),
     ];
     tally.extend(counts.into_iter().filter(|(_, count)| *count > 0));
     Outcome {
@@ -134,14 +137,14 @@ fn outcome(cluster: &Cluster, clients: &Clients, nemesis: Nemesis<'_>) -> Outcom
         excused: BTreeMap::new(),
         violations: groups.finish(),
         trace: cluster.world.trace_hash(),
-        lived: cluster.world.now().since(Instant::default()),
+        virtual_time: cluster.world.now().since(Instant::default()),
         tally,
     }
 }
 
 /// Picks small sizes, so that journal files are reused, followers catch up from segments and the quorum takes
 /// snapshots.
-fn layout(chance: &mut Chance) -> Layout {
+fn broker_options(rng: &mut TestRng) -> BrokerOptions {
     let session_ms = crate::reconciling::SESSION_MS.to_string();
     let settings = [
         ("log.cleaner.backoff.ms", "100"),
@@ -163,11 +166,11 @@ fn layout(chance: &mut Chance) -> Layout {
         // Clocks may jump by a year.
         ("offsets.retention.minutes", "2147483647"),
     ];
-    Layout {
-        journal_bytes: 8 * *chance.pick(&[128 << 10, 256 << 10]),
-        memory_bytes: *chance.pick(&[128 << 10, 32 << 20]),
+    BrokerOptions {
+        journal_bytes: 8 * *rng.pick(&[128 << 10, 256 << 10]),
+        memory_bytes: *rng.pick(&[128 << 10, 32 << 20]),
         settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        past_journal_bytes: *chance.pick(&[None, None, None, Some(600)]),
+        journal_bypass_bytes: *rng.pick(&[None, None, None, Some(600)]),
         snapshot_after_bytes: Some(2_000),
         segment_descriptors: None,
         data_dirs: 1,

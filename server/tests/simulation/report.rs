@@ -10,30 +10,30 @@ use std::time::Duration;
 
 use engine::io::sim::{Coverage, FaultClass};
 
-use crate::ledger::Excuse;
+use crate::ledger::LossCause;
 use crate::seed::Outcome;
 
 /// Describes a seeded workload.
 #[derive(Clone, Copy)]
-pub(crate) struct Kind {
+pub(crate) struct WorkloadSpec {
     /// Name of the test function, used in the replay command.
     pub(crate) test: &'static str,
     /// Runs one seed.
-    pub(crate) live: fn(u64) -> Outcome,
+    pub(crate) run_seed: fn(u64) -> Outcome,
     /// Minimum number of acknowledgements for a seed to pass.
-    pub(crate) least_acknowledged: u64,
+    pub(crate) min_acknowledged: u64,
     /// Whether odd seeds corrupt data at rest.
-    pub(crate) damages: bool,
+    pub(crate) corrupts_disk: bool,
 }
 
 /// Minimum number of seeds at which every fault class is required to have fired.
 const SEEDS_FOR_COVERAGE: u64 = 100;
 /// Maximum number of violations printed per seed.
-const SHOWN: usize = 6;
+const MAX_PRINTED_VIOLATIONS: usize = 6;
 
 /// Aggregated results of many seeds.
 pub(crate) struct Report {
-    kind: Kind,
+    kind: WorkloadSpec,
     seeds: u64,
     sent: u64,
     acknowledged: u64,
@@ -41,38 +41,38 @@ pub(crate) struct Report {
     crashes: u64,
     starts: u64,
     coverage: Coverage,
-    excused: BTreeMap<Excuse, u64>,
+    excused: BTreeMap<LossCause, u64>,
     failed: Vec<(u64, Vec<String>)>,
     /// Total virtual time of the passing seeds.
-    lived: Duration,
+    virtual_time: Duration,
     tally: BTreeMap<&'static str, u64>,
 }
 
 /// Runs one seed and returns its outcome or its violations. A panic counts as a violation.
-pub(crate) fn judge(kind: Kind, seed: u64) -> Result<Outcome, Vec<String>> {
-    let outcome = catch_unwind(AssertUnwindSafe(|| (kind.live)(seed)));
-    let outcome = outcome.map_err(|panic| vec![format!("panic: {}", text_of(&*panic))])?;
-    let mut wrong: Vec<_> = outcome.violations.iter().map(ToString::to_string).collect();
-    if wrong.is_empty() && (outcome.summary.acknowledged < kind.least_acknowledged || outcome.crashes == 0) {
-        wrong.push("too little was acknowledged, or nothing crashed".to_owned());
+pub(crate) fn check_seed(kind: WorkloadSpec, seed: u64) -> Result<Outcome, Vec<String>> {
+    let outcome = catch_unwind(AssertUnwindSafe(|| (kind.run_seed)(seed)));
+    let outcome = outcome.map_err(|panic| vec![format!("panic: {}", panic_message(&*panic))])?;
+    let mut failures: Vec<_> = outcome.violations.iter().map(ToString::to_string).collect();
+    if failures.is_empty() && (outcome.summary.acknowledged < kind.min_acknowledged || outcome.crashes == 0) {
+        failures.push("too little was acknowledged, or nothing crashed".to_owned());
     }
-    if wrong.is_empty() { Ok(outcome) } else { Err(wrong) }
+    if failures.is_empty() { Ok(outcome) } else { Err(failures) }
 }
 
 /// Extracts the message from a panic payload.
-pub(crate) fn text_of(panic: &(dyn std::any::Any + Send)) -> &str {
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
     panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied()).unwrap_or_default()
 }
 
 /// Runs all `seeds` on `threads` threads.
-pub(crate) fn run_seeds(kind: Kind, seeds: Range<u64>, threads: usize) -> Report {
+pub(crate) fn run_seeds(kind: WorkloadSpec, seeds: Range<u64>, threads: usize) -> Report {
     let next = AtomicU64::new(seeds.start);
     let report = Mutex::new(Report::new(kind, seeds.end - seeds.start));
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds.end) {
-                    let outcome = judge(kind, seed);
+                    let outcome = check_seed(kind, seed);
                     report.lock().expect("the lock is not poisoned").add(seed, outcome);
                 }
             });
@@ -84,7 +84,7 @@ pub(crate) fn run_seeds(kind: Kind, seeds: Range<u64>, threads: usize) -> Report
 }
 
 impl Report {
-    fn new(kind: Kind, seeds: u64) -> Report {
+    fn new(kind: WorkloadSpec, seeds: u64) -> Report {
         Report {
             kind,
             seeds,
@@ -96,7 +96,7 @@ impl Report {
             coverage: Coverage::default(),
             excused: BTreeMap::new(),
             failed: Vec::new(),
-            lived: Duration::ZERO,
+            virtual_time: Duration::ZERO,
             tally: BTreeMap::new(),
         }
     }
@@ -109,19 +109,19 @@ impl Report {
                 self.read += outcome.summary.read;
                 self.crashes += outcome.crashes;
                 self.starts += outcome.starts;
-                self.lived += outcome.lived;
+                self.virtual_time += outcome.virtual_time;
                 self.coverage.merge(&outcome.coverage);
-                for (what, times) in outcome.tally {
-                    *self.tally.entry(what).or_default() += times;
+                for (description, times) in outcome.tally {
+                    *self.tally.entry(description).or_default() += times;
                 }
                 for (excuse, records) in outcome.excused {
                     *self.excused.entry(excuse).or_default() += records;
                 }
             }
-            Err(wrong) => {
-                let shown: Vec<_> = wrong.iter().take(SHOWN).map(String::as_str).collect();
-                println!("seed {seed} ({} violations): {}", wrong.len(), shown.join("; "));
-                self.failed.push((seed, wrong));
+            Err(failures) => {
+                let printed: Vec<_> = failures.iter().take(MAX_PRINTED_VIOLATIONS).map(String::as_str).collect();
+                println!("seed {seed} ({} violations): {}", failures.len(), printed.join("; "));
+                self.failed.push((seed, failures));
             }
         }
     }
@@ -131,9 +131,9 @@ impl Report {
         match class {
             _ if self.kind.test == crate::REPAIRS.test => class == FaultClass::BitFlip,
             _ if self.kind.test == crate::COMPACTED.test => class == FaultClass::Kill,
-            FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.damages,
-            FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.damages,
-            FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.damages,
+            FaultClass::BitFlip | FaultClass::LostWrite | FaultClass::MisdirectedWrite => self.kind.corrupts_disk,
+            FaultClass::Unreadable | FaultClass::UnreadableRead => self.kind.corrupts_disk,
+            FaultClass::LostFile | FaultClass::ShortenedFile => self.kind.corrupts_disk,
             // Only the injection tests use planned faults.
             FaultClass::Planned => false,
             _ => true,
@@ -142,19 +142,19 @@ impl Report {
 
     /// Returns the reasons to fail the test: failed seeds, fault classes that never fired, and too many losses
     /// attributed to corruption.
-    pub(crate) fn red(&self) -> Vec<String> {
-        let failed = self.failed.iter().map(|(seed, wrong)| {
+    pub(crate) fn failures(&self) -> Vec<String> {
+        let failed = self.failed.iter().map(|(seed, failures)| {
             let test = self.kind.test;
-            format!("seed {seed}: {} (SEED={seed} cargo test -p corelog --test simulation {test})", wrong[0])
+            format!("seed {seed}: {} (SEED={seed} cargo test -p corelog --test simulation {test})", failures[0])
         });
         let all_classes = self.seeds >= SEEDS_FOR_COVERAGE;
-        let silent = self.coverage.iter().filter(|(class, times)| *times == 0 && all_classes && self.expects(*class));
-        let silent = silent.map(|(class, _)| format!("{class:?} never happened"));
+        let missing = self.coverage.iter().filter(|(class, times)| *times == 0 && all_classes && self.expects(*class));
+        let missing = missing.map(|(class, _)| format!("{class:?} never happened"));
         let excused: u64 = self.excused.values().sum();
         // Allow 2%: one lost segment can hold 1% of the records written by 200 seeds.
-        let too_many =
-            (excused * 50 > self.acknowledged && all_classes).then(|| format!("too many lost records are attributed to injected corruption: {excused}"));
-        failed.chain(silent).chain(too_many).collect()
+        let too_many = (excused * 50 > self.acknowledged && all_classes)
+            .then(|| format!("too many lost records are attributed to injected corruption: {excused}"));
+        failed.chain(missing).chain(too_many).collect()
     }
 }
 
@@ -171,11 +171,11 @@ impl fmt::Display for Report {
             self.starts,
             self.crashes
         )?;
-        let tally: Vec<_> = self.tally.iter().map(|(what, times)| format!("{times} {what}")).collect();
+        let tally: Vec<_> = self.tally.iter().map(|(description, times)| format!("{times} {description}")).collect();
         writeln!(
             f,
             "{:.1} hours of virtual time{}{}",
-            self.lived.as_secs_f64() / 3600.0,
+            self.virtual_time.as_secs_f64() / 3600.0,
             if tally.is_empty() { "" } else { ": " },
             tally.join(", ")
         )?;

@@ -14,19 +14,19 @@ use engine::protocol::messages::create_topics::{
 use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
 use engine::protocol::{ErrorCode, Request};
 
-use crate::chance::Chance;
-use crate::clients::{Topic, error, list_topics, place};
-use crate::connection::{Answer, Connection, Lost};
+use crate::clients::{Topic, error, list_topics, partition_key};
+use crate::connection::{Connection, ConnectionLost, ResponseFrame};
 use crate::replicated::Router;
+use crate::rng::TestRng;
 
 /// The topic that transactions write to. The checker models each partition as an append-only list.
 const LISTS: &str = "lists";
 /// Number of stale producer epochs remembered for the operator's late markers.
-const MOST_STALE: usize = 64;
+const MAX_STALE: usize = 64;
 
 /// The client workload of one seed.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Load {
+pub(crate) struct CoordinatorLoad {
     /// Number of transactional ids. Each has one live producer at a time.
     pub(crate) writers: u64,
     /// Number of readers, across both isolation levels.
@@ -43,7 +43,7 @@ pub(crate) struct Load {
 
 /// A producer epoch that a partition has seen superseded.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stale {
+pub(crate) struct StaleEpoch {
     pub(crate) partition: i32,
     pub(crate) producer_id: i64,
     pub(crate) epoch: i16,
@@ -52,7 +52,7 @@ pub(crate) struct Stale {
 /// State shared by all clients of one seed.
 pub(crate) struct Shared {
     pub(crate) seed: u64,
-    pub(crate) load: Load,
+    pub(crate) load: CoordinatorLoad,
     /// Broker addresses. With more than one, only the group members use this struct.
     addresses: Vec<SocketAddr>,
     pub(crate) transactions: RefCell<Transactions>,
@@ -62,7 +62,7 @@ pub(crate) struct Shared {
     pub(crate) acknowledged: Cell<u64>,
     pub(crate) stopping: Cell<bool>,
     pub(crate) running: Cell<usize>,
-    pub(crate) stale: RefCell<Vec<Stale>>,
+    pub(crate) stale: RefCell<Vec<StaleEpoch>>,
     pub(crate) tally: RefCell<BTreeMap<&'static str, u64>>,
     topic: RefCell<Option<Topic>>,
     /// Epoch of the last acknowledged batch, by (partition, producer id).
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(seed: u64, load: Load, addresses: Vec<SocketAddr>) -> Rc<Shared> {
+    pub(crate) fn new(seed: u64, load: CoordinatorLoad, addresses: Vec<SocketAddr>) -> Rc<Shared> {
         Rc::new(Shared {
             seed,
             load,
@@ -104,7 +104,7 @@ impl Shared {
         self.addresses[0]
     }
 
-    pub(crate) fn is_of_cluster(&self) -> bool {
+    pub(crate) fn is_cluster(&self) -> bool {
         self.addresses.len() > 1
     }
 
@@ -116,31 +116,31 @@ impl Shared {
         self.stopping.get()
     }
 
-    pub(crate) fn chance(&self, name: u64) -> Chance {
-        Chance::new(self.seed, name)
+    pub(crate) fn rng(&self, name: u64) -> TestRng {
+        TestRng::new(self.seed, name)
     }
 
     /// Returns a unique number.
-    pub(crate) fn number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.numbers.set(self.numbers.get() + 1);
         self.numbers.get()
     }
 
-    pub(crate) fn count(&self, what: &'static str) {
-        *self.tally.borrow_mut().entry(what).or_default() += 1;
+    pub(crate) fn count(&self, description: &'static str) {
+        *self.tally.borrow_mut().entry(description).or_default() += 1;
     }
 
-    pub(crate) fn note_acknowledged(&self) {
+    pub(crate) fn record_acknowledged(&self) {
         self.acknowledged.set(self.acknowledged.get() + 1);
     }
 
     /// Records that a batch was acknowledged in `epoch`, and marks the producer's previous epoch as stale.
-    pub(crate) fn note_epoch(&self, partition: i32, producer_id: i64, epoch: i16) {
+    pub(crate) fn record_epoch(&self, partition: i32, producer_id: i64, epoch: i16) {
         let before = self.epochs.borrow_mut().insert((partition, producer_id), epoch);
         if let Some(before) = before.filter(|before| *before < epoch) {
             let mut stale = self.stale.borrow_mut();
-            stale.push(Stale { partition, producer_id, epoch: before });
-            if stale.len() > MOST_STALE {
+            stale.push(StaleEpoch { partition, producer_id, epoch: before });
+            if stale.len() > MAX_STALE {
                 stale.remove(0);
             }
         }
@@ -163,12 +163,12 @@ impl Shared {
 }
 
 /// Returns the checker's key for a partition of the topic.
-pub(crate) fn list(topic: &Topic, partition: i32) -> Partition {
-    place(topic.id, partition)
+pub(crate) fn partition_key_of(topic: &Topic, partition: i32) -> Partition {
+    partition_key(topic.id, partition)
 }
 
 /// Returns whether a retry may succeed, for example because a coordinator is loading or a disk is full or failing.
-pub(crate) fn may_pass(error: ErrorCode) -> bool {
+pub(crate) fn is_transient(error: ErrorCode) -> bool {
     matches!(
         error,
         ErrorCode::CoordinatorLoadInProgress
@@ -186,7 +186,7 @@ pub(crate) fn may_pass(error: ErrorCode) -> bool {
 }
 
 /// A client connection that is reopened after each failure.
-pub(crate) struct Line {
+pub(crate) struct ReconnectingClient {
     pub(crate) shared: Rc<Shared>,
     pub(crate) io: Io,
     connection: Option<Connection>,
@@ -194,25 +194,28 @@ pub(crate) struct Line {
     group: Option<(&'static str, Router)>,
 }
 
-impl Line {
-    pub(crate) fn new(shared: Rc<Shared>, io: Io) -> Line {
-        Line { shared, io, connection: None, group: None }
+impl ReconnectingClient {
+    pub(crate) fn new(shared: Rc<Shared>, io: Io) -> ReconnectingClient {
+        ReconnectingClient { shared, io, connection: None, group: None }
     }
 
     /// Creates the connection for a member of `group`.
-    pub(crate) fn of_group(shared: Rc<Shared>, io: Io, group: &'static str) -> Line {
-        let router = || Router::new(io.clone(), shared.addresses.clone(), shared.chance(0x90_0000 + shared.number()));
-        Line { group: shared.is_of_cluster().then(|| (group, router())), ..Line::new(shared.clone(), io.clone()) }
+    pub(crate) fn for_group(shared: Rc<Shared>, io: Io, group: &'static str) -> ReconnectingClient {
+        let router = || Router::new(io.clone(), shared.addresses.clone(), shared.rng(0x90_0000 + shared.next_number()));
+        ReconnectingClient {
+            group: shared.is_cluster().then(|| (group, router())),
+            ..ReconnectingClient::new(shared.clone(), io.clone())
+        }
     }
 
     /// Returns the connection, opening it if necessary. Opening also sends FindCoordinator, which creates the internal
     /// topics.
-    pub(crate) async fn connection(&mut self) -> Result<&mut Connection, Lost> {
+    pub(crate) async fn connection(&mut self) -> Result<&mut Connection, ConnectionLost> {
         if self.connection.is_none() {
             let opened = Connection::open(&self.io, self.shared.address(), self.shared.crashes.get()).await;
             let Ok(mut opened) = opened else {
                 self.pause(20).await;
-                return Err(Lost);
+                return Err(ConnectionLost);
             };
             for key_type in [0, 1] {
                 find_coordinator(&mut opened, key_type).await?;
@@ -223,21 +226,25 @@ impl Line {
     }
 
     /// Sends a request once, without retries.
-    pub(crate) async fn ask<'a, R: Request<'a>>(&mut self, request: &R, version: i16) -> Result<Answer, Lost> {
+    pub(crate) async fn request<'a, R: Request<'a>>(
+        &mut self,
+        request: &R,
+        version: i16,
+    ) -> Result<ResponseFrame, ConnectionLost> {
         if let Some((group, router)) = &mut self.group {
-            return router.ask_coordinator(group, request, version).await;
+            return router.request_coordinator(group, request, version).await;
         }
-        let asked = match self.connection().await {
-            Ok(connection) => connection.ask(request, version).await,
+        let result = match self.connection().await {
+            Ok(connection) => connection.request(request, version).await,
             Err(lost) => Err(lost),
         };
-        if asked.is_err() {
-            self.hang_up();
+        if result.is_err() {
+            self.disconnect();
         }
-        asked
+        result
     }
 
-    pub(crate) fn hang_up(&mut self) {
+    pub(crate) fn disconnect(&mut self) {
         self.connection = None;
     }
 
@@ -246,23 +253,23 @@ impl Line {
     }
 }
 
-async fn find_coordinator(connection: &mut Connection, key_type: i8) -> Result<(), Lost> {
+async fn find_coordinator(connection: &mut Connection, key_type: i8) -> Result<(), ConnectionLost> {
     let request = FindCoordinatorRequest { key_type, coordinator_keys: vec!["any".into()], ..Default::default() };
-    let answer = connection.ask(&request, 4).await?;
-    let found = answer.message::<FindCoordinatorResponse<'_>>().coordinators[0].error_code;
-    if error(found) == ErrorCode::None { Ok(()) } else { Err(Lost) }
+    let reply = connection.request(&request, 4).await?;
+    let found = reply.message::<FindCoordinatorResponse<'_>>().coordinators[0].error_code;
+    if error(found) == ErrorCode::None { Ok(()) } else { Err(ConnectionLost) }
 }
 
 /// Creates the topic, retrying until it exists or the workload stops.
-pub(crate) async fn administrate(shared: Rc<Shared>, io: Io) {
+pub(crate) async fn run_admin(shared: Rc<Shared>, io: Io) {
     while shared.known_topic().is_none() && !shared.is_stopping() {
-        if make(&shared, &io).await.is_err() {
+        if create_topic(&shared, &io).await.is_err() {
             io.sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-async fn make(shared: &Shared, io: &Io) -> Result<(), Lost> {
+async fn create_topic(shared: &Shared, io: &Io) -> Result<(), ConnectionLost> {
     let mut connection = Connection::open(io, shared.address(), shared.crashes.get()).await?;
     let topic = CreatableTopic {
         name: LISTS.into(),
@@ -276,10 +283,10 @@ async fn make(shared: &Shared, io: &Io) -> Result<(), Lost> {
         ..Default::default()
     };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
-    let answer = connection.ask(&request, 7).await?;
-    let made = error(answer.message::<CreateTopicsResponse<'_>>().topics[0].error_code);
-    if !matches!(made, ErrorCode::None | ErrorCode::TopicAlreadyExists) {
-        return Err(Lost);
+    let reply = connection.request(&request, 7).await?;
+    let code = error(reply.message::<CreateTopicsResponse<'_>>().topics[0].error_code);
+    if !matches!(code, ErrorCode::None | ErrorCode::TopicAlreadyExists) {
+        return Err(ConnectionLost);
     }
     let found = list_topics(&mut connection).await?.into_iter().find(|topic| topic.name == LISTS);
     shared.set_topic(found);

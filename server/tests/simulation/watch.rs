@@ -6,41 +6,41 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use engine::accounts::{Accounts, Class};
 use engine::io::Instant;
+use engine::memory::{Class, MemoryBudget};
 use engine::node::{Core, WeakCore};
 
 /// Interval between invariant checks.
-pub(crate) const LOOK: Duration = Duration::from_millis(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Bytes by which logs may exceed their budget: one request of the largest size used here, which is admitted whole.
-const ONE_REQUEST: usize = 2 << 20;
+const SLACK_BYTES: usize = 2 << 20;
 /// How long a waiter may outlive its request. Cancellation is a message to another core, which may be paused this long.
-const CANCELLED: Duration = Duration::from_secs(6);
+const MAX_CANCEL_DELAY: Duration = Duration::from_secs(6);
 
 /// Checks the invariants on the cores of the running broker.
 #[derive(Default)]
-pub(crate) struct Watch {
-    cores: RefCell<Vec<Watched>>,
+pub(crate) struct InvariantMonitor {
+    cores: RefCell<Vec<MonitoredCore>>,
     /// Since when there have been more waiters than the requests in flight explain.
-    crowded: Cell<Option<Instant>>,
+    excess_waiters_since: Cell<Option<Instant>>,
 }
 
-struct Watched {
+struct MonitoredCore {
     core: WeakCore,
     /// (usage, limit) at the previous check for undrained data, the tail cache and the total.
     held: Cell<[(usize, usize); 3]>,
 }
 
-impl Watch {
+impl InvariantMonitor {
     /// Forgets the previous run's cores when the broker restarts.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn reset(&self) {
         self.cores.take();
-        self.crowded.take();
+        self.excess_waiters_since.take();
     }
 
     /// Registers a core that has started.
     pub(crate) fn add(&self, core: &Core) {
-        self.cores.borrow_mut().push(Watched { core: core.downgrade(), held: Cell::default() });
+        self.cores.borrow_mut().push(MonitoredCore { core: core.downgrade(), held: Cell::default() });
     }
 
     /// Checks the invariants on all cores.
@@ -48,66 +48,69 @@ impl Watch {
     /// # Panics
     ///
     /// Panics if an invariant is violated.
-    pub(crate) fn look(&self, now: Instant) {
-        let (mut cores, mut asked, mut waiting) = (0, 0, 0);
+    pub(crate) fn check(&self, now: Instant) {
+        let (mut cores, mut in_flight, mut waiting) = (0, 0, 0);
         for watched in &*self.cores.borrow() {
             let Some(core) = watched.core.get() else { continue };
-            if let Some(wrong) = watched.exceeds(core.accounts()) {
-                panic!("core {}: {wrong}", core.io().core());
+            if let Some(violation) = watched.find_overrun(core.memory_budget()) {
+                panic!("core {}: {violation}", core.io().core());
             }
             cores += 1;
-            asked += requests(core.accounts());
+            in_flight += requests(core.memory_budget());
             waiting += core.waiting();
         }
-        if waiting <= asked * cores {
-            self.crowded.set(None);
+        if waiting <= in_flight * cores {
+            self.excess_waiters_since.set(None);
             return;
         }
-        let since = self.crowded.get().unwrap_or(now);
-        assert!(now.since(since) < CANCELLED, "{waiting} waiters on {cores} cores, but only {asked} requests in flight");
-        self.crowded.set(Some(since));
+        let since = self.excess_waiters_since.get().unwrap_or(now);
+        assert!(
+            now.since(since) < MAX_CANCEL_DELAY,
+            "{waiting} waiters on {cores} cores, but only {in_flight} requests in flight"
+        );
+        self.excess_waiters_since.set(Some(since));
     }
 }
 
 /// Counts the requests in flight, including partly received ones. Each holds memory until its response is sent.
-fn requests(accounts: &Accounts) -> usize {
-    let classes = [Class::ReceivedSmall, Class::Received, Class::ReceivedLarge, Class::Waiters];
-    classes.into_iter().map(|class| accounts.holders(class)).sum()
+fn requests(budget: &MemoryBudget) -> usize {
+    let classes = [Class::RequestsSmall, Class::Requests, Class::RequestsLarge, Class::Purgatory];
+    classes.into_iter().map(|class| budget.holders(class)).sum()
 }
 
-impl Watched {
+impl MonitoredCore {
     /// Returns an error message if memory use exceeds a budget.
-    fn exceeds(&self, accounts: &Accounts) -> Option<String> {
-        let exceeded = accounts.exceeded();
+    fn find_overrun(&self, budget: &MemoryBudget) -> Option<String> {
+        let exceeded = budget.exceeded();
         if !exceeded.is_empty() {
             return Some(format!("memory classes {exceeded:?} exceed their budgets"));
         }
         // Producer state has a single holder, and the check above lets a sole holder exceed the budget.
-        let (producers, most) = (accounts.used(Class::Producers), accounts.limit(Class::Producers));
-        if producers > most {
-            return Some(format!("producers hold {producers} bytes of {most}"));
+        let (producers, max) = (budget.used(Class::Producers), budget.limit(Class::Producers));
+        if producers > max {
+            return Some(format!("producers hold {producers} bytes of {max}"));
         }
-        let limit = |class| accounts.limit(class);
-        let (undrained, cached) = (accounts.used(Class::Undrained), accounts.used(Class::TailCache));
+        let limit = |class| budget.limit(class);
+        let (undrained, cached) = (budget.used(Class::Undrained), budget.used(Class::TailCache));
         // Borrowing idle memory at most doubles the cache limit. A pinned buffer is at least half full of undrained
         // data.
-        let most_cached = 2 * limit(Class::TailCache) + limit(Class::Undrained) + 2 * undrained;
+        let max_cached = 2 * limit(Class::TailCache) + limit(Class::Undrained) + 2 * undrained;
         // On a full disk, internal records may use as much memory again as produced records.
-        let most_undrained = 2 * limit(Class::Undrained);
+        let max_undrained = 2 * limit(Class::Undrained);
         let all = Class::ALL.into_iter().map(limit).sum::<usize>() + limit(Class::Undrained);
         let held = [
-            ("undrained data", undrained, undrained, most_undrained),
+            ("undrained data", undrained, undrained, max_undrained),
             // Drained data moves to the cache, so only the sum shows whether tails are growing.
-            ("the tail cache", cached, undrained + cached, most_cached),
-            ("everything", accounts.total(), accounts.total(), all),
+            ("the tail cache", cached, undrained + cached, max_cached),
+            ("everything", budget.total(), budget.total(), all),
         ];
-        let before = self.held.replace(held.map(|(_, _, sum, most)| (sum, most)));
-        for ((what, bytes, sum, most), (sum_before, most_before)) in held.into_iter().zip(before) {
+        let before = self.held.replace(held.map(|(_, _, sum, max)| (sum, max)));
+        for ((description, bytes, sum, max), (sum_before, max_before)) in held.into_iter().zip(before) {
             // Only growth is a violation: recovery may load more than the budget allows, and group state may suddenly
             // reclaim memory lent to tails.
             let grows = sum_before > 0 && sum > sum_before;
-            if grows && bytes > most.max(most_before) + ONE_REQUEST {
-                return Some(format!("{what} uses {bytes} bytes, but the limit is {most}"));
+            if grows && bytes > max.max(max_before) + SLACK_BYTES {
+                return Some(format!("{description} uses {bytes} bytes, but the limit is {max}"));
             }
         }
         None

@@ -25,19 +25,19 @@ use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestA
 use engine::protocol::{ApiKey, ErrorCode, Records};
 use engine::record::BatchBuilder;
 
-use crate::cluster::{Cluster, Layout};
-use crate::connection::{Connection, Lost};
+use crate::cluster::{BrokerOptions, Cluster};
+use crate::connection::{Connection, ConnectionLost};
 
 const SHARDS: usize = 2;
 /// Client back-off after a retriable error.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-fn layout() -> Layout {
-    Layout {
+fn options() -> BrokerOptions {
+    BrokerOptions {
         journal_bytes: 64 << 20,
         memory_bytes: 64 << 20,
         settings: BTreeMap::new(),
-        past_journal_bytes: None,
+        journal_bypass_bytes: None,
         snapshot_after_bytes: None,
         segment_descriptors: None,
         data_dirs: 1,
@@ -45,7 +45,7 @@ fn layout() -> Layout {
 }
 
 fn started(seed: u64) -> Cluster {
-    let cluster = Cluster::new(seed, Faults::none(), layout(), Rc::default());
+    let cluster = Cluster::new(seed, Faults::none(), options(), Rc::default());
     start(&cluster);
     cluster
 }
@@ -55,24 +55,24 @@ fn start(cluster: &Cluster) {
     assert!(cluster.world.run_until(Duration::from_secs(60), || cluster.is_ready()), "the broker starts");
 }
 
-async fn make_topic(connection: &mut Connection) -> Result<(), Lost> {
+async fn create_topic(connection: &mut Connection) -> Result<(), ConnectionLost> {
     let topic = CreatableTopic { name: "t".into(), num_partitions: 1, replication_factor: 1, ..Default::default() };
     let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 1000, validate_only: false };
-    let answer = connection.ask(&request, 7).await?;
-    let code = answer.message::<CreateTopicsResponse<'_>>().topics[0].error_code;
+    let reply = connection.request(&request, 7).await?;
+    let code = reply.message::<CreateTopicsResponse<'_>>().topics[0].error_code;
     assert!([0, ErrorCode::TopicAlreadyExists.code()].contains(&code), "{code}");
     Ok(())
 }
 
-async fn find_coordinator(connection: &mut Connection) -> Result<(), Lost> {
+async fn find_coordinator(connection: &mut Connection) -> Result<(), ConnectionLost> {
     let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
-    let answer = connection.ask(&request, 4).await?;
-    assert_eq!(answer.message::<FindCoordinatorResponse<'_>>().coordinators[0].error_code, 0);
+    let reply = connection.request(&request, 4).await?;
+    assert_eq!(reply.message::<FindCoordinatorResponse<'_>>().coordinators[0].error_code, 0);
     Ok(())
 }
 
 /// Sends one offset commit. Returns false on a retriable error.
-async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, Lost> {
+async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, ConnectionLost> {
     let partition =
         OffsetCommitRequestPartition { committed_offset: offset, committed_metadata: None, ..Default::default() };
     let request = OffsetCommitRequest {
@@ -80,20 +80,20 @@ async fn commit(connection: &mut Connection, offset: i64) -> Result<bool, Lost> 
         topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] }],
         ..Default::default()
     };
-    let answer = connection.ask(&request, 8).await?;
-    let code = answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code;
+    let reply = connection.request(&request, 8).await?;
+    let code = reply.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code;
     let error = ErrorCode::from_code(code).expect("the error code is a known Kafka code");
     assert!(error == ErrorCode::None || error.retriable(), "{error:?}");
     Ok(error == ErrorCode::None)
 }
 
 /// The committed offset, −1 for none; `None` if the coordinator is loading.
-async fn fetch(connection: &mut Connection) -> Result<Option<i64>, Lost> {
+async fn fetch(connection: &mut Connection) -> Result<Option<i64>, ConnectionLost> {
     let topics = vec![OffsetFetchRequestTopics { name: "t".into(), partition_indexes: vec![0] }];
     let group = OffsetFetchRequestGroup { group_id: "g".into(), topics: Some(topics), ..Default::default() };
     let request = OffsetFetchRequest { groups: vec![group], ..Default::default() };
-    let answer = connection.ask(&request, 8).await?;
-    let fetched = answer.message::<OffsetFetchResponse<'_>>();
+    let reply = connection.request(&request, 8).await?;
+    let fetched = reply.message::<OffsetFetchResponse<'_>>();
     let loads = fetched.groups[0].error_code == ErrorCode::CoordinatorLoadInProgress.code();
     assert!(loads || fetched.groups[0].error_code == 0);
     Ok((!loads).then(|| fetched.groups[0].topics[0].partitions[0].committed_offset))
@@ -101,81 +101,89 @@ async fn fetch(connection: &mut Connection) -> Result<Option<i64>, Lost> {
 
 /// The range in which the committed offset must lie.
 #[derive(Default)]
-struct Known {
+struct OffsetBounds {
     /// The last offset sent in a commit.
     sent: Cell<i64>,
     /// The highest offset acknowledged or fetched.
-    told: Cell<i64>,
+    confirmed: Cell<i64>,
 }
 
-impl Known {
-    fn tell(&self, offset: i64) {
-        assert!(offset >= self.told.get(), "the committed offset went back to {offset} from {}", self.told.get());
+impl OffsetBounds {
+    fn observe(&self, offset: i64) {
+        assert!(
+            offset >= self.confirmed.get(),
+            "the committed offset went back to {offset} from {}",
+            self.confirmed.get()
+        );
         assert!(offset <= self.sent.get(), "{offset} was never committed");
-        self.told.set(offset);
+        self.confirmed.set(offset);
     }
 }
 
 /// Commits increasing offsets until the connection fails.
-async fn commit_on(io: Io, address: std::net::SocketAddr, known: Rc<Known>) -> Result<(), Lost> {
+async fn commit_continuously(
+    io: Io,
+    address: std::net::SocketAddr,
+    bounds: Rc<OffsetBounds>,
+) -> Result<(), ConnectionLost> {
     let mut connection = Connection::open(&io, address, 0).await?;
-    make_topic(&mut connection).await?;
+    create_topic(&mut connection).await?;
     find_coordinator(&mut connection).await?;
     loop {
-        let next = known.sent.get() + 1;
-        known.sent.set(next);
+        let next = bounds.sent.get() + 1;
+        bounds.sent.set(next);
         while !commit(&mut connection, next).await? {
-            io.sleep(PAUSE).await;
+            io.sleep(RETRY_BACKOFF).await;
         }
-        known.told.set(known.told.get().max(next));
+        bounds.confirmed.set(bounds.confirmed.get().max(next));
     }
 }
 
 /// Fetches and checks the committed offset until the connection fails.
-async fn watch(io: Io, address: std::net::SocketAddr, known: Rc<Known>) -> Result<(), Lost> {
+async fn watch(io: Io, address: std::net::SocketAddr, bounds: Rc<OffsetBounds>) -> Result<(), ConnectionLost> {
     let mut connection = Connection::open(&io, address, 0).await?;
     loop {
-        let told = known.told.get();
+        let confirmed = bounds.confirmed.get();
         find_coordinator(&mut connection).await?;
         match fetch(&mut connection).await? {
             Some(offset) => {
-                assert!(offset.max(0) >= told, "the committed offset went back to {offset} from {told}");
-                known.tell(offset.max(known.told.get()));
+                assert!(offset.max(0) >= confirmed, "the committed offset went back to {offset} from {confirmed}");
+                bounds.observe(offset.max(bounds.confirmed.get()));
             }
-            None => io.sleep(PAUSE).await,
+            None => io.sleep(RETRY_BACKOFF).await,
         }
     }
 }
 
 #[test]
-fn committed_offsets_that_were_told_survive_power_cuts() {
+fn acknowledged_offsets_survive_power_loss() {
     let mut commits = 0;
     for seed in 0..12 {
         let cluster = started(seed);
-        let known = Rc::new(Known::default());
-        for life in 0..4u64 {
-            let delay = Duration::from_micros(200_000 + (seed * 7919 + life * 104_729) % 300_000);
+        let bounds = Rc::new(OffsetBounds::default());
+        for run in 0..4u64 {
+            let delay = Duration::from_micros(200_000 + (seed * 7919 + run * 104_729) % 300_000);
             cluster.world.crash_after(cluster.broker, CrashKind::PowerLoss, delay);
-            let (address, known) = (cluster.address, known.clone());
+            let (address, bounds) = (cluster.address, bounds.clone());
             cluster.world.block_on(cluster.clients, move |io| async move {
-                let committing = commit_on(io.clone(), address, known.clone());
-                let watching = watch(io, address, known);
+                let committing = commit_continuously(io.clone(), address, bounds.clone());
+                let watching = watch(io, address, bounds);
                 let _ = futures_lite::future::zip(committing, watching).await;
             });
             let is_gone = || !cluster.is_running();
             assert!(cluster.world.run_until(Duration::from_secs(60), is_gone), "the broker loses power");
             start(&cluster);
         }
-        let (address, known) = (cluster.address, known.clone());
+        let (address, bounds) = (cluster.address, bounds.clone());
         commits += cluster.world.block_on(cluster.clients, move |io| async move {
             let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
             loop {
                 match fetch(&mut connection).await.expect("the broker responds") {
                     Some(offset) => {
-                        known.tell(offset.max(0));
+                        bounds.observe(offset.max(0));
                         return offset;
                     }
-                    None => io.sleep(PAUSE).await,
+                    None => io.sleep(RETRY_BACKOFF).await,
                 }
             }
         });
@@ -197,7 +205,7 @@ fn join(member_id: &str) -> JoinGroupRequest<'_> {
 }
 
 #[test]
-fn whoever_waits_for_a_group_holds_nobody_else_up() {
+fn pending_join_does_not_block_other_connections() {
     let cluster = started(99);
     let address = cluster.address;
     cluster.world.block_on(cluster.clients, move |io| async move {
@@ -205,7 +213,7 @@ fn whoever_waits_for_a_group_holds_nobody_else_up() {
             let mut member = Connection::open(&io, address, 0).await?;
             let mut other = Connection::open(&io, address, 0).await?;
             find_coordinator(&mut member).await?;
-            let named = member.ask(&join(""), 5).await?;
+            let named = member.request(&join(""), 5).await?;
             let named = named.message::<JoinGroupResponse<'_>>();
             assert_eq!(named.error_code, ErrorCode::MemberIdRequired.code());
             let began = io.now();
@@ -213,7 +221,7 @@ fn whoever_waits_for_a_group_holds_nobody_else_up() {
             member.send(&join(&named.member_id), 5).await?;
             member.send(&ApiVersionsRequest::default(), 0).await?;
             io.sleep(Duration::from_millis(100)).await;
-            let listed = other.ask(&ListGroupsRequest::default(), 4).await?;
+            let listed = other.request(&ListGroupsRequest::default(), 4).await?;
             let listed = listed.message::<ListGroupsResponse<'_>>();
             assert_eq!((listed.groups.len(), &*listed.groups[0].group_state), (1, "PreparingRebalance"));
             assert!(io.now().since(began) < Duration::from_secs(1), "another connection does not wait");
@@ -232,16 +240,16 @@ fn whoever_waits_for_a_group_holds_nobody_else_up() {
                 assignments: vec![assignment],
                 ..Default::default()
             };
-            let synced = member.ask(&sync, 3).await?;
+            let synced = member.request(&sync, 3).await?;
             assert_eq!(synced.message::<SyncGroupResponse<'_>>().assignment, vec![7]);
-            Ok::<(), Lost>(())
+            Ok::<(), ConnectionLost>(())
         };
         work.await.expect("the broker responds");
     });
 }
 
 #[test]
-fn a_group_whose_record_is_larger_than_its_topic_takes_is_told_so() {
+fn oversized_group_record_fails_sync_group() {
     // Sizes just below and above the default limit of `__consumer_offsets`, 1,048,588 bytes including record overhead.
     for (metadata, error) in [(1_000_000, ErrorCode::None), (1_050_000, ErrorCode::UnknownServerError)] {
         let cluster = started(7);
@@ -252,14 +260,14 @@ fn a_group_whose_record_is_larger_than_its_topic_takes_is_told_so() {
                 find_coordinator(&mut member).await?;
                 let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: vec![1; metadata].into() };
                 let joins = JoinGroupRequest { protocols: vec![protocol], ..join("") };
-                let joined = member.ask(&joins, 2).await?;
+                let joined = member.request(&joins, 2).await?;
                 let joined = joined.message::<JoinGroupResponse<'_>>();
                 assert_eq!(joined.error_code, 0);
                 let member_id = joined.member_id.clone();
                 let sync = SyncGroupRequest { group_id: "g".into(), generation_id: 1, member_id, ..Default::default() };
-                let synced = member.ask(&sync, 0).await?;
+                let synced = member.request(&sync, 0).await?;
                 assert_eq!(synced.message::<SyncGroupResponse<'_>>().error_code, error.code());
-                Ok::<(), Lost>(())
+                Ok::<(), ConnectionLost>(())
             };
             work.await.expect("the broker responds");
         });
@@ -267,10 +275,10 @@ fn a_group_whose_record_is_larger_than_its_topic_takes_is_told_so() {
 }
 
 /// Joins and syncs as the group's only member. Returns the member id and generation.
-async fn joined(member: &mut Connection) -> Result<(String, i32), Lost> {
-    let named = member.ask(&join(""), 5).await?;
+async fn joined(member: &mut Connection) -> Result<(String, i32), ConnectionLost> {
+    let named = member.request(&join(""), 5).await?;
     let member_id = named.message::<JoinGroupResponse<'_>>().member_id.to_string();
-    let joined = member.ask(&join(&member_id), 5).await?;
+    let joined = member.request(&join(&member_id), 5).await?;
     let joined = joined.message::<JoinGroupResponse<'_>>();
     assert_eq!(joined.error_code, 0);
     let assignment = SyncGroupRequestAssignment { member_id: member_id.clone().into(), assignment: vec![7].into() };
@@ -281,7 +289,7 @@ async fn joined(member: &mut Connection) -> Result<(String, i32), Lost> {
         assignments: vec![assignment],
         ..Default::default()
     };
-    assert_eq!(member.ask(&sync, 3).await?.message::<SyncGroupResponse<'_>>().error_code, 0);
+    assert_eq!(member.request(&sync, 3).await?.message::<SyncGroupResponse<'_>>().error_code, 0);
     Ok((member_id, joined.generation_id))
 }
 
@@ -290,7 +298,7 @@ async fn commit_as(
     connection: &mut Connection,
     (member, generation): &(String, i32),
     offset: i64,
-) -> Result<ErrorCode, Lost> {
+) -> Result<ErrorCode, ConnectionLost> {
     let partition =
         OffsetCommitRequestPartition { committed_offset: offset, committed_metadata: None, ..Default::default() };
     let request = OffsetCommitRequest {
@@ -300,8 +308,8 @@ async fn commit_as(
         topics: vec![OffsetCommitRequestTopic { name: "t".into(), partitions: vec![partition] }],
         ..Default::default()
     };
-    let answer = connection.ask(&request, 8).await?;
-    let code = answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code;
+    let reply = connection.request(&request, 8).await?;
+    let code = reply.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code;
     Ok(ErrorCode::from_code(code).expect("the error code is a known Kafka code"))
 }
 
@@ -314,19 +322,19 @@ fn heartbeat_of((member, generation): &(String, i32)) -> HeartbeatRequest<'stati
     }
 }
 
-async fn heartbeat(connection: &mut Connection, member: &(String, i32)) -> Result<i16, Lost> {
-    Ok(connection.ask(&heartbeat_of(member), 4).await?.message::<HeartbeatResponse>().error_code)
+async fn heartbeat(connection: &mut Connection, member: &(String, i32)) -> Result<i16, ConnectionLost> {
+    Ok(connection.request(&heartbeat_of(member), 4).await?.message::<HeartbeatResponse>().error_code)
 }
 
 #[test]
-fn a_broker_that_stood_still_hears_its_members_before_it_judges_them() {
+fn resumed_broker_reads_heartbeats_before_expiring_sessions() {
     let cluster = started(3);
     let (address, world, broker) = (cluster.address, &cluster.world, cluster.broker);
     let member = world.block_on(cluster.clients, move |io| async move {
         let mut connection = Connection::open(&io, address, 0).await?;
         find_coordinator(&mut connection).await?;
         let member = joined(&mut connection).await?;
-        Ok::<_, Lost>((connection, member))
+        Ok::<_, ConnectionLost>((connection, member))
     });
     let (mut connection, member) = member.expect("the broker responds");
     // Pause for longer than the 10 s session timeout.
@@ -337,8 +345,8 @@ fn a_broker_that_stood_still_hears_its_members_before_it_judges_them() {
             io.sleep(Duration::from_secs(4)).await;
         }
         for _ in 0..5 {
-            let answer = connection.receive(ApiKey::Heartbeat, 4).await.expect("the broker is back");
-            assert_eq!(answer.message::<HeartbeatResponse>().error_code, 0);
+            let reply = connection.receive(ApiKey::Heartbeat, 4).await.expect("the broker is back");
+            assert_eq!(reply.message::<HeartbeatResponse>().error_code, 0);
         }
         // A member that stops sending heartbeats still expires.
         io.sleep(Duration::from_secs(12)).await;
@@ -348,20 +356,20 @@ fn a_broker_that_stood_still_hears_its_members_before_it_judges_them() {
 }
 
 #[test]
-fn a_full_disk_refuses_commits_and_nobody_loses_a_group() {
-    let layout = Layout { journal_bytes: 1 << 20, ..layout() };
-    let cluster = Cluster::new(5, Faults::none(), layout, Rc::default());
+fn full_disk_rejects_commits_but_keeps_members() {
+    let options = BrokerOptions { journal_bytes: 1 << 20, ..options() };
+    let cluster = Cluster::new(5, Faults::none(), options, Rc::default());
     start(&cluster);
     let address = cluster.address;
-    let step = |what: &'static str, member: (String, i32), last: i64| {
+    let step = |phase: &'static str, member: (String, i32), last: i64| {
         cluster.world.block_on(cluster.clients, move |io| async move {
             let mut connection = Connection::open(&io, address, 0).await.expect("the broker accepts connections");
-            steps_of(&io, &mut connection, what, &member, last).await.expect("the broker responds")
+            run_phase(&io, &mut connection, phase, &member, last).await.expect("the broker responds")
         })
     };
     let member = cluster.world.block_on(cluster.clients, move |io| async move {
         let mut connection = Connection::open(&io, address, 0).await?;
-        make_topic(&mut connection).await?;
+        create_topic(&mut connection).await?;
         find_coordinator(&mut connection).await?;
         joined(&mut connection).await
     });
@@ -379,7 +387,7 @@ fn a_full_disk_refuses_commits_and_nobody_loses_a_group() {
 fn groups_commit_after_a_start_on_a_full_disk_whose_journal_holds_much() {
     // Write so much after the last checkpoint that recovery needs more memory than producers are allowed to use.
     const BATCHES: usize = 100;
-    let cluster = Cluster::new(5, Faults::none(), layout(), Rc::default());
+    let cluster = Cluster::new(5, Faults::none(), options(), Rc::default());
     let start = || {
         cluster.start(1, false);
         assert!(cluster.world.run_until(Duration::from_secs(60), || cluster.is_ready()), "the broker starts");
@@ -389,14 +397,14 @@ fn groups_commit_after_a_start_on_a_full_disk_whose_journal_holds_much() {
     cluster.world.block_on(cluster.clients, move |io| async move {
         let work = async {
             let mut connection = Connection::open(&io, address, 0).await?;
-            make_topic(&mut connection).await?;
+            create_topic(&mut connection).await?;
             find_coordinator(&mut connection).await?;
             for _ in 0..BATCHES {
-                let answer = connection.ask(&produce(), 12).await?;
-                let answer = answer.message::<ProduceResponse<'_>>();
-                assert_eq!(answer.responses[0].partition_responses[0].error_code, 0);
+                let reply = connection.request(&produce(), 12).await?;
+                let reply = reply.message::<ProduceResponse<'_>>();
+                assert_eq!(reply.responses[0].partition_responses[0].error_code, 0);
             }
-            Ok::<(), Lost>(())
+            Ok::<(), ConnectionLost>(())
         };
         work.await.expect("the broker responds");
     });
@@ -423,14 +431,14 @@ fn produce() -> ProduceRequest<'static> {
 
 /// Runs one phase of the full-disk test, starting from committed offset `last`. Returns the committed offset
 /// afterwards.
-async fn steps_of(
+async fn run_phase(
     io: &Io,
     connection: &mut Connection,
-    what: &str,
+    phase: &str,
     member: &(String, i32),
     last: i64,
-) -> Result<i64, Lost> {
-    match what {
+) -> Result<i64, ConnectionLost> {
+    match phase {
         "until refused" => {
             for offset in last + 1..last + 20_000 {
                 assert_eq!(heartbeat(connection, member).await?, 0, "before {offset}");
@@ -448,9 +456,12 @@ async fn steps_of(
                 let began = io.now();
                 assert_eq!(heartbeat(connection, member).await?, 0, "in round {round}");
                 assert_eq!(fetch(connection).await?, Some(last), "the committed offset can still be fetched");
-                assert!(io.now().since(began) < Duration::from_secs(1), "heartbeats and offset fetches stay fast on a full disk");
-                let refused = commit_as(connection, member, last + 7).await?;
-                assert!(refused.retriable(), "{refused:?}");
+                assert!(
+                    io.now().since(began) < Duration::from_secs(1),
+                    "heartbeats and offset fetches stay fast on a full disk"
+                );
+                let rejected = commit_as(connection, member, last + 7).await?;
+                assert!(rejected.retriable(), "{rejected:?}");
             }
             Ok(last)
         }

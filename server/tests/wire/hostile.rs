@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::bench::{Bench, Client};
+use crate::harness::{Client, TestBroker};
 use bytes::Bytes;
 use corelog::limits::LARGE_REQUEST;
 use engine::io::{Class, Io};
@@ -25,7 +25,7 @@ use engine::record::BatchBuilder;
 /// The minimum memory budget for a two-core broker.
 const MEMORY: u64 = 64 << 20;
 /// Maximum latency for well-behaved clients.
-const SOON: Duration = Duration::from_secs(1);
+const MAX_LATENCY: Duration = Duration::from_secs(1);
 
 fn produce(partition: i32, value_bytes: usize) -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new();
@@ -37,12 +37,12 @@ fn produce(partition: i32, value_bytes: usize) -> ProduceRequest<'static> {
 }
 
 /// Produces one record and asserts that it is acknowledged within `MAX_LATENCY`.
-async fn is_soon_acknowledged(io: &Io, client: &mut Client, partition: i32, value_bytes: usize, who: &str) {
+async fn assert_fast_produce(io: &Io, client: &mut Client, partition: i32, value_bytes: usize, label: &str) {
     let began = io.now();
-    let response = client.ask(&produce(partition, value_bytes), 12).await;
+    let response = client.request(&produce(partition, value_bytes), 12).await;
     assert_eq!(response.responses[0].partition_responses[0].error_code, ErrorCode::None.code());
     let took = io.now().since(began);
-    assert!(took <= SOON, "{who}: {value_bytes} bytes took {took:?}");
+    assert!(took <= MAX_LATENCY, "{label}: {value_bytes} bytes took {took:?}");
 }
 
 /// Uploads a frame of `size` bytes at the given rate, and starts over when it is done or disconnected.
@@ -63,12 +63,12 @@ async fn upload_slowly(io: Io, address: SocketAddr, size: usize, bytes_per_secon
 }
 
 #[test]
-fn requests_are_answered_beside_slow_uploads() {
+fn slow_uploads_do_not_delay_others() {
     for seed in 0..3 {
-        let bench = Bench::with_memory(seed, MEMORY, &[]);
-        bench.ask(|io, address| async move {
+        let broker = TestBroker::with_memory(seed, MEMORY, &[]);
+        broker.run_client(|io, address| async move {
             let mut old = Client::connect(&io, address, "old").await;
-            old.make_topic("t", 8).await;
+            old.create_topic("t", 8).await;
             for number in 0..70 {
                 let (size, rate) = match number % 7 {
                     0 => (20 << 20, 50_000),
@@ -80,24 +80,24 @@ fn requests_are_answered_beside_slow_uploads() {
             for round in 0..60 {
                 io.sleep(Duration::from_millis(500)).await;
                 let partition = round % 8;
-                is_soon_acknowledged(&io, &mut old, partition, 100, "an old connection").await;
+                assert_fast_produce(&io, &mut old, partition, 100, "an old connection").await;
                 let mut new = Client::connect(&io, address, "new").await;
-                is_soon_acknowledged(&io, &mut new, partition, 100, "a new connection").await;
-                is_soon_acknowledged(&io, &mut new, partition, 20_000, "a new connection").await;
-                is_soon_acknowledged(&io, &mut new, partition, 500_000, "a new connection").await;
+                assert_fast_produce(&io, &mut new, partition, 100, "a new connection").await;
+                assert_fast_produce(&io, &mut new, partition, 20_000, "a new connection").await;
+                assert_fast_produce(&io, &mut new, partition, 500_000, "a new connection").await;
             }
         });
-        assert!(bench.figure(|core| core.refusals.slow.get()) > 0, "slow connections were closed and counted");
+        assert!(broker.metric(|core| core.rejections.slow.get()) > 0, "slow connections were closed and counted");
     }
 }
 
 /// The uploads arrive quickly but stop just short of their end.
 #[test]
-fn requests_are_answered_beside_uploads_that_stand_still() {
-    let bench = Bench::with_memory(1, MEMORY, &[]);
-    bench.ask(|io, address| async move {
+fn stalled_uploads_do_not_delay_others() {
+    let broker = TestBroker::with_memory(1, MEMORY, &[]);
+    broker.run_client(|io, address| async move {
         let mut old = Client::connect(&io, address, "old").await;
-        old.make_topic("t", 8).await;
+        old.create_topic("t", 8).await;
         for _ in 0..40 {
             let io_of_client = io.clone();
             io.spawn(Class::Foreground, async move {
@@ -112,18 +112,18 @@ fn requests_are_answered_beside_uploads_that_stand_still() {
         io.sleep(Duration::from_secs(20)).await;
         for round in 0..20 {
             io.sleep(Duration::from_millis(500)).await;
-            is_soon_acknowledged(&io, &mut old, round % 8, 500_000, "an old connection").await;
+            assert_fast_produce(&io, &mut old, round % 8, 500_000, "an old connection").await;
         }
     });
-    assert!(bench.figure(|core| core.refusals.slow.get()) > 0, "stalled connections were closed and counted");
+    assert!(broker.metric(|core| core.rejections.slow.get()) > 0, "stalled connections were closed and counted");
 }
 
 #[test]
-fn a_crowd_that_announces_as_much_as_is_not_large_yet_keeps_no_small_request_waiting() {
+fn many_slow_uploads_at_large_request_threshold_do_not_delay_small_requests() {
     for seed in 0..2 {
-        Bench::with_memory(seed, MEMORY, &[]).ask(|io, address| async move {
+        TestBroker::with_memory(seed, MEMORY, &[]).run_client(|io, address| async move {
             let mut old = Client::connect(&io, address, "old").await;
-            old.make_topic("t", 8).await;
+            old.create_topic("t", 8).await;
             // Reserving the announced sizes would far exceed the memory budget.
             for number in 0..200 {
                 let rate = 1_000 + 120 * number;
@@ -132,21 +132,21 @@ fn a_crowd_that_announces_as_much_as_is_not_large_yet_keeps_no_small_request_wai
             for round in 0..40 {
                 io.sleep(Duration::from_millis(500)).await;
                 for value_bytes in [100, 20_000] {
-                    is_soon_acknowledged(&io, &mut old, round % 8, value_bytes, "an old connection").await;
+                    assert_fast_produce(&io, &mut old, round % 8, value_bytes, "an old connection").await;
                 }
                 let mut new = Client::connect(&io, address, "new").await;
-                is_soon_acknowledged(&io, &mut new, round % 8, 100, "a new connection").await;
+                assert_fast_produce(&io, &mut new, round % 8, 100, "a new connection").await;
             }
         });
     }
 }
 
 #[test]
-fn who_is_not_slow_is_served_however_many_there_are() {
+fn many_fast_clients_are_all_served() {
     for seed in 0..3 {
-        Bench::with_memory(seed, MEMORY, &[]).ask(|io, address| async move {
+        TestBroker::with_memory(seed, MEMORY, &[]).run_client(|io, address| async move {
             let mut client = Client::connect(&io, address, "test").await;
-            client.make_topic("t", 8).await;
+            client.create_topic("t", 8).await;
             const CLIENTS: i32 = 40;
             let served = Rc::new(Cell::new(0));
             for number in 0..CLIENTS {
@@ -154,7 +154,7 @@ fn who_is_not_slow_is_served_however_many_there_are() {
                 io.spawn(Class::Foreground, async move {
                     let mut client = Client::connect(&of_task, address, "fast").await;
                     for _ in 0..3 {
-                        let response = client.ask(&produce(number % 8, 1_000_000), 12).await;
+                        let response = client.request(&produce(number % 8, 1_000_000), 12).await;
                         assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
                     }
                     served.set(served.get() + 1);
@@ -169,48 +169,48 @@ fn who_is_not_slow_is_served_however_many_there_are() {
 
 /// Requests metadata for 10,000 unknown topics and waits 20 s before reading. If disconnected, retries and reads
 /// immediately.
-async fn ask_much_and_read_late(io: Io, address: SocketAddr, answered: Rc<Cell<usize>>) {
+async fn request_large_response_and_read_late(io: Io, address: SocketAddr, completed: Rc<Cell<usize>>) {
     const NAMES: usize = 10_000;
     let topic = |number| MetadataRequestTopic { name: Some(format!("{number:0150}").into()), ..Default::default() };
     let topics = Some((0..NAMES).map(topic).collect());
     let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
-    let mut lateness = Duration::from_secs(20);
+    let mut delay = Duration::from_secs(20);
     let response = loop {
         let mut client = Client::connect(&io, address, "late").await;
         let frame = client.frame(&request, 8);
         client.try_send(frame).await;
-        io.sleep(std::mem::take(&mut lateness)).await;
-        if let Some(response) = client.try_answer::<MetadataRequest<'_>>(client.sent, 8).await {
+        io.sleep(std::mem::take(&mut delay)).await;
+        if let Some(response) = client.try_read_response::<MetadataRequest<'_>>(client.sent, 8).await {
             break response;
         }
     };
     assert_eq!(response.topics.len(), NAMES);
     let unknown = ErrorCode::UnknownTopicOrPartition.code();
     assert!(response.topics.iter().all(|topic| topic.error_code == unknown));
-    answered.set(answered.get() + 1);
+    completed.set(completed.get() + 1);
 }
 
 #[test]
-fn large_answers_that_are_not_read_hold_up_nobody_else() {
+fn unread_large_responses_do_not_block_others() {
     const CLIENTS: usize = 16;
-    Bench::with_memory(1, MEMORY, &[]).ask(|io, address| async move {
+    TestBroker::with_memory(1, MEMORY, &[]).run_client(|io, address| async move {
         let mut old = Client::connect(&io, address, "old").await;
-        old.make_topic("t", 8).await;
-        let answered = Rc::new(Cell::new(0));
+        old.create_topic("t", 8).await;
+        let completed = Rc::new(Cell::new(0));
         for _ in 0..CLIENTS {
-            io.spawn(Class::Foreground, ask_much_and_read_late(io.clone(), address, answered.clone()));
+            io.spawn(Class::Foreground, request_large_response_and_read_late(io.clone(), address, completed.clone()));
         }
         for round in 0..30 {
             io.sleep(Duration::from_millis(500)).await;
-            is_soon_acknowledged(&io, &mut old, round % 8, 100, "an old connection").await;
+            assert_fast_produce(&io, &mut old, round % 8, 100, "an old connection").await;
             // This request needs memory that the slow clients' requests hold.
             let began = io.now();
-            old.ask(&produce(round % 8, 500_000), 12).await;
+            old.request(&produce(round % 8, 500_000), 12).await;
             assert!(io.now().since(began) < Duration::from_secs(5), "the large produce waited for the slow clients");
         }
         let deadline = io.now() + Duration::from_secs(60);
-        while answered.get() < CLIENTS {
-            assert!(io.now() < deadline, "only {} clients got a response", answered.get());
+        while completed.get() < CLIENTS {
+            assert!(io.now() < deadline, "only {} clients got a response", completed.get());
             io.sleep(Duration::from_millis(100)).await;
         }
     });
@@ -231,21 +231,21 @@ fn read_all(offsets: &[i64], max_wait_ms: i32) -> FetchRequest<'static> {
 
 /// Data read for a disconnected client would not be charged to any memory budget.
 #[test]
-fn for_readers_that_leave_while_they_wait_for_memory_nothing_is_read() {
+fn no_disk_reads_for_fetches_that_disconnect_while_waiting() {
     const READERS: usize = 300;
-    let bench = Bench::with_memory(1, MEMORY, &[]);
-    bench.ask(|io, address| async move {
+    let broker = TestBroker::with_memory(1, MEMORY, &[]);
+    broker.run_client(|io, address| async move {
         let mut writer = Client::connect(&io, address, "writer").await;
-        writer.make_topic("t", 8).await;
+        writer.create_topic("t", 8).await;
         for partition in 0..8 {
             assert_eq!(
-                writer.ask(&produce(partition, 100_000), 12).await.responses[0].partition_responses[0].error_code,
+                writer.request(&produce(partition, 100_000), 12).await.responses[0].partition_responses[0].error_code,
                 0
             );
         }
     });
-    bench.restart();
-    let readers = bench.ask(|io, address| async move {
+    broker.restart();
+    let readers = broker.run_client(|io, address| async move {
         let mut readers = Vec::new();
         for _ in 0..READERS {
             readers.push(Client::connect(&io, address, "reader").await);
@@ -258,11 +258,11 @@ fn for_readers_that_leave_while_they_wait_for_memory_nothing_is_read() {
         }
         readers
     });
-    let before = bench.disk_operations();
+    let before = broker.disk_operations();
     drop(readers);
-    bench.run_for(Duration::from_secs(5));
-    let asked = bench.disk_operations() - before;
-    assert!(asked < READERS as u64, "{asked} disk operations");
+    broker.run_for(Duration::from_secs(5));
+    let operations = broker.disk_operations() - before;
+    assert!(operations < READERS as u64, "{operations} disk operations");
 }
 
 fn has_records(partition: &PartitionData<'_>) -> bool {
@@ -270,13 +270,13 @@ fn has_records(partition: &PartitionData<'_>) -> bool {
 }
 
 #[test]
-fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() {
+fn multi_core_fetch_progresses_despite_unread_responses() {
     const PARTITIONS: usize = 8;
-    Bench::with_memory(1, MEMORY, &[]).ask(|io, address| async move {
+    TestBroker::with_memory(1, MEMORY, &[]).run_client(|io, address| async move {
         let mut writer = Client::connect(&io, address, "writer").await;
-        writer.make_topic("t", PARTITIONS as i32).await;
+        writer.create_topic("t", PARTITIONS as i32).await;
         for partition in 0..PARTITIONS as i32 {
-            let written = writer.ask(&produce(partition, 900_000), 12).await;
+            let written = writer.request(&produce(partition, 900_000), 12).await;
             assert_eq!(written.responses[0].partition_responses[0].error_code, 0);
         }
         let mut offsets = [0; PARTITIONS];
@@ -292,9 +292,9 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
         let mut reader = Client::connect(&io, address, "reader").await;
         while offsets != [1; PARTITIONS] {
             let began = io.now();
-            let answer = reader.ask(&read_all(&offsets, 5_000), 12).await;
-            assert!(io.now().since(began) < SOON, "{offsets:?}");
-            let given = answer.responses[0].partitions.iter().filter(|partition| has_records(partition));
+            let reply = reader.request(&read_all(&offsets, 5_000), 12).await;
+            assert!(io.now().since(began) < MAX_LATENCY, "{offsets:?}");
+            let given = reply.responses[0].partitions.iter().filter(|partition| has_records(partition));
             let before = offsets;
             given.for_each(|partition| offsets[partition.partition_index as usize] += 1);
             assert!(offsets != before, "the fetch was empty although records are available");
@@ -304,10 +304,13 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
             let frame = reader.frame(&read_all(&offsets, 5_000), 12);
             reader.send(frame).await;
             io.sleep(Duration::from_millis(100)).await;
-            writer.ask(&produce(partition as i32, 100), 12).await;
-            let answer = reader.answer::<FetchRequest<'_>>(reader.sent, 12).await;
-            assert!(answer.responses[0].partitions.iter().any(has_records), "partition {partition}: the fetch was empty");
-            assert!(io.now().since(began) < SOON, "partition {partition}");
+            writer.request(&produce(partition as i32, 100), 12).await;
+            let reply = reader.read_response::<FetchRequest<'_>>(reader.sent, 12).await;
+            assert!(
+                reply.responses[0].partitions.iter().any(has_records),
+                "partition {partition}: the fetch was empty"
+            );
+            assert!(io.now().since(began) < MAX_LATENCY, "partition {partition}");
             offsets[partition] += 1;
         }
     });
@@ -315,13 +318,13 @@ fn a_reader_of_all_cores_gets_what_there_is_while_others_leave_answers_unread() 
 
 /// Several clients pipeline `first` and three large fetches, and read all responses. Another consumer must still get
 /// records. `closed` validates the number of connections closed as slow.
-fn a_reader_is_served_beside_answers_behind(first: FetchRequest<'static>, cut: impl Fn(u64) -> bool) {
-    let bench = Bench::with_memory(1, MEMORY, &[]);
-    bench.ask(|io, address| async move {
+fn check_fetch_despite_queued_responses(first: FetchRequest<'static>, closed: impl Fn(u64) -> bool) {
+    let broker = TestBroker::with_memory(1, MEMORY, &[]);
+    broker.run_client(|io, address| async move {
         let mut reader = Client::connect(&io, address, "reader").await;
-        reader.make_topic("t", 9).await;
+        reader.create_topic("t", 9).await;
         for partition in 1..9 {
-            reader.ask(&produce(partition, 900_000), 12).await;
+            reader.request(&produce(partition, 900_000), 12).await;
         }
         for _ in 0..6 {
             let mut client = Client::connect(&io, address, "pipelines").await;
@@ -333,24 +336,24 @@ fn a_reader_is_served_beside_answers_behind(first: FetchRequest<'static>, cut: i
             });
         }
         io.sleep(Duration::from_millis(500)).await;
-        let answer = reader.ask(&read_all(&[0; 9], 20_000), 12).await;
-        assert!(answer.responses[0].partitions.iter().any(has_records), "the fetch was empty");
+        let reply = reader.request(&read_all(&[0; 9], 20_000), 12).await;
+        assert!(reply.responses[0].partitions.iter().any(has_records), "the fetch was empty");
     });
-    let slow = bench.figure(|core| core.refusals.slow.get());
-    assert!(cut(slow), "{slow} connections were closed as slow");
+    let slow = broker.metric(|core| core.rejections.slow.get());
+    assert!(closed(slow), "{slow} connections were closed as slow");
 }
 
 #[test]
-fn answers_behind_a_fetch_that_waits_for_ever_make_room() {
-    a_reader_is_served_beside_answers_behind(wait_for_news(), |cut| cut > 0);
+fn responses_queued_after_endless_fetch_are_evicted() {
+    check_fetch_despite_queued_responses(endless_fetch(), |closed| closed > 0);
 }
 
 #[test]
-fn an_answer_does_not_wait_for_the_memory_of_those_behind_it() {
-    let mut long = FetchRequest { max_wait_ms: 1_000, ..wait_for_news() };
+fn response_does_not_wait_for_memory_held_by_later_responses() {
+    let mut long = FetchRequest { max_wait_ms: 1_000, ..endless_fetch() };
     let unknown = (100..2_600).map(|partition| FetchPartition { partition, ..Default::default() });
     long.topics[0].partitions.extend(unknown);
-    a_reader_is_served_beside_answers_behind(long, |cut| cut == 0);
+    check_fetch_despite_queued_responses(long, |closed| closed == 0);
 }
 
 /// Builds a JoinGroup request that will wait for other members.
@@ -367,29 +370,29 @@ fn join(group: usize) -> JoinGroupRequest<'static> {
 }
 
 /// Builds a Fetch that waits indefinitely on an empty partition.
-fn wait_for_news() -> FetchRequest<'static> {
+fn endless_fetch() -> FetchRequest<'static> {
     let partition = FetchPartition { partition_max_bytes: 1000, ..Default::default() };
     let topic = FetchTopic { topic: "t".into(), partitions: vec![partition], ..Default::default() };
     FetchRequest { max_wait_ms: i32::MAX, min_bytes: 1, max_bytes: 1000, topics: vec![topic], ..Default::default() }
 }
 
 #[test]
-fn who_waits_for_others_and_is_gone_keeps_no_connection() {
+fn disconnect_during_waiting_request_frees_connection_slot() {
     const CONNECTIONS: usize = 9;
     let configs = [("max.connections", "9"), ("group.initial.rebalance.delay.ms", "240000")];
     // Number of requests pipelined after the waiting one. The broker does not read them until it has responded.
     for more in [0, 6] {
-        Bench::new(1, &configs).ask(|io, address| async move {
+        TestBroker::new(1, &configs).run_client(|io, address| async move {
             let mut old = Client::connect(&io, address, "old").await;
-            old.make_topic("t", 1).await;
+            old.create_topic("t", 1).await;
             let finds = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
-            assert_eq!(old.ask(&finds, 4).await.coordinators[0].error_code, 0);
+            assert_eq!(old.request(&finds, 4).await.coordinators[0].error_code, 0);
             let mut clients = Vec::new();
             for number in 1..CONNECTIONS {
                 let mut client = Client::connect(&io, address, "gone").await;
                 let reads = number % 2 == 0;
                 for _ in 0..=more {
-                    let frame = if reads { client.frame(&wait_for_news(), 12) } else { client.frame(&join(number), 3) };
+                    let frame = if reads { client.frame(&endless_fetch(), 12) } else { client.frame(&join(number), 3) };
                     client.send(frame).await;
                 }
                 clients.push(client);
@@ -401,9 +404,9 @@ fn who_waits_for_others_and_is_gone_keeps_no_connection() {
             for _ in 1..CONNECTIONS {
                 let began = io.now();
                 let mut client = Client::connect(&io, address, "new").await;
-                client.ask(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() }, 8).await;
+                client.request(&MetadataRequest { topics: Some(Vec::new()), ..Default::default() }, 8).await;
                 let took = io.now().since(began);
-                assert!(took <= SOON, "{more} more: a new connection took {took:?}");
+                assert!(took <= MAX_LATENCY, "{more} more: a new connection took {took:?}");
                 others.push(client);
             }
         });
@@ -411,34 +414,34 @@ fn who_waits_for_others_and_is_gone_keeps_no_connection() {
 }
 
 #[test]
-fn batches_that_are_refused_are_counted_once_wherever_that_happens() {
-    let bench = Bench::new(1, &[]);
-    bench.ask(|io, address| async move {
+fn rejected_batches_are_counted_once() {
+    let broker = TestBroker::new(1, &[]);
+    broker.run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "test").await;
-        client.make_topic("t", 1).await;
-        let refused = client.ask(&produce(7, 100), 12).await;
+        client.create_topic("t", 1).await;
+        let rejected = client.request(&produce(7, 100), 12).await;
         let unknown = ErrorCode::UnknownTopicOrPartition.code();
-        assert_eq!(refused.responses[0].partition_responses[0].error_code, unknown);
+        assert_eq!(rejected.responses[0].partition_responses[0].error_code, unknown);
         let mut corrupt = produce(0, 100);
         corrupt.topic_data[0].partition_data[0].records = Some(Records::Chunks(vec![Bytes::from(vec![0; 100])]));
-        let refused = client.ask(&corrupt, 12).await;
-        assert_ne!(refused.responses[0].partition_responses[0].error_code, 0);
-        let taken = client.ask(&produce(0, 100), 12).await;
-        assert_eq!(taken.responses[0].partition_responses[0].error_code, 0);
+        let rejected = client.request(&corrupt, 12).await;
+        assert_ne!(rejected.responses[0].partition_responses[0].error_code, 0);
+        let accepted = client.request(&produce(0, 100), 12).await;
+        assert_eq!(accepted.responses[0].partition_responses[0].error_code, 0);
     });
-    let of = |error: ErrorCode| bench.figure(|core| core.produce_errors.get(error.code()));
+    let of = |error: ErrorCode| broker.metric(|core| core.produce_errors.get(error.code()));
     assert_eq!(of(ErrorCode::UnknownTopicOrPartition), 1);
     assert_eq!(ErrorCode::ALL.iter().map(|error| of(*error)).sum::<u64>(), 2);
 }
 
 #[test]
-fn an_answer_that_was_made_twice_for_want_of_memory_is_counted_once() {
+fn response_rebuilt_under_memory_pressure_is_counted_once() {
     const CLIENTS: usize = 100;
-    let bench = Bench::with_memory(1, MEMORY, &[]);
-    let bytes = bench.ask(|io, address| async move {
+    let broker = TestBroker::with_memory(1, MEMORY, &[]);
+    let bytes = broker.run_client(|io, address| async move {
         let mut old = Client::connect(&io, address, "old").await;
         // Nearly as many partitions as the memory budget allows.
-        old.make_topic("t", 3_900).await;
+        old.create_topic("t", 3_900).await;
         let all = MetadataRequest { topics: None, ..Default::default() };
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
@@ -455,16 +458,16 @@ fn an_answer_that_was_made_twice_for_want_of_memory_is_counted_once() {
         bytes as u64
     });
     let key = ApiKey::Metadata.code();
-    assert_eq!(bench.figure(|core| core.api(key).requests.get()), CLIENTS as u64);
-    assert_eq!(bench.figure(|core| core.api(key).response_bytes.get()), bytes);
+    assert_eq!(broker.metric(|core| core.api(key).requests.get()), CLIENTS as u64);
+    assert_eq!(broker.metric(|core| core.api(key).response_bytes.get()), bytes);
 }
 
 #[test]
-fn an_error_that_quotes_much_is_told_in_short() {
-    Bench::new(1, &[]).ask(|io, address| async move {
+fn long_error_messages_are_truncated() {
+    TestBroker::new(1, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "test").await;
         let finds = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
-        assert_eq!(client.ask(&finds, 4).await.coordinators[0].error_code, 0);
+        assert_eq!(client.request(&finds, 4).await.coordinators[0].error_code, 0);
         let pattern = "(".repeat(32_700);
         let heartbeat = ConsumerGroupHeartbeatRequest {
             group_id: "g".into(),
@@ -474,9 +477,9 @@ fn an_error_that_quotes_much_is_told_in_short() {
             topic_partitions: Some(Vec::new()),
             ..Default::default()
         };
-        let refused = client.ask(&heartbeat, 1).await;
-        assert_eq!(refused.error_code, ErrorCode::InvalidRegularExpression.code());
-        assert!(refused.error_message.is_some_and(|message| message.len() > 100));
+        let rejected = client.request(&heartbeat, 1).await;
+        assert_eq!(rejected.error_code, ErrorCode::InvalidRegularExpression.code());
+        assert!(rejected.error_message.is_some_and(|message| message.len() > 100));
 
         let unknown = |at: usize| AlterableConfig {
             name: format!("no.such.config.of.brokers.at.all.{at}").into(),
@@ -489,14 +492,14 @@ fn an_error_that_quotes_much_is_told_in_short() {
             configs: (0..1_200).map(unknown).collect(),
         };
         let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: true };
-        assert_ne!(client.ask(&request, 1).await.responses[0].error_code, 0);
+        assert_ne!(client.request(&request, 1).await.responses[0].error_code, 0);
     });
 }
 
 /// A client that disconnects while waiting for memory must stop counting against `max.connections`.
 #[test]
-fn clients_that_hang_up_while_they_wait_for_memory_keep_nobody_out() {
-    let bench = Bench::with_memory(1, MEMORY, &[("max.connections", "100")]);
+fn disconnect_while_waiting_for_memory_frees_connection_slot() {
+    let broker = TestBroker::with_memory(1, MEMORY, &[("max.connections", "100")]);
     let stall = |io: Io, address: SocketAddr, announced: i32, sent: usize, stay: Duration| async move {
         let client = Client::connect(&io, address, "gone").await;
         let mut frame = announced.to_be_bytes().to_vec();
@@ -505,7 +508,7 @@ fn clients_that_hang_up_while_they_wait_for_memory_keep_nobody_out() {
         io.sleep(stay).await;
         drop(client);
     };
-    bench.ask(move |io, address| async move {
+    broker.run_client(move |io, address| async move {
         for _ in 0..40 {
             io.spawn(Class::Foreground, stall(io.clone(), address, 900_000, 899_000, Duration::from_hours(1)));
         }
@@ -515,7 +518,7 @@ fn clients_that_hang_up_while_they_wait_for_memory_keep_nobody_out() {
         }
         io.sleep(Duration::from_millis(50)).await;
         let began = io.now();
-        Client::connect(&io, address, "new").await.make_topic("t", 1).await;
+        Client::connect(&io, address, "new").await.create_topic("t", 1).await;
         // The limit is shorter than the time after which stalled uploads are closed.
         let took = io.now().since(began);
         assert!(took < Duration::from_millis(700), "a new client waits for {took:?}");
@@ -533,10 +536,10 @@ fn slow_producers_use_the_memory_that_they_have_and_are_all_served() {
 /// Returns the time needed to serve 120 slow producers.
 fn serve_slow_producers(seed: u64) -> Duration {
     const CLIENTS: usize = 120;
-    let bench = Bench::with_memory(seed, MEMORY, &[]);
-    bench.ask(|io, address| async move {
+    let broker = TestBroker::with_memory(seed, MEMORY, &[]);
+    broker.run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "test").await;
-        client.make_topic("t", 8).await;
+        client.create_topic("t", 8).await;
         let (began, served) = (io.now(), Rc::new(Cell::new(0)));
         for number in 0..CLIENTS {
             let (io, served) = (io.clone(), served.clone());
@@ -568,10 +571,10 @@ async fn produce_slowly(io: &Io, address: SocketAddr, partition: i32) -> bool {
 
 /// Otherwise a consumer with one deleted topic would fetch in a busy loop.
 #[test]
-fn a_reader_of_a_topic_that_is_gone_waits_for_news_of_the_others() {
-    Bench::new(1, &[]).ask(|io, address| async move {
+fn fetch_with_unknown_topic_still_waits_for_other_topics() {
+    TestBroker::new(1, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "test").await;
-        client.make_topic("t", 1).await;
+        client.create_topic("t", 1).await;
         let mut request = FetchRequest { topics: Vec::new(), ..read_all(&[0], 2_000) };
         let partition = |partition| FetchPartition { partition, partition_max_bytes: 1000, ..Default::default() };
         for name in ["gone", "t"] {
@@ -582,13 +585,13 @@ fn a_reader_of_a_topic_that_is_gone_waits_for_news_of_the_others() {
             });
         }
         let began = io.now();
-        let answer = client.ask(&request, 12).await;
+        let reply = client.request(&request, 12).await;
         assert!(io.now().since(began) >= Duration::from_secs(2));
-        let errors: Vec<i16> = answer.responses.iter().map(|topic| topic.partitions[0].error_code).collect();
+        let errors: Vec<i16> = reply.responses.iter().map(|topic| topic.partitions[0].error_code).collect();
         assert_eq!(errors, [ErrorCode::UnknownTopicOrPartition.code(), 0]);
         request.topics.pop();
         let began = io.now();
-        client.ask(&request, 12).await;
-        assert!(io.now().since(began) < SOON, "a fetch of only unknown topics returns immediately");
+        client.request(&request, 12).await;
+        assert!(io.now().since(began) < MAX_LATENCY, "a fetch of only unknown topics returns immediately");
     });
 }

@@ -2,7 +2,6 @@
 //! isolation from misbehaving clients.
 
 mod admin;
-mod bench;
 mod big_arrays;
 #[path = "../simulation/cluster.rs"]
 #[allow(dead_code, reason = "shared with the simulation, which uses more of it")]
@@ -11,6 +10,7 @@ mod cluster;
 #[allow(dead_code, reason = "shared with the simulation, which uses more of it")]
 mod connection;
 mod groups;
+mod harness;
 mod hostile;
 mod order;
 mod share_groups;

@@ -40,20 +40,20 @@ use engine::protocol::{ErrorCode as E, Records, Uuid};
 use engine::record::BatchBuilder;
 
 use crate::admin::feature;
-use crate::bench::{Bench, Client};
+use crate::harness::{Client, TestBroker};
 
 const ACCEPT: i8 = 1;
 const RELEASE: i8 = 2;
 const REJECT: i8 = 3;
 
 async fn enable(client: &mut Client) {
-    assert_eq!(client.ask(&feature("share.version", 1, 1), 2).await.error_code, 0);
+    assert_eq!(client.request(&feature("share.version", 1, 1), 2).await.error_code, 0);
 }
 
 /// Sends FindCoordinator, which creates `__consumer_offsets`.
 async fn find_coordinator(client: &mut Client) {
     let request = FindCoordinatorRequest { coordinator_keys: vec!["g".into()], ..Default::default() };
-    assert_eq!(client.ask(&request, 4).await.coordinators[0].error_code, 0);
+    assert_eq!(client.request(&request, 4).await.coordinators[0].error_code, 0);
 }
 
 async fn configure(client: &mut Client, settings: &[(&str, &str)]) {
@@ -64,7 +64,7 @@ async fn configure(client: &mut Client, settings: &[(&str, &str)]) {
     });
     let resource = AlterConfigsResource { resource_type: 32, resource_name: "g".into(), configs: configs.collect() };
     let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
-    assert_eq!(client.ask(&request, 1).await.responses[0].error_code, 0);
+    assert_eq!(client.request(&request, 1).await.responses[0].error_code, 0);
 }
 
 async fn append(client: &mut Client, topic: &str, partition: i32, batch: Vec<u8>, transactional: bool) {
@@ -80,7 +80,7 @@ async fn append(client: &mut Client, topic: &str, partition: i32, batch: Vec<u8>
         transactional_id: transactional.then(|| "x".into()),
         topic_data: vec![data],
     };
-    assert_eq!(client.ask(&request, 11).await.responses[0].partition_responses[0].error_code, 0);
+    assert_eq!(client.request(&request, 11).await.responses[0].partition_responses[0].error_code, 0);
 }
 
 fn batch(records: usize) -> BatchBuilder {
@@ -94,7 +94,7 @@ async fn produce(client: &mut Client, topic: &str, partition: i32, records: usiz
 }
 
 /// Acquired records: (partition, first offset, last offset, delivery count).
-type Run = (i32, i64, i64, i16);
+type AcquiredRange = (i32, i64, i64, i16);
 
 /// A share group member with its own connection.
 struct Member {
@@ -133,14 +133,14 @@ impl Member {
             rack_id: None,
             subscribed_topic_names: (self.epoch == 0).then(|| vec!["t".into()]),
         };
-        let answer = self.client.ask(&request, 1).await;
-        let error = E::from_code(answer.error_code).expect("the error code is a known Kafka code");
-        assert!(error == E::None || error.retriable(), "{error:?} {:?}", answer.error_message);
+        let reply = self.client.request(&request, 1).await;
+        let error = E::from_code(reply.error_code).expect("the error code is a known Kafka code");
+        assert!(error == E::None || error.retriable(), "{error:?} {:?}", reply.error_message);
         if error != E::None {
             return 0;
         }
-        self.epoch = answer.member_epoch;
-        let partitions = answer.assignment.iter().flat_map(|assignment| &assignment.topic_partitions);
+        self.epoch = reply.member_epoch;
+        let partitions = reply.assignment.iter().flat_map(|assignment| &assignment.topic_partitions);
         partitions.map(|topic| topic.partitions.len()).sum()
     }
 
@@ -152,7 +152,7 @@ impl Member {
             member_epoch: -1,
             ..Default::default()
         };
-        assert_eq!(self.client.ask(&request, 1).await.error_code, 0);
+        assert_eq!(self.client.request(&request, 1).await.error_code, 0);
     }
 
     fn fetch_request(&self, partitions: &[i32], max_wait_ms: i32) -> ShareFetchRequest<'static> {
@@ -173,16 +173,16 @@ impl Member {
         }
     }
 
-    async fn ask_fetch(&mut self, request: ShareFetchRequest<'static>) -> Result<Vec<Run>, E> {
-        let answer = self.client.ask(&request, 1).await;
-        if answer.error_code != 0 {
-            return Err(E::from_code(answer.error_code).expect("the error code is a known Kafka code"));
+    async fn send_fetch(&mut self, request: ShareFetchRequest<'static>) -> Result<Vec<AcquiredRange>, E> {
+        let reply = self.client.request(&request, 1).await;
+        if reply.error_code != 0 {
+            return Err(E::from_code(reply.error_code).expect("the error code is a known Kafka code"));
         }
         if self.session >= 0 {
             self.session += 1;
         }
-        let mut runs = Vec::new();
-        for part in answer.responses.iter().flat_map(|topic| &topic.partitions) {
+        let mut ranges = Vec::new();
+        for part in reply.responses.iter().flat_map(|topic| &topic.partitions) {
             let error = E::from_code(part.error_code).expect("the error code is a known Kafka code");
             assert!(error == E::None || error.retriable(), "{error:?}");
             assert_eq!(part.acknowledge_error_code, 0);
@@ -190,15 +190,15 @@ impl Member {
             let run = |run: &share_fetch::AcquiredRecords| {
                 (part.partition_index, run.first_offset, run.last_offset, run.delivery_count)
             };
-            runs.extend(part.acquired_records.iter().map(run));
+            ranges.extend(part.acquired_records.iter().map(run));
         }
-        Ok(runs)
+        Ok(ranges)
     }
 
     /// Adds `partitions` to the share session and fetches from all partitions in it.
-    async fn fetch(&mut self, partitions: &[i32], max_wait_ms: i32) -> Vec<Run> {
+    async fn fetch(&mut self, partitions: &[i32], max_wait_ms: i32) -> Vec<AcquiredRange> {
         let request = self.fetch_request(partitions, max_wait_ms);
-        self.ask_fetch(request).await.expect("the share session is valid")
+        self.send_fetch(request).await.expect("the share session is valid")
     }
 
     async fn acknowledge(&mut self, partition: i32, first: i64, last: i64, kinds: &[i8]) -> E {
@@ -218,24 +218,24 @@ impl Member {
             share_session_epoch: self.session,
             topics: vec![topic],
         };
-        let answer = self.client.ask(&request, 1).await;
-        assert_eq!(answer.error_code, 0);
+        let reply = self.client.request(&request, 1).await;
+        assert_eq!(reply.error_code, 0);
         self.session += 1;
-        E::from_code(answer.responses[0].partitions[0].error_code).expect("the error code is a known Kafka code")
+        E::from_code(reply.responses[0].partitions[0].error_code).expect("the error code is a known Kafka code")
     }
 
     /// Fetches until at least `records` records are acquired, and returns the sorted ranges.
-    async fn fetch_all(&mut self, partitions: &[i32], records: i64) -> Vec<Run> {
-        let mut runs = self.fetch(partitions, 500).await;
+    async fn fetch_all(&mut self, partitions: &[i32], records: i64) -> Vec<AcquiredRange> {
+        let mut ranges = self.fetch(partitions, 500).await;
         for _ in 0..100 {
-            if runs.iter().map(|(_, first, last, _)| last - first + 1).sum::<i64>() >= records {
-                runs.sort_unstable();
-                return runs;
+            if ranges.iter().map(|(_, first, last, _)| last - first + 1).sum::<i64>() >= records {
+                ranges.sort_unstable();
+                return ranges;
             }
-            runs.extend(self.fetch(&[], 500).await);
+            ranges.extend(self.fetch(&[], 500).await);
             self.io.sleep(Duration::from_millis(10)).await;
         }
-        panic!("too few records were acquired: {runs:?}");
+        panic!("too few records were acquired: {ranges:?}");
     }
 }
 
@@ -243,26 +243,26 @@ const EARLIEST: (&str, &str) = ("share.auto.offset.reset", "earliest");
 
 /// Starts a broker with share groups enabled, the given group `settings`, and a topic with `records` records per
 /// partition.
-fn bench(seed: u64, partitions: i32, records: usize, settings: &'static [(&str, &str)]) -> (Bench, Uuid) {
-    bench_with(seed, partitions, records, settings, &[])
+fn broker(seed: u64, partitions: i32, records: usize, settings: &'static [(&str, &str)]) -> (TestBroker, Uuid) {
+    broker_with(seed, partitions, records, settings, &[])
 }
 
 /// Like `broker`, with additional broker `configs`.
-fn bench_with(
+fn broker_with(
     seed: u64,
     partitions: i32,
     records: usize,
     settings: &'static [(&str, &str)],
     configs: &[(&str, &str)],
-) -> (Bench, Uuid) {
+) -> (TestBroker, Uuid) {
     let configs = [&[("group.share.min.record.lock.duration.ms", "1000")][..], configs].concat();
-    let bench = Bench::new(seed, &configs);
-    let topic = bench.ask(move |io, address| async move {
+    let broker = TestBroker::new(seed, &configs);
+    let topic = broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         enable(&mut client).await;
         find_coordinator(&mut client).await;
         configure(&mut client, settings).await;
-        let topic = client.make_topic("t", partitions).await;
+        let topic = client.create_topic("t", partitions).await;
         for partition in 0..partitions {
             if records > 0 {
                 produce(&mut client, "t", partition, records).await;
@@ -270,12 +270,12 @@ fn bench_with(
         }
         topic
     });
-    (bench, topic)
+    (broker, topic)
 }
 
 #[test]
 fn there_are_no_share_groups_before_they_are_finalised() {
-    Bench::new(1, &[]).ask(|io, address| async move {
+    TestBroker::new(1, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let unsupported = E::UnsupportedVersion.code();
         let heartbeat = ShareGroupHeartbeatRequest {
@@ -284,42 +284,42 @@ fn there_are_no_share_groups_before_they_are_finalised() {
             subscribed_topic_names: Some(vec!["t".into()]),
             ..Default::default()
         };
-        assert_eq!(client.ask(&heartbeat, 1).await.error_code, unsupported);
+        assert_eq!(client.request(&heartbeat, 1).await.error_code, unsupported);
         let describe = ShareGroupDescribeRequest { group_ids: vec!["g".into()], ..Default::default() };
-        assert_eq!(client.ask(&describe, 1).await.groups[0].error_code, unsupported);
+        assert_eq!(client.request(&describe, 1).await.groups[0].error_code, unsupported);
         let fetch = ShareFetchRequest { group_id: Some("g".into()), ..Default::default() };
-        assert_eq!(client.ask(&fetch, 1).await.error_code, unsupported);
+        assert_eq!(client.request(&fetch, 1).await.error_code, unsupported);
         let acknowledge = ShareAcknowledgeRequest { group_id: Some("g".into()), ..Default::default() };
-        assert_eq!(client.ask(&acknowledge, 1).await.error_code, unsupported);
+        assert_eq!(client.request(&acknowledge, 1).await.error_code, unsupported);
         let group = DescribeShareGroupOffsetsRequestGroup { group_id: "g".into(), topics: None };
         let offsets = DescribeShareGroupOffsetsRequest { groups: vec![group] };
-        assert_eq!(client.ask(&offsets, 0).await.groups[0].error_code, unsupported);
+        assert_eq!(client.request(&offsets, 0).await.groups[0].error_code, unsupported);
         let alter = AlterShareGroupOffsetsRequest { group_id: "g".into(), ..Default::default() };
-        assert_eq!(client.ask(&alter, 0).await.error_code, unsupported);
+        assert_eq!(client.request(&alter, 0).await.error_code, unsupported);
         let delete = DeleteShareGroupOffsetsRequest { group_id: "g".into(), ..Default::default() };
-        assert_eq!(client.ask(&delete, 0).await.error_code, unsupported);
+        assert_eq!(client.request(&delete, 0).await.error_code, unsupported);
         enable(&mut client).await;
         find_coordinator(&mut client).await;
         let invalid = ShareGroupHeartbeatRequest { subscribed_topic_names: None, ..heartbeat.clone() };
         let loading = E::CoordinatorLoadInProgress.code();
-        let mut refused = client.ask(&invalid, 1).await;
-        while refused.error_code == loading {
+        let mut rejected = client.request(&invalid, 1).await;
+        while rejected.error_code == loading {
             io.sleep(Duration::from_millis(50)).await;
-            refused = client.ask(&invalid, 1).await;
+            rejected = client.request(&invalid, 1).await;
         }
-        assert_eq!(refused.error_code, E::InvalidRequest.code());
+        assert_eq!(rejected.error_code, E::InvalidRequest.code());
         // Partitions are assigned only once their share state is initialized, and this topic does not exist.
-        let joined = client.ask(&heartbeat, 1).await;
+        let joined = client.request(&heartbeat, 1).await;
         assert_eq!((joined.error_code, joined.member_epoch), (0, 1));
         assert!(joined.assignment.expect("a join response has an assignment").topic_partitions.is_empty());
     });
 }
 
 #[test]
-fn what_is_acknowledged_is_so_after_a_loss_of_power_and_the_rest_comes_again() {
+fn acknowledgements_survive_power_loss_and_other_records_are_redelivered() {
     for seed in 0..6 {
-        let (bench, topic) = bench(seed, 2, 10, &[EARLIEST]);
-        bench.ask(move |io, address| async move {
+        let (broker, topic) = broker(seed, 2, 10, &[EARLIEST]);
+        broker.run_client(move |io, address| async move {
             let mut member = Member::join(&io, address, 1, topic).await;
             assert_eq!(member.fetch_all(&[0, 1], 20).await, [(0, 0, 9, 1), (1, 0, 9, 1)]);
             assert_eq!(member.acknowledge(0, 0, 4, &[ACCEPT]).await, E::None);
@@ -328,8 +328,8 @@ fn what_is_acknowledged_is_so_after_a_loss_of_power_and_the_rest_comes_again() {
             assert_eq!(member.acknowledge(1, 3, 3, &[ACCEPT]).await, E::InvalidRecordState);
             assert_eq!(member.acknowledge(1, 9, 10, &[ACCEPT]).await, E::InvalidRequest);
         });
-        bench.lose_power();
-        bench.ask(move |io, address| async move {
+        broker.lose_power();
+        broker.run_client(move |io, address| async move {
             // The group still has the old member; join as a new one.
             let mut member = Member::join(&io, address, 2, topic).await;
             let again = member.fetch_all(&[0, 1], 12).await;
@@ -339,17 +339,17 @@ fn what_is_acknowledged_is_so_after_a_loss_of_power_and_the_rest_comes_again() {
 }
 
 #[test]
-fn the_recorded_states_stay_short_and_lose_nothing_over_losses_of_power() {
+fn share_state_log_is_pruned_and_survives_power_loss() {
     let configs = [
         ("share.coordinator.state.topic.num.partitions", "1"),
         ("share.coordinator.state.topic.prune.interval.ms", "5000"),
         ("share.coordinator.cold.partition.snapshot.interval.ms", "5000"),
         ("share.coordinator.snapshot.update.records.per.snapshot", "5"),
     ];
-    let (bench, topic) = bench_with(21, 2, 60, &[EARLIEST, ("share.session.timeout.ms", "45000")], &configs);
+    let (broker, topic) = broker_with(21, 2, 60, &[EARLIEST, ("share.session.timeout.ms", "45000")], &configs);
     // Partition 1 is initialized and then stays idle.
     for round in 0..3 {
-        bench.ask(move |io, address| async move {
+        broker.run_client(move |io, address| async move {
             let mut member = Member::join(&io, address, round, topic).await;
             let first = 20 * i64::from(round);
             member.fetch_all(&[0], 60 - first).await;
@@ -357,15 +357,15 @@ fn the_recorded_states_stay_short_and_lose_nothing_over_losses_of_power() {
                 assert_eq!(member.acknowledge(0, at, at, &[ACCEPT]).await, E::None);
             }
         });
-        bench.run_for(Duration::from_secs(16));
-        bench.ask(move |io, address| async move {
+        broker.run_for(Duration::from_secs(16));
+        broker.run_client(move |io, address| async move {
             let mut client = Client::connect(&io, address, "c").await;
             let (start, end) = bounds(&mut client, "__share_group_state").await;
             assert!(start > 10 * i64::from(round) && end - start <= 12, "round {round}: {start} to {end}");
         });
-        bench.lose_power();
+        broker.lose_power();
     }
-    bench.ask(move |io, address| async move {
+    broker.run_client(move |io, address| async move {
         let mut member = Member::join(&io, address, 9, topic).await;
         assert_eq!(member.fetch_all(&[0, 1], 60).await, [(1, 0, 59, 1)]);
         member.leave().await;
@@ -373,7 +373,7 @@ fn the_recorded_states_stay_short_and_lose_nothing_over_losses_of_power() {
         io.sleep(Duration::from_secs(50)).await;
         let mut client = Client::connect(&io, address, "c").await;
         let remove = DeleteGroupsRequest { groups_names: vec!["g".into()] };
-        assert_eq!(client.ask(&remove, 2).await.results[0].error_code, 0);
+        assert_eq!(client.request(&remove, 2).await.results[0].error_code, 0);
         io.sleep(Duration::from_secs(11)).await;
         let (start, end) = bounds(&mut client, "__share_group_state").await;
         assert_eq!(start, end, "a deleted group leaves no share state");
@@ -387,15 +387,15 @@ async fn bounds(client: &mut Client, name: &'static str) -> (i64, i64) {
         let partition = ListOffsetsPartition { timestamp, ..Default::default() };
         let topic = ListOffsetsTopic { name: name.into(), partitions: vec![partition] };
         let request = ListOffsetsRequest { replica_id: -1, topics: vec![topic], ..Default::default() };
-        offsets.push(client.ask(&request, 7).await.topics[0].partitions[0].offset);
+        offsets.push(client.request(&request, 7).await.topics[0].partitions[0].offset);
     }
     (offsets[0], offsets[1])
 }
 
 #[test]
-fn members_share_a_partition_and_a_lost_connection_gives_all_back() {
-    let (bench, topic) = bench(11, 1, 0, &[EARLIEST]);
-    bench.ask(move |io, address| async move {
+fn members_share_a_partition_and_disconnect_releases_records() {
+    let (broker, topic) = broker(11, 1, 0, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
         let mut producer = Client::connect(&io, address, "p").await;
         let mut first = Member::join(&io, address, 1, topic).await;
         let mut second = Member::join(&io, address, 2, topic).await;
@@ -412,7 +412,11 @@ fn members_share_a_partition_and_a_lost_connection_gives_all_back() {
         assert_eq!(got, [(0, 5, 9, 1)]);
         let waited = io.now().since(began);
         assert!(waited >= Duration::from_secs(2) && waited < Duration::from_secs(5), "{waited:?}");
-        assert_eq!(second.acknowledge(0, 0, 4, &[ACCEPT]).await, E::InvalidRecordState, "the records are locked by the other member");
+        assert_eq!(
+            second.acknowledge(0, 0, 4, &[ACCEPT]).await,
+            E::InvalidRecordState,
+            "the records are locked by the other member"
+        );
         drop(first);
         // The released records return with an unchanged delivery count.
         assert_eq!(second.fetch_all(&[], 5).await, [(0, 0, 4, 1)]);
@@ -422,59 +426,60 @@ fn members_share_a_partition_and_a_lost_connection_gives_all_back() {
 }
 
 #[test]
-fn who_wants_more_than_there_is_waits_and_gets_it_at_the_deadline() {
-    let (bench, topic) = bench(12, 2, 0, &[EARLIEST]);
-    bench.ask(move |io, address| async move {
+fn share_fetch_waits_for_min_bytes_until_deadline() {
+    let (broker, topic) = broker(12, 2, 0, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
         let mut producer = Client::connect(&io, address, "p").await;
         let mut member = Member::join(&io, address, 1, topic).await;
         member.fetch(&[0, 1], 100).await;
         produce(&mut producer, "t", 0, 5).await;
-        let patient = |member: &Member, min_bytes| ShareFetchRequest { min_bytes, ..member.fetch_request(&[], 3_000) };
+        let long_poll =
+            |member: &Member, min_bytes| ShareFetchRequest { min_bytes, ..member.fetch_request(&[], 3_000) };
         let began = io.now();
-        let request = patient(&member, 10_000);
-        assert_eq!(member.ask_fetch(request).await, Ok(vec![(0, 0, 4, 1)]));
+        let request = long_poll(&member, 10_000);
+        assert_eq!(member.send_fetch(request).await, Ok(vec![(0, 0, 4, 1)]));
         let waited = io.now().since(began);
         assert!(waited >= Duration::from_secs(3) && waited < Duration::from_secs(4), "{waited:?}");
         // Records that arrive during the wait can satisfy `min_bytes`.
         produce(&mut producer, "t", 0, 5).await;
         let began = io.now();
-        let request = patient(&member, 5_000);
+        let request = long_poll(&member, 5_000);
         let producing = async {
             io.sleep(Duration::from_secs(1)).await;
             produce(&mut producer, "t", 0, 1_000).await;
         };
-        let (got, ()) = futures_lite::future::zip(member.ask_fetch(request), producing).await;
+        let (got, ()) = futures_lite::future::zip(member.send_fetch(request), producing).await;
         assert_eq!(got.expect("the share session is valid").first().map(|run| run.1), Some(5));
         assert!(io.now().since(began) < Duration::from_secs(2));
     });
 }
 
 #[test]
-fn sessions_have_epochs_and_end_with_what_they_hold() {
-    let (bench, topic) = bench(12, 1, 4, &[EARLIEST]);
-    bench.ask(move |io, address| async move {
+fn session_epochs_are_checked_and_closing_releases_records() {
+    let (broker, topic) = broker(12, 1, 4, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
         let mut member = Member::join(&io, address, 1, topic).await;
         member.session = 1;
         let early = member.fetch_request(&[0], 0);
-        assert_eq!(member.ask_fetch(early.clone()).await, Err(E::ShareSessionNotFound));
+        assert_eq!(member.send_fetch(early.clone()).await, Err(E::ShareSessionNotFound));
         member.session = 0;
         assert_eq!(member.fetch_all(&[0], 4).await, [(0, 0, 3, 1)]);
         let repeated = ShareFetchRequest { share_session_epoch: 7, ..early.clone() };
-        assert_eq!(member.ask_fetch(repeated).await, Err(E::InvalidShareSessionEpoch));
-        let nobody = ShareFetchRequest { member_id: Some("nobody".into()), ..early.clone() };
-        assert_eq!(member.ask_fetch(nobody).await, Err(E::UnknownServerError));
+        assert_eq!(member.send_fetch(repeated).await, Err(E::InvalidShareSessionEpoch));
+        let invalid_member = ShareFetchRequest { member_id: Some("nobody".into()), ..early.clone() };
+        assert_eq!(member.send_fetch(invalid_member).await, Err(E::UnknownServerError));
         // Some clients encode their 16-byte member id in the standard base64 alphabet.
         for id in ["+/+/+/+/+/+/+/+/+/+/+w", "////////////////////+A=="] {
             let member_id = Some(id.into());
             let other = ShareFetchRequest { member_id, share_session_epoch: 0, topics: Vec::new(), ..early.clone() };
-            assert!(member.ask_fetch(other).await.is_ok(), "member id {id} is accepted");
+            assert!(member.send_fetch(other).await.is_ok(), "member id {id} is accepted");
             let acknowledge = ShareAcknowledgeRequest {
                 group_id: Some("g".into()),
                 member_id: Some(id.into()),
                 share_session_epoch: 1,
                 ..Default::default()
             };
-            assert_eq!(member.client.ask(&acknowledge, 1).await.error_code, 0, "{id} has a session");
+            assert_eq!(member.client.request(&acknowledge, 1).await.error_code, 0, "{id} has a session");
         }
         // The final request acknowledges some acquired records; the rest are released.
         let mut last = ShareFetchRequest { share_session_epoch: -1, ..early };
@@ -483,18 +488,22 @@ fn sessions_have_epochs_and_end_with_what_they_hold() {
             last_offset: 1,
             acknowledge_types: vec![ACCEPT],
         }];
-        assert_eq!(member.ask_fetch(last.clone()).await, Ok(vec![]));
-        assert_eq!(member.ask_fetch(last).await, Err(E::ShareSessionNotFound));
+        assert_eq!(member.send_fetch(last.clone()).await, Ok(vec![]));
+        assert_eq!(member.send_fetch(last).await, Err(E::ShareSessionNotFound));
         member.session = 0;
-        assert_eq!(member.fetch_all(&[0], 2).await, [(0, 2, 2, 1), (0, 3, 3, 1)], "a partly acknowledged batch is redelivered record by record");
+        assert_eq!(
+            member.fetch_all(&[0], 2).await,
+            [(0, 2, 2, 1), (0, 3, 3, 1)],
+            "a partly acknowledged batch is redelivered record by record"
+        );
     });
 }
 
 #[test]
-fn locks_end_and_records_are_given_up_after_the_last_delivery() {
+fn locks_expire_and_records_are_archived_at_delivery_limit() {
     const SHORT: &[(&str, &str)] = &[EARLIEST, ("share.record.lock.duration.ms", "1000")];
-    let (bench, topic) = bench(13, 1, 3, SHORT);
-    bench.ask(move |io, address| async move {
+    let (broker, topic) = broker(13, 1, 3, SHORT);
+    broker.run_client(move |io, address| async move {
         let mut member = Member::join(&io, address, 1, topic).await;
         let mut partitions = &[0][..];
         for delivery in 1..=5 {
@@ -512,15 +521,15 @@ fn locks_end_and_records_are_given_up_after_the_last_delivery() {
 }
 
 #[test]
-fn a_log_that_begins_later_takes_its_records_from_the_members() {
-    let (bench, topic) = bench(14, 1, 5, &[EARLIEST]);
-    bench.ask(move |io, address| async move {
+fn records_before_log_start_are_not_delivered() {
+    let (broker, topic) = broker(14, 1, 5, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let mut member = Member::join(&io, address, 1, topic).await;
         produce(&mut client, "t", 0, 5).await;
         let partitions = vec![DeleteRecordsPartition { partition_index: 0, offset: 5 }];
         let topics = vec![DeleteRecordsTopic { name: "t".into(), partitions }];
-        let deleted = client.ask(&DeleteRecordsRequest { topics, timeout_ms: 1000 }, 2).await;
+        let deleted = client.request(&DeleteRecordsRequest { topics, timeout_ms: 1000 }, 2).await;
         assert_eq!(deleted.topics[0].partitions[0].error_code, 0);
         assert_eq!(member.fetch_all(&[0], 5).await, [(0, 5, 9, 1)]);
     });
@@ -528,10 +537,10 @@ fn a_log_that_begins_later_takes_its_records_from_the_members() {
 
 /// Ordinary consumers can seek past corruption, but share group members cannot.
 #[test]
-fn what_cannot_be_read_is_passed_over() {
+fn corrupt_records_are_skipped() {
     const RECORDS: i64 = 40;
-    let (bench, topic) = bench(1, 1, 0, &[EARLIEST]);
-    bench.ask(|io, address| async move {
+    let (broker, topic) = broker(1, 1, 0, &[EARLIEST]);
+    broker.run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         for _ in 0..RECORDS {
             let mut builder = BatchBuilder::new();
@@ -539,11 +548,11 @@ fn what_cannot_be_read_is_passed_over() {
             append(&mut client, "t", 0, builder.finish(), false).await;
         }
     });
-    bench.restart();
+    broker.restart();
     let is_of_topic = |path: &&String| path.contains("t-0/") && path.ends_with(".log");
-    let segment = bench.paths().iter().find(is_of_topic).expect("the partition has a segment").clone();
-    bench.damage(&segment, 100);
-    bench.ask(move |io, address| async move {
+    let segment = broker.paths().iter().find(is_of_topic).expect("the partition has a segment").clone();
+    broker.flip_bit(&segment, 100);
+    broker.run_client(move |io, address| async move {
         let mut member = Member::join(&io, address, 1, topic).await;
         let mut next = 0;
         while next < RECORDS {
@@ -555,8 +564,8 @@ fn what_cannot_be_read_is_passed_over() {
             }
         }
     });
-    bench.lose_power();
-    bench.ask(move |io, address| async move {
+    broker.lose_power();
+    broker.run_client(move |io, address| async move {
         let mut member = Member::join(&io, address, 2, topic).await;
         append(&mut member.client, "t", 0, batch(1).finish(), false).await;
         assert_eq!(member.fetch_all(&[0], 1).await, [(0, RECORDS, RECORDS, 1)]);
@@ -564,10 +573,10 @@ fn what_cannot_be_read_is_passed_over() {
 }
 
 #[test]
-fn aborted_records_are_kept_from_groups_that_read_what_is_committed() {
+fn read_committed_group_skips_aborted_records() {
     const COMMITTED: &[(&str, &str)] = &[EARLIEST, ("share.isolation.level", "read_committed")];
-    let (bench, topic) = bench(15, 1, 2, COMMITTED);
-    bench.ask(move |io, address| async move {
+    let (broker, topic) = broker(15, 1, 2, COMMITTED);
+    broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let init = InitProducerIdRequest {
             transactional_id: Some("x".into()),
@@ -576,11 +585,11 @@ fn aborted_records_are_kept_from_groups_that_read_what_is_committed() {
             producer_epoch: -1,
         };
         let find = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["x".into()], ..Default::default() };
-        assert_eq!(client.ask(&find, 4).await.coordinators[0].error_code, 0);
-        let mut producer = client.ask(&init, 4).await;
+        assert_eq!(client.request(&find, 4).await.coordinators[0].error_code, 0);
+        let mut producer = client.request(&init, 4).await;
         while producer.error_code != 0 {
             io.sleep(Duration::from_millis(50)).await;
-            producer = client.ask(&init, 4).await;
+            producer = client.request(&init, 4).await;
         }
         let (id, epoch) = (producer.producer_id, producer.producer_epoch);
         let mut sequence = 0;
@@ -594,7 +603,7 @@ fn aborted_records_are_kept_from_groups_that_read_what_is_committed() {
                 ..Default::default()
             };
             loop {
-                let added = client.ask(&add, 3).await;
+                let added = client.request(&add, 3).await;
                 match added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code {
                     0 => break,
                     _ => io.sleep(Duration::from_millis(50)).await,
@@ -604,7 +613,7 @@ fn aborted_records_are_kept_from_groups_that_read_what_is_committed() {
             sequence += 3;
             append(&mut client, "t", 0, batch, true).await;
             let end = EndTxnRequest { transactional_id: "x".into(), producer_id: id, producer_epoch: epoch, committed };
-            assert_eq!(client.ask(&end, 4).await.error_code, 0);
+            assert_eq!(client.request(&end, 4).await.error_code, 0);
         }
         let mut member = Member::join(&io, address, 1, topic).await;
         // 2 to 4 were aborted, 5 and 9 are the markers.
@@ -616,8 +625,8 @@ fn aborted_records_are_kept_from_groups_that_read_what_is_committed() {
 
 async fn start_offsets(client: &mut Client) -> Vec<(i32, i64)> {
     let group = DescribeShareGroupOffsetsRequestGroup { group_id: "g".into(), topics: None };
-    let answer = client.ask(&DescribeShareGroupOffsetsRequest { groups: vec![group] }, 0).await;
-    let group = &answer.groups[0];
+    let reply = client.request(&DescribeShareGroupOffsetsRequest { groups: vec![group] }, 0).await;
+    let group = &reply.groups[0];
     assert_eq!(group.error_code, 0);
     let partitions = group.topics.iter().flat_map(|topic| &topic.partitions);
     let mut offsets: Vec<_> = partitions.map(|part| (part.partition_index, part.start_offset)).collect();
@@ -627,8 +636,8 @@ async fn start_offsets(client: &mut Client) -> Vec<(i32, i64)> {
 
 #[test]
 fn offsets_are_described_altered_and_deleted_and_so_is_the_group() {
-    let (bench, topic) = bench(16, 2, 10, &[EARLIEST]);
-    bench.ask(move |io, address| async move {
+    let (broker, topic) = broker(16, 2, 10, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let mut member = Member::join(&io, address, 1, topic).await;
         member.fetch_all(&[0, 1], 20).await;
@@ -645,45 +654,45 @@ fn offsets_are_described_altered_and_deleted_and_so_is_the_group() {
         };
         let remove = DeleteGroupsRequest { groups_names: vec!["g".into()] };
         let not_empty = E::NonEmptyGroup.code();
-        assert_eq!(client.ask(&alter(0, 2), 0).await.error_code, not_empty);
-        assert_eq!(client.ask(&delete, 0).await.error_code, not_empty);
-        assert_eq!(client.ask(&remove, 2).await.results[0].error_code, not_empty);
+        assert_eq!(client.request(&alter(0, 2), 0).await.error_code, not_empty);
+        assert_eq!(client.request(&delete, 0).await.error_code, not_empty);
+        assert_eq!(client.request(&remove, 2).await.results[0].error_code, not_empty);
         member.leave().await;
         drop(member);
         assert_eq!(start_offsets(&mut client).await[0].0, 0);
-        let altered = client.ask(&alter(0, 2), 0).await;
+        let altered = client.request(&alter(0, 2), 0).await;
         assert_eq!((altered.error_code, altered.responses[0].partitions[0].error_code), (0, 0));
-        let unknown = client.ask(&alter(7, 2), 0).await;
+        let unknown = client.request(&alter(7, 2), 0).await;
         assert_eq!(unknown.responses[0].partitions[0].error_code, E::UnknownTopicOrPartition.code());
         assert_eq!(start_offsets(&mut client).await[0], (0, 2));
         let mut member = Member::join(&io, address, 2, topic).await;
         assert_eq!(member.fetch_all(&[0], 8).await, [(0, 2, 9, 1)]);
         member.leave().await;
         drop(member);
-        let deleted = client.ask(&delete, 0).await;
+        let deleted = client.request(&delete, 0).await;
         assert_eq!((deleted.error_code, deleted.responses[0].error_code), (0, 0));
-        let again = client.ask(&delete, 0).await;
+        let again = client.request(&delete, 0).await;
         assert_eq!(again.responses[0].error_code, E::UnknownTopicOrPartition.code());
         assert_eq!(start_offsets(&mut client).await, []);
         let mut member = Member::join(&io, address, 3, topic).await;
         assert_eq!(member.fetch_all(&[1], 10).await, [(1, 0, 9, 1)], "the group restarts at the earliest offset");
         member.leave().await;
-        assert_eq!(client.ask(&remove, 2).await.results[0].error_code, 0);
-        assert_eq!(client.ask(&remove, 2).await.results[0].error_code, E::GroupIdNotFound.code());
+        assert_eq!(client.request(&remove, 2).await.results[0].error_code, 0);
+        assert_eq!(client.request(&remove, 2).await.results[0].error_code, E::GroupIdNotFound.code());
         let key = |partition| ReadPartition { partition, leader_epoch: 0 };
         let read = ReadShareGroupStateRequest {
             group_id: "g".into(),
             topics: vec![ReadStateData { topic_id: topic, partitions: vec![key(0), key(1)] }],
         };
-        let state = client.ask(&read, 0).await;
+        let state = client.request(&read, 0).await;
         assert!(state.results[0].partitions.iter().all(|part| part.error_code == E::InvalidRequest.code()));
     });
 }
 
 #[test]
-fn offsets_of_groups_and_topics_that_are_not_there_are_refused() {
-    let (bench, topic) = bench(19, 2, 1, &[EARLIEST]);
-    bench.ask(move |io, address| async move {
+fn offset_requests_for_unknown_groups_and_topics_are_rejected() {
+    let (broker, topic) = broker(19, 2, 1, &[EARLIEST]);
+    broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let mut member = Member::join(&io, address, 1, topic).await;
         member.leave().await;
@@ -694,9 +703,9 @@ fn offsets_of_groups_and_topics_that_are_not_there_are_refused() {
                 .map(|name| DeleteShareGroupOffsetsRequestTopic { topic_name: (*name).into() })
                 .collect(),
         };
-        let refused = client.ask(&delete("", &["t"]), 0).await;
-        let why = refused.error_message.as_deref();
-        assert_eq!((refused.error_code, why), (E::InvalidGroupId.code(), Some("The group id is invalid.")));
+        let rejected = client.request(&delete("", &["t"]), 0).await;
+        let reason = rejected.error_message.as_deref();
+        assert_eq!((rejected.error_code, reason), (E::InvalidGroupId.code(), Some("The group id is invalid.")));
         let (group_id, subscribed_topic_names) = ("g".repeat(513).into(), Some(vec!["t".into()]));
         let long = ShareGroupHeartbeatRequest {
             group_id,
@@ -704,38 +713,42 @@ fn offsets_of_groups_and_topics_that_are_not_there_are_refused() {
             subscribed_topic_names,
             ..Default::default()
         };
-        assert_eq!(client.ask(&long, 1).await.error_code, E::InvalidGroupId.code(), "a group id too long for ShareFetch is rejected");
+        assert_eq!(
+            client.request(&long, 1).await.error_code,
+            E::InvalidGroupId.code(),
+            "a group id too long for ShareFetch is rejected"
+        );
         let unknown = E::GroupIdNotFound.code();
-        assert_eq!(client.ask(&delete("other", &["t"]), 0).await.error_code, unknown);
+        assert_eq!(client.request(&delete("other", &["t"]), 0).await.error_code, unknown);
         let partition = AlterShareGroupOffsetsRequestPartition { partition_index: 0, start_offset: 1 };
         let altered = AlterShareGroupOffsetsRequestTopic { topic_name: "t".into(), partitions: vec![partition] };
         let alter = AlterShareGroupOffsetsRequest { group_id: "other".into(), topics: vec![altered] };
-        assert_eq!(client.ask(&alter, 0).await.error_code, unknown);
+        assert_eq!(client.request(&alter, 0).await.error_code, unknown);
         for (group, error) in [("", E::InvalidGroupId), ("other", E::GroupIdNotFound)] {
             let describe = ShareGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
-            assert_eq!(client.ask(&describe, 1).await.groups[0].error_code, error.code());
+            assert_eq!(client.request(&describe, 1).await.groups[0].error_code, error.code());
         }
-        let deleted = client.ask(&delete("g", &["none", "t"]), 0).await;
-        let told: Vec<_> = deleted.responses.iter().map(|topic| (&*topic.topic_name, topic.error_code)).collect();
-        assert_eq!(told, [("t", 0), ("none", E::UnknownTopicOrPartition.code())]);
+        let deleted = client.request(&delete("g", &["none", "t"]), 0).await;
+        let reported: Vec<_> = deleted.responses.iter().map(|topic| (&*topic.topic_name, topic.error_code)).collect();
+        assert_eq!(reported, [("t", 0), ("none", E::UnknownTopicOrPartition.code())]);
     });
 }
 
 #[test]
-fn other_apis_know_share_groups_and_the_other_protocols_leave_them_alone() {
-    let (bench, topic) = bench(17, 1, 0, &[]);
-    bench.ask(move |io, address| async move {
+fn share_groups_are_listed_but_not_joinable_by_other_protocols() {
+    let (broker, topic) = broker(17, 1, 0, &[]);
+    broker.run_client(move |io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let mut member = Member::join(&io, address, 1, topic).await;
         let listed =
-            client.ask(&ListGroupsRequest { types_filter: vec!["Share".into()], ..Default::default() }, 5).await;
+            client.request(&ListGroupsRequest { types_filter: vec!["Share".into()], ..Default::default() }, 5).await;
         let group = &listed.groups[0];
-        let told = (&*group.group_id, &*group.group_state, &*group.group_type, &*group.protocol_type);
-        assert_eq!(told, ("g", "Stable", "share", "share"));
+        let reported = (&*group.group_id, &*group.group_state, &*group.group_type, &*group.protocol_type);
+        assert_eq!(reported, ("g", "Stable", "share", "share"));
         let classic = ListGroupsRequest { types_filter: vec!["classic".into()], ..Default::default() };
-        assert!(client.ask(&classic, 5).await.groups.is_empty());
+        assert!(client.request(&classic, 5).await.groups.is_empty());
         let describe = DescribeGroupsRequest { groups: vec!["g".into()], ..Default::default() };
-        assert_eq!(client.ask(&describe, 6).await.groups[0].error_code, E::GroupIdNotFound.code());
+        assert_eq!(client.request(&describe, 6).await.groups[0].error_code, E::GroupIdNotFound.code());
         let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: vec![1].into() };
         let join = JoinGroupRequest {
             group_id: "g".into(),
@@ -745,9 +758,9 @@ fn other_apis_know_share_groups_and_the_other_protocols_leave_them_alone() {
             protocols: vec![protocol],
             ..Default::default()
         };
-        assert_eq!(client.ask(&join, 5).await.error_code, E::InconsistentGroupProtocol.code());
+        assert_eq!(client.request(&join, 5).await.error_code, E::InconsistentGroupProtocol.code());
         let described =
-            client.ask(&ShareGroupDescribeRequest { group_ids: vec!["g".into()], ..Default::default() }, 1).await;
+            client.request(&ShareGroupDescribeRequest { group_ids: vec!["g".into()], ..Default::default() }, 1).await;
         let group = &described.groups[0];
         assert_eq!((&*group.group_state, &*group.assignor_name, group.members.len()), ("Stable", "simple", 1));
         assert_eq!(group.members[0].assignment.topic_partitions[0].partitions, [0]);
@@ -756,29 +769,29 @@ fn other_apis_know_share_groups_and_the_other_protocols_leave_them_alone() {
             coordinator_keys: vec![key.to_owned().into()],
             ..Default::default()
         };
-        let found = client.ask(&key(&format!("g:{topic}:0")), 6).await;
+        let found = client.request(&key(&format!("g:{topic}:0")), 6).await;
         assert_eq!(found.coordinators[0].error_code, 0);
-        assert_eq!(client.ask(&key("g"), 6).await.coordinators[0].error_code, E::InvalidRequest.code());
+        assert_eq!(client.request(&key("g"), 6).await.coordinators[0].error_code, E::InvalidRequest.code());
         assert_eq!(
-            client.ask(&key(&format!("g:{topic}:0")), 5).await.coordinators[0].error_code,
+            client.request(&key(&format!("g:{topic}:0")), 5).await.coordinators[0].error_code,
             E::InvalidRequest.code()
         );
         // A member that stops sending heartbeats is removed.
         assert_eq!(member.heartbeat().await, 0);
         io.sleep(Duration::from_secs(50)).await;
         let empty = ListGroupsRequest { states_filter: vec!["Empty".into()], ..Default::default() };
-        assert_eq!(client.ask(&empty, 5).await.groups.len(), 1);
+        assert_eq!(client.request(&empty, 5).await.groups.len(), 1);
     });
 }
 
 #[test]
-fn only_who_may_act_for_the_cluster_sees_states() {
+fn share_state_requires_cluster_authorization() {
     let configs = [("authorizer.class.name", STANDARD_AUTHORIZER), ("allow.everyone.if.no.acl.found", "false")];
-    Bench::new(18, &configs).ask(|io, address| async move {
+    TestBroker::new(18, &configs).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let denied = E::ClusterAuthorizationFailed.code();
         let key = FindCoordinatorRequest { key_type: 2, coordinator_keys: vec!["g:x:0".into()], ..Default::default() };
-        assert_eq!(client.ask(&key, 6).await.coordinators[0].error_code, denied);
+        assert_eq!(client.request(&key, 6).await.coordinators[0].error_code, denied);
         let read = ReadShareGroupStateRequest {
             group_id: "g".into(),
             topics: vec![ReadStateData {
@@ -786,6 +799,6 @@ fn only_who_may_act_for_the_cluster_sees_states() {
                 partitions: vec![ReadPartition { partition: 0, leader_epoch: 0 }],
             }],
         };
-        assert_eq!(client.ask(&read, 0).await.results[0].partitions[0].error_code, denied);
+        assert_eq!(client.request(&read, 0).await.results[0].partitions[0].error_code, denied);
     });
 }

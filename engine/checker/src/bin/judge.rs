@@ -32,19 +32,19 @@ use std::io::BufRead;
 use std::process::ExitCode;
 use std::str::{FromStr, SplitAsciiWhitespace};
 
-use checker::{Groups, History, Partition, Rule, Seen, Summary, Transactions, Violation};
+use checker::{CommittedRead, Groups, History, Partition, Rule, Summary, Transactions, Violation};
 
 /// Maximum number of violations printed per rule. The rest are only counted.
-const TOLD: u64 = 20;
+const MAX_PRINTED_VIOLATIONS: u64 = 20;
 
 fn main() -> ExitCode {
-    match judge(std::io::stdin().lock()) {
-        Ok(verdict) => {
-            println!("{verdict}");
-            ExitCode::from(u8::from(!verdict.violations.is_empty()))
+    match check_log(std::io::stdin().lock()) {
+        Ok(report) => {
+            println!("{report}");
+            ExitCode::from(u8::from(!report.violations.is_empty()))
         }
-        Err(why) => {
-            eprintln!("judge: {why}");
+        Err(reason) => {
+            eprintln!("judge: {reason}");
             ExitCode::from(2)
         }
     }
@@ -54,24 +54,24 @@ fn main() -> ExitCode {
 ///
 /// # Errors
 /// Fails if a line is not a valid event, or if the log is empty.
-fn judge(log: impl BufRead) -> Result<Verdict, String> {
-    let mut court = Court::default();
+fn check_log(log: impl BufRead) -> Result<Report, String> {
+    let mut checker = Checker::default();
     let mut events = 0;
     for (at, line) in log.lines().enumerate() {
         let line = line.map_err(|error| format!("line {}: {error}", at + 1))?;
-        let event = court.hear(&mut Words(line.split_ascii_whitespace()));
-        event.map_err(|why| format!("line {}, {:?}: {why}", at + 1, line.get(..100).unwrap_or(&line)))?;
+        let event = checker.apply_event(&mut Words(line.split_ascii_whitespace()));
+        event.map_err(|reason| format!("line {}, {:?}: {reason}", at + 1, line.get(..100).unwrap_or(&line)))?;
         events += 1;
     }
     if events == 0 {
         return Err("the event log is empty".to_owned());
     }
-    Ok(court.sentence())
+    Ok(checker.finish())
 }
 
 /// The checker state accumulated from the events so far.
 #[derive(Default)]
-struct Court {
+struct Checker {
     history: History,
     transactions: Transactions,
     groups: Groups,
@@ -79,7 +79,7 @@ struct Court {
     floors: BTreeMap<u64, i64>,
 }
 
-struct Verdict {
+struct Report {
     summary: Summary,
     /// Numbers of committed transactions, aborted transactions and transactional values read.
     transactions: (u64, u64, u64),
@@ -88,8 +88,8 @@ struct Verdict {
     violations: Vec<Violation>,
 }
 
-impl Court {
-    fn hear(&mut self, words: &mut Words<'_>) -> Result<(), String> {
+impl Checker {
+    fn apply_event(&mut self, words: &mut Words<'_>) -> Result<(), String> {
         let history = &mut self.history;
         match words.next()? {
             "topic" => history.topic_seen(words.topic()?, false),
@@ -111,22 +111,24 @@ impl Court {
             "read" => {
                 let (partition, from) = (words.partition()?, words.number()?);
                 let mut records: Vec<(i64, u64)> = Vec::new();
-                while let Some(offset) = words.maybe::<i64>()? {
+                while let Some(offset) = words.optional_number::<i64>()? {
                     let (first, count): (u64, u64) = (words.number()?, words.number()?);
                     records.extend((offset..).zip(first..first + count));
                 }
                 // Client libraries do not expose the fetch response's high watermark.
                 history.read(partition, from, i64::MAX, &records);
             }
-            "garbage" => history.read_garbage(words.partition()?, words.number()?, "read bytes that no producer sent".to_owned()),
-            "damaged" => history.read_damaged(words.partition()?, words.number()?),
+            "garbage" => {
+                history.read_garbage(words.partition()?, words.number()?, "read bytes that no producer sent".to_owned())
+            }
+            "damaged" => history.read_corrupt(words.partition()?, words.number()?),
             "asks" => {
-                let (question, partition) = (words.number()?, words.partition()?);
-                self.floors.insert(question, history.end(partition));
+                let (query, partition) = (words.number()?, words.partition()?);
+                self.floors.insert(query, history.end(partition));
             }
             "end" => {
-                let (question, partition) = (words.number()?, words.partition()?);
-                history.end_seen(partition, floor(&mut self.floors, question)?, words.number()?);
+                let (query, partition) = (words.number()?, words.partition()?);
+                history.end_seen(partition, floor(&mut self.floors, query)?, words.number()?);
             }
             "sweep" => {
                 history.begin_sweep();
@@ -134,7 +136,7 @@ impl Court {
             }
             "swept" => {
                 let mut topics = BTreeSet::new();
-                while let Some(topic) = words.maybe()? {
+                while let Some(topic) = words.optional_number()? {
                     topics.insert(id(topic));
                 }
                 history.end_sweep(&topics);
@@ -143,14 +145,14 @@ impl Court {
             "broken" => {
                 let name = words.next()?;
                 let rule = rule(name).ok_or_else(|| format!("unknown rule {name}"))?;
-                history.broken(rule, None, words.rest());
+                history.report_violation(rule, None, words.rest());
             }
-            event => return self.hear_of_transactions(event, words),
+            event => return self.apply_transaction_event(event, words),
         }
         words.end()
     }
 
-    fn hear_of_transactions(&mut self, event: &str, words: &mut Words<'_>) -> Result<(), String> {
+    fn apply_transaction_event(&mut self, event: &str, words: &mut Words<'_>) -> Result<(), String> {
         let transactions = &mut self.transactions;
         match event {
             // The clients' transaction timeouts are longer than any of their waits.
@@ -163,47 +165,55 @@ impl Court {
             // Client libraries do not expose the fetch response's last stable offset.
             "shown" => {
                 let (partition, shown) = (words.partition()?, words.records()?);
-                transactions.read_committed(partition, i64::MAX, &Seen { shown, hidden: Vec::new() });
+                transactions.read_committed(
+                    partition,
+                    i64::MAX,
+                    &CommittedRead { committed: shown, aborted: Vec::new() },
+                );
             }
             "hidden" => {
                 let (partition, hidden) = (words.partition()?, words.records()?);
-                transactions.read_committed(partition, i64::MAX, &Seen { shown: Vec::new(), hidden });
+                transactions.read_committed(
+                    partition,
+                    i64::MAX,
+                    &CommittedRead { committed: Vec::new(), aborted: hidden },
+                );
             }
             "all" => transactions.read_uncommitted(words.partition()?, &words.records()?),
-            event => return self.hear_of_groups(event, words),
+            event => return self.apply_group_event(event, words),
         }
         words.end()
     }
 
-    fn hear_of_groups(&mut self, event: &str, words: &mut Words<'_>) -> Result<(), String> {
+    fn apply_group_event(&mut self, event: &str, words: &mut Words<'_>) -> Result<(), String> {
         let groups = &mut self.groups;
         match event {
             "commit" => groups.commit_sent(words.next()?, words.partition()?, words.number()?),
             "committed" => groups.commit_acknowledged(words.next()?, words.partition()?, words.number()?),
             "asks-offset" => {
-                let (question, group) = (words.number()?, words.next()?);
-                self.floors.insert(question, groups.told(group, words.partition()?));
+                let (query, group) = (words.number()?, words.next()?);
+                self.floors.insert(query, groups.observed_offset(group, words.partition()?));
             }
             "offset" => {
-                let (question, group, partition) = (words.number()?, words.next()?, words.partition()?);
-                groups.shown(group, partition, floor(&mut self.floors, question)?, words.number()?);
+                let (query, group, partition) = (words.number()?, words.next()?, words.partition()?);
+                groups.offset_fetched(group, partition, floor(&mut self.floors, query)?, words.number()?);
             }
             event => return Err(format!("unknown event {event}")),
         }
         words.end()
     }
 
-    fn sentence(self) -> Verdict {
+    fn finish(self) -> Report {
         let (transactions, groups) = (self.transactions.counts(), self.groups.counts());
         let (summary, mut violations) = self.history.finish();
         violations.extend(self.transactions.finish());
         violations.extend(self.groups.finish());
-        Verdict { summary, transactions, groups, violations }
+        Report { summary, transactions, groups, violations }
     }
 }
 
-fn floor(floors: &mut BTreeMap<u64, i64>, question: u64) -> Result<i64, String> {
-    floors.remove(&question).ok_or_else(|| format!("response to unknown query {question}"))
+fn floor(floors: &mut BTreeMap<u64, i64>, query: u64) -> Result<i64, String> {
+    floors.remove(&query).ok_or_else(|| format!("response to unknown query {query}"))
 }
 
 /// Converts a topic number from the event log to a topic id.
@@ -229,11 +239,11 @@ impl<'a> Words<'a> {
     }
 
     fn number<N: FromStr>(&mut self) -> Result<N, String> {
-        self.maybe()?.ok_or_else(|| "unexpected end of line".to_owned())
+        self.optional_number()?.ok_or_else(|| "unexpected end of line".to_owned())
     }
 
     /// Parses the next word as a number, or returns `None` at the end of the line.
-    fn maybe<N: FromStr>(&mut self) -> Result<Option<N>, String> {
+    fn optional_number<N: FromStr>(&mut self) -> Result<Option<N>, String> {
         let Some(word) = self.0.next() else { return Ok(None) };
         word.parse().map(Some).map_err(|_| format!("invalid or out-of-range number {word}"))
     }
@@ -257,7 +267,7 @@ impl<'a> Words<'a> {
 
     fn records(&mut self) -> Result<Vec<(i64, u64)>, String> {
         let mut records = Vec::new();
-        while let Some(offset) = self.maybe()? {
+        while let Some(offset) = self.optional_number()? {
             records.push((offset, self.number()?));
         }
         Ok(records)
@@ -272,22 +282,22 @@ impl<'a> Words<'a> {
     }
 }
 
-impl std::fmt::Display for Verdict {
+impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut counts: BTreeMap<Rule, u64> = BTreeMap::new();
         for violation in &self.violations {
             let count = counts.entry(violation.rule).or_default();
             *count += 1;
-            if *count <= TOLD {
+            if *count <= MAX_PRINTED_VIOLATIONS {
                 writeln!(f, "{violation}")?;
             }
         }
         let Summary { sent, acknowledged, read } = self.summary;
-        let ((committed, aborted, of_transactions), (commits, shown, _)) = (self.transactions, self.groups);
+        let ((committed, aborted, transactional_reads), (commits, shown, _)) = (self.transactions, self.groups);
         writeln!(f, "checked     {sent} values sent, {acknowledged} acknowledged, {read} read;")?;
         writeln!(
             f,
-            "            {committed} transactions committed, {aborted} aborted, {of_transactions} \
+            "            {committed} transactions committed, {aborted} aborted, {transactional_reads} \
              transactional values read;"
         )?;
         writeln!(f, "            {commits} offsets committed, {shown} fetched")?;
@@ -339,23 +349,23 @@ shown 2 0 0 70
 hidden 2 0 2 71
 swept 1 2";
 
-    fn broken(log: &str) -> Vec<Rule> {
-        let verdict = judge(log.as_bytes()).unwrap();
-        assert!(verdict.to_string().lines().last().unwrap().ends_with(" reordered"));
-        let rules: BTreeSet<_> = verdict.violations.iter().map(|violation| violation.rule).collect();
+    fn violated_rules(log: &str) -> Vec<Rule> {
+        let report = check_log(log.as_bytes()).unwrap();
+        assert!(report.to_string().lines().last().unwrap().ends_with(" reordered"));
+        let rules: BTreeSet<_> = report.violations.iter().map(|violation| violation.rule).collect();
         rules.into_iter().collect()
     }
 
     #[test]
-    fn a_run_without_a_fault_breaks_nothing() {
-        assert_eq!(broken(CLEAN), []);
-        let verdict = judge(CLEAN.as_bytes()).unwrap().to_string();
-        assert!(verdict.contains("4 values sent, 4 acknowledged, 7 read"), "{verdict}");
-        assert!(verdict.ends_with("\n0 lost, 0 duplicated, 0 reordered"), "{verdict}");
+    fn clean_history_has_no_violations() {
+        assert_eq!(violated_rules(CLEAN), []);
+        let report = check_log(CLEAN.as_bytes()).unwrap().to_string();
+        assert!(report.contains("4 values sent, 4 acknowledged, 7 read"), "{report}");
+        assert!(report.ends_with("\n0 lost, 0 duplicated, 0 reordered"), "{report}");
     }
 
     #[test]
-    fn every_fault_is_seen() {
+    fn detects_each_violation() {
         use Rule::{Changed, Corrupt, Duplicate, Gap, Hole, Lost, Offset, Phantom, Topic, Torn, WentBack};
         let sweep = "read 1 0 0 0 50 4";
         for (line, instead, rules) in [
@@ -377,21 +387,21 @@ swept 1 2";
         ] {
             let at = if line == sweep { CLEAN.rfind(line) } else { CLEAN.find(line) }.unwrap();
             let log = [&CLEAN[..at], instead, &CLEAN[at + line.len()..]].concat();
-            assert_eq!(broken(&log), rules, "{line} -> {instead}");
+            assert_eq!(violated_rules(&log), rules, "{line} -> {instead}");
         }
     }
 
     #[test]
-    fn values_out_of_their_order_are_reordered() {
+    fn detects_reordering() {
         let log = "stream 5 1 0 plain\nsent 5 50 2\nread 1 0 0 0 51 1 1 50 1";
-        assert_eq!(broken(log), [Rule::Order]);
+        assert_eq!(violated_rules(log), [Rule::Order]);
     }
 
     #[test]
-    fn what_is_no_event_cannot_be_judged() {
+    fn rejects_invalid_input() {
         for log in ["", "nonsense 1", "topic", "topic x", "topic 1 2", "ended 7 perhaps", "end 9 1 0 4", "broken Rule"]
         {
-            assert!(judge(log.as_bytes()).is_err(), "{log:?}");
+            assert!(check_log(log.as_bytes()).is_err(), "{log:?}");
         }
     }
 }

@@ -5,13 +5,13 @@ use super::*;
 const P: Partition = Partition { topic: [1; 16], number: 0 };
 
 /// Runs `scenario` after an idempotent stream has sent values 0 to 9, and returns the violated rules.
-fn broken_by(tell: impl FnOnce(&mut History)) -> Vec<Rule> {
+fn violated_rules(scenario: impl FnOnce(&mut History)) -> Vec<Rule> {
     let mut history = History::default();
     history.open_stream(1, P, true);
     history.sent(1, 0..5);
     history.sent(1, 5..10);
     history.topic_seen(P.topic, false);
-    tell(&mut history);
+    scenario(&mut history);
     let mut rules: Vec<_> = history.finish().1.into_iter().map(|violation| violation.rule).collect();
     rules.dedup();
     rules
@@ -28,8 +28,8 @@ fn in_order(values: Range<u64>) -> Vec<(i64, u64)> {
 }
 
 #[test]
-fn what_a_correct_log_does_breaks_nothing() {
-    let rules = broken_by(|history| {
+fn correct_history_has_no_violations() {
+    let rules = violated_rules(|history| {
         history.acknowledged(P, 0..5, 0);
         history.acknowledged(P, 0..5, 0); // a duplicate, acknowledged at the original offset
         history.read(P, 2, 5, &in_order(0..5));
@@ -41,9 +41,9 @@ fn what_a_correct_log_does_breaks_nothing() {
 }
 
 #[test]
-fn each_rule_is_seen_to_be_broken() {
-    type Told = fn(&mut History);
-    let cases: [(Rule, Told); 13] = [
+fn detects_violation_of_each_rule() {
+    type Scenario = fn(&mut History);
+    let cases: [(Rule, Scenario); 13] = [
         (Rule::Lost, |history| {
             history.acknowledged(P, 0..5, 0);
             sweep(history, &in_order(0..4));
@@ -67,7 +67,7 @@ fn each_rule_is_seen_to_be_broken() {
             history.acknowledged(P, 5..10, 0);
         }),
         (Rule::Hole, |history| history.acknowledged(P, 5..10, 0)),
-        (Rule::Corrupt, |history| history.read_damaged(P, 3)),
+        (Rule::Corrupt, |history| history.read_corrupt(P, 3)),
         (Rule::WentBack, |history| {
             history.acknowledged(P, 0..5, 0);
             let floor = history.end(P);
@@ -80,20 +80,20 @@ fn each_rule_is_seen_to_be_broken() {
         }),
         (Rule::Topic, |history| history.end_sweep(&BTreeSet::new())),
     ];
-    for (rule, told) in cases {
-        assert_eq!(broken_by(told), [rule]);
+    for (rule, scenario) in cases {
+        assert_eq!(violated_rules(scenario), [rule]);
     }
 }
 
 #[test]
-fn a_deleted_topic_owes_nothing_but_to_stay_away() {
-    let rules = broken_by(|history| {
+fn deleted_topic_may_lose_data_but_not_reappear() {
+    let rules = violated_rules(|history| {
         history.acknowledged(P, 0..5, 0);
         history.topic_delete_sent(P.topic);
         history.end_sweep(&BTreeSet::new());
     });
     assert_eq!(rules, []);
-    let rules = broken_by(|history| {
+    let rules = violated_rules(|history| {
         history.topic_delete_sent(P.topic);
         history.topic_deleted(P.topic);
         let deleted = history.is_deleted(P.topic);
@@ -103,9 +103,9 @@ fn a_deleted_topic_owes_nothing_but_to_stay_away() {
 }
 
 #[test]
-fn what_a_log_has_given_up_owes_nothing() {
-    let given_up = |start| {
-        broken_by(|history| {
+fn records_before_log_start_are_not_lost() {
+    let with_log_start = |start| {
+        violated_rules(|history| {
             history.acknowledged(P, 5..10, 7);
             history.start_seen(P, 0, start);
             assert_eq!(history.value_before(P, 9), Some(6));
@@ -114,16 +114,16 @@ fn what_a_log_has_given_up_owes_nothing() {
             history.end_sweep(&BTreeSet::from([P.topic]));
         })
     };
-    assert_eq!(given_up(10), []);
+    assert_eq!(with_log_start(10), []);
     // Values 0 to 4 may have been at offsets 0 to 6, provided that enough of those offsets were deleted.
-    assert_eq!(given_up(9), [Rule::Lost]);
-    assert_eq!(given_up(4), [Rule::Lost, Rule::Hole]);
+    assert_eq!(with_log_start(9), [Rule::Lost]);
+    assert_eq!(with_log_start(4), [Rule::Lost, Rule::Hole]);
 }
 
 #[test]
-fn what_nobody_read_of_a_deleted_topic_may_be_there_if_there_is_room_for_it() {
+fn unread_values_of_deleted_topic_need_free_offsets() {
     let second_at = |offset| {
-        broken_by(|history| {
+        violated_rules(|history| {
             history.acknowledged(P, 5..10, offset);
             history.topic_delete_sent(P.topic);
         })

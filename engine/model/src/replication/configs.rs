@@ -20,7 +20,7 @@ const BASE: Cfg = Cfg {
     alters: false,
     cold: false,
     unclean: false,
-    damages: 0,
+    corruptions: 0,
     lag: 5,
     shrink: true,
     prefix: &[],
@@ -53,7 +53,7 @@ const COLD: Cfg = Cfg {
 const COLD_ALL: Cfg = Cfg { shrink: true, elect: true, pending: true, parked: 1, alters: true, ..COLD };
 /// A record of epoch 1, then an unclean election of the other replica.
 const UNCLEAN: Cfg = Cfg { replicas: 2, isr: 0b01, min: 1, epochs: 3, pepochs: 4, elect: false, unclean: true, ..BASE };
-const HOLE: Cfg = Cfg { replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, damages: 1, ..BASE };
+const HOLE: Cfg = Cfg { replicas: 2, isr: 0b11, min: 1, epochs: 3, pepochs: 4, corruptions: 1, ..BASE };
 /// ISR removals may stay pending until another member echoes (R23).
 const PENDING: Cfg = Cfg { pending: true, lag: 2, ..OUT };
 /// Two appends that compete for offset 0 in two epochs.
@@ -154,9 +154,9 @@ pub fn correct() -> Vec<Cfg> {
         Cfg { name: "rf3-unclean", lag: 2, replicas: 3, isr: 0b011, log: 1, shrink: false, ..UNCLEAN },
         Cfg { name: "rf3-unclean-min2", lag: 2, replicas: 3, isr: 0b011, min: 2, log: 1, shrink: false, ..UNCLEAN },
         Cfg { name: "rf2-hole-log2", lag: 2, epochs: 2, ..HOLE },
-        Cfg { name: "rf2-hole-two", lag: 2, log: 1, damages: 2, ..HOLE },
+        Cfg { name: "rf2-hole-two", lag: 2, log: 1, corruptions: 2, ..HOLE },
         Cfg { name: "rf2-hole-crash", log: 1, reboots: 1, ..HOLE },
-        Cfg { name: "rf3-hole-min2", lag: 2, damages: 1, min: 2, ..OUT },
+        Cfg { name: "rf3-hole-min2", lag: 2, corruptions: 1, min: 2, ..OUT },
         Cfg { lag: 2, name: "rf3-min2-rival", pepochs: 3, ..RIVAL },
         Cfg { lag: 2, name: "rf3-min1-rival", min: 1, pepochs: 3, ..RIVAL },
         Cfg { lag: 2, name: "rf3-min2-elr", isr: 0b001, epochs: 3, pepochs: 4, ..OUT },
@@ -245,7 +245,7 @@ pub fn correct() -> Vec<Cfg> {
             name: "rf3-deep-unclean",
             min: 1,
             unclean: true,
-            damages: 1,
+            corruptions: 1,
             log: 4,
             appends: 6,
             epochs: 8,
@@ -274,7 +274,7 @@ pub fn correct() -> Vec<Cfg> {
 }
 
 /// Liveness: from every reachable state a fair schedule without faults heals the partition.
-pub fn live() -> Vec<Cfg> {
+pub fn liveness_runs() -> Vec<Cfg> {
     let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
     let rf2 = Cfg { replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, liveness: true, ..BASE };
     vec![
@@ -297,7 +297,7 @@ pub fn live() -> Vec<Cfg> {
         Cfg { name: "more-rf2-min1", replicas: 2, isr: 0b11, epochs: 4, pepochs: 6, ..COLD_ALL },
         Cfg { name: "more-rf2-min2", replicas: 2, isr: 0b11, min: 2, epochs: 4, pepochs: 6, ..COLD_ALL },
         Cfg { name: "more-rf2-crash", replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, reboots: 1, ..COLD_ALL },
-        Cfg { name: "more-rf2-hole", damages: 1, replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL },
+        Cfg { name: "more-rf2-hole", corruptions: 1, replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL },
         Cfg { name: "more-rf3-min1", prefix: ON_ALL, epochs: 3, pepochs: 4, lag: 1, ..COLD_ALL },
         Cfg { name: "more-rf3-min2", prefix: ON_ALL, epochs: 3, pepochs: 4, lag: 1, min: 2, ..COLD_ALL },
         Cfg { name: "more-rf3-min1-lag", prefix: ON_ALL, epochs: 2, pepochs: 3, ..COLD_ALL },
@@ -342,7 +342,7 @@ pub fn option_q() -> Vec<Cfg> {
     let q = Cfg { q: true, elect: false, together: false, lag: 3, ..BASE };
     let q1 = Cfg { log: 1, appends: 2, epochs: 5, pepochs: 5, shrink: false, ..q };
     let q2 = Cfg { log: 1, appends: 2, epochs: 3, pepochs: 5, ..q };
-    let fig8 = Cfg { log: 2, appends: 3, epochs: 7, pepochs: 9, shrink: false, prefix: FIGURE_8, ..q };
+    let fig8 = Cfg { log: 2, appends: 3, epochs: 7, pepochs: 9, shrink: false, prefix: OLD_EPOCH_COMMIT, ..q };
     vec![
         Cfg { name: "q-rf3-elections", ..q1 },
         Cfg { name: "q-rf3-shrink", ..q2 },
@@ -357,7 +357,7 @@ pub fn option_q() -> Vec<Cfg> {
 
 /// The scenario of section 5.4.2 of the Raft paper. Broker 0 appends 1a. Broker 1 is elected by 1 and 2 in epoch 3 and
 /// appends 3b. Broker 0 is elected by 0 and 2 in epoch 5. Epochs 2 and 4 are the election rounds.
-const FIGURE_8: &[Act] = &[
+const OLD_EPOCH_COMMIT: &[Act] = &[
     Act::ClientAppend(0),
     Act::Flush(0),
     Act::Fence { broker: 0, choice: 0 },
@@ -391,7 +391,7 @@ pub fn planted() -> Vec<Cfg> {
         with(bug::TRUNCATE_VOLATILE, rival2),
         with(bug::ALTER_EARLY, OUT),
         with(bug::ZOMBIE_APPEND, Cfg { min: 1, pepochs: 3, ..RIVAL }),
-        with(bug::BLANK_STAYS, Cfg { losses: 1, ..rival2 }),
+        with(bug::EMPTY_DISK_STAYS, Cfg { losses: 1, ..rival2 }),
         with(bug::OFFSET_ONLY, Cfg { pepochs: 3, ..BASE }),
         with(bug::STALE_ELR, Cfg { isr: 0b001, ..OUT }),
         with(bug::NO_INCARNATION_ALTER, Cfg { losses: 1, epochs: 1, pepochs: 2, ..OUT }),
@@ -403,7 +403,7 @@ pub fn planted() -> Vec<Cfg> {
         with(bug::ACK_UNMATCHED, rival2),
         with(bug::ACK_NO_INCARNATION, Cfg { losses: 1, min: 1, epochs: 3, pepochs: 5, ..rival2 }),
         with(bug::TRUNCATE_BY_NUMBER, Cfg { parked: 1, ..rival2 }),
-        with(bug::BLANK_LAST_STAYS, Cfg { losses: 1, min: 1, epochs: 3, pepochs: 4, ..rival2 }),
+        with(bug::EMPTY_LAST_STAYS, Cfg { losses: 1, min: 1, epochs: 3, pepochs: 4, ..rival2 }),
         with(
             bug::UNREGISTERED_FOLLOWS,
             Cfg { reboots: 1, epochs: 3, pepochs: 3, shrink: false, prefix: ZOMBIE_E2, ..RIVAL },

@@ -17,9 +17,9 @@ pub fn heals(m: &Model, start: &State, back: Mask) -> bool {
         }
         None => false,
     };
-    let mut asked_to_withdraw = false;
+    let mut withdrawal_sent = false;
     for _round in 0..40 {
-        if reached(start, &s, back)
+        if goal_reached(start, &s, back)
             && !(0..N).any(|b| has(back, b) && s.current().incarnation[b] != s.replica[b].incarnation)
         {
             let l = s.current().leader as usize;
@@ -94,28 +94,28 @@ pub fn heals(m: &Model, start: &State, back: Mask) -> bool {
         let r = s.replica[l];
         if r.request != 0 {
             // Retry the request, and withdraw it if the controller rejects it (R9).
-            if !go(&mut s, Act::CommitAlter(l as u8)) && !asked_to_withdraw {
-                asked_to_withdraw = true;
+            if !go(&mut s, Act::CommitAlter(l as u8)) && !withdrawal_sent {
+                withdrawal_sent = true;
                 go(&mut s, Act::Withdraw(l as u8));
             }
         } else {
-            asked_to_withdraw = false;
+            withdrawal_sent = false;
             for f in (0..N).filter(|&f| f != l && has(back, f) && has(c.replicas, f) && !has(c.isr, f)) {
                 if s.replica[f].role == Role::Follower
                     && r.acked[f] >= r.hw
                     && r.acked[f] >= r.start
                     && r.acked[f] == r.len
                 {
-                    go(&mut s, Act::AskExpand { leader: l as u8, add: f as u8 });
+                    go(&mut s, Act::RequestExpand { leader: l as u8, add: f as u8 });
                     break;
                 }
             }
         }
     }
-    reached(start, &s, back)
+    goal_reached(start, &s, back)
 }
 
-fn reached(start: &State, s: &State, back: Mask) -> bool {
+fn goal_reached(start: &State, s: &State, back: Mask) -> bool {
     let everyone = back == (1 << N) - 1;
     let c = *s.current();
     let first = start.current();
@@ -124,7 +124,7 @@ fn reached(start: &State, s: &State, back: Mask) -> bool {
             return (0..N).all(|b| !has(first.isr | first.elr, b) || start.replica[b].lost);
         }
         if (0..N)
-            .any(|b| has(c.isr | c.elr, b) && s.replica[b].hole != 0 && start.replica[b].hole != 0 && !copied(start, b))
+            .any(|b| has(c.isr | c.elr, b) && s.replica[b].hole != 0 && start.replica[b].hole != 0 && !holes_are_repairable(start, b))
         {
             return true;
         }
@@ -139,7 +139,7 @@ fn reached(start: &State, s: &State, back: Mask) -> bool {
             && c.isr == c.replicas
             && r.len >= s.committed_len;
     }
-    if start.dark {
+    if start.power_lost {
         return (0..N).any(|b| has(back, b) && c.leader as usize == b && s.replica[b].role == Role::Leader);
     }
     // Only one broker returns. It must lead if it was electable and kept its disk.
@@ -151,7 +151,7 @@ fn reached(start: &State, s: &State, back: Mask) -> bool {
 }
 
 /// Returns true if every record in a hole of replica `b` is intact on another replica.
-fn copied(s: &State, b: usize) -> bool {
+fn holes_are_repairable(s: &State, b: usize) -> bool {
     let r = &s.replica[b];
     (0..r.len as usize).filter(|&i| has(r.hole, i)).all(|i| {
         (0..N).any(|f| {

@@ -139,17 +139,17 @@ impl Run for Model {
             _ => Size::Endless,
         }
     }
-    fn line(s: &State) -> String {
+    fn format_state(s: &State) -> String {
         line(s)
     }
     fn all() -> Vec<Model> {
-        let all = [configs::correct(), configs::planted(), configs::live(), configs::option_q()];
+        let all = [configs::correct(), configs::planted(), configs::liveness_runs(), configs::option_q()];
         all.into_iter().flatten().map(|cfg| Model { cfg }).collect()
     }
 }
 
 fn line(s: &State) -> String {
-    let logs: Vec<String> = s.replica.iter().enumerate().map(|(b, r)| brief(b, r)).collect();
+    let logs: Vec<String> = s.replica.iter().enumerate().map(|(b, r)| format_replica(b, r)).collect();
     let m = s.current();
     let leader = if m.leader == NONE { "-".into() } else { m.leader.to_string() };
     let committed = records(&s.committed[..s.committed_len as usize]);
@@ -169,7 +169,7 @@ fn records(r: &[Record]) -> String {
     format!("[{}]", v.join(" "))
 }
 
-fn brief(b: usize, r: &Replica) -> String {
+fn format_replica(b: usize, r: &Replica) -> String {
     let role = match r.role {
         Role::Leader => "L",
         Role::Follower => "F",
@@ -215,10 +215,10 @@ pub fn random(model: Model, seconds: u64) -> bool {
                         | Act::Elect(_)
                         | Act::RemoveReplica { .. }
                         | Act::SetMin(_)
-                        | Act::AskShrink { .. }
+                        | Act::RequestShrink { .. }
                         | Act::FenceTogether
                         | Act::Unclean(_)
-                        | Act::Damage { .. }
+                        | Act::Corrupt { .. }
                 );
                 if rare && next() % 8 != 0 {
                     continue;

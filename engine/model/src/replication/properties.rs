@@ -23,7 +23,7 @@ fn leader_is_complete(_: &Model, s: &State) -> bool {
 
 /// S4. Every ISR and ELR member has every committed record on disk, unless it lost its disk and has not registered
 /// since. This implies that no acknowledged record is lost and that only complete replicas join the ISR or ELR.
-fn seats_are_complete(m: &Model, s: &State) -> bool {
+fn electable_replicas_are_complete(m: &Model, s: &State) -> bool {
     if m.cfg.q || s.unclean_at > s.era {
         return true;
     }
@@ -56,19 +56,19 @@ fn visible_is_committed(_: &Model, s: &State) -> bool {
     s.replica.iter().all(|r| {
         let n = r.hw.min(r.durable);
         let (len, records) =
-            if r.passed.max(r.epoch) >= s.era { (s.committed_len, &s.committed) } else { (s.past_len, &s.past) };
+            if r.unclean_epoch.max(r.epoch) >= s.era { (s.committed_len, &s.committed) } else { (s.past_len, &s.past) };
         n <= len && (0..n as usize).all(|i| r.log[i] == records[i])
     })
 }
 
 /// S7. A client that tracks leader epochs never sees the HW decrease: a serving leader (HW >= its epoch start) exposes
 /// everything exposed in earlier epochs.
-fn hw_never_back(m: &Model, s: &State) -> bool {
+fn hw_is_monotonic(m: &Model, s: &State) -> bool {
     s.replica.iter().filter(|r| r.role == Role::Leader && r.epoch >= s.era).all(|r| {
-        let answers = r.hw >= r.start || m.bug(bug::NEW_LEADER_EXPOSES);
+        let serves_reads = r.hw >= r.start || m.bug(bug::NEW_LEADER_EXPOSES);
         let exposed =
             (0..s.committed_len as usize).filter(|&i| s.committed_epoch[i] < r.epoch).max().map_or(0, |i| i as u8 + 1);
-        !answers || r.hw >= exposed
+        !serves_reads || r.hw >= exposed
     })
 }
 
@@ -85,7 +85,7 @@ fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
     m.cfg.q
         || s.replica.iter().filter(|r| r.role == Role::Leader && r.epoch == c.leader_epoch).all(|r| {
             let known = &s.metadata[r.applied as usize];
-            size(known.isr) < known.effective_min() || (c.isr | c.elr) & !(known.isr | r.asked) == 0
+            size(known.isr) < known.effective_min() || (c.isr | c.elr) & !(known.isr | r.proposed) == 0
         })
 }
 
@@ -93,12 +93,12 @@ fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
 /// commits the whole log and one more append, and repairs every hole that has a copy. A state is exempt if all
 /// electable replicas lost their disks, or one has a hole with no copy.
 fn can_heal(m: &Model, s: &State) -> bool {
-    s.dark || super::heal::heals(m, s, (1 << N) - 1)
+    s.power_lost || super::heal::heals(m, s, (1 << N) - 1)
 }
 
 /// L2. If only one broker returns, and it is electable and has its disk, it becomes leader. Checked for each broker.
-fn can_heal_alone(m: &Model, s: &State) -> bool {
-    s.dark || (0..N).all(|b| super::heal::heals(m, s, 1 << b))
+fn can_heal_with_one_broker(m: &Model, s: &State) -> bool {
+    s.power_lost || (0..N).all(|b| super::heal::heals(m, s, 1 << b))
 }
 
 /// L3. All brokers lose power at once and some never return. If a returning broker was electable and has its disk, a
@@ -112,10 +112,10 @@ pub fn safety() -> Vec<Property<Model>> {
     vec![
         Property::always("S1/S2/S10/S11 no divergent commit, no committed record truncated", no_violation),
         Property::always("S3 leader has all committed", leader_is_complete),
-        Property::always("S4 ISR and ELR members have all committed on disk", seats_are_complete),
+        Property::always("S4 ISR and ELR members have all committed on disk", electable_replicas_are_complete),
         Property::always("S5 log matching", logs_match),
         Property::always("S6 visible is committed", visible_is_committed),
-        Property::always("S7 exposed HW never decreases", hw_never_back),
+        Property::always("S7 exposed HW never decreases", hw_is_monotonic),
         Property::always("S8 one leader per epoch", one_leader_per_epoch),
         Property::always("S9 leader waits for all electable", leader_waits_for_the_electable),
     ]
@@ -124,7 +124,7 @@ pub fn safety() -> Vec<Property<Model>> {
 pub fn liveness() -> Vec<Property<Model>> {
     vec![
         Property::always("L1 recovers when all brokers return", can_heal),
-        Property::always("L2 recovers when one electable replica returns", can_heal_alone),
+        Property::always("L2 recovers when one electable replica returns", can_heal_with_one_broker),
         Property::always("L3 cold start", cold_start),
     ]
 }

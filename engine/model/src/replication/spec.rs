@@ -50,7 +50,7 @@ pub mod bug {
         5 TRUNCATE_VOLATILE "truncation-not-durable" "a truncation is only in memory when the range is overwritten";
         6 ALTER_EARLY "alter-before-commit" "the leader acts on its AlterPartition request before it is committed";
         7 ZOMBIE_APPEND "zombie-append" "a follower accepts an append from an epoch older than the newest it knows";
-        8 BLANK_STAYS "blank-disk-stays" "a broker that returns with an empty or older disk stays in the ISR or ELR";
+        8 EMPTY_DISK_STAYS "blank-disk-stays" "a broker that returns with an empty or older disk stays in the ISR or ELR";
         9 OFFSET_ONLY "match-offset-only" "an append is matched by offset only, without the epoch of the record before";
         10 STALE_ELR "stale-elr" "ELR is not cleared when the ISR is back at min.insync.replicas";
         11 NO_INCARNATION_ALTER "alter-without-incarnation" "AlterPartition does not name the incarnation of the member to add";
@@ -62,7 +62,7 @@ pub mod bug {
         17 ACK_UNMATCHED "ack-unmatched" "a follower acknowledges its durable end before its log is matched";
         18 ACK_NO_INCARNATION "ack-without-incarnation" "the leader counts a durable end from another incarnation of the follower";
         19 TRUNCATE_BY_NUMBER "truncate-by-number" "the leader orders truncation to an offset, and the follower obeys a delayed duplicate";
-        20 BLANK_LAST_STAYS "blank-last-isr-stays" "the last ISR member stays in the ISR even if it returns with an empty disk";
+        20 EMPTY_LAST_STAYS "blank-last-isr-stays" "the last ISR member stays in the ISR even if it returns with an empty disk";
         21 UNREGISTERED_FOLLOWS "unregistered-follows" "a restarted broker accepts appends before it has applied its own registration";
         22 STALE_REGISTRATION "stale-registration-leads" "a restarted broker takes a leader role from metadata older than its registration";
         23 SHRINK_BEFORE_COMMIT "shrink-before-commit" "the leader stops waiting for a member as soon as it has asked for its removal";
@@ -115,7 +115,7 @@ pub struct Cfg {
     pub alters: bool,           // only AlterPartition is parked, shrinks too
     pub cold: bool,             // all brokers may lose power, and some never return
     pub unclean: bool,          // one unclean election
-    pub damages: u8,            // reboots that find a hole
+    pub corruptions: u8,            // reboots that find a hole
     pub lag: u8,                // metadata versions that the slowest broker may lag behind, at most H - 1
     pub shrink: bool,           // the leader may request an ISR shrink at any time
     pub prefix: &'static [Act], // a directed scenario: the search starts after these events
@@ -175,7 +175,7 @@ pub struct Replica {
     pub durable: u8, // durable end
     pub matched: u8, // follower: end up to which the log is known to equal the leader's in this epoch
     pub hw: u8,
-    pub passed: u8, // newest unclean epoch known; `hw` was learnt since, and is checkpointed with it
+    pub unclean_epoch: u8, // newest unclean epoch known; `hw` was learnt since, and is checkpointed with it
     pub hole: u8,   // offsets whose bytes are unreadable; their epochs are known from the epoch list
     pub lost: bool, // the disk lost durable records, and the controller does not know yet
     // leader only
@@ -184,7 +184,7 @@ pub struct Replica {
     pub request: Mask, // ISR last requested in this partition epoch; 0 = none
     pub request_add: u8,
     pub request_incarnation: u8,
-    pub asked: Mask, // additions requested in this partition epoch; the maximal ISR is `isr | proposed`
+    pub proposed: Mask, // additions requested in this partition epoch; the maximal ISR is `isr | proposed`
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -204,8 +204,8 @@ pub struct State {
     pub next_id: u8,
     pub reboots: u8,
     pub losses: u8,
-    pub damages: u8,
-    pub dark: bool, // the total power loss has happened
+    pub corruptions: u8,
+    pub power_lost: bool, // the total power loss has happened
     pub dead: Mask, // brokers that never return after the power loss
     pub due: bool,  // an ISR removal has become due since the power loss
     pub cold: Mask, // returning brokers that were electable and had their disks at the power loss
@@ -239,12 +239,12 @@ pub enum Act {
     ParkAck { from: u8 },
     DeliverParked(u8),
     DropParked(u8),
-    AskExpand { leader: u8, add: u8 },
-    AskShrink { leader: u8, remove: u8 },
+    RequestExpand { leader: u8, add: u8 },
+    RequestShrink { leader: u8, remove: u8 },
     Withdraw(u8),
     CommitAlter(u8),
     ParkAlter(u8),
-    Refused(u8),
+    Rejected(u8),
     Fence { broker: u8, choice: u8 },
     Unfence { broker: u8, choice: u8 },
     Register { broker: u8, choice: u8 },
@@ -262,7 +262,7 @@ pub enum Act {
     Settle { by: u8 },
     PowerLoss { dead: Mask },
     Unclean(u8),
-    Damage { broker: u8, at: u8 },
+    Corrupt { broker: u8, at: u8 },
     Repair { broker: u8, from: u8, at: u8 },
 }
 
@@ -299,8 +299,8 @@ impl Model {
             next_id: 1,
             reboots: 0,
             losses: 0,
-            damages: 0,
-            dark: false,
+            corruptions: 0,
+            power_lost: false,
             dead: 0,
             due: false,
             cold: 0,
@@ -375,7 +375,7 @@ impl Model {
                         out.push(Act::Ack { from: f as u8, leader: i });
                     }
                     if !has(m.isr, f) && r.request == 0 && self.may_expand(r, f) && m.partition_epoch < c.pepochs {
-                        out.push(Act::AskExpand { leader: i, add: f as u8 });
+                        out.push(Act::RequestExpand { leader: i, add: f as u8 });
                     }
                     if c.shrink
                         && has(m.isr, f)
@@ -383,7 +383,7 @@ impl Model {
                         && m.partition_epoch < c.pepochs
                         && self.q_may_shrink(r, b, m, f)
                     {
-                        out.push(Act::AskShrink { leader: i, remove: f as u8 });
+                        out.push(Act::RequestShrink { leader: i, remove: f as u8 });
                     }
                 }
                 if r.request != 0 {
@@ -395,7 +395,7 @@ impl Model {
                         out.push(Act::ParkAlter(i));
                     }
                     if self.bug(bug::DROP_ON_REJECT) && r.request_add != NONE {
-                        out.push(Act::Refused(i));
+                        out.push(Act::Rejected(i));
                     }
                 }
             }
@@ -411,19 +411,19 @@ impl Model {
                     out.push(Act::ApplyLatest(i));
                 }
             }
-            if s.reboots < c.reboots && !s.dark {
+            if s.reboots < c.reboots && !s.power_lost {
                 for keep in r.durable..=r.len {
                     out.push(Act::Reboot { broker: i, keep });
                 }
             }
-            if s.losses < c.losses && !s.dark {
+            if s.losses < c.losses && !s.power_lost {
                 for keep in 0..r.durable {
                     out.push(Act::DiskLoss { broker: i, keep });
                 }
             }
-            if s.damages < c.damages && !s.dark {
+            if s.corruptions < c.corruptions && !s.power_lost {
                 for at in 0..r.durable {
-                    out.push(Act::Damage { broker: i, at });
+                    out.push(Act::Corrupt { broker: i, at });
                 }
             }
             for at in (0..r.len).filter(|&at| has(r.hole, at as usize)) {
@@ -471,7 +471,7 @@ impl Model {
         if c.together && size(cur.isr & !cur.fenced) > 1 {
             out.push(Act::FenceTogether);
         }
-        if c.cold && !s.dark {
+        if c.cold && !s.power_lost {
             for dead in (0..cur.replicas).filter(|d| d & !cur.replicas == 0) {
                 out.push(Act::PowerLoss { dead });
             }
@@ -538,8 +538,8 @@ impl Model {
                 s.parked[k as usize] = None;
                 true
             }
-            Act::AskExpand { leader, add } => self.ask(&mut s, leader as usize, add as usize, true),
-            Act::AskShrink { leader, remove } => self.ask(&mut s, leader as usize, remove as usize, false),
+            Act::RequestExpand { leader, add } => self.request_isr_change(&mut s, leader as usize, add as usize, true),
+            Act::RequestShrink { leader, remove } => self.request_isr_change(&mut s, leader as usize, remove as usize, false),
             Act::Withdraw(_) if self.bug(bug::NO_WITHDRAW) => false,
             Act::Withdraw(l) => {
                 let m = s.metadata[s.replica[l as usize].applied as usize];
@@ -557,14 +557,14 @@ impl Model {
                 let m = s.alter_msg(l as usize);
                 s.park(self.cfg.parked, m)
             }
-            Act::Refused(l) => self.refused(&mut s, l as usize),
+            Act::Rejected(l) => self.on_alter_rejected(&mut s, l as usize),
             Act::Fence { broker, choice } => self.fence(&mut s, broker as usize, choice),
             Act::Unfence { broker, choice } => {
                 let mut m = *s.current();
-                let seat = has(m.isr, broker as usize);
-                let waits = self.cfg.pending && seat && m.pending();
+                let in_isr = has(m.isr, broker as usize);
+                let waits = self.cfg.pending && in_isr && m.pending();
                 m.fenced &= !bit(broker as usize);
-                !waits && self.commit(&mut s, m, 0, choice, seat)
+                !waits && self.commit(&mut s, m, 0, choice, in_isr)
             }
             Act::FencePending(b) => self.fence_pending(&mut s, b as usize),
             Act::Settle { by } => self.settle(&mut s, by as usize),
@@ -613,7 +613,7 @@ impl Model {
             Act::FenceTogether => {
                 let mut m = *s.current();
                 m.fenced |= m.isr;
-                s.due |= s.dark;
+                s.due |= s.power_lost;
                 self.commit(&mut s, m, 0, 0, false)
             }
             Act::PowerLoss { dead } => {
@@ -625,14 +625,14 @@ impl Model {
                         s.cold |= bit(b);
                     }
                 }
-                s.dark = true;
+                s.power_lost = true;
                 s.dead = dead;
                 true
             }
             Act::Unclean(b) => self.elect_uncleanly(&mut s, b as usize),
-            Act::Damage { broker, at } => {
+            Act::Corrupt { broker, at } => {
                 let b = broker as usize;
-                s.damages += 1;
+                s.corruptions += 1;
                 let keep = s.replica[b].durable;
                 s.replica[b].hole |= bit(at as usize);
                 self.reboot(&mut s, b, keep)
@@ -685,7 +685,7 @@ impl Model {
         let r = &s.replica[l];
         let prev = if base == 0 { 0 } else { epoch_of(r.log[base as usize - 1]) };
         let record = if base < r.len { r.log[base as usize] } else { 0 };
-        Msg::Append { to: to as u8, epoch: r.epoch, unclean: r.passed, base, prev, record, hw: r.hw }
+        Msg::Append { to: to as u8, epoch: r.epoch, unclean: r.unclean_epoch, base, prev, record, hw: r.hw }
     }
 
     fn append_matters(&self, s: &State, f: usize, m: &Msg) -> bool {
@@ -702,7 +702,7 @@ impl Model {
     fn advance_hw(&self, s: &mut State, l: usize) {
         let r = s.replica[l];
         let m = s.metadata[r.applied as usize];
-        let mut over = m.isr | r.asked;
+        let mut over = m.isr | r.proposed;
         if self.bug(bug::HW_COMMITTED_ISR) {
             over = m.isr;
         }
@@ -728,7 +728,7 @@ impl Model {
             // Option Q: the largest offset durable on >= min.insync members of the committed ISR, the
             // leader included, and only at a record of the leader's own epoch.
             let on = |set: Mask, e: u8| members(set).filter(|&f| durable_end(f) >= e).count() as u32;
-            let shrinking = m.isr & !r.asked; // also after a withdrawal, until a newer partition epoch
+            let shrinking = m.isr & !r.proposed; // also after a withdrawal, until a newer partition epoch
             end = (0..=r.durable)
                 .rev()
                 .find(|&e| on(m.isr, e) >= m.effective_min() && on(shrinking, e) >= m.effective_min())
@@ -793,20 +793,20 @@ impl Model {
 
     /// R9. Requests an ISR change. This affects only the maximal ISR, which cannot shrink until a newer partition epoch
     /// is applied.
-    fn ask(&self, s: &mut State, l: usize, f: usize, add: bool) -> bool {
+    fn request_isr_change(&self, s: &mut State, l: usize, f: usize, add: bool) -> bool {
         let m = s.metadata[s.replica[l].applied as usize];
         let r = &mut s.replica[l];
         if add {
             r.request = m.isr | bit(f);
             r.request_add = f as u8;
             r.request_incarnation = m.incarnation[f];
-            r.asked |= bit(f);
+            r.proposed |= bit(f);
         } else {
             r.request = m.isr & !bit(f);
             r.request_add = NONE;
             r.request_incarnation = 0;
             if self.cfg.q {
-                r.asked |= bit(f); // under option Q, this set also tracks requested removals
+                r.proposed |= bit(f); // under option Q, this set also tracks requested removals
             }
         }
         self.advance_hw(s, l);
@@ -814,7 +814,7 @@ impl Model {
     }
 
     /// Planted bug only: the leader forgets its request after an INELIGIBLE_REPLICA response.
-    fn refused(&self, s: &mut State, l: usize) -> bool {
+    fn on_alter_rejected(&self, s: &mut State, l: usize) -> bool {
         let cur = *s.current();
         let r = &mut s.replica[l];
         let a = r.request_add as usize;
@@ -822,7 +822,7 @@ impl Model {
             return false;
         }
         r.request = 0;
-        r.asked = 0;
+        r.proposed = 0;
         self.advance_hw(s, l);
         true
     }
@@ -851,7 +851,7 @@ impl Model {
             self.follow(s, f, epoch);
         }
         if !self.bug(bug::UNCLEAN_UNSENT) {
-            self.pass(&mut s.replica[f], unclean);
+            self.observe_unclean_epoch(&mut s.replica[f], unclean);
         }
         if self.bug(bug::HW_UNMATCHED) {
             let r = &mut s.replica[f];
@@ -910,13 +910,13 @@ impl Model {
     fn truncate(&self, s: &mut State, f: usize, to: u8) {
         let r = &s.replica[f];
         let begun = s.unclean_at == s.era && r.epoch >= s.era;
-        let seated = has(s.current().isr | s.current().elr, f) && begun;
+        let is_electable = has(s.current().isr | s.current().elr, f) && begun;
         for i in to as usize..r.len as usize {
             // A non-electable replica may follow a zombie leader and drop records that a newer epoch committed without
             // it. Nothing is lost, since it receives them again.
             if i < s.committed_len as usize
                 && r.log[i] == s.committed[i]
-                && (seated || s.committed_epoch[i] <= r.epoch)
+                && (is_electable || s.committed_epoch[i] <= r.epoch)
                 && r.epoch >= s.era
             {
                 s.violation |= V_TRUNCATED;
@@ -974,9 +974,9 @@ impl Model {
     }
 
     /// R22. Resets the HW on a newer unclean epoch, because the old HW says nothing about the logs after it.
-    fn pass(&self, r: &mut Replica, unclean: u8) {
-        if unclean > r.passed {
-            r.passed = unclean;
+    fn observe_unclean_epoch(&self, r: &mut Replica, unclean: u8) {
+        if unclean > r.unclean_epoch {
+            r.unclean_epoch = unclean;
             r.matched = 0;
             if !self.bug(bug::HW_KEPT) {
                 r.hw = 0;
@@ -1022,7 +1022,7 @@ impl Model {
         if m.incarnation[b] != r.incarnation && !self.bug(bug::STALE_REGISTRATION) {
             return true; // metadata from before this incarnation assigns no role
         }
-        self.pass(r, m.unclean);
+        self.observe_unclean_epoch(r, m.unclean);
         let newer = m.leader_epoch > r.epoch || (r.role == Role::Unregistered && m.leader_epoch >= r.epoch);
         if newer && m.leader == b as u8 {
             r.role = Role::Leader;
@@ -1044,7 +1044,7 @@ impl Model {
                 r.request = 0;
                 r.request_add = 0;
                 r.request_incarnation = 0;
-                r.asked = 0;
+                r.proposed = 0;
             }
             self.advance_hw(s, b);
         } else if r.role == Role::Unregistered {
@@ -1080,7 +1080,7 @@ impl Model {
             incarnation: old.incarnation + 1,
             applied: NONE,
             lost: old.lost,
-            passed: old.passed,
+            unclean_epoch: old.unclean_epoch,
             ..Default::default()
         };
         let resurrect = self.bug(bug::TRUNCATE_VOLATILE) && !old.lost;
@@ -1115,10 +1115,10 @@ impl Model {
     /// R13. Fences an unresponsive broker and removes it from the ISR.
     fn fence(&self, s: &mut State, b: usize, choice: u8) -> bool {
         let mut m = *s.current();
-        let seat = has(m.isr, b);
+        let in_isr = has(m.isr, b);
         m.fenced |= self.fenced_with(s, &m, b, bug::FENCE_SINGLY);
-        s.due |= s.dark && seat;
-        self.commit(s, m, 0, choice, seat)
+        s.due |= s.power_lost && in_isr;
+        self.commit(s, m, 0, choice, in_isr)
     }
 
     /// R23. Fences a broker but leaves its ISR removal pending, because no other member has echoed yet. The partition
@@ -1126,7 +1126,7 @@ impl Model {
     fn fence_pending(&self, s: &mut State, b: usize) -> bool {
         let mut m = *s.current();
         m.fenced |= bit(b);
-        s.due |= s.dark;
+        s.due |= s.power_lost;
         m.pending() && self.commit(s, m, 0, 0, false)
     }
 
@@ -1135,8 +1135,8 @@ impl Model {
     /// them in the ISR.
     fn settle(&self, s: &mut State, by: usize) -> bool {
         let mut m = *s.current();
-        let lives = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
-        if !m.pending() || !has(m.isr & !m.fenced, by) || !(lives(by) || self.bug(bug::SETTLE_SILENT)) {
+        let is_alive = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
+        if !m.pending() || !has(m.isr & !m.fenced, by) || !(is_alive(by) || self.bug(bug::SETTLE_SILENT)) {
             return false;
         }
         if has(m.fenced, m.leader as usize) {
@@ -1148,8 +1148,8 @@ impl Model {
     /// R20. Returns the brokers to fence along with `b`: the whole ISR if no other member responds within a lease. In
     /// the model, a broker responds if its registered incarnation is running.
     fn fenced_with(&self, s: &State, m: &Meta, b: usize, unordered: u64) -> Mask {
-        let lives = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
-        let heard = members(m.isr & !m.fenced & !bit(b)).any(lives);
+        let is_alive = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
+        let heard = members(m.isr & !m.fenced & !bit(b)).any(is_alive);
         if heard || !has(m.isr, b) || self.cfg.q || self.bug(unordered) { bit(b) } else { bit(b) | m.isr }
     }
 
@@ -1183,11 +1183,11 @@ impl Model {
                 return false; // R23: wait until the pending removal settles
             }
         }
-        s.due |= s.dark && member;
+        s.due |= s.power_lost && member;
         let settle = member || !self.cfg.pending;
-        let lost = s.replica[b].lost && !self.bug(bug::BLANK_STAYS);
+        let lost = s.replica[b].lost && !self.bug(bug::EMPTY_DISK_STAYS);
         m.incarnation[b] = s.replica[b].incarnation;
-        let mut gone = 0;
+        let mut lost_disks = 0;
         if !self.bug(bug::SAME_EPOCH_RESTART) {
             m.fenced |= if member && has(m.fenced, b) && self.bug(bug::REGISTER_PENDING) {
                 0
@@ -1201,13 +1201,13 @@ impl Model {
         if s.replica[b].hole != 0 && size(m.isr) > 1 && self.bug(bug::HOLE_YIELDS) {
             m.isr &= !bit(b);
         }
-        let seat = has(m.isr, b) || (has(s.current().isr | s.current().elr, b) && size(m.isr) < m.effective_min());
-        let lost = lost && (seat || !self.bug(bug::HOT_COPY));
+        let electable = has(m.isr, b) || (has(s.current().isr | s.current().elr, b) && size(m.isr) < m.effective_min());
+        let lost = lost && (electable || !self.bug(bug::HOT_COPY));
         if lost {
-            if !(self.bug(bug::BLANK_LAST_STAYS) && m.isr == bit(b)) {
+            if !(self.bug(bug::EMPTY_LAST_STAYS) && m.isr == bit(b)) {
                 m.isr &= !bit(b);
             }
-            gone = bit(b);
+            lost_disks = bit(b);
         }
         if self.bug(bug::REMEMBERED) && !lost && has(s.current().isr, b) {
             m.elr |= bit(b);
@@ -1217,7 +1217,7 @@ impl Model {
             s.replica[b].applied = s.versions - 1;
         }
         let before = s.versions;
-        if !self.commit(s, m, gone, choice, settle) {
+        if !self.commit(s, m, lost_disks, choice, settle) {
             return false;
         }
         debug_assert!(s.versions > before || s.versions as usize <= H);
@@ -1258,26 +1258,26 @@ impl Model {
         if unchanged {
             m.partition_epoch += 1;
         }
-        let taken = self.commit(s, m, 0, 0, false);
-        if taken && s.dark && !s.due && !self.bug(bug::IN_FLIGHT_STRICT) {
+        let accepted = self.commit(s, m, 0, 0, false);
+        if accepted && s.power_lost && !s.due && !self.bug(bug::IN_FLIGHT_STRICT) {
             s.cold &= s.current().isr | s.current().elr; // counts as accepted before the power loss
         }
-        taken
+        accepted
     }
 
     /// R15, R16. Derives the ELR and leader from the new ISR, fencing and replica set, and commits them as one record.
     /// If `settle` is true, fenced members leave the ISR (R13); otherwise they stay pending (R23).
-    fn commit(&self, s: &mut State, mut m: Meta, gone: Mask, choice: u8, settle: bool) -> bool {
+    fn commit(&self, s: &mut State, mut m: Meta, lost_disks: Mask, choice: u8, settle: bool) -> bool {
         let old = *s.current();
-        let once = (old.isr | old.elr) & m.replicas & !gone;
-        let remembered = if self.bug(bug::REMEMBERED) { m.elr & !gone } else { 0 };
+        let previously_electable = (old.isr | old.elr) & m.replicas & !lost_disks;
+        let remembered = if self.bug(bug::REMEMBERED) { m.elr & !lost_disks } else { 0 };
         let elr = |m: &Meta| {
             if remembered & !m.isr != 0 {
                 remembered & !m.isr
             } else if size(m.isr) >= m.effective_min() {
-                if self.bug(bug::STALE_ELR) { old.elr & m.replicas & !m.isr & !gone } else { 0 }
+                if self.bug(bug::STALE_ELR) { old.elr & m.replicas & !m.isr & !lost_disks } else { 0 }
             } else {
-                once & !m.isr
+                previously_electable & !m.isr
             }
         };
         m.isr &= m.replicas;
@@ -1335,8 +1335,8 @@ impl Model {
         if self.bug(bug::UNCLEAN_EARLY) {
             m.fenced |= m.isr; // the last ISR member dies; instead of an ELR member another is elected
         }
-        let seats = (m.isr | m.elr) & !m.fenced;
-        s.avoidable = members(seats).any(|f| m.incarnation[f] == s.replica[f].incarnation);
+        let electable = (m.isr | m.elr) & !m.fenced;
+        s.avoidable = members(electable).any(|f| m.incarnation[f] == s.replica[f].incarnation);
         m.leader = b as u8;
         m.leader_epoch += 1;
         m.partition_epoch += 1;
@@ -1402,7 +1402,7 @@ impl Replica {
         self.request = 0;
         self.request_add = 0;
         self.request_incarnation = 0;
-        self.asked = 0;
+        self.proposed = 0;
     }
 }
 

@@ -53,7 +53,7 @@ impl State {
             h.bytes(&[r.log[0], r.log[1], r.log[2], r.log[3], r.disk[0], r.disk[1], r.disk[2], r.disk[3]]);
             let add = if r.request == 0 { 0 } else { name[r.request_add as usize] };
             h.bytes(&[r.hw, r.lost as u8, r.start, r.acked[p[0]], r.acked[p[1]], r.acked[p[2]], mask(r.request), add]);
-            h.bytes(&[r.request_incarnation, mask(r.asked), r.passed, r.hole]);
+            h.bytes(&[r.request_incarnation, mask(r.proposed), r.unclean_epoch, r.hole]);
         }
         let mut q = self.parked.map(|m| {
             m.map(|m| match m {
@@ -97,8 +97,8 @@ impl State {
             self.avoidable as u8,
             self.era,
             self.past_len,
-            self.damages,
-            self.dark as u8 | (self.due as u8) << 1,
+            self.corruptions,
+            self.power_lost as u8 | (self.due as u8) << 1,
             mask(self.dead),
             mask(self.cold),
         ]);

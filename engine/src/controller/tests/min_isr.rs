@@ -12,7 +12,7 @@ impl Cluster {
     /// older build's bootstrap.
     fn of_four(legacy: Option<&str>) -> Cluster {
         let mut cluster = Cluster::new(&[]);
-        let mut records = cluster.controller.found(|| Uuid([77; 16]));
+        let mut records = cluster.controller.bootstrap_records(|| Uuid([77; 16]));
         if let Some(value) = legacy {
             records[1] = MetadataRecord::BrokerConfig { broker: None, name: MIN.into(), value: Some(value.into()) };
         }
@@ -24,10 +24,15 @@ impl Cluster {
     }
 
     fn start_node(&mut self, id: i32, settings: &[(&str, i16)]) {
-        let mut profile = own_profile(None);
+        let mut profile = local_node_info(None);
         profile.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
-        let introduction = profiles::Introduction { id, directory_id: DIRECTORY, address: format!("n{id}:1"), profile };
-        self.handle(ControllerRequest::Introduce(introduction));
+        let introduction = node_info::NodeAnnouncement {
+            id,
+            directory_id: DIRECTORY,
+            address: format!("n{id}:1"),
+            node_info: profile,
+        };
+        self.handle(ControllerRequest::AnnounceNode(introduction));
     }
 
     fn create_on(&mut self, name: &str, replicas: &[i32]) -> NewTopicState {
@@ -75,12 +80,12 @@ fn the_default_rises_when_a_reassignment_to_three_replicas_completes() {
     cluster.create_on("t", &[1]);
     cluster.create_on("__consumer_offsets", &[1]);
     let wishes = vec![elections::Reassignment { topic: "t".to_owned(), partition: 0, replicas: Some(vec![1, 2, 3]) }];
-    cluster.handle(ControllerRequest::Reassign { wishes, may_change_factor: true });
-    cluster.handle(ControllerRequest::Tend);
+    cluster.handle(ControllerRequest::Reassign { reassignments: wishes, may_change_factor: true });
+    cluster.handle(ControllerRequest::MaintainPartitions);
     for name in ["t", "__consumer_offsets"] {
         assert_eq!(cluster.min_isr(name), (1, Source::Default));
         cluster.set_isr(name, &[1, 2, 3]);
-        cluster.handle(ControllerRequest::Tend);
+        cluster.handle(ControllerRequest::MaintainPartitions);
         assert_eq!(cluster.min_isr(name), (2, Source::Default));
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Group, GroupCoordinator, Turn, classic};
+use super::{Group, GroupContext, GroupCoordinator, classic};
 use crate::coordinator::{Context, Step};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
@@ -16,7 +16,7 @@ impl GroupCoordinator {
             Some(Group::Classic(group)) => group.describe(),
             other => DescribedGroup {
                 error_code: ErrorCode::GroupIdNotFound.code(),
-                error_message: Some(not_such(id, other.is_some(), "classic").into()),
+                error_message: Some(not_found_message(id, other.is_some(), "classic").into()),
                 group_id: id.to_owned().into(),
                 group_state: "Dead".into(),
                 ..Default::default()
@@ -32,7 +32,7 @@ impl GroupCoordinator {
             Some(Group::Consumer(group)) => group.describe(&self.config, context.topics),
             other => DescribedConsumerGroup {
                 error_code: ErrorCode::GroupIdNotFound.code(),
-                error_message: Some(not_such(id, other.is_some(), "consumer").into()),
+                error_message: Some(not_found_message(id, other.is_some(), "consumer").into()),
                 group_id: id.to_owned().into(),
                 ..Default::default()
             },
@@ -88,13 +88,17 @@ impl GroupCoordinator {
             Some(group) if !group.is_empty() => return,
             None => return,
             Some(Group::Classic(group)) => step.records.push(group.tombstone()),
-            Some(Group::Consumer(group)) => group.end(&mut Turn { context, config: &self.config, step }),
-            Some(Group::Share(group)) => group.end(&mut Turn { context, config: &self.config, step }),
+            Some(Group::Consumer(group)) => {
+                group.write_tombstones(&mut GroupContext { context, config: &self.config, step })
+            }
+            Some(Group::Share(group)) => {
+                group.write_tombstones(&mut GroupContext { context, config: &self.config, step })
+            }
         }
-        self.forget(id);
+        self.remove_group(id);
     }
 }
 
-pub(super) fn not_such(id: &str, is_other: bool, kind: &str) -> String {
-    if is_other { format!("Group {id} is not a {kind} group.") } else { format!("Group {id} not found.") }
+pub(super) fn not_found_message(id: &str, has_other_type: bool, kind: &str) -> String {
+    if has_other_type { format!("Group {id} is not a {kind} group.") } else { format!("Group {id} not found.") }
 }

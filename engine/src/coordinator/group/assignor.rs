@@ -68,12 +68,12 @@ impl Assignor {
                 Some(TopicToAssign { id: topic.id, partitions: topic.partitions, members })
             })
             .collect();
-        let given = match self {
+        let owners_by_topic = match self {
             Assignor::Uniform => uniform(members, &known),
             Assignor::Range => range(members, &known),
         };
         let mut assigned = vec![Assignment::new(); members.len()];
-        for (topic, owners) in known.iter().zip(given) {
+        for (topic, owners) in known.iter().zip(owners_by_topic) {
             for (member, partitions) in owners {
                 assert!(!partitions.is_empty(), "an owner has at least one partition");
                 assigned[member].insert(topic.id, partitions);
@@ -101,43 +101,44 @@ fn range(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
         (instance_id.is_none(), instance_id.unwrap_or(id))
     });
     let mut rank = vec![0; members.len()];
-    order.iter().enumerate().for_each(|(place, member)| rank[*member] = place);
-    let cut = |topic: &TopicToAssign| {
+    order.iter().enumerate().for_each(|(index, member)| rank[*member] = index);
+    let split = |topic: &TopicToAssign| {
         let mut order = topic.members.clone();
         order.sort_unstable_by_key(|member| rank[*member]);
         let count = i32::try_from(order.len()).unwrap_or(i32::MAX);
         let (each, extra) = (topic.partitions / count, topic.partitions % count);
         let mut next = 0;
-        let part = |(place, member)| {
+        let part = |(index, member)| {
             let from = next;
-            next += each + i32::from(place < extra);
+            next += each + i32::from(index < extra);
             (next > from).then(|| (member, (from..next).collect()))
         };
         (0..).zip(order).filter_map(part).collect()
     };
-    topics.iter().map(cut).collect()
+    topics.iter().map(split).collect()
 }
 
 /// A group assignment under construction.
-struct Draft {
+struct DraftAssignment {
     /// The partition owners of each topic, by topic index.
-    given: Vec<Owners>,
+    owners_by_topic: Vec<Owners>,
     /// How many partitions each member has.
     load: Vec<usize>,
 }
 
-impl Draft {
-    fn give(&mut self, member: usize, topic: usize, partition: i32) {
-        self.given[topic].entry(member).or_default().insert(partition);
+impl DraftAssignment {
+    fn assign(&mut self, member: usize, topic: usize, partition: i32) {
+        self.owners_by_topic[topic].entry(member).or_default().insert(partition);
         self.load[member] += 1;
     }
 
     /// Removes and returns the member's highest-numbered partition of the topic.
-    fn take(&mut self, member: usize, topic: usize) -> i32 {
-        let partitions = self.given[topic].get_mut(&member).expect("the member owns partitions of this topic");
+    fn unassign(&mut self, member: usize, topic: usize) -> i32 {
+        let partitions =
+            self.owners_by_topic[topic].get_mut(&member).expect("the member owns partitions of this topic");
         let partition = partitions.pop_last().expect("an owner has at least one partition");
         if partitions.is_empty() {
-            self.given[topic].remove(&member);
+            self.owners_by_topic[topic].remove(&member);
         }
         self.load[member] -= 1;
         partition
@@ -148,17 +149,18 @@ impl Draft {
 /// least loaded members, and then rebalances. Partition counts differ only as much as the subscriptions require: by at
 /// most one if all subscriptions are equal.
 fn uniform(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
-    let mut draft = Draft { given: vec![Owners::new(); topics.len()], load: vec![0; members.len()] };
+    let mut draft =
+        DraftAssignment { owners_by_topic: vec![Owners::new(); topics.len()], load: vec![0; members.len()] };
     let mut free: Vec<BTreeSet<i32>> = topics.iter().map(|topic| (0..topic.partitions).collect()).collect();
-    let places: BTreeMap<Uuid, usize> = topics.iter().enumerate().map(|(place, topic)| (topic.id, place)).collect();
+    let indexes: BTreeMap<Uuid, usize> = topics.iter().enumerate().map(|(index, topic)| (topic.id, index)).collect();
     for (member, subscriber) in members.iter().enumerate() {
         for (id, partitions) in subscriber.target.into_iter().flatten() {
-            let Some(topic) = places.get(id).copied() else { continue };
+            let Some(topic) = indexes.get(id).copied() else { continue };
             if topics[topic].members.binary_search(&member).is_err() {
                 continue;
             }
             for partition in partitions.iter().filter(|partition| free[topic].remove(partition)) {
-                draft.give(member, topic, *partition);
+                draft.assign(member, topic, *partition);
             }
         }
     }
@@ -166,14 +168,14 @@ fn uniform(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> 
     let mut order: Vec<usize> = (0..topics.len()).collect();
     order.sort_by_key(|topic| topics[*topic].members.len());
     for topic in &order {
-        give_out(&mut draft, *topic, &topics[*topic], &free[*topic]);
+        assign_free(&mut draft, *topic, &topics[*topic], &free[*topic]);
     }
-    let mut even_out_all = || order.iter().filter(|topic| even_out(&mut draft, **topic, &topics[**topic])).count() > 0;
-    while even_out_all() {}
-    draft.given
+    let mut balance_all = || order.iter().filter(|topic| balance(&mut draft, **topic, &topics[**topic])).count() > 0;
+    while balance_all() {}
+    draft.owners_by_topic
 }
 
-fn give_out(draft: &mut Draft, place: usize, topic: &TopicToAssign, free: &BTreeSet<i32>) {
+fn assign_free(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign, free: &BTreeSet<i32>) {
     if free.is_empty() {
         return;
     }
@@ -181,25 +183,25 @@ fn give_out(draft: &mut Draft, place: usize, topic: &TopicToAssign, free: &BTree
         topic.members.iter().map(|member| (draft.load[*member], *member)).collect();
     for partition in free {
         let (_, member) = queue.pop_first().expect("a topic to assign has subscribers");
-        draft.give(member, place, *partition);
+        draft.assign(member, index, *partition);
         queue.insert((draft.load[member], member));
     }
 }
 
 /// Moves partitions of the topic from the most loaded owner to the least loaded subscriber until no move improves the
 /// balance. Returns true if any moved. Terminates because each move reduces the sum of the squared loads.
-fn even_out(draft: &mut Draft, place: usize, topic: &TopicToAssign) -> bool {
+fn balance(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign) -> bool {
     let mut moved = false;
     loop {
         let load = |member: &usize| (draft.load[*member], *member);
-        let least = topic.members.iter().map(load).min();
-        let most = draft.given[place].keys().map(load).max();
-        let (Some((least, to)), Some((most, from))) = (least, most) else { return moved };
-        if most < least + 2 {
+        let min_load = topic.members.iter().map(load).min();
+        let max_load = draft.owners_by_topic[index].keys().map(load).max();
+        let (Some((min_load, to)), Some((max_load, from))) = (min_load, max_load) else { return moved };
+        if max_load < min_load + 2 {
             return moved;
         }
-        let partition = draft.take(from, place);
-        draft.give(to, place, partition);
+        let partition = draft.unassign(from, index);
+        draft.assign(to, index, partition);
         moved = true;
     }
 }
@@ -230,8 +232,8 @@ mod tests {
 
     fn assign(assignor: Assignor, members: &BTreeMap<String, Member>, topics: &Topics) -> BTreeMap<String, Assignment> {
         let mut subscribers = Subscribers::new();
-        for (place, member) in members.values().enumerate() {
-            member.topics.iter().for_each(|topic| subscribers.entry(topic).or_default().push(place));
+        for (index, member) in members.values().enumerate() {
+            member.topics.iter().for_each(|topic| subscribers.entry(topic).or_default().push(index));
         }
         let all = members.iter().map(|(id, member)| Subscriber {
             id,
@@ -254,7 +256,10 @@ mod tests {
                 let name = topics.name(*topic).expect("assigned topics exist");
                 assert!(members[id].topics.contains(name), "{id} is not subscribed to {name}");
                 assert!(!partitions.is_empty());
-                assert!(partitions.iter().all(|partition| owned.insert((*topic, *partition))), "each partition has only one owner");
+                assert!(
+                    partitions.iter().all(|partition| owned.insert((*topic, *partition))),
+                    "each partition has only one owner"
+                );
             }
         }
         let wanted: BTreeSet<&str> = members.values().flat_map(|member| &member.topics).map(String::as_str).collect();
@@ -263,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn range_cuts_each_topic_in_the_order_of_the_members() {
+    fn range_splits_topics_in_member_order() {
         let topics = topics(&[5, 2]);
         let mut members: BTreeMap<String, Member> =
             ["a", "b", "c"].map(|id| (id.to_owned(), subscriber(&[1, 2]))).into();
@@ -277,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_moves_no_more_than_it_must() {
+    fn uniform_minimizes_movement() {
         let topics = topics(&[6, 6]);
         let mut members: BTreeMap<String, Member> = ["a", "b"].map(|id| (id.to_owned(), subscriber(&[1, 2]))).into();
         let keep = |members: &mut BTreeMap<String, Member>, assigned: &BTreeMap<String, Assignment>| {
@@ -299,12 +304,15 @@ mod tests {
         members.remove("a");
         let again = assign(Assignor::Uniform, &members, &topics);
         check(&members, &topics, &again);
-        assert!(three["b"].iter().all(|(topic, all)| all.is_subset(&again["b"][topic])), "member b loses no partitions");
+        assert!(
+            three["b"].iter().all(|(topic, all)| all.is_subset(&again["b"][topic])),
+            "member b loses no partitions"
+        );
         assert_eq!(sizes(&again), [6, 6]);
     }
 
     #[test]
-    fn any_subscriptions_are_assigned_whole_and_fairly() {
+    fn random_subscriptions_are_fully_and_evenly_assigned() {
         let mut bits = 7u64;
         let mut random = |below: u64| {
             bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -325,8 +333,8 @@ mod tests {
                 check(&members, &topics, &assigned);
                 if assignor == Assignor::Uniform && equal {
                     let sizes = sizes(&assigned);
-                    let most = sizes.iter().max().expect("the group has members");
-                    assert!(most - sizes.iter().min().expect("the group has members") <= 1, "{sizes:?}");
+                    let max_load = sizes.iter().max().expect("the group has members");
+                    assert!(max_load - sizes.iter().min().expect("the group has members") <= 1, "{sizes:?}");
                 }
                 // Stale target assignments must not break the next assignment.
                 let keys: Vec<String> = members.keys().cloned().collect();

@@ -25,9 +25,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Client, GroupReply, Turn};
+use super::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Record, Ticket};
-use crate::limits::KEPT_OF_MEMBER_BYTES;
+use crate::limits::MEMBER_OVERHEAD_BYTES;
 use crate::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
 use crate::protocol::data::{ConsumerProtocolSubscription, GroupMetadataKey};
 use crate::protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
@@ -45,15 +45,15 @@ pub(crate) const CONSUMER: &str = "consumer";
 /// The `GroupMetadataValue` version to write. It has no tagged fields, so older brokers can read it.
 const VALUE_VERSION: i16 = 3;
 /// First JoinGroup version in which a new member gets MEMBER_ID_REQUIRED and must rejoin with its new id.
-pub(super) const NEEDS_KNOWN_MEMBER: i16 = 4;
+pub(super) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
 /// First JoinGroup version in which a returning static leader can be told to skip the assignment.
-const SKIPS_ASSIGNMENT: i16 = 9;
+const SKIP_ASSIGNMENT_VERSION: i16 = 9;
 /// How long a new member's JoinGroup may stay pending before the member is removed. New members send no heartbeats yet.
 const NEW_MEMBER_JOIN_TIMEOUT_MS: u64 = 5 * 60 * 1000;
 
 /// The rebalance state of a classic group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum State {
+pub(crate) enum ClassicGroupState {
     /// The group has no members, but may have committed offsets.
     Empty,
     /// The group is waiting for members to join.
@@ -64,14 +64,14 @@ pub(crate) enum State {
     Stable,
 }
 
-impl State {
+impl ClassicGroupState {
     /// Returns Kafka's name for the state.
     pub(crate) fn name(self) -> &'static str {
         match self {
-            State::Empty => "Empty",
-            State::PreparingRebalance => "PreparingRebalance",
-            State::CompletingRebalance => "CompletingRebalance",
-            State::Stable => "Stable",
+            ClassicGroupState::Empty => "Empty",
+            ClassicGroupState::PreparingRebalance => "PreparingRebalance",
+            ClassicGroupState::CompletingRebalance => "CompletingRebalance",
+            ClassicGroupState::Stable => "Stable",
         }
     }
 }
@@ -99,7 +99,7 @@ pub(crate) struct Member {
 
 impl Member {
     /// Restores an existing member, with a session that starts at `now_ms`.
-    pub(crate) fn known(
+    pub(crate) fn restored(
         instance_id: Option<String>,
         client: Client,
         (rebalance_timeout_ms, session_timeout_ms): (i32, i32),
@@ -161,8 +161,8 @@ impl JoinDeadline {
 #[derive(Debug, Clone)]
 pub(crate) struct ClassicGroup {
     id: String,
-    state: State,
-    previous: State,
+    state: ClassicGroupState,
+    previous: ClassicGroupState,
     state_timestamp: Option<i64>,
     generation: i32,
     protocol_type: Option<String>,
@@ -184,15 +184,15 @@ pub(crate) struct ClassicGroup {
 }
 
 /// The result of validating a member's request against the group's state.
-type Check = Result<(), ErrorCode>;
+type Validation = Result<(), ErrorCode>;
 
 impl ClassicGroup {
     /// Creates an empty group.
     pub(crate) fn new(id: &str) -> ClassicGroup {
         ClassicGroup {
             id: id.to_owned(),
-            state: State::Empty,
-            previous: State::Empty,
+            state: ClassicGroupState::Empty,
+            previous: ClassicGroupState::Empty,
             state_timestamp: None,
             generation: 0,
             protocol_type: None,
@@ -218,7 +218,7 @@ impl ClassicGroup {
         let value: GroupMetadataValue<'_> = decode_value(recorded)?;
         let mut group = ClassicGroup::new(id);
         group.recorded = Some(Bytes::copy_from_slice(recorded));
-        group.state = if value.members.is_empty() { State::Empty } else { State::Stable };
+        group.state = if value.members.is_empty() { ClassicGroupState::Empty } else { ClassicGroupState::Stable };
         group.previous = group.state;
         group.state_timestamp = (value.current_state_timestamp >= 0).then_some(value.current_state_timestamp);
         group.generation = value.generation;
@@ -230,7 +230,7 @@ impl ClassicGroup {
             let instance_id = member.group_instance_id.as_deref().map(str::to_owned);
             let rebalance_timeout_ms =
                 if member.rebalance_timeout >= 0 { member.rebalance_timeout } else { member.session_timeout };
-            let known = Member::known(
+            let restored = Member::restored(
                 instance_id,
                 Client { id: member.client_id.to_string(), host: member.client_host.to_string() },
                 (rebalance_timeout_ms, member.session_timeout),
@@ -238,7 +238,7 @@ impl ClassicGroup {
                 Bytes::copy_from_slice(&member.assignment),
                 u64::MAX,
             );
-            group.members.insert(member.member_id.to_string(), known);
+            group.members.insert(member.member_id.to_string(), restored);
         }
         // Build the index from the deduplicated members: a record from another writer may list a member twice.
         let instances = group.members.iter().filter_map(|(id, member)| Some((member.instance_id.clone()?, id.clone())));
@@ -252,14 +252,14 @@ impl ClassicGroup {
         let members = self.members.iter().map(|(id, member)| {
             let protocols = member.protocols.iter().map(|(name, metadata)| name.len() + metadata.len());
             let named = id.len() + member.client.id.len() + member.client.host.len();
-            KEPT_OF_MEMBER_BYTES + 2 * (named + member.assignment.len() + protocols.sum::<usize>())
+            MEMBER_OVERHEAD_BYTES + 2 * (named + member.assignment.len() + protocols.sum::<usize>())
         });
-        let pending = self.pending_joins.keys().map(|id| KEPT_OF_MEMBER_BYTES + id.len());
+        let pending = self.pending_joins.keys().map(|id| MEMBER_OVERHEAD_BYTES + id.len());
         members.chain(pending).sum::<usize>() + self.recorded.as_ref().map_or(0, Bytes::len)
     }
 
     /// Creates a stable group from the members of a consumer group that is being downgraded.
-    pub(crate) fn of_members(
+    pub(crate) fn from_members(
         id: &str,
         generation: i32,
         members: BTreeMap<String, Member>,
@@ -274,15 +274,15 @@ impl ClassicGroup {
         group.protocol_type = Some(CONSUMER.to_owned());
         group.protocol = group.select_protocol();
         group.subscribed = group.compute_subscribed();
-        (group.state, group.state_timestamp) = (State::Stable, Some(wall_clock_ms));
+        (group.state, group.state_timestamp) = (ClassicGroupState::Stable, Some(wall_clock_ms));
         group
     }
 
     /// Persists a group created by a downgrade, and starts a rebalance unless `is_stable`.
-    pub(crate) fn begin(mut self, turn: &mut Turn<'_, '_>, is_stable: bool) -> ClassicGroup {
-        self.persist(turn);
+    pub(crate) fn complete_downgrade(mut self, cx: &mut GroupContext<'_, '_>, is_stable: bool) -> ClassicGroup {
+        self.persist(cx);
         if !is_stable {
-            self.prepare_rebalance(turn);
+            self.prepare_rebalance(cx);
         }
         self
     }
@@ -303,26 +303,26 @@ impl ClassicGroup {
     }
 
     /// Fails all pending JoinGroup and SyncGroup requests with `error`.
-    pub(crate) fn fail_waiting(&mut self, turn: &mut Turn<'_, '_>, error: ErrorCode) {
+    pub(crate) fn fail_waiting(&mut self, cx: &mut GroupContext<'_, '_>, error: ErrorCode) {
         for (id, member) in &mut self.members {
             if let Some(ticket) = member.joining.take() {
-                refuse_join(turn, ticket, id, error);
+                reject_join(cx, ticket, id, error);
             }
             if let Some(ticket) = member.syncing.take() {
-                refuse_sync(turn, ticket, error);
+                reject_sync(cx, ticket, error);
             }
         }
     }
 
     /// Starts the members' session timers after log replay.
-    pub(crate) fn loaded(&mut self, now_ms: u64) {
+    pub(crate) fn on_loaded(&mut self, now_ms: u64) {
         for member in self.members.values_mut() {
             member.session_deadline = now_ms + millis(member.session_timeout_ms);
         }
     }
 
     /// Returns the group's rebalance state.
-    pub(crate) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> ClassicGroupState {
         self.state
     }
 
@@ -332,8 +332,8 @@ impl ClassicGroup {
     }
 
     /// Returns true if the group has never had members and has no pending joins, so only its offsets are worth keeping.
-    pub(crate) fn is_blank(&self) -> bool {
-        self.state == State::Empty
+    pub(crate) fn is_unused(&self) -> bool {
+        self.state == ClassicGroupState::Empty
             && self.generation == 0
             && self.protocol_type.is_none()
             && self.pending_joins.is_empty()
@@ -351,20 +351,29 @@ impl ClassicGroup {
         self.leader.as_deref() == Some(member_id)
     }
 
-    fn transition(&mut self, to: State, wall_clock_ms: i64) {
+    fn transition(&mut self, to: ClassicGroupState, wall_clock_ms: i64) {
         let from = match to {
-            State::PreparingRebalance => &[State::Empty, State::CompletingRebalance, State::Stable][..],
-            State::Empty | State::CompletingRebalance => &[State::PreparingRebalance],
-            State::Stable => &[State::CompletingRebalance],
+            ClassicGroupState::PreparingRebalance => {
+                &[ClassicGroupState::Empty, ClassicGroupState::CompletingRebalance, ClassicGroupState::Stable][..]
+            }
+            ClassicGroupState::Empty | ClassicGroupState::CompletingRebalance => {
+                &[ClassicGroupState::PreparingRebalance]
+            }
+            ClassicGroupState::Stable => &[ClassicGroupState::CompletingRebalance],
         };
-        assert!(from.contains(&self.state), "group {}: invalid state transition from {:?} to {to:?}", self.id, self.state);
+        assert!(
+            from.contains(&self.state),
+            "group {}: invalid state transition from {:?} to {to:?}",
+            self.id,
+            self.state
+        );
         self.previous = self.state;
         self.state = to;
         self.state_timestamp = Some(wall_clock_ms);
     }
 
     /// Checks that the member exists and that it owns `instance_id`, if one is given.
-    fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Check {
+    fn check_member(&self, member_id: &str, instance_id: Option<&str>) -> Validation {
         if let Some(instance_id) = instance_id {
             match self.instances.get(instance_id) {
                 None => return Err(ErrorCode::UnknownMemberId),
@@ -377,12 +386,12 @@ impl ClassicGroup {
 
     /// Returns true if a joining member has the group's protocol type and shares a protocol with all current members.
     fn supports(&self, protocol_type: &str, protocols: &[JoinGroupRequestProtocol<'_>]) -> bool {
-        if self.state == State::Empty {
+        if self.state == ClassicGroupState::Empty {
             return !protocol_type.is_empty() && !protocols.is_empty();
         }
-        let of_all = common_protocols(self.members.values().map(|member| &member.protocols[..]));
+        let common = common_protocols(self.members.values().map(|member| &member.protocols[..]));
         self.protocol_type.as_deref() == Some(protocol_type)
-            && protocols.iter().any(|protocol| is_in(&of_all, &protocol.name))
+            && protocols.iter().any(|protocol| allows_protocol(&common, &protocol.name))
     }
 
     fn rebalance_timeout_ms(&self) -> u64 {
@@ -405,7 +414,11 @@ impl ClassicGroup {
     }
 
     /// Builds a successful JoinGroup response for the current generation.
-    fn joined(&self, member_id: &str, members: Vec<JoinGroupResponseMember<'static>>) -> JoinGroupResponse<'static> {
+    fn join_response(
+        &self,
+        member_id: &str,
+        members: Vec<JoinGroupResponseMember<'static>>,
+    ) -> JoinGroupResponse<'static> {
         JoinGroupResponse {
             generation_id: self.generation,
             protocol_type: self.protocol_type.clone().map(Into::into),
@@ -422,68 +435,68 @@ impl ClassicGroup {
 impl ClassicGroup {
     /// Handles SyncGroup, which returns a member's assignment. The leader's request supplies the assignments of all
     /// members.
-    pub(crate) fn sync(&mut self, turn: &mut Turn<'_, '_>, ticket: Ticket, request: &SyncGroupRequest<'_>) {
+    pub(crate) fn sync(&mut self, cx: &mut GroupContext<'_, '_>, ticket: Ticket, request: &SyncGroupRequest<'_>) {
         let member_id = &*request.member_id;
-        let is_other =
-            |asked: &Option<Str<'_>>, own: &Option<String>| asked.is_some() && asked.as_deref() != own.as_deref();
+        let differs = |requested: &Option<Str<'_>>, own: &Option<String>| {
+            requested.is_some() && requested.as_deref() != own.as_deref()
+        };
         let checked = self.check_member(member_id, request.group_instance_id.as_deref()).and_then(|()| {
             if request.generation_id != self.generation {
                 return Err(ErrorCode::IllegalGeneration);
             }
-            if is_other(&request.protocol_type, &self.protocol_type) || is_other(&request.protocol_name, &self.protocol)
-            {
+            if differs(&request.protocol_type, &self.protocol_type) || differs(&request.protocol_name, &self.protocol) {
                 return Err(ErrorCode::InconsistentGroupProtocol);
             }
             Ok(())
         });
         if let Err(error) = checked {
-            return refuse_sync(turn, ticket, error);
+            return reject_sync(cx, ticket, error);
         }
         match self.state {
-            State::Empty => refuse_sync(turn, ticket, ErrorCode::UnknownMemberId),
-            State::PreparingRebalance => refuse_sync(turn, ticket, ErrorCode::RebalanceInProgress),
-            State::Stable => {
+            ClassicGroupState::Empty => reject_sync(cx, ticket, ErrorCode::UnknownMemberId),
+            ClassicGroupState::PreparingRebalance => reject_sync(cx, ticket, ErrorCode::RebalanceInProgress),
+            ClassicGroupState::Stable => {
                 self.pending_syncs.remove(member_id);
-                self.touch(turn.context.now_ms, member_id);
-                turn.step.reply(ticket, GroupReply::Sync(self.synced(member_id)));
+                self.extend_session(cx.context.now_ms, member_id);
+                cx.step.reply(ticket, GroupReply::Sync(self.sync_response(member_id)));
             }
-            State::CompletingRebalance => {
+            ClassicGroupState::CompletingRebalance => {
                 self.pending_syncs.remove(member_id);
                 if let Some(earlier) = self.member_mut(member_id).syncing.replace(ticket) {
-                    refuse_sync(turn, earlier, ErrorCode::RebalanceInProgress);
+                    reject_sync(cx, earlier, ErrorCode::RebalanceInProgress);
                 }
                 if self.is_leader(member_id) {
-                    self.assign(turn, request);
+                    self.assign(cx, request);
                 }
             }
         }
     }
 
     /// Stores the leader's assignments, completes the generation and responds to the pending SyncGroup requests.
-    fn assign(&mut self, turn: &mut Turn<'_, '_>, request: &SyncGroupRequest<'_>) {
+    fn assign(&mut self, cx: &mut GroupContext<'_, '_>, request: &SyncGroupRequest<'_>) {
         let by_member: BTreeMap<&str, &[u8]> =
             request.assignments.iter().map(|assigned| (&*assigned.member_id, &*assigned.assignment)).collect();
         let mut waiting = Vec::new();
         for (id, member) in &mut self.members {
             member.assignment = by_member.get(id.as_str()).map_or(Bytes::new(), |bytes| Bytes::copy_from_slice(bytes));
             if let Some(ticket) = member.syncing.take() {
-                member.session_deadline = turn.context.now_ms + millis(member.session_timeout_ms);
+                member.session_deadline = cx.context.now_ms + millis(member.session_timeout_ms);
                 waiting.push((ticket, id.clone()));
             }
         }
-        if self.is_too_large(turn) {
-            waiting.into_iter().for_each(|(ticket, _)| refuse_sync(turn, ticket, ErrorCode::UnknownServerError));
-            self.fail_syncs(turn, ErrorCode::UnknownServerError);
-            return self.prepare_rebalance(turn);
+        if self.is_too_large(cx) {
+            waiting.into_iter().for_each(|(ticket, _)| reject_sync(cx, ticket, ErrorCode::UnknownServerError));
+            self.fail_syncs(cx, ErrorCode::UnknownServerError);
+            return self.prepare_rebalance(cx);
         }
-        self.transition(State::Stable, turn.context.wall_clock_ms);
-        self.persist(turn);
+        self.transition(ClassicGroupState::Stable, cx.context.wall_clock_ms);
+        self.persist(cx);
         for (ticket, id) in waiting {
-            turn.step.reply(ticket, GroupReply::Sync(self.synced(&id)));
+            cx.step.reply(ticket, GroupReply::Sync(self.sync_response(&id)));
         }
     }
 
-    fn synced(&self, member_id: &str) -> SyncGroupResponse<'static> {
+    fn sync_response(&self, member_id: &str) -> SyncGroupResponse<'static> {
         SyncGroupResponse {
             protocol_type: self.protocol_type.clone().map(Into::into),
             protocol_name: self.protocol.clone().map(Into::into),
@@ -492,12 +505,12 @@ impl ClassicGroup {
         }
     }
 
-    fn fail_syncs(&mut self, turn: &mut Turn<'_, '_>, error: ErrorCode) {
+    fn fail_syncs(&mut self, cx: &mut GroupContext<'_, '_>, error: ErrorCode) {
         for member in self.members.values_mut() {
             member.assignment = Bytes::new();
             if let Some(ticket) = member.syncing.take() {
-                member.session_deadline = turn.context.now_ms + millis(member.session_timeout_ms);
-                refuse_sync(turn, ticket, error);
+                member.session_deadline = cx.context.now_ms + millis(member.session_timeout_ms);
+                reject_sync(cx, ticket, error);
             }
         }
     }
@@ -511,15 +524,15 @@ impl ClassicGroup {
         if request.generation_id != self.generation {
             return ErrorCode::IllegalGeneration;
         }
-        self.touch(now_ms, member_id);
+        self.extend_session(now_ms, member_id);
         match self.state {
-            State::Empty => ErrorCode::UnknownMemberId,
-            State::PreparingRebalance => ErrorCode::RebalanceInProgress,
-            State::CompletingRebalance | State::Stable => ErrorCode::None,
+            ClassicGroupState::Empty => ErrorCode::UnknownMemberId,
+            ClassicGroupState::PreparingRebalance => ErrorCode::RebalanceInProgress,
+            ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable => ErrorCode::None,
         }
     }
 
-    fn touch(&mut self, now_ms: u64, member_id: &str) {
+    fn extend_session(&mut self, now_ms: u64, member_id: &str) {
         if let Some(member) = self.members.get_mut(member_id).filter(|member| !member.is_new) {
             member.session_deadline = now_ms + millis(member.session_timeout_ms);
         }
@@ -528,13 +541,13 @@ impl ClassicGroup {
     /// Handles LeaveGroup. Members are identified by member id or by group instance id.
     pub(crate) fn leave(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         leaving: &[MemberIdentity<'_>],
     ) -> Vec<MemberResponse<'static>> {
         let mut any = false;
         let mut responses = Vec::with_capacity(leaving.len());
         for identity in leaving {
-            let error = self.leave_one(turn, identity);
+            let error = self.leave_one(cx, identity);
             any |= error == ErrorCode::None;
             responses.push(MemberResponse {
                 member_id: identity.member_id.to_string().into(),
@@ -543,18 +556,18 @@ impl ClassicGroup {
             });
         }
         if any {
-            self.go_on_without(turn);
+            self.on_member_removed(cx);
         }
         responses
     }
 
-    fn leave_one(&mut self, turn: &mut Turn<'_, '_>, identity: &MemberIdentity<'_>) -> ErrorCode {
+    fn leave_one(&mut self, cx: &mut GroupContext<'_, '_>, identity: &MemberIdentity<'_>) -> ErrorCode {
         let instance_id = identity.group_instance_id.as_deref();
         if identity.member_id.is_empty() {
             let Some(member_id) = instance_id.and_then(|id| self.instances.get(id)).cloned() else {
                 return ErrorCode::UnknownMemberId;
             };
-            self.remove_answered(turn, &member_id);
+            self.remove_and_fail_requests(cx, &member_id);
             return ErrorCode::None;
         }
         if self.pending_joins.remove(&*identity.member_id).is_some() {
@@ -562,7 +575,7 @@ impl ClassicGroup {
         }
         match self.check_member(&identity.member_id, instance_id) {
             Ok(()) => {
-                self.remove_answered(turn, &identity.member_id);
+                self.remove_and_fail_requests(cx, &identity.member_id);
                 ErrorCode::None
             }
             Err(error) => error,
@@ -570,13 +583,13 @@ impl ClassicGroup {
     }
 
     /// Removes a member and fails its pending requests with UNKNOWN_MEMBER_ID.
-    fn remove_answered(&mut self, turn: &mut Turn<'_, '_>, member_id: &str) {
+    fn remove_and_fail_requests(&mut self, cx: &mut GroupContext<'_, '_>, member_id: &str) {
         let Some(member) = self.remove(member_id) else { return };
         if let Some(ticket) = member.joining {
-            refuse_join(turn, ticket, "", ErrorCode::UnknownMemberId);
+            reject_join(cx, ticket, "", ErrorCode::UnknownMemberId);
         }
         if let Some(ticket) = member.syncing {
-            refuse_sync(turn, ticket, ErrorCode::UnknownMemberId);
+            reject_sync(cx, ticket, ErrorCode::UnknownMemberId);
         }
     }
 
@@ -593,56 +606,62 @@ impl ClassicGroup {
     }
 
     /// Starts a rebalance after a member was removed, or completes the join phase if all others have joined.
-    fn go_on_without(&mut self, turn: &mut Turn<'_, '_>) {
+    fn on_member_removed(&mut self, cx: &mut GroupContext<'_, '_>) {
         match self.state {
-            State::Empty => {}
-            State::PreparingRebalance => self.complete_join_if_ready(turn),
-            State::CompletingRebalance | State::Stable => self.prepare_rebalance(turn),
+            ClassicGroupState::Empty => {}
+            ClassicGroupState::PreparingRebalance => self.complete_join_if_ready(cx),
+            ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable => self.prepare_rebalance(cx),
         }
     }
 
     /// Processes expired sessions, pending member ids, and the join and sync deadlines.
-    pub(crate) fn tick(&mut self, turn: &mut Turn<'_, '_>) {
-        let now_ms = turn.context.now_ms;
+    pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let now_ms = cx.context.now_ms;
         let pending = self.pending_joins.len();
-        self.pending_joins.retain(|_, lapses| *lapses > now_ms);
-        let is_lost = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
-        let lost: Vec<_> =
-            self.members.iter().filter(|(_, member)| is_lost(member)).map(|(id, _)| id.clone()).collect();
-        for member_id in &lost {
-            tracing::info!(group = self.id, member = member_id, "session timed out; removing the member from the group");
-            self.remove_answered(turn, member_id);
+        self.pending_joins.retain(|_, expires_at| *expires_at > now_ms);
+        let is_expired = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
+        let expired: Vec<_> =
+            self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        for member_id in &expired {
+            tracing::info!(
+                group = self.id,
+                member = member_id,
+                "session timed out; removing the member from the group"
+            );
+            self.remove_and_fail_requests(cx, member_id);
         }
-        if !lost.is_empty() || self.pending_joins.len() < pending {
-            self.go_on_without_lost(turn, !lost.is_empty());
+        if !expired.is_empty() || self.pending_joins.len() < pending {
+            self.on_expiration(cx, !expired.is_empty());
         }
         if self.join_deadline.is_some_and(|deadline| deadline.at() <= now_ms) {
-            self.on_join_deadline(turn);
+            self.on_join_deadline(cx);
         }
         if self.sync_deadline.is_some_and(|deadline| deadline <= now_ms) {
-            self.on_sync_deadline(turn);
+            self.on_sync_deadline(cx);
         }
     }
 
     /// Continues after members or pending member ids expired. An expired pending id starts no rebalance, but may
     /// unblock the join phase.
-    fn go_on_without_lost(&mut self, turn: &mut Turn<'_, '_>, members_too: bool) {
-        if members_too {
-            self.go_on_without(turn);
+    fn on_expiration(&mut self, cx: &mut GroupContext<'_, '_>, members_expired: bool) {
+        if members_expired {
+            self.on_member_removed(cx);
         } else {
-            self.complete_join_if_ready(turn);
+            self.complete_join_if_ready(cx);
         }
     }
 
     /// Removes members that joined but did not send SyncGroup in time, and starts a new rebalance.
-    fn on_sync_deadline(&mut self, turn: &mut Turn<'_, '_>) {
+    fn on_sync_deadline(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.sync_deadline = None;
-        let late = std::mem::take(&mut self.pending_syncs);
-        if late.is_empty() || !matches!(self.state, State::CompletingRebalance | State::Stable) {
+        let unsynced = std::mem::take(&mut self.pending_syncs);
+        if unsynced.is_empty()
+            || !matches!(self.state, ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable)
+        {
             return;
         }
-        late.iter().for_each(|member_id| self.remove_answered(turn, member_id));
-        self.prepare_rebalance(turn);
+        unsynced.iter().for_each(|member_id| self.remove_and_fail_requests(cx, member_id));
+        self.prepare_rebalance(cx);
     }
 }
 
@@ -659,8 +678,8 @@ impl ClassicGroup {
         instance_id: Option<&str>,
         generation: i32,
         is_transactional: bool,
-    ) -> Check {
-        if generation < 0 && self.state == State::Empty {
+    ) -> Validation {
+        if generation < 0 && self.state == ClassicGroupState::Empty {
             return Ok(());
         }
         if generation >= 0 || !member_id.is_empty() || instance_id.is_some() {
@@ -672,11 +691,11 @@ impl ClassicGroup {
             if is_fenced {
                 return Err(ErrorCode::IllegalGeneration);
             }
-        } else if !is_transactional && self.state != State::Empty {
+        } else if !is_transactional && self.state != ClassicGroupState::Empty {
             return Err(ErrorCode::UnknownMemberId);
         }
         // The member knows the new generation but has not received its assignment yet.
-        if !is_transactional && self.state == State::CompletingRebalance {
+        if !is_transactional && self.state == ClassicGroupState::CompletingRebalance {
             return Err(ErrorCode::RebalanceInProgress);
         }
         Ok(())
@@ -684,8 +703,8 @@ impl ClassicGroup {
 
     /// Treats an offset commit as a heartbeat of the member.
     pub(crate) fn on_commit(&mut self, now_ms: u64, member_id: &str) {
-        if matches!(self.state, State::Stable | State::PreparingRebalance) {
-            self.touch(now_ms, member_id);
+        if matches!(self.state, ClassicGroupState::Stable | ClassicGroupState::PreparingRebalance) {
+            self.extend_session(now_ms, member_id);
         }
     }
 
@@ -693,9 +712,9 @@ impl ClassicGroup {
     ///
     /// # Errors
     /// NON_EMPTY_GROUP if the group has members that are not consumers, whose subscriptions are unknown.
-    pub(crate) fn check_offset_delete(&self) -> Check {
+    pub(crate) fn check_offset_delete(&self) -> Validation {
         match self.state {
-            State::Empty => Ok(()),
+            ClassicGroupState::Empty => Ok(()),
             _ if self.protocol_type.as_deref() == Some(CONSUMER) => Ok(()),
             _ => Err(ErrorCode::NonEmptyGroup),
         }
@@ -714,8 +733,10 @@ impl ClassicGroup {
     pub(crate) fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
         match (&self.protocol_type, self.state) {
             (None, _) => Some(commit_timestamp),
-            (Some(_), State::Empty) => Some(self.state_timestamp.unwrap_or(commit_timestamp)),
-            (Some(kind), State::Stable) if kind == CONSUMER && self.subscribed.is_some() => Some(commit_timestamp),
+            (Some(_), ClassicGroupState::Empty) => Some(self.state_timestamp.unwrap_or(commit_timestamp)),
+            (Some(kind), ClassicGroupState::Stable) if kind == CONSUMER && self.subscribed.is_some() => {
+                Some(commit_timestamp)
+            }
             _ => None,
         }
     }
@@ -740,7 +761,7 @@ impl ClassicGroup {
 impl ClassicGroup {
     /// Builds the group's entry in a DescribeGroups response.
     pub(crate) fn describe(&self) -> DescribedGroup<'static> {
-        let is_stable = self.state == State::Stable;
+        let is_stable = self.state == ClassicGroupState::Stable;
         let protocol = self.protocol.as_deref().filter(|_| is_stable).unwrap_or_default();
         let member = |(id, member): (&String, &Member)| DescribedGroupMember {
             member_id: id.clone().into(),
@@ -761,18 +782,23 @@ impl ClassicGroup {
     }
 
     /// Returns true if the group's metadata exceeds the maximum record size.
-    fn is_too_large(&self, turn: &Turn<'_, '_>) -> bool {
-        self.record_bytes() > turn.context.largest_record
+    fn is_too_large(&self, cx: &GroupContext<'_, '_>) -> bool {
+        self.record_bytes() > cx.context.max_record_bytes
     }
 
     /// Returns true if `member` rejoining with `request` would grow the group's metadata beyond the maximum record
     /// size.
-    pub(super) fn is_too_large_with(&self, turn: &Turn<'_, '_>, member: &str, request: &JoinGroupRequest<'_>) -> bool {
+    pub(super) fn is_too_large_with(
+        &self,
+        cx: &GroupContext<'_, '_>,
+        member: &str,
+        request: &JoinGroupRequest<'_>,
+    ) -> bool {
         let protocol = self.protocol.as_deref().unwrap_or_default();
-        let joined = request.protocols.iter().find(|joined| *joined.name == *protocol);
+        let offered = request.protocols.iter().find(|offered| *offered.name == *protocol);
         let before = self.members[member].metadata(protocol).len();
-        let after = self.record_bytes() - before + joined.map_or(0, |joined| joined.metadata.len());
-        after > turn.context.largest_record.max(self.record_bytes())
+        let after = self.record_bytes() - before + offered.map_or(0, |offered| offered.metadata.len());
+        after > cx.context.max_record_bytes.max(self.record_bytes())
     }
 
     /// Returns an upper estimate of the size of the group's record, in bytes.
@@ -785,10 +811,10 @@ impl ClassicGroup {
                 + metadata.map_or(0, |(_, metadata)| metadata.len())
                 + member.assignment.len()
         });
-        members.sum::<usize>() + self.id.len() + GROUP_BYTES
+        members.sum::<usize>() + self.id.len() + GROUP_RECORD_OVERHEAD_BYTES
     }
 
-    fn persist(&mut self, turn: &mut Turn<'_, '_>) {
+    fn persist(&mut self, cx: &mut GroupContext<'_, '_>) {
         let protocol = self.protocol.as_deref().unwrap_or_default();
         let member = |(id, member): (&String, &Member)| MemberMetadata {
             member_id: id.clone().into(),
@@ -808,9 +834,10 @@ impl ClassicGroup {
             current_state_timestamp: self.state_timestamp.unwrap_or(-1),
             members: self.members.iter().map(member).collect(),
         };
-        let value = encode_value(&value, VALUE_VERSION).expect("group strings came from requests, so they fit in a record");
+        let value =
+            encode_value(&value, VALUE_VERSION).expect("group strings came from requests, so they fit in a record");
         self.recorded = Some(value);
-        turn.step.records.extend(self.record());
+        cx.step.records.extend(self.record());
     }
 
     /// Returns the group's latest log record, or `None` if it was never persisted.
@@ -835,13 +862,13 @@ pub(super) fn common_protocols<'m>(members: impl Iterator<Item = &'m [(String, B
 }
 
 /// Returns true if the result of [`common_protocols`] allows the protocol `name`.
-pub(super) fn is_in(common: &Option<BTreeSet<&str>>, name: &str) -> bool {
+pub(super) fn allows_protocol(common: &Option<BTreeSet<&str>>, name: &str) -> bool {
     common.as_ref().is_none_or(|common| common.contains(name))
 }
 
 /// Bytes allowed for a group record's fields other than the members. The protocol names and leader id are normally
 /// short.
-pub(super) const GROUP_BYTES: usize = 1_000;
+pub(super) const GROUP_RECORD_OVERHEAD_BYTES: usize = 1_000;
 
 /// Returns the maximum bytes that a member takes in the group record, excluding its subscription and assignment.
 pub(super) fn member_bytes(id: &str, instance_id: Option<&str>, client: &Client) -> usize {
@@ -849,7 +876,8 @@ pub(super) fn member_bytes(id: &str, instance_id: Option<&str>, client: &Client)
 }
 
 fn group_key(group: &str) -> Bytes {
-    encode_key(&GroupMetadataKey { group: group.into() }).expect("the group id came from a request, so it fits in a record key")
+    encode_key(&GroupMetadataKey { group: group.into() })
+        .expect("the group id came from a request, so it fits in a record key")
 }
 
 /// Returns the topics in a serialized consumer subscription, or `None` if it is malformed.
@@ -869,15 +897,15 @@ pub(crate) fn read_subscription(metadata: &[u8]) -> Option<ConsumerProtocolSubsc
     ConsumerProtocolSubscription::decode(&mut decoder, version.min(newest)).ok()
 }
 
-fn refuse_join(turn: &mut Turn<'_, '_>, ticket: Ticket, member_id: &str, error: ErrorCode) {
+fn reject_join(cx: &mut GroupContext<'_, '_>, ticket: Ticket, member_id: &str, error: ErrorCode) {
     let member_id = member_id.to_owned().into();
     let response = JoinGroupResponse { error_code: error.code(), member_id, ..Default::default() };
-    turn.step.reply(ticket, GroupReply::Join(response));
+    cx.step.reply(ticket, GroupReply::Join(response));
 }
 
-fn refuse_sync(turn: &mut Turn<'_, '_>, ticket: Ticket, error: ErrorCode) {
+fn reject_sync(cx: &mut GroupContext<'_, '_>, ticket: Ticket, error: ErrorCode) {
     let response = SyncGroupResponse { error_code: error.code(), ..Default::default() };
-    turn.step.reply(ticket, GroupReply::Sync(response));
+    cx.step.reply(ticket, GroupReply::Sync(response));
 }
 
 pub(super) fn protocols_of(request: &JoinGroupRequest<'_>) -> Vec<(String, Bytes)> {

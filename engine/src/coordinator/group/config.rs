@@ -14,7 +14,7 @@ pub(crate) struct GroupConfig {
     /// Maximum number of members in a classic group (`group.max.size`).
     pub max_size: usize,
     /// Maximum length of a committed offset's metadata (`offset.metadata.max.bytes`).
-    pub longest_metadata: usize,
+    pub max_metadata_len: usize,
     /// How long committed offsets are retained, in milliseconds (`offsets.retention.minutes`).
     pub retention_ms: i64,
     /// Interval between checks for expired offsets (`offsets.retention.check.interval.ms`).
@@ -62,22 +62,22 @@ impl GroupConfig {
         let positive = |name| u64::try_from(number(name)).unwrap_or(0);
         let assignors = text("group.consumer.assignors");
         let policy = text("group.consumer.migration.policy").to_ascii_lowercase();
-        let may = |way: &str| policy == "bidirectional" || policy == way;
+        let allows = |direction: &str| policy == "bidirectional" || policy == direction;
         let consumer = ConsumerConfig {
             session_timeout_ms: positive("group.consumer.session.timeout.ms"),
             heartbeat_interval_ms: int("group.consumer.heartbeat.interval.ms"),
             max_size: usize::try_from(number("group.consumer.max.size")).unwrap_or(0),
             assignors: assignors.split(',').filter_map(|name| Assignor::from_name(name.trim())).collect(),
             regex_refresh_ms: positive("group.consumer.regex.refresh.interval.ms"),
-            may_upgrade: may("upgrade"),
-            may_downgrade: may("downgrade"),
+            may_upgrade: allows("upgrade"),
+            may_downgrade: allows("downgrade"),
         };
         GroupConfig {
             initial_rebalance_delay_ms: positive("group.initial.rebalance.delay.ms"),
             min_session_timeout_ms: int("group.min.session.timeout.ms"),
             max_session_timeout_ms: int("group.max.session.timeout.ms"),
             max_size: usize::try_from(number("group.max.size")).unwrap_or(0),
-            longest_metadata: usize::try_from(number("offset.metadata.max.bytes")).unwrap_or(0),
+            max_metadata_len: usize::try_from(number("offset.metadata.max.bytes")).unwrap_or(0),
             retention_ms: number("offsets.retention.minutes").saturating_mul(60_000),
             retention_check_interval_ms: positive("offsets.retention.check.interval.ms").max(1),
             consumer,
@@ -98,7 +98,7 @@ impl Default for GroupConfig {
             min_session_timeout_ms: 6000,
             max_session_timeout_ms: 1_800_000,
             max_size: i32::MAX as usize,
-            longest_metadata: 4096,
+            max_metadata_len: 4096,
             retention_ms: 7 * 24 * 3_600_000,
             retention_check_interval_ms: 600_000,
             consumer: ConsumerConfig {

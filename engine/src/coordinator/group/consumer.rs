@@ -9,10 +9,10 @@
 //!
 //! All state except deadlines is built from [`records`]. [`migration`] lets classic members take part in the group.
 
-pub(crate) mod bridge;
-pub(crate) mod expressions;
+pub(crate) mod migration;
 pub(crate) mod reconcile;
 pub(crate) mod records;
+pub(crate) mod regexes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use bytes::Bytes;
 use super::assignor::{Assignor, Subscriber, Subscribers};
 use super::config::GroupConfig;
 use super::records::assignment;
-use super::{Client, Turn};
+use super::{Client, GroupContext};
 use crate::coordinator::Topics;
 use crate::protocol::messages::consumer_group_describe::{
     Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
@@ -32,14 +32,14 @@ use crate::protocol::messages::consumer_group_heartbeat::{
     ResponseTopicPartitions,
 };
 use crate::protocol::{ErrorCode, Uuid};
-use expressions::{Expression, LookedUp, check_regex};
 use records::{Change, ConsumerChange};
+use regexes::{RegexEntry, ResolvedRegex, check_regex};
 
 pub use super::assignor::Assignment;
 
 /// The member epoch sent to leave the group. A static member that intends to return sends `STATIC_LEAVE_EPOCH`.
-const LEAVES: i32 = -1;
-const LEAVES_FOR_NOW: i32 = -2;
+const LEAVE_EPOCH: i32 = -1;
+const STATIC_LEAVE_EPOCH: i32 = -2;
 
 /// A member's progress towards its target assignment; see [`reconcile`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -74,7 +74,7 @@ impl MemberState {
 
 /// A member's identity and subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Metadata {
+pub(crate) struct MemberMetadata {
     /// The group instance id of a static member.
     pub instance_id: Option<String>,
     /// The rack of the client.
@@ -104,7 +104,7 @@ pub(crate) struct ClassicMetadata {
 
 /// A member's current epoch and partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Current {
+pub(crate) struct CurrentAssignment {
     /// The member epoch.
     pub epoch: i32,
     /// The previous member epoch, which the client may still use if a response was lost.
@@ -121,9 +121,9 @@ pub(crate) struct Current {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Member {
     /// The member's identity and subscription.
-    pub metadata: Metadata,
+    pub metadata: MemberMetadata,
     /// The member's current epoch and partitions.
-    pub current: Current,
+    pub current: CurrentAssignment,
     session_deadline: Option<u64>,
     /// The deadline for revoking partitions or, for a classic member, for rejoining.
     rebalance_deadline: Option<u64>,
@@ -139,15 +139,16 @@ impl Member {
 
 /// The error code and message with which a group request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure(pub ErrorCode, pub String);
+pub struct GroupError(pub ErrorCode, pub String);
 
 /// The error message for a member whose metadata does not fit in a record.
-pub(super) const TOO_LARGE: &str = "The member metadata exceeds the maximum record size of the group coordinator.";
+pub(super) const MEMBER_TOO_LARGE_MESSAGE: &str =
+    "The member metadata exceeds the maximum record size of the group coordinator.";
 /// Estimated size of a member record in bytes, excluding the strings from the request.
-pub(super) const RECORD_BYTES: usize = 1_000;
+pub(super) const MEMBER_RECORD_OVERHEAD_BYTES: usize = 1_000;
 
-fn fail<T>(error: ErrorCode, why: impl Into<String>) -> Result<T, Failure> {
-    Err(Failure(error, why.into()))
+fn fail<T>(error: ErrorCode, reason: impl Into<String>) -> Result<T, GroupError> {
+    Err(GroupError(error, reason.into()))
 }
 
 /// A group that uses the consumer protocol (KIP-848).
@@ -157,7 +158,7 @@ pub(crate) struct ConsumerGroup {
     epoch: i32,
     hash: i64,
     members: BTreeMap<String, Member>,
-    readers: Readers,
+    subscriber_counts: SubscriberCounts,
     /// Member ids by instance id.
     instances: BTreeMap<String, String>,
     assignment_epoch: i32,
@@ -165,7 +166,7 @@ pub(crate) struct ConsumerGroup {
     /// The member that owns each partition, including partitions pending revocation.
     owners: BTreeMap<Uuid, BTreeMap<i32, String>>,
     /// The matching topics of each subscription regex in use.
-    expressions: BTreeMap<String, Expression>,
+    regexes: BTreeMap<String, RegexEntry>,
     /// Whether topic metadata has changed since `hash` was last computed.
     topics_changed: bool,
 }
@@ -177,8 +178,8 @@ impl ConsumerGroup {
     }
 
     /// Applies `change` and adds its record to the current step.
-    fn change(&mut self, turn: &mut Turn<'_, '_>, change: Change) {
-        turn.step.records.push(change.record(&self.id));
+    fn change(&mut self, cx: &mut GroupContext<'_, '_>, change: Change) {
+        cx.step.records.push(change.record(&self.id));
         self.apply(change);
     }
 
@@ -193,20 +194,20 @@ impl ConsumerGroup {
     }
 
     /// Returns true if the group has never had members.
-    pub(crate) fn is_blank(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.members.is_empty() && self.epoch == 0
     }
 
     /// Returns Kafka's name for the group's state.
     pub(crate) fn state(&self) -> &'static str {
-        let is_there = |member: &Member| {
+        let is_reconciled = |member: &Member| {
             member.current.state == MemberState::Stable && member.current.epoch == self.assignment_epoch
         };
         if self.members.is_empty() {
             "Empty"
         } else if self.epoch > self.assignment_epoch {
             "Assigning"
-        } else if self.members.values().all(is_there) {
+        } else if self.members.values().all(is_reconciled) {
             "Stable"
         } else {
             "Reconciling"
@@ -226,23 +227,23 @@ impl ConsumerGroup {
     /// Marks the topic metadata as stale. The next heartbeat refreshes it.
     pub(crate) fn topics_changed(&mut self) {
         self.topics_changed = true;
-        self.expressions.values_mut().for_each(Expression::expire);
+        self.regexes.values_mut().for_each(RegexEntry::expire);
     }
 
     /// Starts the members' session and rebalance timers after log replay.
-    pub(crate) fn loaded(&mut self, turn: &mut Turn<'_, '_>) {
-        let (now_ms, of_group) = (turn.context.now_ms, self.session_timeout_ms(turn));
+    pub(crate) fn on_loaded(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let (now_ms, group_timeout_ms) = (cx.context.now_ms, self.session_timeout_ms(cx));
         for member in self.members.values_mut() {
-            member.session_deadline = Some(now_ms + session_timeout_ms(&member.metadata, of_group));
+            member.session_deadline = Some(now_ms + session_timeout_ms(&member.metadata, group_timeout_ms));
             let must_revoke = member.current.state == MemberState::UnrevokedPartitions;
             member.rebalance_deadline = must_revoke.then(|| now_ms + millis(member.metadata.rebalance_timeout_ms));
         }
     }
 
     /// Returns the session timeout of consumer-protocol members: the group's override, or else the broker default.
-    fn session_timeout_ms(&self, turn: &Turn<'_, '_>) -> u64 {
-        let own = turn.context.topics.group_number(&self.id, "consumer.session.timeout.ms");
-        own.unwrap_or(turn.config.consumer.session_timeout_ms)
+    fn session_timeout_ms(&self, cx: &GroupContext<'_, '_>) -> u64 {
+        let own = cx.context.topics.numeric_group_config(&self.id, "consumer.session.timeout.ms");
+        own.unwrap_or(cx.config.consumer.session_timeout_ms)
     }
 
     /// Returns a member's subscription regex, if any.
@@ -253,39 +254,38 @@ impl ConsumerGroup {
     /// Returns the subscribers of each topic, whether by name or by regex. Identical subscriptions are expanded only
     /// once.
     fn subscribers(&self) -> Subscribers<'_> {
-        let mut alike: BTreeMap<(&BTreeSet<String>, Option<&str>), Vec<usize>> = BTreeMap::new();
-        for (place, Member { metadata, .. }) in self.members.values().enumerate() {
-            alike.entry((&metadata.subscribed, metadata.regex.as_deref())).or_default().push(place);
+        let mut by_subscription: BTreeMap<(&BTreeSet<String>, Option<&str>), Vec<usize>> = BTreeMap::new();
+        for (index, Member { metadata, .. }) in self.members.values().enumerate() {
+            by_subscription.entry((&metadata.subscribed, metadata.regex.as_deref())).or_default().push(index);
         }
         let mut subscribers = Subscribers::new();
-        for ((named, regex), places) in alike {
-            let matched =
-                regex.and_then(|regex| self.expressions.get(regex)).into_iter().flat_map(|known| &known.topics);
+        for ((named, regex), indexes) in by_subscription {
+            let matched = regex.and_then(|regex| self.regexes.get(regex)).into_iter().flat_map(|known| &known.topics);
             for topic in named.iter().chain(matched).collect::<BTreeSet<&String>>() {
-                subscribers.entry(topic).or_default().extend(&places);
+                subscribers.entry(topic).or_default().extend(&indexes);
             }
         }
-        subscribers.values_mut().for_each(|places| places.sort_unstable());
+        subscribers.values_mut().for_each(|indexes| indexes.sort_unstable());
         subscribers
     }
 
     /// Returns true if any member subscribes to `topic`, by name or by regex.
     pub(crate) fn is_subscribed_to(&self, topic: &str) -> bool {
-        self.readers.0.contains_key(topic) || self.expressions.values().any(|known| known.topics.contains(topic))
+        self.subscriber_counts.0.contains_key(topic) || self.regexes.values().any(|known| known.topics.contains(topic))
     }
 
     fn compute_hash(&self, topics: &Topics) -> i64 {
-        let matched = self.expressions.values().flat_map(|known| &known.topics);
-        let names: BTreeSet<&String> = self.readers.0.keys().chain(matched).collect();
-        hash_of(names.into_iter().map(String::as_str), topics)
+        let matched = self.regexes.values().flat_map(|known| &known.topics);
+        let names: BTreeSet<&String> = self.subscriber_counts.0.keys().chain(matched).collect();
+        topics_hash(names.into_iter().map(String::as_str), topics)
     }
 }
 
 /// The number of members that subscribe to each topic by name.
 #[derive(Debug, Clone, Default)]
-struct Readers(BTreeMap<String, usize>);
+struct SubscriberCounts(BTreeMap<String, usize>);
 
-impl Readers {
+impl SubscriberCounts {
     /// Updates the counts for a member whose subscription changes from `before` to `after`.
     fn change(&mut self, before: &BTreeSet<String>, after: &BTreeSet<String>) {
         for topic in after.difference(before) {
@@ -306,7 +306,7 @@ impl Readers {
 
 /// Hashes the names, ids and partition counts of the topics in `names`, which must be sorted. The hash is stable across
 /// restarts, and is 0 if none of the topics exists.
-pub(super) fn hash_of<'n>(names: impl Iterator<Item = &'n str>, topics: &Topics) -> i64 {
+pub(super) fn topics_hash<'n>(names: impl Iterator<Item = &'n str>, topics: &Topics) -> i64 {
     let mut hash = Fnv::default();
     let mut any = false;
     for name in names {
@@ -337,25 +337,25 @@ impl Fnv {
 }
 
 /// The member update carried by a ConsumerGroupHeartbeat or a classic JoinGroup.
-struct Wish<'r> {
+struct MemberUpdate<'r> {
     member_id: &'r str,
     instance_id: Option<&'r str>,
     /// Computes the member's new metadata from its previous metadata.
-    update: &'r dyn Fn(&Metadata) -> Metadata,
+    update: &'r dyn Fn(&MemberMetadata) -> MemberMetadata,
     /// The partitions that the member reports owning, if the request lists them.
     owned: Option<&'r Assignment>,
     /// The result of resolving the member's regex for this request. Always `None` for a classic member.
-    looked_up: Option<&'r LookedUp>,
+    resolved_regex: Option<&'r ResolvedRegex>,
 }
 
 /// How the sender of a request relates to the group's current members.
-enum Place {
+enum Membership {
     /// An existing member.
-    Known,
+    Existing,
     /// A member that is joining.
     New,
     /// A returning static member, with its previous member id.
-    Returns(String),
+    ReturningStatic(String),
 }
 
 /// Heartbeats.
@@ -367,74 +367,75 @@ impl ConsumerGroup {
     /// Returns the Kafka error code and message. The group is unchanged.
     pub(crate) fn heartbeat(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         request: &ConsumerGroupHeartbeatRequest<'_>,
         client: &Client,
-        looked_up: Option<&LookedUp>,
-    ) -> Result<ConsumerGroupHeartbeatResponse<'static>, Failure> {
+        resolved_regex: Option<&ResolvedRegex>,
+    ) -> Result<ConsumerGroupHeartbeatResponse<'static>, GroupError> {
         let (member_id, epoch) = (&*request.member_id, request.member_epoch);
-        if epoch == LEAVES || epoch == LEAVES_FOR_NOW {
-            return self.leave(turn, request);
+        if epoch == LEAVE_EPOCH || epoch == STATIC_LEAVE_EPOCH {
+            return self.leave(cx, request);
         }
-        if self.members.len() >= turn.config.consumer.max_size && !self.members.contains_key(member_id) {
+        if self.members.len() >= cx.config.consumer.max_size && !self.members.contains_key(member_id) {
             return fail(ErrorCode::GroupMaxSizeReached, "The consumer group has reached its maximum capacity.");
         }
         let owned = request
             .topic_partitions
             .as_ref()
             .map(|topics| assignment(topics.iter().map(|topic| (topic.topic_id, topic.partitions.clone()))));
-        check_regex(looked_up)?;
+        check_regex(resolved_regex)?;
         let instance_id = request.instance_id.as_deref();
-        let place = self.place(member_id, instance_id, epoch, owned.as_ref())?;
-        let update = |before: &Metadata| updated(before, request, client);
-        let wish = Wish { member_id, instance_id, update: &update, owned: owned.as_ref(), looked_up };
+        let membership = self.membership(member_id, instance_id, epoch, owned.as_ref())?;
+        let update = |before: &MemberMetadata| updated(before, request, client);
+        let member_update =
+            MemberUpdate { member_id, instance_id, update: &update, owned: owned.as_ref(), resolved_regex };
         let before = self.members.get(member_id).map(|member| member.current.assigned.clone()).unwrap_or_default();
-        self.follow(turn, &wish, place);
-        let of_group = self.session_timeout_ms(turn);
-        let interval_ms = turn.context.topics.group_number(&self.id, "consumer.heartbeat.interval.ms");
+        self.update_member(cx, &member_update, membership);
+        let group_timeout_ms = self.session_timeout_ms(cx);
+        let interval_ms = cx.context.topics.numeric_group_config(&self.id, "consumer.heartbeat.interval.ms");
         let member = self.members.get_mut(member_id).expect("the member exists after its update");
-        member.session_deadline = Some(turn.context.now_ms + session_timeout_ms(&member.metadata, of_group));
-        let says_all = request.rebalance_timeout_ms != -1
+        member.session_deadline = Some(cx.context.now_ms + session_timeout_ms(&member.metadata, group_timeout_ms));
+        let is_full_request = request.rebalance_timeout_ms != -1
             && (request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some())
             && request.topic_partitions.is_some();
-        let told = epoch == 0 || says_all || member.current.assigned != before;
+        let send_assignment = epoch == 0 || is_full_request || member.current.assigned != before;
         Ok(ConsumerGroupHeartbeatResponse {
             member_id: Some(member_id.to_owned().into()),
             member_epoch: member.current.epoch,
-            heartbeat_interval_ms: interval_ms.unwrap_or(turn.config.consumer.heartbeat_interval_ms),
-            assignment: told.then(|| heartbeat_assignment(&member.current.assigned)),
+            heartbeat_interval_ms: interval_ms.unwrap_or(cx.config.consumer.heartbeat_interval_ms),
+            assignment: send_assignment.then(|| heartbeat_assignment(&member.current.assigned)),
             ..Default::default()
         })
     }
 
-    fn place(
+    fn membership(
         &self,
         member_id: &str,
         instance_id: Option<&str>,
         epoch: i32,
         owned: Option<&Assignment>,
-    ) -> Result<Place, Failure> {
+    ) -> Result<Membership, GroupError> {
         let joins = epoch == 0;
         let Some(instance_id) = instance_id else {
             return match self.members.get(member_id) {
-                Some(member) => check_epoch(&member.current, epoch, owned).map(|()| Place::Known),
-                None if joins => Ok(Place::New),
+                Some(member) => check_epoch(&member.current, epoch, owned).map(|()| Membership::Existing),
+                None if joins => Ok(Membership::New),
                 None => unknown_member(member_id, &self.id),
             };
         };
         let Some(known_id) = self.instances.get(instance_id) else {
             return match joins {
-                true => Ok(Place::New),
+                true => Ok(Membership::New),
                 false => unknown_instance(instance_id),
             };
         };
         let Member { metadata, current: known, .. } = &self.members[known_id];
         // A static classic member does not announce that it leaves before it returns with a new id.
-        if joins && (known.epoch == LEAVES_FOR_NOW || metadata.classic.is_some()) {
-            return Ok(Place::Returns(known_id.clone()));
+        if joins && (known.epoch == STATIC_LEAVE_EPOCH || metadata.classic.is_some()) {
+            return Ok(Membership::ReturningStatic(known_id.clone()));
         }
         if known_id == member_id {
-            return check_epoch(known, epoch, owned).map(|()| Place::Known);
+            return check_epoch(known, epoch, owned).map(|()| Membership::Existing);
         }
         match joins {
             true => fail(
@@ -450,36 +451,41 @@ impl ConsumerGroup {
 
     /// Runs the steps common to all heartbeats: updates the member's metadata, bumps the group epoch if subscriptions
     /// or topics changed, computes the target assignment for a new epoch, and reconciles the member.
-    fn follow(&mut self, turn: &mut Turn<'_, '_>, wish: &Wish<'_>, place: Place) {
-        let id = wish.member_id;
-        if let Place::Returns(former) = &place {
-            self.replace(turn, former, id);
+    fn update_member(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        member_update: &MemberUpdate<'_>,
+        membership: Membership,
+    ) {
+        let id = member_update.member_id;
+        if let Membership::ReturningStatic(former) = &membership {
+            self.replace(cx, former, id);
         }
         let before = self.members.get(id).map(|member| member.metadata.clone());
         let is_new = before.is_none();
         let before = before.unwrap_or_default();
-        let mut after = (wish.update)(&before);
-        after.instance_id = wish.instance_id.map(str::to_owned).or(after.instance_id);
+        let mut after = (member_update.update)(&before);
+        after.instance_id = member_update.instance_id.map(str::to_owned).or(after.instance_id);
         let mut changed = is_new || self.epoch == 0 || after.subscribed != before.subscribed;
         if is_new || after != before {
-            self.change(turn, Change::Member(id.to_owned(), after.clone()));
+            self.change(cx, Change::Member(id.to_owned(), after.clone()));
         }
-        changed |= self.follow_regex(turn, before.regex.as_deref(), after.regex.as_deref(), wish.looked_up);
+        changed |= self.update_regex(cx, before.regex.as_deref(), after.regex.as_deref(), member_update.resolved_regex);
         if changed || self.topics_changed {
             self.topics_changed = false;
-            let hash = self.compute_hash(turn.context.topics);
+            let hash = self.compute_hash(cx.context.topics);
             if changed || hash != self.hash {
-                self.change(turn, Change::Group { epoch: self.epoch + 1, hash });
+                self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
             }
         }
         if self.epoch > self.assignment_epoch {
-            self.assign(turn);
+            self.assign(cx);
         }
-        self.reconcile(turn, id, wish.owned);
+        self.reconcile(cx, id, member_update.owned);
     }
 
     /// Moves the member one step towards its target assignment, if possible.
-    fn reconcile(&mut self, turn: &mut Turn<'_, '_>, id: &str, owned: Option<&Assignment>) {
+    fn reconcile(&mut self, cx: &mut GroupContext<'_, '_>, id: &str, owned: Option<&Assignment>) {
         let none = Assignment::new();
         let target = self.targets.get(id).unwrap_or(&none);
         let owners = &self.owners;
@@ -492,35 +498,35 @@ impl ConsumerGroup {
         let current = &self.members[id].current;
         let Some(next) = reconcile::next(current, self.assignment_epoch, target, owned, is_free) else { return };
         let must_revoke = next.state == MemberState::UnrevokedPartitions;
-        self.change(turn, Change::Current(id.to_owned(), next));
+        self.change(cx, Change::Current(id.to_owned(), next));
         let member = self.members.get_mut(id).expect("the member being reconciled exists");
         if member.metadata.classic.is_none() {
             let timeout_ms = millis(member.metadata.rebalance_timeout_ms);
-            member.rebalance_deadline = must_revoke.then(|| turn.context.now_ms + timeout_ms);
+            member.rebalance_deadline = must_revoke.then(|| cx.context.now_ms + timeout_ms);
         }
     }
 
     /// Transfers a returning static member's state from member id `former` to `id`, without affecting other members.
-    fn replace(&mut self, turn: &mut Turn<'_, '_>, former: &str, id: &str) {
+    fn replace(&mut self, cx: &mut GroupContext<'_, '_>, former: &str, id: &str) {
         let Member { metadata, current, .. } = self.members[former].clone();
         let target = self.targets.get(former).cloned();
         if former != id {
-            self.change(turn, Change::CurrentEnd(former.to_owned()));
-            self.change(turn, Change::TargetEnd(former.to_owned()));
-            self.change(turn, Change::MemberEnd(former.to_owned()));
-            self.change(turn, Change::Member(id.to_owned(), metadata));
+            self.change(cx, Change::CurrentTombstone(former.to_owned()));
+            self.change(cx, Change::TargetTombstone(former.to_owned()));
+            self.change(cx, Change::MemberTombstone(former.to_owned()));
+            self.change(cx, Change::Member(id.to_owned(), metadata));
             if let Some(target) = target {
-                self.change(turn, Change::Target(id.to_owned(), target));
+                self.change(cx, Change::Target(id.to_owned(), target));
             }
         }
-        let current = Current {
+        let current = CurrentAssignment {
             epoch: 0,
             previous_epoch: 0,
             state: MemberState::Stable,
             assigned: current.assigned,
             revoking: Assignment::new(),
         };
-        self.change(turn, Change::Current(id.to_owned(), current));
+        self.change(cx, Change::Current(id.to_owned(), current));
     }
 
     /// Returns the enabled assignor that most members prefer. Ties go to the one configured first.
@@ -535,21 +541,21 @@ impl ConsumerGroup {
     }
 
     /// Computes the target assignment for the current group epoch.
-    fn assign(&mut self, turn: &mut Turn<'_, '_>) {
+    fn assign(&mut self, cx: &mut GroupContext<'_, '_>) {
         let members = self.members.iter().map(|(id, member)| Subscriber {
             id,
             instance_id: member.metadata.instance_id.as_deref(),
             target: self.targets.get(id),
         });
         let members: Vec<Subscriber<'_>> = members.collect();
-        let targets = self.assignor(turn.config).assign(&members, self.subscribers(), turn.context.topics);
+        let targets = self.assignor(cx.config).assign(&members, self.subscribers(), cx.context.topics);
         let ids: Vec<String> = self.members.keys().cloned().collect();
         for (id, target) in ids.into_iter().zip(targets) {
             if self.targets.get(&id) != Some(&target) {
-                self.change(turn, Change::Target(id, target));
+                self.change(cx, Change::Target(id, target));
             }
         }
-        self.change(turn, Change::TargetEpoch(self.epoch));
+        self.change(cx, Change::TargetEpoch(self.epoch));
     }
 }
 
@@ -557,12 +563,12 @@ impl ConsumerGroup {
 impl ConsumerGroup {
     fn leave(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         request: &ConsumerGroupHeartbeatRequest<'_>,
-    ) -> Result<ConsumerGroupHeartbeatResponse<'static>, Failure> {
+    ) -> Result<ConsumerGroupHeartbeatResponse<'static>, GroupError> {
         let member_id = &*request.member_id;
         match request.instance_id.as_deref() {
-            None if self.members.contains_key(member_id) => self.remove(turn, member_id),
+            None if self.members.contains_key(member_id) => self.remove(cx, member_id),
             None => return unknown_member(member_id, &self.id),
             Some(instance_id) => {
                 let Some(known_id) = self.instances.get(instance_id).cloned() else {
@@ -572,8 +578,8 @@ impl ConsumerGroup {
                     return fenced_instance(member_id, instance_id, &known_id);
                 }
                 match request.member_epoch {
-                    LEAVES_FOR_NOW => self.leave_for_now(turn, member_id),
-                    _ => self.remove(turn, member_id),
+                    STATIC_LEAVE_EPOCH => self.leave_temporarily(cx, member_id),
+                    _ => self.remove(cx, member_id),
                 }
             }
         }
@@ -585,57 +591,65 @@ impl ConsumerGroup {
     }
 
     /// Marks a static member as temporarily absent. It keeps its partitions until its session expires.
-    fn leave_for_now(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
+    fn leave_temporarily(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
         let current = self.members[id].current.clone();
-        let current =
-            Current { epoch: LEAVES_FOR_NOW, previous_epoch: current.epoch, revoking: Assignment::new(), ..current };
-        self.change(turn, Change::Current(id.to_owned(), current));
+        let current = CurrentAssignment {
+            epoch: STATIC_LEAVE_EPOCH,
+            previous_epoch: current.epoch,
+            revoking: Assignment::new(),
+            ..current
+        };
+        self.change(cx, Change::Current(id.to_owned(), current));
         self.members.get_mut(id).expect("the leaving member exists").rebalance_deadline = None;
     }
 
     /// Removes a member and bumps the group epoch. The epoch stays if the group is about to be downgraded to a classic
     /// group.
-    pub(crate) fn remove(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
+    pub(crate) fn remove(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
         let Some(member) = self.members.get(id) else { return };
         let regex = member.metadata.regex.clone();
-        self.change(turn, Change::CurrentEnd(id.to_owned()));
-        self.change(turn, Change::TargetEnd(id.to_owned()));
-        self.change(turn, Change::MemberEnd(id.to_owned()));
+        self.change(cx, Change::CurrentTombstone(id.to_owned()));
+        self.change(cx, Change::TargetTombstone(id.to_owned()));
+        self.change(cx, Change::MemberTombstone(id.to_owned()));
         if let Some(regex) = regex {
-            self.drop_regex(turn, &regex);
+            self.drop_regex(cx, &regex);
         }
         // The downgraded group must keep the epoch that its members know. A different generation would make them drop
         // all their partitions.
-        if self.may_become_classic(turn) {
+        if self.can_downgrade(cx) {
             return;
         }
-        let hash = self.compute_hash(turn.context.topics);
-        self.change(turn, Change::Group { epoch: self.epoch + 1, hash });
+        let hash = self.compute_hash(cx.context.topics);
+        self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
     }
 
     /// Removes members whose session, rebalance or sync deadline has passed. Returns true if any were removed.
-    pub(crate) fn tick(&mut self, turn: &mut Turn<'_, '_>) -> bool {
-        let now_ms = turn.context.now_ms;
-        let is_late = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
-        let late: Vec<_> =
-            self.members.iter().filter(|(_, member)| is_late(member)).map(|(id, _)| id.clone()).collect();
-        for id in &late {
-            tracing::info!(group = self.id, member = id, "session or rebalance timed out; removing the member from the consumer group");
-            self.remove(turn, id);
+    pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) -> bool {
+        let now_ms = cx.context.now_ms;
+        let is_expired = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
+        let expired: Vec<_> =
+            self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        for id in &expired {
+            tracing::info!(
+                group = self.id,
+                member = id,
+                "session or rebalance timed out; removing the member from the consumer group"
+            );
+            self.remove(cx, id);
         }
-        !late.is_empty()
+        !expired.is_empty()
     }
 
     /// Writes the tombstones that delete an empty group.
-    pub(crate) fn end(&mut self, turn: &mut Turn<'_, '_>) {
-        for regex in self.expressions.keys().cloned().collect::<Vec<_>>() {
-            self.change(turn, Change::Specific(ConsumerChange::RegexEnd(regex)));
+    pub(crate) fn write_tombstones(&mut self, cx: &mut GroupContext<'_, '_>) {
+        for regex in self.regexes.keys().cloned().collect::<Vec<_>>() {
+            self.change(cx, Change::Specific(ConsumerChange::RegexTombstone(regex)));
         }
         for id in self.targets.keys().cloned().collect::<Vec<_>>() {
-            self.change(turn, Change::TargetEnd(id));
+            self.change(cx, Change::TargetTombstone(id));
         }
-        self.change(turn, Change::TargetEpochEnd);
-        self.change(turn, Change::GroupEnd);
+        self.change(cx, Change::TargetEpochTombstone);
+        self.change(cx, Change::GroupTombstone);
     }
 
     /// Validates an offset commit. It must come from a member at its current epoch. A commit without member information
@@ -649,7 +663,7 @@ impl ConsumerGroup {
         instance_id: Option<&str>,
         epoch: i32,
         transactional: bool,
-        knows_epochs: bool,
+        supports_epochs: bool,
     ) -> Result<(), ErrorCode> {
         if epoch < 0 && self.members.is_empty() {
             return Ok(());
@@ -659,7 +673,7 @@ impl ConsumerGroup {
         }
         let member = self.members.get(member_id).ok_or(ErrorCode::UnknownMemberId)?;
         let is_classic = member.metadata.classic.is_some();
-        if !transactional && !is_classic && !knows_epochs {
+        if !transactional && !is_classic && !supports_epochs {
             return Err(ErrorCode::UnsupportedVersion);
         }
         match (epoch == member.current.epoch, is_classic) {
@@ -721,8 +735,8 @@ impl ConsumerGroup {
     }
 }
 
-fn updated(before: &Metadata, request: &ConsumerGroupHeartbeatRequest<'_>, client: &Client) -> Metadata {
-    let mut after = Metadata { client: client.clone(), classic: None, ..before.clone() };
+fn updated(before: &MemberMetadata, request: &ConsumerGroupHeartbeatRequest<'_>, client: &Client) -> MemberMetadata {
+    let mut after = MemberMetadata { client: client.clone(), classic: None, ..before.clone() };
     if let Some(rack) = request.rack_id.as_deref() {
         after.rack_id = Some(rack.to_owned());
     }
@@ -743,7 +757,7 @@ fn updated(before: &Metadata, request: &ConsumerGroupHeartbeatRequest<'_>, clien
 
 /// Checks that a heartbeat carries the member's current epoch. The previous epoch is accepted too, in case a response
 /// was lost, if the member owns only assigned partitions.
-fn check_epoch(current: &Current, epoch: i32, owned: Option<&Assignment>) -> Result<(), Failure> {
+fn check_epoch(current: &CurrentAssignment, epoch: i32, owned: Option<&Assignment>) -> Result<(), GroupError> {
     let own = current.epoch;
     if epoch > own {
         return fail(
@@ -754,9 +768,9 @@ fn check_epoch(current: &Current, epoch: i32, owned: Option<&Assignment>) -> Res
             ),
         );
     }
-    let may_be_late =
-        epoch == current.previous_epoch && owned.is_some_and(|owned| reconcile::is_within(owned, &current.assigned));
-    if epoch < own && !may_be_late {
+    let missed_response =
+        epoch == current.previous_epoch && owned.is_some_and(|owned| reconcile::is_subset(owned, &current.assigned));
+    if epoch < own && !missed_response {
         return fail(
             ErrorCode::FencedMemberEpoch,
             format!(
@@ -768,17 +782,17 @@ fn check_epoch(current: &Current, epoch: i32, owned: Option<&Assignment>) -> Res
     Ok(())
 }
 
-fn unknown_member<T>(member_id: &str, group: &str) -> Result<T, Failure> {
+fn unknown_member<T>(member_id: &str, group: &str) -> Result<T, GroupError> {
     fail(ErrorCode::UnknownMemberId, format!("Member {member_id} is not a member of group {group}."))
 }
 
-fn unknown_instance<T>(instance_id: &str) -> Result<T, Failure> {
+fn unknown_instance<T>(instance_id: &str) -> Result<T, GroupError> {
     fail(ErrorCode::UnknownMemberId, format!("Instance id {instance_id} is unknown."))
 }
 
-fn fenced_instance<T>(member_id: &str, instance_id: &str, known_id: &str) -> Result<T, Failure> {
-    let why = format!("Static member {member_id} with instance id {instance_id} was fenced by member {known_id}.");
-    fail(ErrorCode::FencedInstanceId, why)
+fn fenced_instance<T>(member_id: &str, instance_id: &str, known_id: &str) -> Result<T, GroupError> {
+    let reason = format!("Static member {member_id} with instance id {instance_id} was fenced by member {known_id}.");
+    fail(ErrorCode::FencedInstanceId, reason)
 }
 
 fn heartbeat_assignment(assigned: &Assignment) -> HeartbeatAssignment {
@@ -790,8 +804,8 @@ fn heartbeat_assignment(assigned: &Assignment) -> HeartbeatAssignment {
 }
 
 /// Returns a member's session timeout: the one a classic member requested, or else `group_timeout_ms`.
-fn session_timeout_ms(metadata: &Metadata, of_group: u64) -> u64 {
-    metadata.classic.as_ref().map_or(of_group, |classic| millis(classic.session_timeout_ms))
+fn session_timeout_ms(metadata: &MemberMetadata, group_timeout_ms: u64) -> u64 {
+    metadata.classic.as_ref().map_or(group_timeout_ms, |classic| millis(classic.session_timeout_ms))
 }
 
 fn millis(timeout_ms: i32) -> u64 {

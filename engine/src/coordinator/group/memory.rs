@@ -3,8 +3,8 @@
 //! When memory is exhausted, existing members keep their sessions, and read-only requests and timers are still
 //! processed. Invariant: a rejected request leaves the groups unchanged.
 
+use super::read_only::WriteScope;
 use super::share::requests::ShareGroupRequest;
-use super::without_room::Reach;
 use super::{Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::ErrorCode;
@@ -18,35 +18,39 @@ const GROWTH_BYTES: usize = 64 << 10;
 impl GroupRequest {
     /// Estimates by how many bytes this request can grow its group. A broker-computed assignment may add slightly more.
     fn growth(&self) -> usize {
-        let named = match self {
-            GroupRequest::Join { request, .. } => super::joined_bytes(request),
+        let request_bytes = match self {
+            GroupRequest::Join { request, .. } => super::join_record_bytes(request),
             GroupRequest::Sync(request) => request.assignments.iter().map(|assigned| assigned.assignment.len()).sum(),
-            GroupRequest::ConsumerHeartbeat { request, .. } => super::heartbeat_bytes(request),
+            GroupRequest::ConsumerHeartbeat { request, .. } => super::heartbeat_record_bytes(request),
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
             }
             _ => 0,
         };
-        GROWTH_BYTES + 4 * named
+        GROWTH_BYTES + 4 * request_bytes
     }
 
     /// Returns the error for a request that exceeds the memory budget. The error is retriable unless the request could
     /// never fit in a record.
-    fn refusal(&self, largest_record: usize) -> ErrorCode {
-        let least = match self {
+    fn memory_error(&self, max_record_bytes: usize) -> ErrorCode {
+        let min_metadata_bytes = match self {
             GroupRequest::Join { request, .. } => {
                 request.protocols.iter().map(|protocol| protocol.metadata.len()).min().unwrap_or_default()
             }
             _ => 0,
         };
-        if least > largest_record { ErrorCode::UnknownServerError } else { ErrorCode::CoordinatorLoadInProgress }
+        if min_metadata_bytes > max_record_bytes {
+            ErrorCode::UnknownServerError
+        } else {
+            ErrorCode::CoordinatorLoadInProgress
+        }
     }
 }
 
 impl GroupCoordinator {
     /// Returns the estimated memory use of all groups and offsets, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.weight + self.offsets.memory_bytes()
+        self.total_group_bytes + self.offsets.memory_bytes()
     }
 
     /// Handles a request, or rejects it if it would exceed the memory budget.
@@ -56,27 +60,29 @@ impl GroupCoordinator {
         ticket: Ticket,
         request: GroupRequest,
     ) -> Step {
-        if !self.knows(&request) {
-            context.leave_memory_to_known();
+        if !self.is_from_existing_client(&request) {
+            context.exclude_reserved_memory();
         }
-        match request.reach() {
-            Reach::Nothing => self.decide(context, ticket, request),
-            Reach::Group(_) if matches!(request, GroupRequest::Heartbeat(_)) => self.decide(context, ticket, request),
-            Reach::Group(id) => {
+        match request.write_scope() {
+            WriteScope::ReadOnly => self.dispatch(context, ticket, request),
+            WriteScope::Group(_) if matches!(request, GroupRequest::Heartbeat(_)) => {
+                self.dispatch(context, ticket, request)
+            }
+            WriteScope::Group(id) => {
                 let id = id.to_owned();
-                self.let_group_grow(context, ticket, &id, request)
+                self.handle_with_rollback(context, ticket, &id, request)
             }
-            Reach::More if self.growth_of_offsets(&request) > context.memory_left => {
-                Step::refused(ticket, ErrorCode::CoordinatorLoadInProgress)
+            WriteScope::Unrestricted if self.growth_of_offsets(&request) > context.memory_left => {
+                Step::rejected(ticket, ErrorCode::CoordinatorLoadInProgress)
             }
-            Reach::More => {
+            WriteScope::Unrestricted => {
                 let id = match &request {
                     GroupRequest::Commit { request, .. } => Some(request.group_id.to_string()),
                     GroupRequest::CommitInTransaction(request) => Some(request.group_id.to_string()),
                     _ => None,
                 };
-                let step = self.decide(context, ticket, request);
-                id.into_iter().for_each(|id| self.weigh(&id));
+                let step = self.dispatch(context, ticket, request);
+                id.into_iter().for_each(|id| self.update_memory_usage(&id));
                 step
             }
         }
@@ -84,18 +90,18 @@ impl GroupCoordinator {
 
     /// Returns true if the request may use the memory reserve: it comes from an existing member or, for an offset
     /// commit, concerns an existing group.
-    fn knows(&self, request: &GroupRequest) -> bool {
-        let knows_member = |group: &str, member: &str| match self.groups.get(group) {
+    fn is_from_existing_client(&self, request: &GroupRequest) -> bool {
+        let is_member = |group: &str, member: &str| match self.groups.get(group) {
             Some(Group::Classic(_)) => !member.is_empty(),
             Some(Group::Consumer(group)) => group.deadline_of(member).is_some(),
             Some(Group::Share(group)) => group.deadline_of(member).is_some(),
             None => false,
         };
         match request {
-            GroupRequest::Join { request, .. } => knows_member(&request.group_id, &request.member_id),
-            GroupRequest::ConsumerHeartbeat { request, .. } => knows_member(&request.group_id, &request.member_id),
+            GroupRequest::Join { request, .. } => is_member(&request.group_id, &request.member_id),
+            GroupRequest::ConsumerHeartbeat { request, .. } => is_member(&request.group_id, &request.member_id),
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
-                knows_member(&request.group_id, &request.member_id)
+                is_member(&request.group_id, &request.member_id)
             }
             GroupRequest::Commit { request, .. } => self.groups.contains_key(&*request.group_id),
             GroupRequest::CommitInTransaction(request) => self.groups.contains_key(&*request.group_id),
@@ -103,25 +109,31 @@ impl GroupCoordinator {
         }
     }
 
-    fn let_group_grow(&mut self, context: &mut Context<'_>, ticket: Ticket, id: &str, request: GroupRequest) -> Step {
-        let is_near = request.growth() > context.memory_left;
-        let refusal = request.refusal(context.largest_record);
-        let is_heartbeat = request.is_urgent();
-        let before = if is_near { self.groups.get(id).cloned() } else { None };
-        let weight_before = self.weight;
-        let step = self.decide(context, ticket, request);
+    fn handle_with_rollback(
+        &mut self,
+        context: &mut Context<'_>,
+        ticket: Ticket,
+        id: &str,
+        request: GroupRequest,
+    ) -> Step {
+        let may_exceed = request.growth() > context.memory_left;
+        let memory_error = request.memory_error(context.max_record_bytes);
+        let is_heartbeat = request.bypasses_backpressure();
+        let before = if may_exceed { self.groups.get(id).cloned() } else { None };
+        let bytes_before = self.total_group_bytes;
+        let step = self.dispatch(context, ticket, request);
         if !is_heartbeat || !step.records.is_empty() {
-            self.weigh(id);
+            self.update_memory_usage(id);
         }
-        if !is_near || self.weight <= weight_before.saturating_add(context.memory_left) {
+        if !may_exceed || self.total_group_bytes <= bytes_before.saturating_add(context.memory_left) {
             return step;
         }
         // Roll back. The step's replies are discarded, so their requests remain pending.
-        self.forget(id);
+        self.remove_group(id);
         if let Some(group) = before {
             self.restore(id, group);
         }
-        Step::refused(ticket, refusal)
+        Step::rejected(ticket, memory_error)
     }
 
     /// Returns the maximum number of bytes by which the request can grow the stored offsets.
@@ -152,13 +164,13 @@ impl GroupCoordinator {
     }
 
     /// Recomputes the memory estimate of a group that was changed or removed.
-    pub(super) fn weigh(&mut self, id: &str) {
-        let weight = self.groups.get(id).map(|group| group.memory_bytes(id));
-        let before = match weight {
-            Some(weight) => self.weights.insert(id.to_owned(), weight),
-            None => self.weights.remove(id),
+    pub(super) fn update_memory_usage(&mut self, id: &str) {
+        let bytes = self.groups.get(id).map(|group| group.memory_bytes(id));
+        let before = match bytes {
+            Some(bytes) => self.group_bytes.insert(id.to_owned(), bytes),
+            None => self.group_bytes.remove(id),
         };
-        self.weight = self.weight - before.unwrap_or(0) + weight.unwrap_or(0);
+        self.total_group_bytes = self.total_group_bytes - before.unwrap_or(0) + bytes.unwrap_or(0);
     }
 }
 

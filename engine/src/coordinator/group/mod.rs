@@ -13,17 +13,17 @@ pub(crate) mod config;
 pub mod consumer;
 mod memory;
 mod offset_requests;
+mod read_only;
 mod records;
 pub mod share;
 mod snapshot;
-mod without_room;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use super::offsets::Offsets;
-use super::passes::Passes;
+use super::snapshots::SnapshotScheduler;
 use super::{Context, Producer, Record, Reply, Step, Ticket};
 use crate::protocol::data::{
     ConsumerGroupPartitionMetadataKey, GroupMetadataKey, LegacyOffsetCommitKey, OffsetCommitKey,
@@ -47,12 +47,12 @@ use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
 use classic::ClassicGroup;
 use config::GroupConfig;
-use consumer::expressions::{LookUp, LookedUp, Wait, check_regex};
 use consumer::records::{Change, ConsumerChange};
-use consumer::{ConsumerGroup, Failure};
+use consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex, check_regex};
+use consumer::{ConsumerGroup, GroupError};
 use share::ShareGroup;
 use share::requests::{ShareGroupReply, ShareGroupRequest};
-use snapshot::Place;
+use snapshot::SnapshotCursor;
 
 /// The client that sent a request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -64,25 +64,25 @@ pub struct Client {
 }
 
 /// A predicate that returns true if the client is authorized to see the named topic.
-type MaySee = dyn Fn(&str) -> bool + Send + Sync;
+type TopicPredicate = dyn Fn(&str) -> bool + Send + Sync;
 
 /// The topics that a client is authorized to see. Supplied by the request handler.
 #[derive(Clone, Default)]
-pub struct Visible(Option<Arc<MaySee>>);
+pub struct VisibleTopics(Option<Arc<TopicPredicate>>);
 
-impl Visible {
+impl VisibleTopics {
     /// Restricts visibility to the topic names accepted by `may_see`, which is called on every check.
-    pub fn only(may_see: impl Fn(&str) -> bool + Send + Sync + 'static) -> Visible {
-        Visible(Some(Arc::new(may_see)))
+    pub fn only(may_see: impl Fn(&str) -> bool + Send + Sync + 'static) -> VisibleTopics {
+        VisibleTopics(Some(Arc::new(may_see)))
     }
 
     /// Returns true if the client is authorized to see `topic`.
-    pub(crate) fn has(&self, topic: &str) -> bool {
+    pub(crate) fn contains(&self, topic: &str) -> bool {
         self.0.as_ref().is_none_or(|may_see| may_see(topic))
     }
 }
 
-impl fmt::Debug for Visible {
+impl fmt::Debug for VisibleTopics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_none() { "Visible(all)" } else { "Visible(some)" })
     }
@@ -122,7 +122,7 @@ pub enum GroupRequest {
         /// The request's `require_stable` flag: the client must wait for offsets that are pending in open transactions.
         stable: bool,
         /// Maximum size of the offsets in the response, in bytes. A larger result fails with INVALID_REQUEST.
-        room: usize,
+        max_bytes: usize,
     },
     /// OffsetDelete. The caller has checked that the topics exist.
     DeleteOffsets(OffsetDeleteRequest<'static>),
@@ -144,10 +144,10 @@ pub enum GroupRequest {
         /// The client that sent the request.
         client: Client,
         /// The topics that the client is authorized to see.
-        visible: Visible,
+        visible: VisibleTopics,
         /// The topics that match the subscription regex. Set before the request is handled, if it has to wait for a
         /// lookup.
-        looked_up: Option<Box<LookedUp>>,
+        resolved_regex: Option<Box<ResolvedRegex>>,
     },
     /// ConsumerGroupDescribe for these group ids. The reply keeps their order.
     ConsumerDescribe(Vec<String>),
@@ -189,7 +189,7 @@ pub enum GroupReply {
 }
 
 /// The inputs and the output buffer for one operation on a group.
-pub(crate) struct Turn<'a, 'c> {
+pub(crate) struct GroupContext<'a, 'c> {
     /// Time, topic metadata and randomness.
     pub context: &'a mut Context<'c>,
     /// The group coordinator's settings.
@@ -216,7 +216,7 @@ impl Group {
 
     fn is_empty(&self) -> bool {
         match self {
-            Group::Classic(group) => group.state() == classic::State::Empty,
+            Group::Classic(group) => group.state() == classic::ClassicGroupState::Empty,
             Group::Consumer(group) => group.is_empty(),
             Group::Share(group) => group.is_empty(),
         }
@@ -246,17 +246,17 @@ pub(crate) struct GroupCoordinator {
     groups: BTreeMap<String, Group>,
     offsets: Offsets,
     /// Estimated memory use of each group in bytes, excluding offsets. `total_group_bytes` is the sum.
-    weights: BTreeMap<String, usize>,
-    weight: usize,
+    group_bytes: BTreeMap<String, usize>,
+    total_group_bytes: usize,
     /// Group timers as (deadline, group id). A timer may be earlier than necessary, but never later.
     timers: BTreeSet<(u64, String)>,
     /// The deadline of each group's entry in `timers`.
     scheduled: BTreeMap<String, u64>,
     /// The time of the next check for expired offsets.
     expire_at: Option<u64>,
-    passes: Passes,
+    snapshots: SnapshotScheduler,
     /// The position of the snapshot in progress.
-    place: Place,
+    snapshot_cursor: SnapshotCursor,
 }
 
 impl GroupCoordinator {
@@ -266,25 +266,25 @@ impl GroupCoordinator {
             config,
             groups: BTreeMap::new(),
             offsets: Offsets::default(),
-            weights: BTreeMap::new(),
-            weight: 0,
+            group_bytes: BTreeMap::new(),
+            total_group_bytes: 0,
             timers: BTreeSet::new(),
             scheduled: BTreeMap::new(),
             expire_at: None,
-            passes: Passes::new(snapshot_after_bytes),
-            place: Place::default(),
+            snapshots: SnapshotScheduler::new(snapshot_after_bytes),
+            snapshot_cursor: SnapshotCursor::default(),
         }
     }
 
     /// Handles a request, subject to the available memory and disk space.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
-        match context.has_room {
+        match context.has_space {
             true => self.handle_within_memory(context, ticket, request),
-            false => self.handle_without_room(context, ticket, request),
+            false => self.handle_read_only(context, ticket, request),
         }
     }
 
-    fn decide(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
+    fn dispatch(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
         let mut step = Step::default();
         match request {
             GroupRequest::Join { request, version, client } => {
@@ -307,8 +307,8 @@ impl GroupCoordinator {
                 let reply = self.commit_in_transaction(context, &mut step, &request);
                 step.reply(ticket, reply);
             }
-            GroupRequest::Fetch { request, stable, room } => {
-                let reply = self.fetch(&request, stable, room);
+            GroupRequest::Fetch { request, stable, max_bytes } => {
+                let reply = self.fetch(&request, stable, max_bytes);
                 step.reply(ticket, reply);
             }
             GroupRequest::DeleteOffsets(request) => {
@@ -327,11 +327,12 @@ impl GroupCoordinator {
                 let results = ids.iter().map(|id| self.delete(context, &mut step, id)).collect();
                 step.reply(ticket, GroupReply::Delete(results));
             }
-            GroupRequest::ConsumerHeartbeat { request, client, looked_up, .. } => {
-                let result = self.consumer_heartbeat(context, &mut step, &request, (&client, looked_up.as_deref()));
-                let response = result.unwrap_or_else(|Failure(error, why)| ConsumerGroupHeartbeatResponse {
+            GroupRequest::ConsumerHeartbeat { request, client, resolved_regex, .. } => {
+                let result =
+                    self.consumer_heartbeat(context, &mut step, &request, (&client, resolved_regex.as_deref()));
+                let response = result.unwrap_or_else(|GroupError(error, reason)| ConsumerGroupHeartbeatResponse {
                     error_code: error.code(),
-                    error_message: Some(why.into()),
+                    error_message: Some(reason.into()),
                     ..Default::default()
                 });
                 step.reply(ticket, GroupReply::ConsumerHeartbeat(response));
@@ -351,10 +352,10 @@ impl GroupCoordinator {
         context: &mut Context<'_>,
         step: &mut Step,
         id: &str,
-        act: impl FnOnce(&mut Group, &mut Turn<'_, '_>) -> T,
+        act: impl FnOnce(&mut Group, &mut GroupContext<'_, '_>) -> T,
     ) -> Option<T> {
         let group = self.groups.get_mut(id)?;
-        let result = act(group, &mut Turn { context, config: &self.config, step });
+        let result = act(group, &mut GroupContext { context, config: &self.config, step });
         let deadline = group.deadline();
         self.schedule(id, deadline);
         Some(result)
@@ -362,8 +363,8 @@ impl GroupCoordinator {
 
     /// Ensures that the group's timer fires no later than `deadline`.
     fn schedule_by(&mut self, id: &str, deadline: Option<u64>) {
-        let is_late = |deadline: u64| self.scheduled.get(id).is_none_or(|at| deadline < *at);
-        if deadline.is_some_and(is_late) {
+        let is_earlier = |deadline: u64| self.scheduled.get(id).is_none_or(|at| deadline < *at);
+        if deadline.is_some_and(is_earlier) {
             self.schedule(id, deadline);
         }
     }
@@ -378,22 +379,22 @@ impl GroupCoordinator {
         }
     }
 
-    fn forget(&mut self, id: &str) {
+    fn remove_group(&mut self, id: &str) {
         self.schedule(id, None);
         self.groups.remove(id);
-        self.weigh(id);
+        self.update_memory_usage(id);
     }
 
     /// Removes the group from memory if it has no members, records or offsets.
-    fn forget_if_blank(&mut self, id: &str) {
-        let is_blank = match self.groups.get(id) {
-            Some(Group::Classic(group)) => group.is_blank(),
-            Some(Group::Consumer(group)) => group.is_blank(),
-            Some(Group::Share(group)) => group.is_blank(),
+    fn remove_if_unused(&mut self, id: &str) {
+        let is_unused = match self.groups.get(id) {
+            Some(Group::Classic(group)) => group.is_unused(),
+            Some(Group::Consumer(group)) => group.is_unused(),
+            Some(Group::Share(group)) => group.is_unused(),
             None => false,
         };
-        if is_blank && !self.offsets.has_any(id) {
-            self.forget(id);
+        if is_unused && !self.offsets.has_any(id) {
+            self.remove_group(id);
         }
     }
 }
@@ -410,50 +411,50 @@ impl GroupCoordinator {
         client: Client,
     ) {
         let id = &*request.group_id;
-        let refuse = |step: &mut Step, error: ErrorCode| {
+        let reject = |step: &mut Step, error: ErrorCode| {
             let member_id = request.member_id.clone();
             let response = JoinGroupResponse { error_code: error.code(), member_id, ..Default::default() };
             step.reply(ticket, GroupReply::Join(response));
         };
         let timeouts = self.config.min_session_timeout_ms..=self.config.max_session_timeout_ms;
         if id.is_empty() {
-            return refuse(step, ErrorCode::InvalidGroupId);
+            return reject(step, ErrorCode::InvalidGroupId);
         }
         if !timeouts.contains(&request.session_timeout_ms) {
-            return refuse(step, ErrorCode::InvalidSessionTimeout);
+            return reject(step, ErrorCode::InvalidSessionTimeout);
         }
         if !self.groups.contains_key(id) {
             if !request.member_id.is_empty() {
-                return refuse(step, ErrorCode::UnknownMemberId);
+                return reject(step, ErrorCode::UnknownMemberId);
             }
             self.groups.insert(id.to_owned(), Group::Classic(ClassicGroup::new(id)));
         }
-        self.give_way_to_classic(context, step, id);
-        let joined = self.with_group(context, step, id, |group, turn| match group {
+        self.convert_empty_to_classic(context, step, id);
+        let joined = self.with_group(context, step, id, |group, cx| match group {
             Group::Classic(group) => {
-                group.join(turn, ticket, request, version, client);
+                group.join(cx, ticket, request, version, client);
                 Ok(())
             }
-            Group::Consumer(_) if joined_bytes(request) > turn.context.largest_record => {
-                Err(Failure(ErrorCode::UnknownServerError, consumer::TOO_LARGE.to_owned()))
+            Group::Consumer(_) if join_record_bytes(request) > cx.context.max_record_bytes => {
+                Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()))
             }
-            Group::Consumer(group) => group.join(turn, ticket, request, version, &client),
-            Group::Share(_) => Err(Failure(ErrorCode::InconsistentGroupProtocol, String::new())),
+            Group::Consumer(group) => group.join(cx, ticket, request, version, &client),
+            Group::Share(_) => Err(GroupError(ErrorCode::InconsistentGroupProtocol, String::new())),
         });
-        if let Some(Err(Failure(error, _))) = joined {
+        if let Some(Err(GroupError(error, _))) = joined {
             let response = JoinGroupResponse { error_code: error.code(), ..Default::default() };
             step.reply(ticket, GroupReply::Join(response));
         }
         self.downgrade_if_classic(context, step, id, true);
-        self.forget_if_blank(id);
+        self.remove_if_unused(id);
     }
 
     /// Replaces an empty consumer group with a classic group, so that a classic member can join.
-    fn give_way_to_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
+    fn convert_empty_to_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(id)
             && group.is_empty()
         {
-            group.end(&mut Turn { context, config: &self.config, step });
+            group.write_tombstones(&mut GroupContext { context, config: &self.config, step });
             self.groups.insert(id.to_owned(), Group::Classic(ClassicGroup::new(id)));
         }
     }
@@ -461,10 +462,10 @@ impl GroupCoordinator {
     /// Converts a consumer group to a classic group if only classic members remain. The members must rejoin, unless
     /// `is_replaced`: a joining classic member replaced the last consumer-protocol member and inherited its assignment.
     fn downgrade_if_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str, is_replaced: bool) {
-        let mut turn = Turn { context, config: &self.config, step };
+        let mut cx = GroupContext { context, config: &self.config, step };
         match self.groups.remove(id) {
-            Some(Group::Consumer(group)) if group.may_become_classic(&turn) => {
-                let group = group.into_classic(&mut turn, is_replaced);
+            Some(Group::Consumer(group)) if group.can_downgrade(&cx) => {
+                let group = group.into_classic(&mut cx, is_replaced);
                 let deadline = group.deadline();
                 self.groups.insert(id.to_owned(), Group::Classic(group));
                 self.schedule(id, deadline);
@@ -476,8 +477,10 @@ impl GroupCoordinator {
 
     /// Returns the lookup needed for a heartbeat's subscription regex, if any, and whether the heartbeat must wait for
     /// the result. Uses the member's current regex if the request has none.
-    pub(crate) fn look_up(&mut self, now_ms: u64, request: &GroupRequest) -> Option<(LookUp, Wait)> {
-        let GroupRequest::ConsumerHeartbeat { request, visible, looked_up: None, .. } = request else { return None };
+    pub(crate) fn regex_lookup(&mut self, now_ms: u64, request: &GroupRequest) -> Option<(RegexLookup, LookupMode)> {
+        let GroupRequest::ConsumerHeartbeat { request, visible, resolved_regex: None, .. } = request else {
+            return None;
+        };
         if request.member_epoch < 0 {
             return None;
         }
@@ -489,14 +492,15 @@ impl GroupCoordinator {
         let regex = request.subscribed_topic_regex.as_deref().or_else(known).filter(|regex| !regex.is_empty())?;
         let regex = regex.to_owned();
         let refresh_ms = self.config.consumer.regex_refresh_ms;
-        let wait = group.map_or(Some(Wait::First), |group| group.wants_look_up(&regex, now_ms, refresh_ms))?;
-        Some((LookUp::new(&request.group_id, &regex, visible), wait))
+        let wait =
+            group.map_or(Some(LookupMode::Blocking), |group| group.begin_regex_lookup(&regex, now_ms, refresh_ms))?;
+        Some((RegexLookup::new(&request.group_id, &regex, visible), wait))
     }
 
     /// Stores the result of a background regex lookup in its group.
-    pub(crate) fn note_looked_up(&mut self, looked_up: LookedUp) {
-        if let Some(Group::Consumer(group)) = self.groups.get_mut(looked_up.group()) {
-            group.note_looked_up(looked_up);
+    pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
+        if let Some(Group::Consumer(group)) = self.groups.get_mut(resolved_regex.group()) {
+            group.store_resolved_regex(resolved_regex);
         }
     }
 
@@ -506,56 +510,58 @@ impl GroupCoordinator {
         context: &mut Context<'_>,
         step: &mut Step,
         request: &ConsumerGroupHeartbeatRequest<'static>,
-        (client, looked_up): (&Client, Option<&LookedUp>),
-    ) -> Result<ConsumerGroupHeartbeatResponse<'static>, Failure> {
+        (client, resolved_regex): (&Client, Option<&ResolvedRegex>),
+    ) -> Result<ConsumerGroupHeartbeatResponse<'static>, GroupError> {
         let id = &*request.group_id;
         check_consumer_heartbeat(&self.config, request)?;
-        if heartbeat_bytes(request) > context.largest_record {
-            return Err(Failure(ErrorCode::UnknownServerError, consumer::TOO_LARGE.to_owned()));
+        if heartbeat_record_bytes(request) > context.max_record_bytes {
+            return Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()));
         }
-        self.give_way_to_consumer(context, step, request, looked_up)?;
-        let mut turn = Turn { context, config: &self.config, step };
+        self.ensure_consumer_group(context, step, request, resolved_regex)?;
+        let mut cx = GroupContext { context, config: &self.config, step };
         let Some(Group::Consumer(group)) = self.groups.get_mut(id) else {
-            let why = format!("Group {id} is not a consumer group.");
-            return Err(Failure(ErrorCode::GroupIdNotFound, why));
+            let reason = format!("Group {id} is not a consumer group.");
+            return Err(GroupError(ErrorCode::GroupIdNotFound, reason));
         };
         let members = group.len();
-        let result = group.heartbeat(&mut turn, request, client, looked_up);
+        let result = group.heartbeat(&mut cx, request, client, resolved_regex);
         let deadline = group.deadline_of(&request.member_id);
         let has_shrunk = group.len() < members;
         self.schedule_by(id, deadline);
         if has_shrunk {
             self.downgrade_if_classic(context, step, id, false);
         }
-        self.forget_if_blank(id);
+        self.remove_if_unused(id);
         result
     }
 
     /// Creates the consumer group for a joining member, or converts the existing classic group.
-    fn give_way_to_consumer(
+    fn ensure_consumer_group(
         &mut self,
         context: &mut Context<'_>,
         step: &mut Step,
         request: &ConsumerGroupHeartbeatRequest<'static>,
-        looked_up: Option<&LookedUp>,
-    ) -> Result<(), Failure> {
+        resolved_regex: Option<&ResolvedRegex>,
+    ) -> Result<(), GroupError> {
         let id = &*request.group_id;
-        let mut turn = Turn { context, config: &self.config, step };
+        let mut cx = GroupContext { context, config: &self.config, step };
         let group = match self.groups.get_mut(id) {
             Some(Group::Consumer(_) | Group::Share(_)) => return Ok(()),
             _ if request.member_epoch != 0 => {
-                return Err(Failure(ErrorCode::GroupIdNotFound, format!("Consumer group {id} not found.")));
+                return Err(GroupError(ErrorCode::GroupIdNotFound, format!("Consumer group {id} not found.")));
             }
             other => {
                 // Validate the regex first, so that a rejected heartbeat does not convert the group.
-                check_regex(looked_up)?;
+                check_regex(resolved_regex)?;
                 match other {
-                    Some(Group::Classic(group)) if group.state() == classic::State::Empty => {
-                        turn.step.records.push(group.tombstone());
+                    Some(Group::Classic(group)) if group.state() == classic::ClassicGroupState::Empty => {
+                        cx.step.records.push(group.tombstone());
                         ConsumerGroup::new(id)
                     }
-                    Some(Group::Classic(group)) => ConsumerGroup::from_classic(&mut turn, group)?,
-                    Some(Group::Consumer(_) | Group::Share(_)) => unreachable!("consumer and share groups are handled by the first match arm"),
+                    Some(Group::Classic(group)) => ConsumerGroup::from_classic(&mut cx, group)?,
+                    Some(Group::Consumer(_) | Group::Share(_)) => {
+                        unreachable!("consumer and share groups are handled by the first match arm")
+                    }
                     None => ConsumerGroup::new(id),
                 }
             }
@@ -573,10 +579,10 @@ impl GroupCoordinator {
         ticket: Ticket,
         request: &SyncGroupRequest<'static>,
     ) {
-        let synced = self.with_group(context, step, &request.group_id, |group, turn| {
+        let synced = self.with_group(context, step, &request.group_id, |group, cx| {
             match group {
-                Group::Classic(group) => group.sync(turn, ticket, request),
-                Group::Consumer(group) => group.sync(turn, ticket, request),
+                Group::Classic(group) => group.sync(cx, ticket, request),
+                Group::Consumer(group) => group.sync(cx, ticket, request),
                 Group::Share(_) => return false,
             }
             true
@@ -597,7 +603,7 @@ impl GroupCoordinator {
             // A heartbeat only extends the session, so the existing timer is still early enough.
             Some(Group::Classic(group)) => group.heartbeat(context.now_ms, request),
             Some(Group::Consumer(group)) => {
-                let error = group.classic_heartbeat(&mut Turn { context, config: &self.config, step }, request);
+                let error = group.classic_heartbeat(&mut GroupContext { context, config: &self.config, step }, request);
                 let deadline = group.deadline_of(&request.member_id);
                 self.schedule_by(&request.group_id, deadline);
                 error
@@ -608,15 +614,15 @@ impl GroupCoordinator {
 
     fn leave(&mut self, context: &mut Context<'_>, step: &mut Step, request: &LeaveGroupRequest<'static>) -> Reply {
         if request.group_id.is_empty() {
-            return Reply::Refused(ErrorCode::InvalidGroupId);
+            return Reply::Rejected(ErrorCode::InvalidGroupId);
         }
-        let members = self.with_group(context, step, &request.group_id, |group, turn| match group {
-            Group::Classic(group) => group.leave(turn, &request.members),
+        let members = self.with_group(context, step, &request.group_id, |group, cx| match group {
+            Group::Classic(group) => group.leave(cx, &request.members),
             Group::Consumer(group) => {
                 let left = request.members.iter().map(|identity| MemberResponse {
                     member_id: identity.member_id.clone(),
                     group_instance_id: identity.group_instance_id.clone(),
-                    error_code: group.leave_classic(turn, identity).code(),
+                    error_code: group.leave_classic(cx, identity).code(),
                 });
                 left.collect()
             }
@@ -633,29 +639,35 @@ impl GroupCoordinator {
         };
         let members = members.unwrap_or_else(unknown);
         self.downgrade_if_classic(context, step, &request.group_id, false);
-        self.forget_if_blank(&request.group_id);
+        self.remove_if_unused(&request.group_id);
         GroupReply::Leave(LeaveGroupResponse { members, ..Default::default() }).into()
     }
 }
 
 /// Estimates the size in bytes of the member record written when this request joins a consumer group.
-fn joined_bytes(request: &JoinGroupRequest<'_>) -> usize {
+fn join_record_bytes(request: &JoinGroupRequest<'_>) -> usize {
     // Count the metadata twice: the topic names in it are also stored separately.
     let protocols = request.protocols.iter().map(|protocol| protocol.name.len() + 2 * protocol.metadata.len() + 8);
-    protocols.sum::<usize>() + request.group_id.len() + consumer::RECORD_BYTES
+    protocols.sum::<usize>() + request.group_id.len() + consumer::MEMBER_RECORD_OVERHEAD_BYTES
 }
 
 /// Estimates the size in bytes of the member record written for this heartbeat.
-fn heartbeat_bytes(request: &ConsumerGroupHeartbeatRequest<'_>) -> usize {
+fn heartbeat_record_bytes(request: &ConsumerGroupHeartbeatRequest<'_>) -> usize {
     let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
     let texts = [&request.instance_id, &request.rack_id, &request.subscribed_topic_regex, &request.server_assignor];
     let texts = texts.into_iter().flatten().map(|text| text.len());
-    names.chain(texts).sum::<usize>() + request.group_id.len() + request.member_id.len() + consumer::RECORD_BYTES
+    names.chain(texts).sum::<usize>()
+        + request.group_id.len()
+        + request.member_id.len()
+        + consumer::MEMBER_RECORD_OVERHEAD_BYTES
 }
 
 /// Validates the fields of a ConsumerGroupHeartbeat request that do not depend on group state.
-fn check_consumer_heartbeat(config: &GroupConfig, request: &ConsumerGroupHeartbeatRequest<'_>) -> Result<(), Failure> {
-    let invalid = |why: &str| Err(Failure(ErrorCode::InvalidRequest, why.to_owned()));
+fn check_consumer_heartbeat(
+    config: &GroupConfig,
+    request: &ConsumerGroupHeartbeatRequest<'_>,
+) -> Result<(), GroupError> {
+    let invalid = |reason: &str| Err(GroupError(ErrorCode::InvalidRequest, reason.to_owned()));
     let is_blank = |text: Option<&str>| text.is_some_and(|text| text.trim().is_empty());
     if request.group_id.trim().is_empty() {
         return invalid("GroupId can't be empty.");
@@ -689,8 +701,8 @@ fn check_consumer_heartbeat(config: &GroupConfig, request: &ConsumerGroupHeartbe
         Some(name) if !config.consumer.assignors.iter().any(|assignor| assignor.name() == name) => {
             let names: BTreeSet<&str> = config.consumer.assignors.iter().map(|assignor| assignor.name()).collect();
             let names: Vec<&str> = names.into_iter().collect();
-            let why = format!("ServerAssignor {name} is not supported. Supported assignors: {}.", names.join(", "));
-            Err(Failure(ErrorCode::UnsupportedAssignor, why))
+            let reason = format!("ServerAssignor {name} is not supported. Supported assignors: {}.", names.join(", "));
+            Err(GroupError(ErrorCode::UnsupportedAssignor, reason))
         }
         _ => Ok(()),
     }
@@ -705,75 +717,76 @@ impl GroupCoordinator {
         let due: Vec<String> =
             self.timers.iter().take_while(|(at, _)| *at <= now_ms).map(|(_, id)| id.clone()).collect();
         for id in due {
-            if context.has_room {
+            if context.has_space {
                 self.tick_group(context, &mut step, &id);
                 continue;
             }
-            let ticked = self.attempt(context, &id, |groups, context| {
+            let ticked = self.try_without_records(context, &id, |groups, context| {
                 let mut step = Step::default();
                 groups.tick_group(context, &mut step, &id);
                 step
             });
             step.replies.extend(ticked.into_iter().flat_map(|ticked| ticked.replies));
         }
-        if !context.has_room {
+        if !context.has_space {
             return step;
         }
         if self.expire_at.is_some_and(|at| at <= now_ms) {
             self.expire_at = Some(now_ms + self.config.retention_check_interval_ms);
-            if !context.clock_is_doubtful {
+            if !context.clock_is_suspect {
                 self.expire_offsets(context, &mut step);
             }
         }
-        if self.passes.is_due(now_ms) {
-            self.write_anew(context, &mut step);
+        if self.snapshots.is_due(now_ms) {
+            self.continue_snapshot(context, &mut step);
         }
         step
     }
 
     fn tick_group(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) {
-        let lost = self.with_group(context, step, id, |group, turn| match group {
+        let lost = self.with_group(context, step, id, |group, cx| match group {
             Group::Classic(group) => {
-                group.tick(turn);
+                group.tick(cx);
                 false
             }
-            Group::Consumer(group) => group.tick(turn),
+            Group::Consumer(group) => group.tick(cx),
             Group::Share(group) => {
-                group.tick(turn);
+                group.tick(cx);
                 false
             }
         });
         if lost == Some(true) {
             self.downgrade_if_classic(context, step, id, false);
         }
-        self.weigh(id);
-        self.forget_if_blank(id);
+        self.update_memory_usage(id);
+        self.remove_if_unused(id);
     }
 
     /// Returns when [`GroupCoordinator::tick`] should next be called.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let timer = self.timers.first().map(|(at, _)| *at);
-        timer.into_iter().chain(self.expire_at).chain(self.passes.next_deadline()).min()
+        timer.into_iter().chain(self.expire_at).chain(self.snapshots.next_deadline()).min()
     }
 
     /// Deletes the offsets of deleted topics, even if their names have been reused, and notifies the groups. `removed`
     /// lists the deleted topics by name and id; with `None`, all topics are checked.
-    pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, gone: Option<&[(String, Uuid)]>) -> Step {
+    pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, removed: Option<&[(String, Uuid)]>) -> Step {
         let mut step = Step::default();
-        for (topic, id) in gone.into_iter().flatten() {
-            self.offsets.remove_topic(topic, |of| of.is_none_or(|of| of == *id), &mut step);
+        for (topic, id) in removed.into_iter().flatten() {
+            self.offsets.remove_topic(topic, |topic_id| topic_id.is_none_or(|topic_id| topic_id == *id), &mut step);
         }
-        for topic in if gone.is_none() { self.offsets.topics() } else { BTreeSet::new() } {
-            let now = context.topics.get(&topic).map(|topic| topic.id);
-            let is_gone = |of: Option<Uuid>| now.is_none() || of.is_some() && of != now;
-            self.offsets.remove_topic(&topic, is_gone, &mut step);
+        for topic in if removed.is_none() { self.offsets.topics() } else { BTreeSet::new() } {
+            let current_id = context.topics.get(&topic).map(|topic| topic.id);
+            let is_removed =
+                |topic_id: Option<Uuid>| current_id.is_none() || topic_id.is_some() && topic_id != current_id;
+            self.offsets.remove_topic(&topic, is_removed, &mut step);
         }
         for group in self.groups.values_mut() {
             match group {
                 Group::Classic(_) => {}
                 Group::Consumer(group) => group.topics_changed(),
                 Group::Share(group) => {
-                    group.topics_changed(&mut Turn { context, config: &self.config, step: &mut step });
+                    group.topics_changed(&mut GroupContext { context, config: &self.config, step: &mut step });
                 }
             }
         }
@@ -781,25 +794,28 @@ impl GroupCoordinator {
     }
 
     /// Starts the session timers and the offset expiration timer after log replay.
-    pub(crate) fn loaded(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn on_loaded(&mut self, context: &mut Context<'_>) {
         self.expire_at = Some(context.now_ms + self.config.retention_check_interval_ms);
         let ids: Vec<String> = self.groups.keys().cloned().collect();
         let mut step = Step::default();
         for id in ids {
-            self.with_group(context, &mut step, &id, |group, turn| match group {
-                Group::Classic(group) => group.loaded(turn.context.now_ms),
-                Group::Consumer(group) => group.loaded(turn),
-                Group::Share(group) => group.loaded(turn),
+            self.with_group(context, &mut step, &id, |group, cx| match group {
+                Group::Classic(group) => group.on_loaded(cx.context.now_ms),
+                Group::Consumer(group) => group.on_loaded(cx),
+                Group::Share(group) => group.on_loaded(cx),
             });
-            self.weigh(&id);
-            self.forget_if_blank(&id);
+            self.update_memory_usage(&id);
+            self.remove_if_unused(&id);
         }
-        assert!(step.records.is_empty() && step.replies.is_empty(), "loading groups must not produce records or replies");
+        assert!(
+            step.records.is_empty() && step.replies.is_empty(),
+            "loading groups must not produce records or replies"
+        );
     }
 
     /// Commits or discards the producer's pending transactional offsets.
-    pub(crate) fn transaction_ended(&mut self, producer_id: i64, committed: bool) {
-        self.offsets.transaction_ended(producer_id, committed);
+    pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, committed: bool) {
+        self.offsets.on_transaction_ended(producer_id, committed);
     }
 
     /// Applies one record of the log.
@@ -813,7 +829,7 @@ impl GroupCoordinator {
         key: &[u8],
         value: Option<&[u8]>,
     ) -> Result<(), DecodeError> {
-        self.passes.note(offset, Record::size_of(key, value));
+        self.snapshots.track_record(offset, Record::size_of(key, value));
         match record_type(key)? {
             kind @ (LegacyOffsetCommitKey::RECORD_TYPE | OffsetCommitKey::RECORD_TYPE) => {
                 if let Some(group) = self.offsets.replay(kind, producer, key, value)?
@@ -827,7 +843,7 @@ impl GroupCoordinator {
                 let key: GroupMetadataKey<'_> = decode_key(key)?;
                 match value {
                     None if matches!(self.groups.get(&*key.group), Some(Group::Classic(_))) => {
-                        self.replay_end(&key.group);
+                        self.replay_group_tombstone(&key.group);
                     }
                     None => {}
                     Some(value) => {
@@ -844,10 +860,7 @@ impl GroupCoordinator {
                     Some((group, change)) => self.replay_share_change(group, change),
                     // A record type from a newer version.
                     None => {
-                        return Err(DecodeError::UnsupportedVersion {
-                            name: "group record type",
-                            version: kind,
-                        });
+                        return Err(DecodeError::UnsupportedVersion { name: "group record type", version: kind });
                     }
                 },
             },
@@ -856,7 +869,7 @@ impl GroupCoordinator {
     }
 
     /// Replays a group's tombstone. The group's offsets remain until their own tombstones are replayed.
-    fn replay_end(&mut self, id: &str) {
+    fn replay_group_tombstone(&mut self, id: &str) {
         self.groups.remove(id);
         if self.offsets.has_any(id) {
             self.groups.insert(id.to_owned(), Group::Classic(ClassicGroup::new(id)));
@@ -875,8 +888,8 @@ impl GroupCoordinator {
             self.groups.insert(id.clone(), Group::Consumer(ConsumerGroup::new(&id)));
         }
         let Some(Group::Consumer(group)) = self.groups.get_mut(&id) else { return };
-        if change == Change::GroupEnd {
-            return self.replay_end(&id);
+        if change == Change::GroupTombstone {
+            return self.replay_group_tombstone(&id);
         }
         group.apply(change);
     }
@@ -896,8 +909,8 @@ impl GroupCoordinator {
             self.groups.insert(id.clone(), Group::Share(ShareGroup::new(&id)));
         }
         let Some(Group::Share(group)) = self.groups.get_mut(&id) else { return };
-        if change == Change::GroupEnd {
-            return self.replay_end(&id);
+        if change == Change::GroupTombstone {
+            return self.replay_group_tombstone(&id);
         }
         group.apply(change);
     }

@@ -2,7 +2,7 @@
 
 use super::classic::ClassicGroup;
 use super::{Group, GroupCoordinator, GroupReply};
-use crate::coordinator::offsets::{CommittedOffset, Fetched};
+use crate::coordinator::offsets::{CommittedOffset, FetchedOffset};
 use crate::coordinator::{Context, Producer, Reply, Step};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::offset_commit::{
@@ -19,10 +19,10 @@ use crate::protocol::messages::txn_offset_commit::{
 };
 
 /// Maximum size of an offset record in bytes, excluding its strings.
-const RECORD_BYTES: usize = 60;
+const RECORD_OVERHEAD_BYTES: usize = 60;
 
 /// First OffsetCommit version that supports member epochs and GROUP_ID_NOT_FOUND.
-const COMMIT_KNOWS_EPOCHS: i16 = 9;
+const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;
 
 impl GroupCoordinator {
     pub(super) fn commit(
@@ -44,11 +44,11 @@ impl GroupCoordinator {
                 checked
             }
             Some(Group::Consumer(group)) => {
-                let knows_epochs = version >= COMMIT_KNOWS_EPOCHS;
-                group.check_commit(member_id, instance_id, generation, false, knows_epochs)
+                let supports_epochs = version >= MEMBER_EPOCH_COMMIT_VERSION;
+                group.check_commit(member_id, instance_id, generation, false, supports_epochs)
             }
             Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
-            None => self.make_simple(id, generation, version >= COMMIT_KNOWS_EPOCHS),
+            None => self.create_simple_group(id, generation, version >= MEMBER_EPOCH_COMMIT_VERSION),
         };
         if let Err(error) = checked {
             return error.into();
@@ -58,33 +58,38 @@ impl GroupCoordinator {
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
             let topic_id = context.topics.get(&topic.name).map(|topic| topic.id);
-            let partitions = topic.partitions.iter().map(|asked| {
+            let partitions = topic.partitions.iter().map(|requested| {
                 let committed = CommittedOffset {
                     topic_id,
-                    offset: asked.committed_offset,
-                    leader_epoch: asked.committed_leader_epoch,
-                    metadata: asked.committed_metadata.as_deref().unwrap_or_default().to_owned(),
+                    offset: requested.committed_offset,
+                    leader_epoch: requested.committed_leader_epoch,
+                    metadata: requested.committed_metadata.as_deref().unwrap_or_default().to_owned(),
                     commit_timestamp: context.wall_clock_ms,
                     expire_timestamp,
                 };
-                let to = (context.largest_record, &mut *step);
-                let error = self.commit_one(id, &topic.name, asked.partition_index, committed, None, to);
-                OffsetCommitResponsePartition { partition_index: asked.partition_index, error_code: error.code() }
+                let to = (context.max_record_bytes, &mut *step);
+                let error = self.commit_one(id, &topic.name, requested.partition_index, committed, None, to);
+                OffsetCommitResponsePartition { partition_index: requested.partition_index, error_code: error.code() }
             });
             topics.push(OffsetCommitResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
         }
-        self.forget_if_blank(id);
+        self.remove_if_unused(id);
         GroupReply::Commit(OffsetCommitResponse { topics, ..Default::default() }).into()
     }
 
     /// Creates a group without members for a client that commits offsets without joining (negative generation).
-    fn make_simple(&mut self, id: &str, generation: i32, knows_missing_groups: bool) -> Result<(), ErrorCode> {
+    fn create_simple_group(
+        &mut self,
+        id: &str,
+        generation: i32,
+        supports_group_not_found: bool,
+    ) -> Result<(), ErrorCode> {
         match generation {
             ..0 => {
                 self.groups.insert(id.to_owned(), Group::Classic(ClassicGroup::new(id)));
                 Ok(())
             }
-            _ if knows_missing_groups => Err(ErrorCode::GroupIdNotFound),
+            _ if supports_group_not_found => Err(ErrorCode::GroupIdNotFound),
             _ => Err(ErrorCode::IllegalGeneration),
         }
     }
@@ -96,18 +101,18 @@ impl GroupCoordinator {
         partition: i32,
         committed: CommittedOffset,
         producer: Option<Producer>,
-        (largest_record, step): (usize, &mut Step),
+        (max_record_bytes, step): (usize, &mut Step),
     ) -> ErrorCode {
         // The topic may have been deleted after the caller checked it.
         if committed.topic_id.is_none() {
             return ErrorCode::UnknownTopicOrPartition;
         }
         // Kafka counts UTF-16 code units, although the config's name says bytes.
-        let longest = self.config.longest_metadata;
-        if committed.metadata.len() > longest && committed.metadata.encode_utf16().count() > longest {
+        let max_len = self.config.max_metadata_len;
+        if committed.metadata.len() > max_len && committed.metadata.encode_utf16().count() > max_len {
             return ErrorCode::OffsetMetadataTooLarge;
         }
-        if committed.metadata.len() + id.len() + topic.len() + RECORD_BYTES > largest_record {
+        if committed.metadata.len() + id.len() + topic.len() + RECORD_OVERHEAD_BYTES > max_record_bytes {
             return ErrorCode::InvalidCommitOffsetSize;
         }
         self.offsets.commit(id, topic, partition, committed, producer, step);
@@ -133,7 +138,7 @@ impl GroupCoordinator {
                 })
             }
             Some(Group::Share(_)) => Err(ErrorCode::GroupIdNotFound),
-            None => self.make_simple(id, generation, false),
+            None => self.create_simple_group(id, generation, false),
         };
         if let Err(error) = checked {
             return error.into();
@@ -143,26 +148,34 @@ impl GroupCoordinator {
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
             let topic_id = context.topics.get(&topic.name).map(|topic| topic.id);
-            let partitions = topic.partitions.iter().map(|asked| {
+            let partitions = topic.partitions.iter().map(|requested| {
                 let committed = CommittedOffset {
                     topic_id,
-                    offset: asked.committed_offset,
-                    leader_epoch: asked.committed_leader_epoch,
-                    metadata: asked.committed_metadata.as_deref().unwrap_or_default().to_owned(),
+                    offset: requested.committed_offset,
+                    leader_epoch: requested.committed_leader_epoch,
+                    metadata: requested.committed_metadata.as_deref().unwrap_or_default().to_owned(),
                     commit_timestamp: context.wall_clock_ms,
                     expire_timestamp: None,
                 };
-                let to = (context.largest_record, &mut *step);
-                let error = self.commit_one(id, &topic.name, asked.partition_index, committed, Some(producer), to);
-                TxnOffsetCommitResponsePartition { partition_index: asked.partition_index, error_code: error.code() }
+                let to = (context.max_record_bytes, &mut *step);
+                let error = self.commit_one(id, &topic.name, requested.partition_index, committed, Some(producer), to);
+                TxnOffsetCommitResponsePartition {
+                    partition_index: requested.partition_index,
+                    error_code: error.code(),
+                }
             });
             topics.push(TxnOffsetCommitResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
         }
-        self.forget_if_blank(id);
+        self.remove_if_unused(id);
         GroupReply::CommitInTransaction(TxnOffsetCommitResponse { topics, ..Default::default() }).into()
     }
 
-    pub(super) fn fetch(&self, request: &OffsetFetchRequestGroup<'static>, stable: bool, mut room: usize) -> Reply {
+    pub(super) fn fetch(
+        &self,
+        request: &OffsetFetchRequestGroup<'static>,
+        stable: bool,
+        mut bytes_left: usize,
+    ) -> Reply {
         let id = &*request.group_id;
         if let Some(Group::Consumer(group)) = self.groups.get(id)
             && let Err(error) = group.check_fetch(request.member_id.as_deref(), request.member_epoch)
@@ -173,19 +186,19 @@ impl GroupCoordinator {
             Some(topics) => topics
                 .iter()
                 .map(|topic| {
-                    self.fetch_topic(id, &topic.name, topic.partition_indexes.iter().copied(), stable, &mut room)
+                    self.fetch_topic(id, &topic.name, topic.partition_indexes.iter().copied(), stable, &mut bytes_left)
                 })
                 .collect(),
             None => self
                 .offsets
                 .partitions(id)
-                .map(|(topic, partitions)| self.fetch_topic(id, topic, partitions, stable, &mut room))
+                .map(|(topic, partitions)| self.fetch_topic(id, topic, partitions, stable, &mut bytes_left))
                 .collect(),
         };
         let Some(topics) = topics else { return ErrorCode::InvalidRequest.into() };
         let topics = topics.into();
         let group_id = request.group_id.clone();
-        GroupReply::Fetch(OffsetFetchResponseGroup { group_id, topics, error_code: 0 }, room).into()
+        GroupReply::Fetch(OffsetFetchResponseGroup { group_id, topics, error_code: 0 }, bytes_left).into()
     }
 
     /// Fetches one topic's offsets and subtracts their size from `bytes_left`. Returns `None` if they do not fit.
@@ -195,10 +208,10 @@ impl GroupCoordinator {
         topic: &str,
         partitions: impl Iterator<Item = i32>,
         stable: bool,
-        room: &mut usize,
+        bytes_left: &mut usize,
     ) -> Option<OffsetFetchResponseTopics<'static>> {
         let partition = |partition_index| {
-            let nothing = |error: ErrorCode| OffsetFetchResponsePartitions {
+            let no_offset = |error: ErrorCode| OffsetFetchResponsePartitions {
                 partition_index,
                 committed_offset: -1,
                 committed_leader_epoch: -1,
@@ -206,9 +219,9 @@ impl GroupCoordinator {
                 error_code: error.code(),
             };
             match self.offsets.fetch(group, topic, partition_index, stable) {
-                Fetched::Nothing => nothing(ErrorCode::None),
-                Fetched::Unstable => nothing(ErrorCode::UnstableOffsetCommit),
-                Fetched::Committed(committed) => OffsetFetchResponsePartitions {
+                FetchedOffset::Absent => no_offset(ErrorCode::None),
+                FetchedOffset::Unstable => no_offset(ErrorCode::UnstableOffsetCommit),
+                FetchedOffset::Committed(committed) => OffsetFetchResponsePartitions {
                     partition_index,
                     committed_offset: committed.offset,
                     committed_leader_epoch: committed.leader_epoch,
@@ -217,9 +230,10 @@ impl GroupCoordinator {
                 },
             }
         };
-        let partitions = partitions.map(partition).map(|told| {
-            *room = room.checked_sub(size_of_val(&told) + told.metadata.as_deref().map_or(0, str::len))?;
-            Some(told)
+        let partitions = partitions.map(partition).map(|entry| {
+            *bytes_left =
+                bytes_left.checked_sub(size_of_val(&entry) + entry.metadata.as_deref().map_or(0, str::len))?;
+            Some(entry)
         });
         let partitions = partitions.collect::<Option<Vec<_>>>()?;
         Some(OffsetFetchResponseTopics { name: topic.to_owned().into(), partitions })
@@ -239,16 +253,16 @@ impl GroupCoordinator {
         let mut topics = Vec::with_capacity(request.topics.len());
         for topic in &request.topics {
             let is_subscribed = self.groups[id].is_subscribed_to(&topic.name);
-            let partitions = topic.partitions.iter().map(|asked| {
+            let partitions = topic.partitions.iter().map(|requested| {
                 let error = if is_subscribed { ErrorCode::GroupSubscribedToTopic } else { ErrorCode::None };
                 if !is_subscribed {
-                    self.offsets.remove(id, &topic.name, asked.partition_index, step);
+                    self.offsets.remove(id, &topic.name, requested.partition_index, step);
                 }
-                OffsetDeleteResponsePartition { partition_index: asked.partition_index, error_code: error.code() }
+                OffsetDeleteResponsePartition { partition_index: requested.partition_index, error_code: error.code() }
             });
             topics.push(OffsetDeleteResponseTopic { partitions: partitions.collect(), name: topic.name.clone() });
         }
-        self.forget_if_blank(id);
+        self.remove_if_unused(id);
         GroupReply::DeleteOffsets(OffsetDeleteResponse { topics, ..Default::default() }).into()
     }
 
@@ -268,9 +282,10 @@ impl GroupCoordinator {
         };
         self.offsets.expire(is_expired, step);
         // This includes groups that never had offsets. Share groups are kept.
-        let has_nothing = |id: &String, group: &Group| !matches!(group, Group::Share(_)) && !self.offsets.has_any(id);
-        let bare = self.groups.iter().filter(|(id, group)| has_nothing(id, group));
-        let bare: Vec<String> = bare.map(|(id, _)| id.clone()).collect();
-        bare.iter().for_each(|id| self.delete_if_empty(context, step, id));
+        let has_no_offsets =
+            |id: &String, group: &Group| !matches!(group, Group::Share(_)) && !self.offsets.has_any(id);
+        let without_offsets = self.groups.iter().filter(|(id, group)| has_no_offsets(id, group));
+        let without_offsets: Vec<String> = without_offsets.map(|(id, _)| id.clone()).collect();
+        without_offsets.iter().for_each(|id| self.delete_if_empty(context, step, id));
     }
 }

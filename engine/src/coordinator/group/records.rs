@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::assignor::Assignment;
 use super::snapshot::ids_after;
-use crate::coordinator::passes::Piece;
+use crate::coordinator::snapshots::SnapshotChunk;
 use crate::protocol::Uuid;
 use crate::protocol::value::encode_value;
 
@@ -25,23 +25,23 @@ pub(crate) enum Change<M, C, S> {
         hash: i64,
     },
     /// Deletes the group.
-    GroupEnd,
+    GroupTombstone,
     /// Sets a member's identity and subscription.
     Member(String, M),
     /// Deletes a member.
-    MemberEnd(String),
+    MemberTombstone(String),
     /// Sets the group epoch for which the target assignment was computed.
     TargetEpoch(i32),
     /// Deletes the target assignment epoch.
-    TargetEpochEnd,
+    TargetEpochTombstone,
     /// Sets a member's target assignment.
     Target(String, Assignment),
     /// Deletes a member's target assignment.
-    TargetEnd(String),
+    TargetTombstone(String),
     /// Sets a member's current assignment.
     Current(String, C),
     /// Deletes a member's current assignment.
-    CurrentEnd(String),
+    CurrentTombstone(String),
     /// A record or tombstone that only this group type has.
     Specific(S),
 }
@@ -51,11 +51,11 @@ pub(super) const MEMBER_BYTES: usize = 100;
 
 /// The panic message for record encoding. Encoding fails only if a string overflows its length field, and requests have
 /// the same limit.
-pub(super) const FITS: &str = "group strings came from requests, so they fit in a record";
+pub(super) const STRINGS_FIT: &str = "group strings came from requests, so they fit in a record";
 
 /// Encodes a record value at version 0.
 pub(super) fn value<'a, V: crate::protocol::Message<'a>>(value: &V) -> Option<Bytes> {
-    Some(encode_value(value, 0).expect(FITS))
+    Some(encode_value(value, 0).expect(STRINGS_FIT))
 }
 
 /// Collects partitions into an assignment, skipping topics without partitions.
@@ -79,22 +79,22 @@ pub(super) fn snapshot_members<T, M, C, S>(
     members: &BTreeMap<String, T>,
     targets: &BTreeMap<String, Assignment>,
     after: Option<&str>,
-    piece: &mut Piece,
+    chunk: &mut SnapshotChunk,
     member_state: impl Fn(&T) -> (M, C),
-    mut push: impl FnMut(&mut Piece, Change<M, C, S>),
+    mut push: impl FnMut(&mut SnapshotChunk, Change<M, C, S>),
 ) -> Option<String> {
     let mut last = after;
     for id in ids_after(members, targets, after) {
-        if piece.is_full() {
+        if chunk.is_full() {
             return Some(last.unwrap_or_default().to_owned());
         }
-        piece.look();
+        chunk.count_visit();
         if let Some((metadata, current)) = members.get(id).map(&member_state) {
-            push(piece, Change::Member(id.to_owned(), metadata));
-            push(piece, Change::Current(id.to_owned(), current));
+            push(chunk, Change::Member(id.to_owned(), metadata));
+            push(chunk, Change::Current(id.to_owned(), current));
         }
         if let Some(target) = targets.get(id) {
-            push(piece, Change::Target(id.to_owned(), target.clone()));
+            push(chunk, Change::Target(id.to_owned(), target.clone()));
         }
         last = Some(id);
     }
@@ -118,31 +118,31 @@ macro_rules! impl_change_codec {
         const _: () = {
             use bytes::Bytes;
             use $crate::coordinator::Record;
-            use $crate::coordinator::group::records::{FITS, assignment, value};
+            use $crate::coordinator::group::records::{STRINGS_FIT, assignment, value};
             use $crate::protocol::value::{decode_key, decode_value, encode_key};
             use $crate::protocol::{DecodeError, RecordData};
 
             fn group_key(group: &str) -> Bytes {
-                encode_key(&$group_key { group_id: group.into() }).expect(FITS)
+                encode_key(&$group_key { group_id: group.into() }).expect(STRINGS_FIT)
             }
 
             fn member_key(group: &str, member: &str) -> Bytes {
                 let key = $member_key { group_id: group.into(), member_id: member.into() };
-                encode_key(&key).expect(FITS)
+                encode_key(&key).expect(STRINGS_FIT)
             }
 
             fn target_epoch_key(group: &str) -> Bytes {
-                encode_key(&$target_epoch_key { group_id: group.into() }).expect(FITS)
+                encode_key(&$target_epoch_key { group_id: group.into() }).expect(STRINGS_FIT)
             }
 
             fn target_key(group: &str, member: &str) -> Bytes {
                 let key = $target_key { group_id: group.into(), member_id: member.into() };
-                encode_key(&key).expect(FITS)
+                encode_key(&key).expect(STRINGS_FIT)
             }
 
             fn current_key(group: &str, member: &str) -> Bytes {
                 let key = $current_key { group_id: group.into(), member_id: member.into() };
-                encode_key(&key).expect(FITS)
+                encode_key(&key).expect(STRINGS_FIT)
             }
 
             impl Change {
@@ -152,16 +152,16 @@ macro_rules! impl_change_codec {
                         Change::Group { epoch, hash } => {
                             (group_key(group), value(&$group_value { epoch: *epoch, metadata_hash: *hash }))
                         }
-                        Change::GroupEnd => (group_key(group), None),
+                        Change::GroupTombstone => (group_key(group), None),
                         Change::Member(member, metadata) => {
                             (member_key(group, member), value(&$encode_member(metadata)))
                         }
-                        Change::MemberEnd(member) => (member_key(group, member), None),
+                        Change::MemberTombstone(member) => (member_key(group, member), None),
                         Change::TargetEpoch(assignment_epoch) => {
                             let content = $target_epoch_value { assignment_epoch: *assignment_epoch };
                             (target_epoch_key(group), value(&content))
                         }
-                        Change::TargetEpochEnd => (target_epoch_key(group), None),
+                        Change::TargetEpochTombstone => (target_epoch_key(group), None),
                         Change::Target(member, target) => {
                             let partitions = target.iter().map(|(topic_id, partitions)| $target_topic {
                                 topic_id: *topic_id,
@@ -170,11 +170,11 @@ macro_rules! impl_change_codec {
                             let content = $target_value { topic_partitions: partitions.collect() };
                             (target_key(group, member), value(&content))
                         }
-                        Change::TargetEnd(member) => (target_key(group, member), None),
+                        Change::TargetTombstone(member) => (target_key(group, member), None),
                         Change::Current(member, current) => {
                             (current_key(group, member), value(&$encode_current(current)))
                         }
-                        Change::CurrentEnd(member) => (current_key(group, member), None),
+                        Change::CurrentTombstone(member) => (current_key(group, member), None),
                         Change::Specific(change) => return change.record(group),
                     };
                     Record { key, value }
@@ -197,7 +197,7 @@ macro_rules! impl_change_codec {
                                     let value: $group_value = decode_value(value)?;
                                     Change::Group { epoch: value.epoch, hash: value.metadata_hash }
                                 }
-                                None => Change::GroupEnd,
+                                None => Change::GroupTombstone,
                             };
                             (key.group_id.into_owned(), change)
                         }
@@ -206,7 +206,7 @@ macro_rules! impl_change_codec {
                             let member = key.member_id.into_owned();
                             let change = match value {
                                 Some(value) => Change::Member(member, $decode_member(&decode_value(value)?)),
-                                None => Change::MemberEnd(member),
+                                None => Change::MemberTombstone(member),
                             };
                             (key.group_id.into_owned(), change)
                         }
@@ -217,7 +217,7 @@ macro_rules! impl_change_codec {
                                     let value: $target_epoch_value = decode_value(value)?;
                                     Change::TargetEpoch(value.assignment_epoch)
                                 }
-                                None => Change::TargetEpochEnd,
+                                None => Change::TargetEpochTombstone,
                             };
                             (key.group_id.into_owned(), change)
                         }
@@ -233,7 +233,7 @@ macro_rules! impl_change_codec {
                                         assignment(partitions.map(|topic| (topic.topic_id, topic.partitions))),
                                     )
                                 }
-                                None => Change::TargetEnd(member),
+                                None => Change::TargetTombstone(member),
                             };
                             (key.group_id.into_owned(), change)
                         }
@@ -242,7 +242,7 @@ macro_rules! impl_change_codec {
                             let member = key.member_id.into_owned();
                             let change = match value {
                                 Some(value) => Change::Current(member, $decode_current(decode_value(value)?)),
-                                None => Change::CurrentEnd(member),
+                                None => Change::CurrentTombstone(member),
                             };
                             (key.group_id.into_owned(), change)
                         }

@@ -18,8 +18,8 @@ pub mod requests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::assignor::Assignment;
-use super::consumer::Failure;
-use super::{Client, Turn};
+use super::consumer::GroupError;
+use super::{Client, GroupContext};
 use crate::coordinator::Topics;
 use crate::protocol::messages::share_group_describe::{
     Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
@@ -33,21 +33,21 @@ use offsets::{Initialization, StatePartitions};
 use records::{Change, ShareChange};
 
 /// The member epoch sent to leave the group.
-const LEAVES: i32 = -1;
+const LEAVE_EPOCH: i32 = -1;
 
 /// A member of a share group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Member {
     /// The member's identity and subscription.
-    pub metadata: Metadata,
+    pub metadata: MemberMetadata,
     /// The member's current epoch and partitions.
-    pub current: Current,
+    pub current: CurrentAssignment,
     session_deadline: Option<u64>,
 }
 
 /// A share group member's identity and subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Metadata {
+pub(crate) struct MemberMetadata {
     /// The rack of the client.
     pub rack_id: Option<String>,
     /// The member's client id and host.
@@ -58,7 +58,7 @@ pub(crate) struct Metadata {
 
 /// A share group member's current epoch and partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Current {
+pub(crate) struct CurrentAssignment {
     /// The member epoch.
     pub epoch: i32,
     /// The previous member epoch, which the client may still use if a response was lost.
@@ -87,8 +87,8 @@ impl ShareGroup {
         ShareGroup { id: id.to_owned(), topics_changed: true, ..Default::default() }
     }
 
-    fn change(&mut self, turn: &mut Turn<'_, '_>, change: Change) {
-        turn.step.records.push(change.record(&self.id));
+    fn change(&mut self, cx: &mut GroupContext<'_, '_>, change: Change) {
+        cx.step.records.push(change.record(&self.id));
         self.apply(change);
     }
 
@@ -98,7 +98,7 @@ impl ShareGroup {
     }
 
     /// Returns true if the group has never had members.
-    pub(crate) fn is_blank(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.members.is_empty() && self.epoch == 0
     }
 
@@ -123,16 +123,16 @@ impl ShareGroup {
     }
 
     /// Starts the members' session timers after log replay.
-    pub(crate) fn loaded(&mut self, turn: &mut Turn<'_, '_>) {
-        let deadline = turn.context.now_ms + self.session_timeout_ms(turn);
+    pub(crate) fn on_loaded(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let deadline = cx.context.now_ms + self.session_timeout_ms(cx);
         for member in self.members.values_mut() {
             member.session_deadline = Some(deadline);
         }
     }
 
-    fn session_timeout_ms(&self, turn: &Turn<'_, '_>) -> u64 {
-        let own = turn.context.topics.group_number(&self.id, "share.session.timeout.ms");
-        own.unwrap_or(turn.config.share.session_timeout_ms)
+    fn session_timeout_ms(&self, cx: &GroupContext<'_, '_>) -> u64 {
+        let own = cx.context.topics.numeric_group_config(&self.id, "share.session.timeout.ms");
+        own.unwrap_or(cx.config.share.session_timeout_ms)
     }
 
     /// Returns the union of the members' subscriptions.
@@ -141,15 +141,15 @@ impl ShareGroup {
     }
 
     fn compute_hash(&self, topics: &Topics) -> i64 {
-        super::consumer::hash_of(self.subscribed().into_iter(), topics)
+        super::consumer::topics_hash(self.subscribed().into_iter(), topics)
     }
 
     /// Drops the partitions of deleted topics. Other topic changes are picked up by the next heartbeat.
-    pub(crate) fn topics_changed(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(crate) fn topics_changed(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.topics_changed = true;
-        let topics = turn.context.topics;
+        let topics = cx.context.topics;
         if let Some(left) = self.partitions.as_ref().and_then(|known| known.without_missing(topics)) {
-            self.change(turn, Change::Specific(ShareChange::Partitions(left)));
+            self.change(cx, Change::Specific(ShareChange::Partitions(left)));
         }
     }
 }
@@ -163,56 +163,56 @@ impl ShareGroup {
     /// Returns the Kafka error code and message. The group is unchanged.
     pub(crate) fn heartbeat(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         request: &ShareGroupHeartbeatRequest<'_>,
         client: &Client,
-    ) -> Result<(ShareGroupHeartbeatResponse<'static>, Option<Initialization>), Failure> {
+    ) -> Result<(ShareGroupHeartbeatResponse<'static>, Option<Initialization>), GroupError> {
         let (id, epoch) = (&*request.member_id, request.member_epoch);
-        if epoch == LEAVES {
-            return self.leave(turn, id).map(|response| (response, None));
+        if epoch == LEAVE_EPOCH {
+            return self.leave(cx, id).map(|response| (response, None));
         }
-        self.check(turn, id, epoch)?;
+        self.check(cx, id, epoch)?;
         let is_new = !self.members.contains_key(id);
         let before = self.members.get(id).cloned().unwrap_or_default();
         let after = updated(&before.metadata, request, client);
-        let wants_other = is_new || after.subscribed != before.metadata.subscribed;
-        let awaits = !is_new && self.awaits_assignment(turn.context.topics);
+        let subscription_changed = is_new || after.subscribed != before.metadata.subscribed;
+        let awaits = !is_new && self.awaits_assignment(cx.context.topics);
         if is_new || after != before.metadata {
-            self.change(turn, Change::Member(id.to_owned(), after));
+            self.change(cx, Change::Member(id.to_owned(), after));
         }
-        self.follow(turn, wants_other || awaits);
-        self.reconcile(turn, id);
-        let deadline = turn.context.now_ms + self.session_timeout_ms(turn);
-        let interval_ms = turn.context.topics.group_number(&self.id, "share.heartbeat.interval.ms");
+        self.update_epoch_and_targets(cx, subscription_changed || awaits);
+        self.reconcile(cx, id);
+        let deadline = cx.context.now_ms + self.session_timeout_ms(cx);
+        let interval_ms = cx.context.topics.numeric_group_config(&self.id, "share.heartbeat.interval.ms");
         let member = self.members.get_mut(id).expect("the member exists after its update");
         member.session_deadline = Some(deadline);
-        let told = epoch == 0
+        let send_assignment = epoch == 0
             || request.subscribed_topic_names.is_some()
             || member.current.assigned != before.current.assigned;
         let response = ShareGroupHeartbeatResponse {
             member_id: Some(id.to_owned().into()),
             member_epoch: member.current.epoch,
-            heartbeat_interval_ms: interval_ms.unwrap_or(turn.config.share.heartbeat_interval_ms),
-            assignment: told.then(|| heartbeat_assignment(&member.current.assigned)),
+            heartbeat_interval_ms: interval_ms.unwrap_or(cx.config.share.heartbeat_interval_ms),
+            assignment: send_assignment.then(|| heartbeat_assignment(&member.current.assigned)),
             ..Default::default()
         };
-        Ok((response, self.initialize_new(turn)))
+        Ok((response, self.initialize_new(cx)))
     }
 
-    fn check(&self, turn: &Turn<'_, '_>, id: &str, epoch: i32) -> Result<(), Failure> {
-        let most = turn.config.share.max_size;
+    fn check(&self, cx: &GroupContext<'_, '_>, id: &str, epoch: i32) -> Result<(), GroupError> {
+        let max_size = cx.config.share.max_size;
         let Some(member) = self.members.get(id) else {
-            if self.members.len() >= most {
-                let why = format!("The share group has reached its maximum capacity of {most} members.");
-                return Err(Failure(ErrorCode::GroupMaxSizeReached, why));
+            if self.members.len() >= max_size {
+                let reason = format!("The share group has reached its maximum capacity of {max_size} members.");
+                return Err(GroupError(ErrorCode::GroupMaxSizeReached, reason));
             }
             return match epoch {
                 0 => Ok(()),
                 _ => Err(unknown_member(id, &self.id)),
             };
         };
-        let Current { epoch: own, previous_epoch: previous, .. } = member.current;
-        let fenced = |why: String| Err(Failure(ErrorCode::FencedMemberEpoch, why));
+        let CurrentAssignment { epoch: own, previous_epoch: previous, .. } = member.current;
+        let fenced = |reason: String| Err(GroupError(ErrorCode::FencedMemberEpoch, reason));
         if epoch > own {
             return fenced(format!(
                 "The share group member has a greater member epoch ({epoch}) than the one known by the group \
@@ -236,27 +236,27 @@ impl ShareGroup {
         for (topic, partitions) in self.targets.values().flatten() {
             assigned.entry(*topic).or_default().extend(partitions);
         }
-        known.readable(&self.subscribed(), topics) != assigned
+        known.assignable(&self.subscribed(), topics) != assigned
     }
 
     /// Bumps the group epoch if `changed` is set or the subscribed topics changed, and computes the target assignment
     /// for a new epoch.
-    fn follow(&mut self, turn: &mut Turn<'_, '_>, changed: bool) {
+    fn update_epoch_and_targets(&mut self, cx: &mut GroupContext<'_, '_>, changed: bool) {
         if changed || self.topics_changed {
             self.topics_changed = false;
-            let hash = self.compute_hash(turn.context.topics);
+            let hash = self.compute_hash(cx.context.topics);
             if changed || hash != self.hash {
-                self.change(turn, Change::Group { epoch: self.epoch + 1, hash });
+                self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
             }
         }
         if self.epoch > self.assignment_epoch {
-            self.assign(turn);
+            self.assign(cx);
         }
     }
 
-    fn assign(&mut self, turn: &mut Turn<'_, '_>) {
+    fn assign(&mut self, cx: &mut GroupContext<'_, '_>) {
         let readable = |names: &BTreeSet<&str>| match &self.partitions {
-            Some(known) => known.readable(names, turn.context.topics),
+            Some(known) => known.assignable(names, cx.context.topics),
             None => Assignment::new(),
         };
         let wanted = self.members.iter().map(|(id, member)| {
@@ -267,62 +267,66 @@ impl ShareGroup {
         let targets = assignor::assign(&wanted, &self.targets);
         for (id, target) in targets {
             if self.targets.get(&id) != Some(&target) {
-                self.change(turn, Change::Target(id, target));
+                self.change(cx, Change::Target(id, target));
             }
         }
-        self.change(turn, Change::TargetEpoch(self.epoch));
+        self.change(cx, Change::TargetEpoch(self.epoch));
     }
 
-    fn reconcile(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
+    fn reconcile(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
         let current = &self.members[id].current;
         if current.epoch == self.assignment_epoch {
             return;
         }
-        let next = Current {
+        let next = CurrentAssignment {
             epoch: self.assignment_epoch,
             previous_epoch: current.epoch,
             assigned: self.targets.get(id).cloned().unwrap_or_default(),
         };
-        self.change(turn, Change::Current(id.to_owned(), next));
+        self.change(cx, Change::Current(id.to_owned(), next));
     }
 
-    fn leave(&mut self, turn: &mut Turn<'_, '_>, id: &str) -> Result<ShareGroupHeartbeatResponse<'static>, Failure> {
+    fn leave(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        id: &str,
+    ) -> Result<ShareGroupHeartbeatResponse<'static>, GroupError> {
         if !self.members.contains_key(id) {
             return Err(unknown_member(id, &self.id));
         }
-        self.remove(turn, id);
+        self.remove(cx, id);
         let member_id = Some(id.to_owned().into());
-        Ok(ShareGroupHeartbeatResponse { member_id, member_epoch: LEAVES, ..Default::default() })
+        Ok(ShareGroupHeartbeatResponse { member_id, member_epoch: LEAVE_EPOCH, ..Default::default() })
     }
 
-    fn remove(&mut self, turn: &mut Turn<'_, '_>, id: &str) {
-        self.change(turn, Change::CurrentEnd(id.to_owned()));
-        self.change(turn, Change::TargetEnd(id.to_owned()));
-        self.change(turn, Change::MemberEnd(id.to_owned()));
-        let hash = self.compute_hash(turn.context.topics);
-        self.change(turn, Change::Group { epoch: self.epoch + 1, hash });
+    fn remove(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
+        self.change(cx, Change::CurrentTombstone(id.to_owned()));
+        self.change(cx, Change::TargetTombstone(id.to_owned()));
+        self.change(cx, Change::MemberTombstone(id.to_owned()));
+        let hash = self.compute_hash(cx.context.topics);
+        self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
     }
 
     /// Removes members whose session has expired.
-    pub(crate) fn tick(&mut self, turn: &mut Turn<'_, '_>) {
-        let now_ms = turn.context.now_ms;
-        let is_late = |member: &Member| member.session_deadline.is_some_and(|deadline| deadline <= now_ms);
-        let late: Vec<String> =
-            self.members.iter().filter(|(_, member)| is_late(member)).map(|(id, _)| id.clone()).collect();
-        for id in late {
+    pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) {
+        let now_ms = cx.context.now_ms;
+        let is_expired = |member: &Member| member.session_deadline.is_some_and(|deadline| deadline <= now_ms);
+        let expired: Vec<String> =
+            self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
+        for id in expired {
             tracing::info!(group = self.id, member = id, "session timed out; removing the member from the share group");
-            self.remove(turn, &id);
+            self.remove(cx, &id);
         }
     }
 
     /// Writes the tombstones that delete an empty group.
-    pub(crate) fn end(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(crate) fn write_tombstones(&mut self, cx: &mut GroupContext<'_, '_>) {
         for id in self.targets.keys().cloned().collect::<Vec<_>>() {
-            self.change(turn, Change::TargetEnd(id));
+            self.change(cx, Change::TargetTombstone(id));
         }
-        self.change(turn, Change::TargetEpochEnd);
-        self.change(turn, Change::Specific(ShareChange::PartitionsEnd));
-        self.change(turn, Change::GroupEnd);
+        self.change(cx, Change::TargetEpochTombstone);
+        self.change(cx, Change::Specific(ShareChange::PartitionsTombstone));
+        self.change(cx, Change::GroupTombstone);
     }
 
     /// Builds the group's entry in a ShareGroupDescribe response.
@@ -359,8 +363,8 @@ impl ShareGroup {
 ///
 /// # Errors
 /// INVALID_REQUEST, with the reason.
-pub(crate) fn check_heartbeat(request: &ShareGroupHeartbeatRequest<'_>) -> Result<(), Failure> {
-    let invalid = |why: &str| Err(Failure(ErrorCode::InvalidRequest, why.to_owned()));
+pub(crate) fn check_heartbeat(request: &ShareGroupHeartbeatRequest<'_>) -> Result<(), GroupError> {
+    let invalid = |reason: &str| Err(GroupError(ErrorCode::InvalidRequest, reason.to_owned()));
     if request.member_id.trim().is_empty() {
         return invalid("MemberId can't be empty.");
     }
@@ -374,22 +378,22 @@ pub(crate) fn check_heartbeat(request: &ShareGroupHeartbeatRequest<'_>) -> Resul
         0 if request.subscribed_topic_names.as_ref().is_none_or(Vec::is_empty) => {
             invalid("SubscribedTopicNames must be set in first request.")
         }
-        LEAVES.. => Ok(()),
+        LEAVE_EPOCH.. => Ok(()),
         _ => invalid("MemberEpoch is invalid."),
     }
 }
 
-fn updated(before: &Metadata, request: &ShareGroupHeartbeatRequest<'_>, client: &Client) -> Metadata {
+fn updated(before: &MemberMetadata, request: &ShareGroupHeartbeatRequest<'_>, client: &Client) -> MemberMetadata {
     let rack_id = request.rack_id.as_deref().map(str::to_owned).or_else(|| before.rack_id.clone());
     let subscribed = match &request.subscribed_topic_names {
         Some(names) => names.iter().map(|name| name.to_string()).collect(),
         None => before.subscribed.clone(),
     };
-    Metadata { rack_id, client: client.clone(), subscribed }
+    MemberMetadata { rack_id, client: client.clone(), subscribed }
 }
 
-fn unknown_member(member_id: &str, group: &str) -> Failure {
-    Failure(ErrorCode::UnknownMemberId, format!("Member {member_id} is not a member of group {group}."))
+fn unknown_member(member_id: &str, group: &str) -> GroupError {
+    GroupError(ErrorCode::UnknownMemberId, format!("Member {member_id} is not a member of group {group}."))
 }
 
 fn heartbeat_assignment(assigned: &Assignment) -> HeartbeatAssignment {
@@ -406,25 +410,25 @@ impl ShareGroup {
         match change {
             Change::Group { epoch, hash } => (self.epoch, self.hash) = (epoch, hash),
             // The coordinator removes the group itself.
-            Change::GroupEnd => {}
+            Change::GroupTombstone => {}
             Change::Member(id, metadata) => self.members.entry(id).or_default().metadata = metadata,
-            Change::MemberEnd(id) => drop(self.members.remove(&id)),
+            Change::MemberTombstone(id) => drop(self.members.remove(&id)),
             Change::TargetEpoch(epoch) => self.assignment_epoch = epoch,
-            Change::TargetEpochEnd => self.assignment_epoch = 0,
+            Change::TargetEpochTombstone => self.assignment_epoch = 0,
             Change::Target(id, target) => drop(self.targets.insert(id, target)),
-            Change::TargetEnd(id) => drop(self.targets.remove(&id)),
+            Change::TargetTombstone(id) => drop(self.targets.remove(&id)),
             Change::Current(id, current) => {
                 if let Some(member) = self.members.get_mut(&id) {
                     member.current = current;
                 }
             }
-            Change::CurrentEnd(id) => {
+            Change::CurrentTombstone(id) => {
                 if let Some(member) = self.members.get_mut(&id) {
-                    member.current = Current::default();
+                    member.current = CurrentAssignment::default();
                 }
             }
             Change::Specific(ShareChange::Partitions(partitions)) => self.partitions = Some(partitions),
-            Change::Specific(ShareChange::PartitionsEnd) => self.partitions = None,
+            Change::Specific(ShareChange::PartitionsTombstone) => self.partitions = None,
         }
     }
 }

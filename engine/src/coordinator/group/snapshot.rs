@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::{Group, GroupCoordinator};
-use crate::coordinator::passes::{Piece, Progress};
+use crate::coordinator::snapshots::{SnapshotChunk, SnapshotProgress};
 use crate::coordinator::{Context, Record, Step};
 
 /// The position of a snapshot among the groups.
 #[derive(Debug, Default)]
-pub(super) enum Place {
+pub(super) enum SnapshotCursor {
     /// No group has been written yet.
     #[default]
     Start,
@@ -22,7 +22,7 @@ pub(super) enum Place {
     /// Written up to and including this group.
     Group(String),
     /// All groups have been written.
-    Groups,
+    Done,
 }
 
 /// Returns the member ids greater than `after`, including former members that still have a target assignment in the
@@ -39,58 +39,58 @@ pub(super) fn ids_after<'a, M, T>(
 
 impl GroupCoordinator {
     /// Reports that a step's records were appended, starting at `first_offset`.
-    pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
+    pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
-            self.passes.note(offset, record.size_bytes());
+            self.snapshots.track_record(offset, record.size_bytes());
         }
     }
 
     /// Writes the next chunk of the snapshot. If none is in progress, starts one provided that the log has grown
     /// enough.
-    pub(super) fn write_anew(&mut self, context: &Context<'_>, step: &mut Step) {
-        if !self.passes.is_running() {
+    pub(super) fn continue_snapshot(&mut self, context: &Context<'_>, step: &mut Step) {
+        if !self.snapshots.is_running() {
             let groups: u64 = self.groups.iter().map(|(id, group)| id.len() as u64 + group.size_bytes()).sum();
-            if !self.passes.begin(groups + self.offsets.size_bytes()) {
+            if !self.snapshots.begin(groups + self.offsets.size_bytes()) {
                 return;
             }
-            self.place = Place::Start;
-            self.offsets.begin_pass();
+            self.snapshot_cursor = SnapshotCursor::Start;
+            self.offsets.begin_snapshot();
         }
-        let mut piece = self.passes.piece();
-        self.write_groups(context.wall_clock_ms, &mut piece, step);
-        let progress = match self.place {
-            Place::Groups => self.offsets.write_anew(&mut piece, step),
-            _ => Progress::More,
+        let mut chunk = self.snapshots.next_chunk();
+        self.write_groups(context.wall_clock_ms, &mut chunk, step);
+        let progress = match self.snapshot_cursor {
+            SnapshotCursor::Done => self.offsets.continue_snapshot(&mut chunk, step),
+            _ => SnapshotProgress::More,
         };
-        self.passes.go_on(context.now_ms, progress, step);
+        self.snapshots.finish_chunk(context.now_ms, progress, step);
     }
 
-    fn write_groups(&mut self, now_ms: i64, piece: &mut Piece, step: &mut Step) {
-        while !piece.is_full() {
-            let (from, after) = match &self.place {
-                Place::Start => (Bound::Unbounded, None),
-                Place::Member(group, member) => (Bound::Included(group.as_str()), Some((group, member))),
-                Place::Group(group) => (Bound::Excluded(group.as_str()), None),
-                Place::Groups => return,
+    fn write_groups(&mut self, now_ms: i64, chunk: &mut SnapshotChunk, step: &mut Step) {
+        while !chunk.is_full() {
+            let (from, after) = match &self.snapshot_cursor {
+                SnapshotCursor::Start => (Bound::Unbounded, None),
+                SnapshotCursor::Member(group, member) => (Bound::Included(group.as_str()), Some((group, member))),
+                SnapshotCursor::Group(group) => (Bound::Excluded(group.as_str()), None),
+                SnapshotCursor::Done => return,
             };
             let Some((id, group)) = self.groups.range::<str, _>((from, Bound::Unbounded)).next() else {
-                self.place = Place::Groups;
+                self.snapshot_cursor = SnapshotCursor::Done;
                 return;
             };
             // If the group was deleted since the last chunk, its tombstones are already in the log.
             let after = after.filter(|(of, _)| *of == id).map(|(_, member)| member.as_str());
-            piece.look();
+            chunk.count_visit();
             let last = match group {
                 Group::Classic(group) => {
-                    group.record().into_iter().for_each(|record| piece.push(step, record));
+                    group.record().into_iter().for_each(|record| chunk.push(step, record));
                     None
                 }
-                Group::Consumer(group) => group.write_anew(after, now_ms, piece, step),
-                Group::Share(group) => group.write_anew(after, piece, step),
+                Group::Consumer(group) => group.write_snapshot(after, now_ms, chunk, step),
+                Group::Share(group) => group.write_snapshot(after, chunk, step),
             };
-            self.place = match last {
-                Some(member) => Place::Member(id.clone(), member),
-                None => Place::Group(id.clone()),
+            self.snapshot_cursor = match last {
+                Some(member) => SnapshotCursor::Member(id.clone(), member),
+                None => SnapshotCursor::Group(id.clone()),
             };
         }
     }

@@ -20,47 +20,47 @@ mod snapshot;
 const SNAPSHOT_AFTER_BYTES: u64 = 1 << 20;
 
 /// A group coordinator with an in-memory log and a manual clock.
-pub(in crate::coordinator::group) struct Bench {
+pub(in crate::coordinator::group) struct Harness {
     coordinator: GroupCoordinator,
     log: Vec<(Option<Producer>, Record)>,
     now_ms: u64,
     bits: u64,
     last_ticket: Ticket,
     topics: Topics,
-    pub(in crate::coordinator::group) has_room: bool,
-    pub(in crate::coordinator::group) clock_is_doubtful: bool,
-    pub(in crate::coordinator::group) largest_record: usize,
+    pub(in crate::coordinator::group) has_space: bool,
+    pub(in crate::coordinator::group) clock_is_suspect: bool,
+    pub(in crate::coordinator::group) max_record_bytes: usize,
     pub(in crate::coordinator::group) memory_left: usize,
-    pub(in crate::coordinator::group) kept_for_known: usize,
+    pub(in crate::coordinator::group) reserved_memory: usize,
     replies: BTreeMap<Ticket, Reply>,
 }
 
-impl Bench {
-    pub(in crate::coordinator::group) fn new() -> Bench {
-        Bench::with(GroupConfig::default())
+impl Harness {
+    pub(in crate::coordinator::group) fn new() -> Harness {
+        Harness::with(GroupConfig::default())
     }
 
-    pub(in crate::coordinator::group) fn with(config: GroupConfig) -> Bench {
+    pub(in crate::coordinator::group) fn with(config: GroupConfig) -> Harness {
         let topic = |name: &str, id: u8, partitions| (name.to_owned(), TopicInfo { id: Uuid([id; 16]), partitions });
-        let mut bench = Bench {
+        let mut harness = Harness {
             coordinator: GroupCoordinator::new(config, SNAPSHOT_AFTER_BYTES),
             log: Vec::new(),
             now_ms: 1_000_000,
             bits: 1,
             last_ticket: 0,
             topics: Topics::new([topic("t", 1, 6), topic("u", 2, 3)]),
-            has_room: true,
-            clock_is_doubtful: false,
-            largest_record: 1 << 20,
+            has_space: true,
+            clock_is_suspect: false,
+            max_record_bytes: 1 << 20,
             memory_left: usize::MAX,
-            kept_for_known: 0,
+            reserved_memory: 0,
             replies: BTreeMap::new(),
         };
-        bench.step(|coordinator, context| {
-            coordinator.loaded(context);
+        harness.step(|coordinator, context| {
+            coordinator.on_loaded(context);
             Step::default()
         });
-        bench
+        harness
     }
 
     fn step(&mut self, act: impl FnOnce(&mut GroupCoordinator, &mut Context<'_>) -> Step) {
@@ -72,12 +72,12 @@ impl Bench {
         let mut context = Context {
             now_ms: self.now_ms,
             wall_clock_ms: self.now_ms as i64 + 1_700_000_000_000,
-            clock_is_doubtful: self.clock_is_doubtful,
+            clock_is_suspect: self.clock_is_suspect,
             topics: &self.topics,
-            has_room: self.has_room,
-            largest_record: self.largest_record,
+            has_space: self.has_space,
+            max_record_bytes: self.max_record_bytes,
             memory_left: self.memory_left,
-            kept_for_known: self.kept_for_known,
+            reserved_memory: self.reserved_memory,
             random: &mut random,
         };
         let step = act(&mut self.coordinator, &mut context);
@@ -89,11 +89,11 @@ impl Bench {
 
     /// Sends a request and returns its ticket. The reply may arrive later.
     pub(in crate::coordinator::group) fn send(&mut self, mut request: GroupRequest) -> Ticket {
-        if let Some((mut look_up, _)) = self.coordinator.look_up(self.now_ms, &request)
-            && let GroupRequest::ConsumerHeartbeat { looked_up, .. } = &mut request
+        if let Some((mut lookup, _)) = self.coordinator.regex_lookup(self.now_ms, &request)
+            && let GroupRequest::ConsumerHeartbeat { resolved_regex, .. } = &mut request
         {
-            while look_up.go_on(&self.topics) {}
-            *looked_up = Some(Box::new(look_up.finish()));
+            while lookup.advance(&self.topics) {}
+            *resolved_regex = Some(Box::new(lookup.finish()));
         }
         self.last_ticket += 1;
         let ticket = self.last_ticket;
@@ -106,13 +106,13 @@ impl Bench {
     }
 
     /// Sends a request and returns its reply, which must be immediate.
-    pub(in crate::coordinator::group) fn ask(&mut self, request: GroupRequest) -> Reply {
+    pub(in crate::coordinator::group) fn call(&mut self, request: GroupRequest) -> Reply {
         let ticket = self.send(request);
         self.reply(ticket).expect("the request gets an immediate reply")
     }
 
     /// Advances the clock by `ms`, ticking the coordinator at each deadline.
-    pub(in crate::coordinator::group) fn pass(&mut self, ms: u64) {
+    pub(in crate::coordinator::group) fn advance(&mut self, ms: u64) {
         let end = self.now_ms + ms;
         while let Some(next) = self.coordinator.next_deadline().filter(|next| *next <= end) {
             self.now_ms = self.now_ms.max(next);
@@ -127,12 +127,14 @@ impl Bench {
     pub(in crate::coordinator::group) fn restart(&mut self) {
         let mut again = GroupCoordinator::new(self.coordinator.config.clone(), SNAPSHOT_AFTER_BYTES);
         for (offset, (producer, record)) in (0..).zip(&self.log) {
-            again.replay(offset, *producer, &record.key, record.value.as_deref()).expect("the coordinator can replay its own records");
+            again
+                .replay(offset, *producer, &record.key, record.value.as_deref())
+                .expect("the coordinator can replay its own records");
         }
         self.coordinator = again;
         self.replies.clear();
         self.step(|coordinator, context| {
-            coordinator.loaded(context);
+            coordinator.on_loaded(context);
             Step::default()
         });
     }
@@ -153,9 +155,9 @@ impl Bench {
         offset: i64,
     ) -> ErrorCode {
         let request = commit_request(group, generation, member, offset);
-        match self.ask(GroupRequest::Commit { request, version: 9 }) {
+        match self.call(GroupRequest::Commit { request, version: 9 }) {
             Reply::Group(GroupReply::Commit(response)) => error(response.topics[0].partitions[0].error_code),
-            Reply::Refused(error) => error,
+            Reply::Rejected(error) => error,
             other => panic!("{other:?}"),
         }
     }
@@ -167,36 +169,36 @@ impl Bench {
         }];
         let group_id = group.to_owned().into();
         let request = OffsetFetchRequestGroup { group_id, topics: Some(topics), member_id: None, member_epoch: -1 };
-        match self.ask(GroupRequest::Fetch { request, stable: true, room: NAMED_OFFSETS_BYTES }) {
+        match self.call(GroupRequest::Fetch { request, stable: true, max_bytes: NAMED_OFFSETS_BYTES }) {
             Reply::Group(GroupReply::Fetch(response, _)) => {
                 let partition = &response.topics[0].partitions[0];
                 (partition.committed_offset, error(partition.error_code))
             }
-            Reply::Refused(error) => (-1, error),
+            Reply::Rejected(error) => (-1, error),
             other => panic!("{other:?}"),
         }
     }
 
     /// Sends an OffsetFetch request that lists the same partition `times` times.
-    pub(in crate::coordinator::group) fn fetch_again_and_again(&mut self, group: &str, times: usize) -> ErrorCode {
+    pub(in crate::coordinator::group) fn fetch_repeated(&mut self, group: &str, times: usize) -> ErrorCode {
         let topics = vec![crate::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
             partition_indexes: vec![0; times],
         }];
         let group_id = group.to_owned().into();
         let request = OffsetFetchRequestGroup { group_id, topics: Some(topics), member_id: None, member_epoch: -1 };
-        match self.ask(GroupRequest::Fetch { request, stable: true, room: NAMED_OFFSETS_BYTES }) {
+        match self.call(GroupRequest::Fetch { request, stable: true, max_bytes: NAMED_OFFSETS_BYTES }) {
             Reply::Group(GroupReply::Fetch(response, _)) => {
                 assert_eq!(response.topics[0].partitions.len(), times);
                 ErrorCode::None
             }
-            Reply::Refused(error) => error,
+            Reply::Rejected(error) => error,
             other => panic!("{other:?}"),
         }
     }
 
     pub(in crate::coordinator::group) fn listed(&mut self) -> Vec<(String, String, String)> {
-        match self.ask(GroupRequest::List { states: Arc::default(), types: Arc::default() }) {
+        match self.call(GroupRequest::List { states: Arc::default(), types: Arc::default() }) {
             Reply::Group(GroupReply::List(groups)) => groups
                 .into_iter()
                 .map(|group| {
@@ -208,7 +210,7 @@ impl Bench {
     }
 
     pub(in crate::coordinator::group) fn delete(&mut self, group: &str) -> ErrorCode {
-        match self.ask(GroupRequest::Delete(vec![group.to_owned()])) {
+        match self.call(GroupRequest::Delete(vec![group.to_owned()])) {
             Reply::Group(GroupReply::Delete(results)) => error(results[0].error_code),
             other => panic!("{other:?}"),
         }

@@ -25,11 +25,11 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// Returns true if the offsets form a non-empty range that can exist in a log.
-    pub(crate) fn is_range(&self) -> bool {
+    pub(crate) fn is_valid_range(&self) -> bool {
         0 <= self.first && self.first <= self.last && self.last < i64::MAX
     }
 
-    fn fate(&self) -> (i8, i16) {
+    fn state_and_count(&self) -> (i8, i16) {
         (self.state, self.deliveries)
     }
 }
@@ -60,7 +60,7 @@ impl From<&Batch> for read_share_group_state::StateBatch {
 /// (−1 keeps all).
 pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<Batch> {
     let mut all: BTreeMap<i64, Batch> = BTreeMap::new();
-    for batch in known.iter().chain(new).filter(|batch| batch.is_range()) {
+    for batch in known.iter().chain(new).filter(|batch| batch.is_valid_range()) {
         let floor = all.range(..batch.first).next_back().filter(|(_, old)| old.last >= batch.first);
         let from = floor.map_or(batch.first, |(first, _)| *first);
         let overlapped: Vec<Batch> = all.range(from..=batch.last).map(|(_, old)| *old).collect();
@@ -79,7 +79,9 @@ pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<
     for mut batch in all.into_values().filter(|batch| batch.last >= start_offset) {
         batch.first = batch.first.max(start_offset);
         match combined.last_mut() {
-            Some(last) if last.last + 1 == batch.first && last.fate() == batch.fate() => last.last = batch.last,
+            Some(last) if last.last + 1 == batch.first && last.state_and_count() == batch.state_and_count() => {
+                last.last = batch.last
+            }
             _ => combined.push(batch),
         }
     }
@@ -109,7 +111,7 @@ pub(crate) struct ShareState {
 
 impl ShareState {
     /// Applies an update. A `leader_epoch` or `start_offset` of −1 leaves that field unchanged.
-    pub(crate) fn take(&mut self, leader_epoch: i32, start_offset: i64, batches: &[Batch]) {
+    pub(crate) fn apply(&mut self, leader_epoch: i32, start_offset: i64, batches: &[Batch]) {
         if leader_epoch != UNKNOWN {
             self.leader_epoch = leader_epoch;
         }
@@ -120,7 +122,7 @@ impl ShareState {
     }
 
     /// Applies an update record from the log.
-    pub(crate) fn take_update(&mut self, value: ShareUpdateValue) {
+    pub(crate) fn apply_update_record(&mut self, value: ShareUpdateValue) {
         let batch = |batch: &share_update_value::StateBatch| Batch {
             first: batch.first_offset,
             last: batch.last_offset,
@@ -128,7 +130,7 @@ impl ShareState {
             deliveries: batch.delivery_count,
         };
         let batches: Vec<Batch> = value.state_batches.iter().map(batch).collect();
-        self.take(value.leader_epoch, value.start_offset, &batches);
+        self.apply(value.leader_epoch, value.start_offset, &batches);
         self.updates += 1;
     }
 
@@ -155,11 +157,11 @@ impl ShareState {
 
 /// The panic message for record encoding. Encoding fails only if a string overflows its length field, and requests have
 /// the same limit.
-const FITS: &str = "the group id came from a request, so it fits in a record";
+const STRINGS_FIT: &str = "the group id came from a request, so it fits in a record";
 
 fn snapshot_key(key: &SharePartitionKey) -> bytes::Bytes {
     let key = ShareSnapshotKey { group_id: (&*key.group).into(), topic_id: key.topic_id, partition: key.partition };
-    encode_key(&key).expect(FITS)
+    encode_key(&key).expect(STRINGS_FIT)
 }
 
 /// Encodes the full state as a snapshot record.
@@ -179,7 +181,7 @@ pub(crate) fn snapshot_record(key: &SharePartitionKey, state: &ShareState) -> Re
         write_timestamp: state.written_ms,
         state_batches: state.batches.iter().map(batch).collect(),
     };
-    Record { key: snapshot_key(key), value: Some(encode_value(&value, 0).expect(FITS)) }
+    Record { key: snapshot_key(key), value: Some(encode_value(&value, 0).expect(STRINGS_FIT)) }
 }
 
 /// Encodes a change as an update record.
@@ -199,7 +201,7 @@ pub(crate) fn update_record(
     let state_batches = batches.iter().map(batch).collect();
     let value = ShareUpdateValue { snapshot_epoch, leader_epoch, start_offset, state_batches };
     let key = ShareUpdateKey { group_id: (&*key.group).into(), topic_id: key.topic_id, partition: key.partition };
-    Record { key: encode_key(&key).expect(FITS), value: Some(encode_value(&value, 0).expect(FITS)) }
+    Record { key: encode_key(&key).expect(STRINGS_FIT), value: Some(encode_value(&value, 0).expect(STRINGS_FIT)) }
 }
 
 /// Returns the tombstone that deletes a share partition's state.
@@ -216,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_overridden_merged_and_cut_off() {
+    fn combine_overrides_merges_and_trims() {
         let known = [batch(0, 9, 0, 1), batch(20, 29, 2, 1)];
         assert_eq!(
             combine(&known, &[batch(5, 24, 4, 3)], -1),
@@ -230,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn any_batches_combine_as_if_each_record_were_kept_alone() {
+    fn combine_matches_per_offset_model() {
         let mut bits = 3u64;
         let mut random = |below: i64| {
             bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             ((bits >> 33) % below as u64) as i64
         };
         for _ in 0..300 {
-            let (mut known, mut alone) = (Vec::new(), BTreeMap::new());
+            let (mut known, mut per_offset) = (Vec::new(), BTreeMap::new());
             let mut start = -1;
             for _ in 0..20 {
                 let mut draw = || {
@@ -248,13 +250,15 @@ mod tests {
                 start = start.max(random(60) - 30);
                 known = combine(&known, &new, start);
                 for one in &new {
-                    alone.extend((one.first..=one.last).map(|at| (at, one.fate())));
+                    per_offset.extend((one.first..=one.last).map(|at| (at, one.state_and_count())));
                 }
-                alone.retain(|at, _| *at >= start);
+                per_offset.retain(|at, _| *at >= start);
                 let flat: BTreeMap<i64, (i8, i16)> =
-                    known.iter().flat_map(|one| (one.first..=one.last).map(|at| (at, one.fate()))).collect();
-                assert_eq!(flat, alone);
-                let touch = |pair: &[Batch]| pair[0].last + 1 == pair[1].first && pair[0].fate() == pair[1].fate();
+                    known.iter().flat_map(|one| (one.first..=one.last).map(|at| (at, one.state_and_count()))).collect();
+                assert_eq!(flat, per_offset);
+                let touch = |pair: &[Batch]| {
+                    pair[0].last + 1 == pair[1].first && pair[0].state_and_count() == pair[1].state_and_count()
+                };
                 assert!(known.windows(2).all(|pair| pair[0].last < pair[1].first && !touch(pair)));
             }
         }

@@ -10,7 +10,7 @@ use crate::limits::SHARE_STATE_BYTES;
 
 /// Share partition states by key, with their total size.
 #[derive(Debug, Default, PartialEq)]
-pub(super) struct States {
+pub(super) struct ShareStateMap {
     all: BTreeMap<SharePartitionKey, ShareState>,
     bytes: usize,
 }
@@ -19,7 +19,7 @@ fn bytes_of(key: &SharePartitionKey, state: &ShareState) -> usize {
     SHARE_STATE_BYTES + key.group.len() + state.batches.len() * size_of::<Batch>()
 }
 
-impl States {
+impl ShareStateMap {
     /// Returns the estimated memory use of all states, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes

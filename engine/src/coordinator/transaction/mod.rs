@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::passes::{Passes, Progress};
+use super::snapshots::{SnapshotProgress, SnapshotScheduler};
 use super::{Context, Markers, Producer, Record, Reply, Step, Ticket};
 use crate::limits::TRANSACTIONAL_ID_BYTES;
 use crate::protocol::data::TransactionLogKey;
@@ -123,7 +123,7 @@ impl TransactionRequest {
     }
 
     /// Returns true if the request writes no records, and so need not wait until the log accepts appends.
-    pub(crate) fn is_urgent(&self) -> bool {
+    pub(crate) fn bypasses_backpressure(&self) -> bool {
         match self {
             TransactionRequest::AddPartitions { verify_only, .. } => *verify_only,
             TransactionRequest::Describe { .. } | TransactionRequest::List { .. } => true,
@@ -157,17 +157,17 @@ pub(crate) struct TransactionCoordinator {
     resumed: Vec<String>,
     /// Producer ids whose last record precedes a corrupt part of the log. The lost records may have given them higher
     /// epochs.
-    doubted: BTreeSet<i64>,
+    suspect_producer_ids: BTreeSet<i64>,
     /// The last observed difference between the wall clock and the monotonic clock, in milliseconds.
     wall_ahead_ms: i64,
     /// Monotonic time of the next scan for expired transactional ids.
     next_expiry_ms: u64,
-    passes: Passes,
+    snapshots: SnapshotScheduler,
     /// The last transactional id written by the snapshot in progress.
     written: Option<String>,
 }
 
-type Answer = Result<TransactionReply, ErrorCode>;
+type TransactionResult = Result<TransactionReply, ErrorCode>;
 
 impl TransactionCoordinator {
     /// Creates an empty coordinator that writes a snapshot after its log has grown by `snapshot_after_bytes`.
@@ -178,10 +178,10 @@ impl TransactionCoordinator {
             bytes: 0,
             deadlines: BTreeSet::new(),
             resumed: Vec::new(),
-            doubted: BTreeSet::new(),
+            suspect_producer_ids: BTreeSet::new(),
             wall_ahead_ms: 0,
             next_expiry_ms: EXPIRY_INTERVAL_MS,
-            passes: Passes::new(snapshot_after_bytes),
+            snapshots: SnapshotScheduler::new(snapshot_after_bytes),
             written: None,
         }
     }
@@ -191,7 +191,7 @@ impl TransactionCoordinator {
     /// # Errors
     /// Fails if the record is malformed or of an unknown type.
     pub(crate) fn replay(&mut self, offset: i64, key: &[u8], value: Option<&[u8]>) -> Result<(), DecodeError> {
-        self.passes.note(offset, Record::size_of(key, value));
+        self.snapshots.track_record(offset, Record::size_of(key, value));
         let found = record_type(key)?;
         if found != RECORD_TYPE {
             return Err(DecodeError::UnsupportedVersion { name: "TransactionLogKey", version: found });
@@ -199,9 +199,9 @@ impl TransactionCoordinator {
         let key: TransactionLogKey<'_> = decode_key(key)?;
         let transaction = value.map(Transaction::decode).transpose()?;
         let id = key.transactional_id.to_string();
-        self.forget(&id);
+        self.remove(&id);
         if let Some(transaction) = transaction {
-            self.doubted.remove(&transaction.producer.id);
+            self.suspect_producer_ids.remove(&transaction.producer.id);
             self.insert(&id, transaction);
         }
         Ok(())
@@ -211,46 +211,46 @@ impl TransactionCoordinator {
     /// partitions would treat the new producer's first batches as duplicates. Each transactional id seen so far
     /// therefore gets a new producer id on its next InitProducerId.
     pub(crate) fn replay_loss(&mut self) {
-        self.doubted.extend(self.ids.values().map(|transaction| transaction.producer.id));
+        self.suspect_producer_ids.extend(self.ids.values().map(|transaction| transaction.producer.id));
     }
 
     /// Finishes log replay. The next tick resends the markers of prepared transactions.
-    pub(crate) fn loaded(&mut self, context: &mut Context<'_>) {
-        self.see_clock(context);
+    pub(crate) fn on_loaded(&mut self, context: &mut Context<'_>) {
+        self.update_clock_offset(context);
         self.next_expiry_ms = context.now_ms + EXPIRY_INTERVAL_MS;
         let prepared = self.ids.iter().filter(|(_, transaction)| transaction.state.is_prepared());
         self.resumed = prepared.map(|(id, _)| id.clone()).collect();
     }
 
-    fn see_clock(&mut self, context: &Context<'_>) {
+    fn update_clock_offset(&mut self, context: &Context<'_>) {
         self.wall_ahead_ms = context.wall_clock_ms - context.now_ms as i64;
     }
 
     /// Handles a request, or rejects it if it needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: TransactionRequest) -> Step {
         if request.id().is_some_and(|id| !self.ids.contains_key(id)) {
-            context.leave_memory_to_known();
+            context.exclude_reserved_memory();
         }
-        let most = TRANSACTIONAL_ID_BYTES + 4 * context.largest_record;
-        if context.has_room && context.memory_left >= most {
-            return self.decide(context, ticket, request);
+        let max_growth = TRANSACTIONAL_ID_BYTES + 4 * context.max_record_bytes;
+        if context.has_space && context.memory_left >= max_growth {
+            return self.dispatch(context, ticket, request);
         }
         let id = request.id().map(str::to_owned);
         let before = id.as_ref().and_then(|id| self.ids.get(id).cloned());
         let bytes_before = self.bytes;
-        let step = self.decide(context, ticket, request);
-        let refusal = match () {
-            () if !context.has_room && !step.records.is_empty() => ErrorCode::CoordinatorNotAvailable,
+        let step = self.dispatch(context, ticket, request);
+        let error = match () {
+            () if !context.has_space && !step.records.is_empty() => ErrorCode::CoordinatorNotAvailable,
             () if self.bytes > bytes_before.saturating_add(context.memory_left) => ErrorCode::CoordinatorLoadInProgress,
             () => return step,
         };
         // The change does not fit on disk or in memory, so roll it back.
         let id = id.expect("a request that changes state has a transactional id");
-        self.forget(&id);
+        self.remove(&id);
         if let Some(before) = before {
             self.insert(&id, before);
         }
-        Step::refused(ticket, refusal)
+        Step::rejected(ticket, error)
     }
 
     /// Returns the estimated size of the in-memory state, in bytes.
@@ -258,38 +258,38 @@ impl TransactionCoordinator {
         self.bytes
     }
 
-    fn decide(&mut self, context: &mut Context<'_>, ticket: Ticket, request: TransactionRequest) -> Step {
-        self.see_clock(context);
+    fn dispatch(&mut self, context: &mut Context<'_>, ticket: Ticket, request: TransactionRequest) -> Step {
+        self.update_clock_offset(context);
         let mut step = Step::default();
-        let (now_ms, largest_record) = (context.wall_clock_ms, context.largest_record);
-        let answer = match request {
+        let (now_ms, max_record_bytes) = (context.wall_clock_ms, context.max_record_bytes);
+        let response = match request {
             TransactionRequest::InitProducerId { transactional_id, timeout_ms, expected, spare_id } => {
                 self.init_producer_id(&transactional_id, timeout_ms, expected, spare_id, now_ms, &mut step)
             }
             TransactionRequest::AddPartitions { transactional_id, producer, partitions, bumps_epoch, verify_only } => {
-                let added = Added { partitions, bumps_epoch, largest_record };
+                let added = AddPartitionsArgs { partitions, bumps_epoch, max_record_bytes };
                 match verify_only {
                     true => self.verify(&transactional_id, producer, added.partitions),
                     false => self.add(&transactional_id, producer, added, now_ms, &mut step),
                 }
             }
             TransactionRequest::End { transactional_id, producer, committed, bumps_epoch, spare_id } => {
-                let end = End { producer, committed, spare_id };
-                let answer = match bumps_epoch {
+                let end = EndTxnArgs { producer, committed, spare_id };
+                let response = match bumps_epoch {
                     true => self.end_and_bump(&transactional_id, &end, now_ms, &mut step),
                     false => self.end(&transactional_id, &end, now_ms, &mut step),
                 };
                 // INVALID_TXN_STATE is fatal to the producer, and a deposed coordinator would return it for a
                 // transaction started on its successor. Make the reply wait for a record, which only the current leader
                 // can commit.
-                let mut needs_record = answer == Err(ErrorCode::InvalidTxnState);
-                if planted!(DeposedCoordinatorRefuses) {
+                let mut needs_record = response == Err(ErrorCode::InvalidTxnState);
+                if planted!(DeposedCoordinatorRejects) {
                     needs_record = false;
                 }
                 if needs_record {
                     step.records.push(self.ids[&transactional_id].record(&transactional_id));
                 }
-                answer
+                response
             }
             TransactionRequest::Describe { transactional_id } => {
                 let found = self.ids.get(&transactional_id).cloned();
@@ -301,7 +301,7 @@ impl TransactionCoordinator {
                 Ok(self.list(&states, &producer_ids, older_than_ms, now_ms))
             }
         };
-        step.reply(ticket, answer.map_or_else(Reply::Refused, Reply::Transaction));
+        step.reply(ticket, response.map_or_else(Reply::Rejected, Reply::Transaction));
         step
     }
 
@@ -313,7 +313,7 @@ impl TransactionCoordinator {
         spare_id: i64,
         now_ms: i64,
         step: &mut Step,
-    ) -> Answer {
+    ) -> TransactionResult {
         if timeout_ms <= 0 || i64::from(timeout_ms) > self.config.max_timeout_ms {
             return Err(ErrorCode::InvalidTransactionTimeout);
         }
@@ -330,8 +330,12 @@ impl TransactionCoordinator {
             self.abort_and_fence(id, now_ms, step);
             return Err(ErrorCode::ConcurrentTransactions);
         }
-        let (producer, last_epoch) =
-            next_producer(&transaction, expected, spare_id, self.doubted.contains(&transaction.producer.id))?;
+        let (producer, last_epoch) = next_producer(
+            &transaction,
+            expected,
+            spare_id,
+            self.suspect_producer_ids.contains(&transaction.producer.id),
+        )?;
         transaction.begin_epoch(producer, last_epoch, timeout_ms, now_ms);
         self.put(id, transaction, step);
         Ok(TransactionReply::Producer(producer))
@@ -341,29 +345,29 @@ impl TransactionCoordinator {
         &mut self,
         id: &str,
         producer: Producer,
-        Added { partitions, bumps_epoch, largest_record }: Added,
+        AddPartitionsArgs { partitions, bumps_epoch, max_record_bytes }: AddPartitionsArgs,
         now_ms: i64,
         step: &mut Step,
-    ) -> Answer {
+    ) -> TransactionResult {
         // Check this first: the client may already use the epoch or producer id that results from the EndTxn in
         // progress.
         if self.ids.get(id).is_some_and(|transaction| transaction.state.is_prepared()) {
             return Err(ErrorCode::ConcurrentTransactions);
         }
         let transaction = self.find_current(id, producer)?;
-        if transaction.state == State::Ongoing && transaction.holds(&partitions) {
-            return Ok(all(partitions, ErrorCode::None));
+        if transaction.state == State::Ongoing && transaction.contains_all(&partitions) {
+            return Ok(uniform_reply(partitions, ErrorCode::None));
         }
         let mut transaction = transaction.clone();
         transaction.add(&partitions, bumps_epoch, now_ms);
-        if transaction.size_bytes(id) > largest_record as u64 {
+        if transaction.size_bytes(id) > max_record_bytes as u64 {
             return Err(ErrorCode::UnknownServerError);
         }
         self.put(id, transaction, step);
-        Ok(all(partitions, ErrorCode::None))
+        Ok(uniform_reply(partitions, ErrorCode::None))
     }
 
-    fn verify(&mut self, id: &str, producer: Producer, partitions: Partitions) -> Answer {
+    fn verify(&mut self, id: &str, producer: Producer, partitions: Partitions) -> TransactionResult {
         let transaction = self.find_current(id, producer)?;
         let held = |topic: &str, index| transaction.partitions.get(topic).is_some_and(|held| held.contains(&index));
         let mut results = all_partitions(partitions);
@@ -391,7 +395,7 @@ impl TransactionCoordinator {
     }
 
     /// Handles EndTxn before version 5. The epoch does not change, so a retry is recognized by the state only.
-    fn end(&mut self, id: &str, end: &End, now_ms: i64, step: &mut Step) -> Answer {
+    fn end(&mut self, id: &str, end: &EndTxnArgs, now_ms: i64, step: &mut Step) -> TransactionResult {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if transaction.producer.id != end.producer.id {
             return Err(ErrorCode::InvalidProducerIdMapping);
@@ -409,32 +413,32 @@ impl TransactionCoordinator {
     }
 
     /// Handles EndTxn version 5 and later. Every EndTxn bumps the epoch, so a retry is recognized by its epoch.
-    fn end_and_bump(&mut self, id: &str, end: &End, now_ms: i64, step: &mut Step) -> Answer {
+    fn end_and_bump(&mut self, id: &str, end: &EndTxnArgs, now_ms: i64, step: &mut Step) -> TransactionResult {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         let current = transaction.producer;
-        let repeats_over_rotation = transaction.previous_id == end.producer.id
+        let is_retry_after_rotation = transaction.previous_id == end.producer.id
             && end.producer.epoch == LAST_EPOCH
             && current.epoch == 0
             && transaction.state.is_idle();
         // A completed transaction has epoch `i16::MAX` only if its producer was fenced.
-        let repeats_bump = current.epoch == end.producer.epoch.saturating_add(1)
+        let is_retry_after_bump = current.epoch == end.producer.epoch.saturating_add(1)
             && current.id == end.producer.id
             && current.epoch != i16::MAX;
         // An older client's EndTxn does not bump the epoch. In that case the higher epoch belongs to a producer that
         // replaced this one.
-        let repeats = transaction.bumps_epoch && (repeats_bump || repeats_over_rotation);
+        let is_retry = transaction.bumps_epoch && (is_retry_after_bump || is_retry_after_rotation);
         // Check this first: the client may already use the epoch or producer id that results from the EndTxn in
         // progress.
         if transaction.state.is_prepared() {
             return Err(ErrorCode::ConcurrentTransactions);
         }
-        if current.id != end.producer.id && !repeats_over_rotation {
+        if current.id != end.producer.id && !is_retry_after_rotation {
             return Err(ErrorCode::InvalidProducerIdMapping);
         }
         let is_current = current == end.producer;
         match transaction.state {
             State::Ongoing if is_current => Ok(TransactionReply::Producer(self.prepare(id, end, true, now_ms, step))),
-            State::CompleteCommit | State::CompleteAbort if repeats => {
+            State::CompleteCommit | State::CompleteAbort if is_retry => {
                 let same = (transaction.state == State::CompleteCommit) == end.committed;
                 if same { Ok(TransactionReply::Producer(current)) } else { Err(ErrorCode::InvalidTxnState) }
             }
@@ -450,7 +454,7 @@ impl TransactionCoordinator {
     }
 
     /// Records the client's commit or abort decision. Returns the producer id and epoch for its next transaction.
-    fn prepare(&mut self, id: &str, end: &End, bumps_epoch: bool, now_ms: i64, step: &mut Step) -> Producer {
+    fn prepare(&mut self, id: &str, end: &EndTxnArgs, bumps_epoch: bool, now_ms: i64, step: &mut Step) -> Producer {
         let mut transaction = self.ids.get(id).expect("the caller checked that the transactional id exists").clone();
         transaction.prepare(end.committed, bumps_epoch, end.spare_id, now_ms);
         let next = match transaction.next_id {
@@ -479,16 +483,16 @@ impl TransactionCoordinator {
     }
 
     /// Returns true if exactly these markers still have to be written.
-    pub(crate) fn wants(&self, wanted: &Markers) -> bool {
+    pub(crate) fn needs_markers(&self, wanted: &Markers) -> bool {
         let id = &wanted.transactional_id;
         self.ids.get(id).is_some_and(|found| found.state.is_prepared() && markers(id, found) == *wanted)
     }
 
     /// Completes the transaction once all its markers are durable. Stale markers are ignored.
-    pub(crate) fn markers_written(&mut self, context: &mut Context<'_>, written: &Markers) -> Step {
-        self.see_clock(context);
+    pub(crate) fn on_markers_written(&mut self, context: &mut Context<'_>, written: &Markers) -> Step {
+        self.update_clock_offset(context);
         let mut step = Step::default();
-        if self.wants(written) {
+        if self.needs_markers(written) {
             let mut transaction = self.ids[&written.transactional_id].clone();
             transaction.complete(context.wall_clock_ms);
             self.put(&written.transactional_id, transaction, &mut step);
@@ -498,7 +502,7 @@ impl TransactionCoordinator {
 
     fn put(&mut self, id: &str, transaction: Transaction, step: &mut Step) {
         step.records.push(transaction.record(id));
-        self.forget(id);
+        self.remove(id);
         self.insert(id, transaction);
     }
 
@@ -508,7 +512,7 @@ impl TransactionCoordinator {
         self.ids.insert(id.to_owned(), transaction);
     }
 
-    fn forget(&mut self, id: &str) {
+    fn remove(&mut self, id: &str) {
         let Some(transaction) = self.ids.remove(id) else { return };
         self.bytes -= memory_of(id, &transaction);
         if let Some(deadline) = transaction.deadline() {
@@ -523,12 +527,12 @@ impl TransactionCoordinator {
         older_than_ms: i64,
         now_ms: i64,
     ) -> TransactionReply {
-        let passes = |transaction: &Transaction| {
+        let matches_filters = |transaction: &Transaction| {
             (states.is_empty() || states.contains(&transaction.state))
                 && (producer_ids.is_empty() || producer_ids.contains(&transaction.producer.id))
                 && (older_than_ms < 0 || now_ms.saturating_sub(transaction.started_ms) > older_than_ms)
         };
-        let passing = self.ids.iter().filter(|(_, transaction)| passes(transaction));
+        let passing = self.ids.iter().filter(|(_, transaction)| matches_filters(transaction));
         let listed = passing.map(|(id, transaction)| (id.clone(), transaction.producer, transaction.state));
         TransactionReply::Listed(listed.collect())
     }
@@ -536,9 +540,9 @@ impl TransactionCoordinator {
     /// Resends markers after replay, aborts timed-out transactions, expires idle transactional ids and continues the
     /// snapshot.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
-        self.see_clock(context);
+        self.update_clock_offset(context);
         let mut step = Step::default();
-        if !context.has_room {
+        if !context.has_space {
             return step;
         }
         let now_ms = context.wall_clock_ms;
@@ -560,56 +564,56 @@ impl TransactionCoordinator {
         }
         if context.now_ms >= self.next_expiry_ms {
             self.next_expiry_ms = context.now_ms + EXPIRY_INTERVAL_MS;
-            if !context.clock_is_doubtful {
+            if !context.clock_is_suspect {
                 self.expire(now_ms, &mut step);
             }
         }
-        if self.passes.is_due(context.now_ms) {
-            self.write_anew(context.now_ms, &mut step);
+        if self.snapshots.is_due(context.now_ms) {
+            self.continue_snapshot(context.now_ms, &mut step);
         }
         step
     }
 
     /// Reports that a step's records were appended, starting at `first_offset`.
-    pub(crate) fn appended(&mut self, first_offset: i64, records: &[Record]) {
+    pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
-            self.passes.note(offset, record.size_bytes());
+            self.snapshots.track_record(offset, record.size_bytes());
         }
     }
 
     /// Writes the next chunk of the snapshot. If none is in progress, starts one provided that the log has grown
     /// enough.
-    fn write_anew(&mut self, now_ms: u64, step: &mut Step) {
-        if !self.passes.is_running() {
+    fn continue_snapshot(&mut self, now_ms: u64, step: &mut Step) {
+        if !self.snapshots.is_running() {
             let state_bytes = self.ids.iter().map(|(id, transaction)| transaction.size_bytes(id)).sum();
-            if !self.passes.begin(state_bytes) {
+            if !self.snapshots.begin(state_bytes) {
                 return;
             }
             self.written = None;
         }
-        let mut piece = self.passes.piece();
+        let mut chunk = self.snapshots.next_chunk();
         let from = self.written.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut left = self.ids.range::<String, _>((from, Bound::Unbounded)).peekable();
         let mut written = None;
-        while let Some((id, transaction)) = left.next_if(|_| !piece.is_full()) {
-            piece.look();
-            piece.push(step, transaction.record(id));
+        while let Some((id, transaction)) = left.next_if(|_| !chunk.is_full()) {
+            chunk.count_visit();
+            chunk.push(step, transaction.record(id));
             written = Some(id.clone());
         }
-        let progress = if left.peek().is_some() { Progress::More } else { Progress::Whole };
+        let progress = if left.peek().is_some() { SnapshotProgress::More } else { SnapshotProgress::Complete };
         self.written = written.or(self.written.take());
-        self.passes.go_on(now_ms, progress, step);
+        self.snapshots.finish_chunk(now_ms, progress, step);
     }
 
     fn expire(&mut self, now_ms: i64, step: &mut Step) {
-        let silent = |transaction: &Transaction| {
-            let silent_ms = now_ms.saturating_sub(transaction.updated_ms);
-            transaction.state.is_idle() && silent_ms >= self.config.id_expiration_ms
+        let is_expired = |transaction: &Transaction| {
+            let idle_ms = now_ms.saturating_sub(transaction.updated_ms);
+            transaction.state.is_idle() && idle_ms >= self.config.id_expiration_ms
         };
         let expired: Vec<_> =
-            self.ids.iter().filter(|(_, transaction)| silent(transaction)).map(|(id, _)| id.clone()).collect();
+            self.ids.iter().filter(|(_, transaction)| is_expired(transaction)).map(|(id, _)| id.clone()).collect();
         for id in expired {
-            self.forget(&id);
+            self.remove(&id);
             step.records.push(tombstone(&id));
         }
     }
@@ -624,7 +628,7 @@ impl TransactionCoordinator {
             .first()
             .map(|(deadline, _)| u64::try_from(deadline.saturating_sub(self.wall_ahead_ms)).unwrap_or(0));
         let expiry = (!self.ids.is_empty()).then_some(self.next_expiry_ms);
-        timeout.into_iter().chain(expiry).chain(self.passes.next_deadline()).min()
+        timeout.into_iter().chain(expiry).chain(self.snapshots.next_deadline()).min()
     }
 }
 
@@ -633,15 +637,15 @@ fn memory_of(id: &str, transaction: &Transaction) -> usize {
 }
 
 /// The parameters for adding partitions to a transaction.
-struct Added {
+struct AddPartitionsArgs {
     partitions: Partitions,
     bumps_epoch: bool,
     /// The largest record that can be appended, in bytes.
-    largest_record: usize,
+    max_record_bytes: usize,
 }
 
 /// The parameters for committing or aborting a transaction.
-struct End {
+struct EndTxnArgs {
     producer: Producer,
     committed: bool,
     spare_id: i64,
@@ -659,20 +663,20 @@ fn next_producer(
     transaction: &Transaction,
     expected: Option<Producer>,
     spare_id: i64,
-    is_doubted: bool,
+    is_suspect: bool,
 ) -> Result<(Producer, i16), ErrorCode> {
     let current = transaction.producer;
     let matches = expected.is_none_or(|expected| expected.epoch == current.epoch);
     let last_epoch = if expected.is_some() { current.epoch } else { NO_EPOCH };
-    if (transaction.is_exhausted() || is_doubted) && matches {
+    if (transaction.is_exhausted() || is_suspect) && matches {
         return Ok((Producer { id: spare_id, epoch: 0 }, last_epoch));
     }
     if matches || current.epoch == NO_EPOCH {
         return Ok((Producer { id: current.id, epoch: current.epoch + 1 }, last_epoch));
     }
     // This is a retry after a lost response if no other epoch has been assigned since.
-    let repeats = expected.is_some_and(|expected| expected.epoch == transaction.last_epoch);
-    if repeats { Ok((current, transaction.last_epoch)) } else { Err(ErrorCode::ProducerFenced) }
+    let is_retry = expected.is_some_and(|expected| expected.epoch == transaction.last_epoch);
+    if is_retry { Ok((current, transaction.last_epoch)) } else { Err(ErrorCode::ProducerFenced) }
 }
 
 /// Returns the markers that complete a prepared transaction.
@@ -693,7 +697,7 @@ fn all_partitions(partitions: Partitions) -> Vec<(String, i32, ErrorCode)> {
     partitions.into_iter().flat_map(each).collect()
 }
 
-fn all(partitions: Partitions, error: ErrorCode) -> TransactionReply {
+fn uniform_reply(partitions: Partitions, error: ErrorCode) -> TransactionReply {
     let mut results = all_partitions(partitions);
     results.iter_mut().for_each(|(_, _, result)| *result = error);
     TransactionReply::Partitions(results)

@@ -27,7 +27,7 @@ pub const LAST_EPOCH: i16 = i16::MAX - 1;
 /// The `TransactionLogValue` version to write: the one with tagged fields, used since `transaction.version` 1.
 const VALUE_VERSION: i16 = 1;
 /// The `transaction.version` from which every transaction gets its own epoch (KIP-890).
-const BUMPS_EPOCH: i16 = 2;
+const EPOCH_BUMP_TRANSACTION_VERSION: i16 = 2;
 
 /// The state of a transaction. The discriminants are the codes stored in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -180,7 +180,7 @@ impl Transaction {
     }
 
     /// Returns true if all `partitions` are in the transaction.
-    pub(crate) fn holds(&self, partitions: &Partitions) -> bool {
+    pub(crate) fn contains_all(&self, partitions: &Partitions) -> bool {
         partitions.iter().all(|(topic, indexes)| {
             self.partitions.get(topic).is_some_and(|held| indexes.iter().all(|index| held.contains(index)))
         })
@@ -253,10 +253,11 @@ impl Transaction {
             transaction_partitions: (self.state != State::Empty).then(|| partitions.collect()),
             transaction_last_update_timestamp_ms: self.updated_ms,
             transaction_start_timestamp_ms: self.started_ms,
-            client_transaction_version: if self.bumps_epoch { BUMPS_EPOCH } else { 0 },
+            client_transaction_version: if self.bumps_epoch { EPOCH_BUMP_TRANSACTION_VERSION } else { 0 },
             ..Default::default()
         };
-        let value = encode_value(&value, VALUE_VERSION).expect("topic names came from a request, so they fit in a record");
+        let value =
+            encode_value(&value, VALUE_VERSION).expect("topic names came from a request, so they fit in a record");
         Record { key: key(transactional_id), value: Some(value) }
     }
 
@@ -284,7 +285,7 @@ impl Transaction {
             partitions: partitions.collect(),
             started_ms: value.transaction_start_timestamp_ms,
             updated_ms: value.transaction_last_update_timestamp_ms,
-            bumps_epoch: value.client_transaction_version >= BUMPS_EPOCH,
+            bumps_epoch: value.client_transaction_version >= EPOCH_BUMP_TRANSACTION_VERSION,
         })
     }
 }

@@ -14,9 +14,9 @@ struct World {
     next_id: i64,
     /// The log start offset.
     start: i64,
-    has_room: bool,
+    has_space: bool,
     memory_left: usize,
-    kept_for_known: usize,
+    reserved_memory: usize,
 }
 
 impl World {
@@ -29,9 +29,9 @@ impl World {
             now_ms: 1_000,
             next_id: 100,
             start: 0,
-            has_room: true,
+            has_space: true,
             memory_left: usize::MAX,
-            kept_for_known: 0,
+            reserved_memory: 0,
         }
     }
 
@@ -44,36 +44,36 @@ impl World {
             &mut Context {
                 now_ms: self.now_ms,
                 wall_clock_ms,
-                clock_is_doubtful: false,
+                clock_is_suspect: false,
                 topics: &topics,
-                has_room: self.has_room,
-                largest_record: 1 << 14,
+                has_space: self.has_space,
+                max_record_bytes: 1 << 14,
                 memory_left: self.memory_left,
-                kept_for_known: self.kept_for_known,
+                reserved_memory: self.reserved_memory,
                 random: &mut random,
             },
         )
     }
 
-    fn take(&mut self, step: Step) -> Option<Reply> {
-        self.machine.appended(self.log.len() as i64, &step.records);
+    fn apply_step(&mut self, step: Step) -> Option<Reply> {
+        self.machine.on_appended(self.log.len() as i64, &step.records);
         self.log.extend(step.records);
-        self.start = step.first_needed.unwrap_or(self.start);
+        self.start = step.first_needed_offset.unwrap_or(self.start);
         self.markers.extend(step.markers);
         step.replies.into_iter().next().map(|(_, reply)| reply)
     }
 
-    fn ask(&mut self, request: TransactionRequest) -> Result<TransactionReply, ErrorCode> {
+    fn call(&mut self, request: TransactionRequest) -> Result<TransactionReply, ErrorCode> {
         let step = self.with(|machine, context| machine.handle(context, 1, request));
-        match self.take(step).expect("every request gets an immediate reply") {
+        match self.apply_step(step).expect("every request gets an immediate reply") {
             Reply::Transaction(reply) => Ok(reply),
-            Reply::Refused(error) => Err(error),
+            Reply::Rejected(error) => Err(error),
             other => panic!("expected a transaction reply: {other:?}"),
         }
     }
 
     fn producer(&mut self, request: TransactionRequest) -> Result<(i64, i16), ErrorCode> {
-        self.ask(request).map(|reply| match reply {
+        self.call(request).map(|reply| match reply {
             TransactionReply::Producer(producer) => (producer.id, producer.epoch),
             other => panic!("expected a Producer reply: {other:?}"),
         })
@@ -103,7 +103,7 @@ impl World {
         let transactional_id = ID.into();
         let request =
             TransactionRequest::AddPartitions { transactional_id, producer, partitions, bumps_epoch, verify_only };
-        match self.ask(request)? {
+        match self.call(request)? {
             TransactionReply::Partitions(results) if results[0].2 == ErrorCode::None => Ok(()),
             TransactionReply::Partitions(results) => Err(results[0].2),
             other => panic!("expected a Partitions reply: {other:?}"),
@@ -126,23 +126,25 @@ impl World {
     fn complete(&mut self) -> Markers {
         assert_eq!(self.markers.len(), 1, "exactly one set of markers is pending");
         let markers = self.markers.remove(0);
-        let step = self.with(|machine, context| machine.markers_written(context, &markers));
-        assert!(self.take(step).is_none());
+        let step = self.with(|machine, context| machine.on_markers_written(context, &markers));
+        assert!(self.apply_step(step).is_none());
         markers
     }
 
     fn tick(&mut self) {
         let step = self.with(|machine, context| machine.tick(context));
-        assert!(self.take(step).is_none());
+        assert!(self.apply_step(step).is_none());
     }
 
     fn restart(&mut self) {
         self.machine = TransactionCoordinator::new(TransactionConfig::default(), SNAPSHOT_AFTER_BYTES);
         for (offset, record) in (self.start..).zip(&self.log[self.start as usize..]) {
-            self.machine.replay(offset, &record.key, record.value.as_deref()).expect("the coordinator's records decode");
+            self.machine
+                .replay(offset, &record.key, record.value.as_deref())
+                .expect("the coordinator's records decode");
         }
         self.markers.clear();
-        self.with(|machine, context| machine.loaded(context));
+        self.with(|machine, context| machine.on_loaded(context));
     }
 
     fn state(&self) -> State {
@@ -180,7 +182,7 @@ impl World {
             (id.parse().expect("the producer id is a number"), epoch.parse().expect("the epoch is a number"))
         };
         let named = |(id, epoch): (i64, i16)| format!("producer {id}/{epoch}");
-        let answer = match words[..] {
+        let response = match words[..] {
             ["init"] => Some(self.init(None).map(named)),
             ["init", before] => Some(self.init(Some(producer(before))).map(named)),
             ["add", of, version, partition] => {
@@ -204,7 +206,7 @@ impl World {
             }
             _ => panic!("unknown command: {line}"),
         };
-        let answer = answer.into_iter().map(|answer| answer.unwrap_or_else(|error| error.name().to_owned()));
+        let response = response.into_iter().map(|response| response.unwrap_or_else(|error| error.name().to_owned()));
         let record = |record: &Record| match &record.value {
             None => "record: forgotten".to_owned(),
             Some(value) => {
@@ -215,18 +217,18 @@ impl World {
             }
         };
         let decided = |Markers { producer, committed, partitions, .. }: &Markers| {
-            let what = if *committed { "commit" } else { "abort" };
-            format!("markers: {what} {}/{} {partitions:?}", producer.id, producer.epoch)
+            let outcome = if *committed { "commit" } else { "abort" };
+            format!("markers: {outcome} {}/{} {partitions:?}", producer.id, producer.epoch)
         };
         let kept = markers.min(self.markers.len());
         let records = self.log[records..].iter().map(record);
-        let lines = answer.chain(records).chain(self.markers[kept..].iter().map(decided));
+        let lines = response.chain(records).chain(self.markers[kept..].iter().map(decided));
         std::iter::once(format!("{line}:")).chain(lines.map(|line| format!("  {line}"))).collect()
     }
 }
 
 #[test]
-fn the_ways_of_a_transaction_are_those_of_the_golden_text() {
+fn transitions_match_golden_file() {
     let mut world = World::new();
     crate::golden::check(include_str!("golden.txt"), |line| {
         if line == "another id" {
@@ -238,12 +240,16 @@ fn the_ways_of_a_transaction_are_those_of_the_golden_text() {
 }
 
 #[test]
-fn a_transaction_of_version_1_keeps_its_epoch() {
+fn v1_transaction_keeps_epoch() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     assert_eq!(producer, (101, 0));
     assert_eq!(world.end(producer, false, true), Err(ErrorCode::InvalidTxnState), "no transaction is open");
-    assert_eq!(world.add(producer, false, true, 0), Err(ErrorCode::TransactionAbortable), "the partition was not added yet");
+    assert_eq!(
+        world.add(producer, false, true, 0),
+        Err(ErrorCode::TransactionAbortable),
+        "the partition was not added yet"
+    );
     assert_eq!(world.add(producer, false, false, 0), Ok(()));
     assert_eq!(world.add(producer, false, true, 0), Ok(()));
     let records = world.log.len();
@@ -260,19 +266,19 @@ fn a_transaction_of_version_1_keeps_its_epoch() {
 }
 
 #[test]
-fn markers_that_were_sent_twice_do_not_end_the_next_transaction() {
+fn duplicate_markers_do_not_complete_next_transaction() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.add(producer, false, false, 0).expect("no commit or abort is in progress");
     world.end(producer, false, true).expect("the open transaction can end");
-    assert!(world.machine.wants(&world.markers[0]));
+    assert!(world.machine.needs_markers(&world.markers[0]));
     let first = world.complete();
-    assert!(!world.machine.wants(&first));
+    assert!(!world.machine.needs_markers(&first));
     // With transaction version 1, the next transaction has the same producer id and epoch.
     world.add(producer, false, false, 1).expect("no commit or abort is in progress");
     world.end(producer, false, true).expect("the open transaction can end");
-    assert!(!world.machine.wants(&first));
-    let step = world.with(|machine, context| machine.markers_written(context, &first));
+    assert!(!world.machine.needs_markers(&first));
+    let step = world.with(|machine, context| machine.on_markers_written(context, &first));
     assert!(step.records.is_empty());
     assert_eq!(world.state(), State::PrepareCommit, "stale markers must not complete the second transaction");
     world.complete();
@@ -280,14 +286,22 @@ fn markers_that_were_sent_twice_do_not_end_the_next_transaction() {
 }
 
 #[test]
-fn a_transaction_of_version_2_ends_with_a_new_epoch() {
+fn v2_transaction_bumps_epoch() {
     let mut world = World::new();
     let first = world.init(None).expect("the first InitProducerId succeeds");
     assert_eq!(world.add(first, true, false, 0), Ok(()));
     let second = world.end(first, true, true).expect("the open transaction can end");
     assert_eq!(second, (101, 1));
-    assert_eq!(world.end(first, true, true), Err(ErrorCode::ConcurrentTransactions), "a retry must wait for the markers");
-    assert_eq!(world.add(second, true, false, 0), Err(ErrorCode::ConcurrentTransactions), "a new transaction must wait for the markers");
+    assert_eq!(
+        world.end(first, true, true),
+        Err(ErrorCode::ConcurrentTransactions),
+        "a retry must wait for the markers"
+    );
+    assert_eq!(
+        world.add(second, true, false, 0),
+        Err(ErrorCode::ConcurrentTransactions),
+        "a new transaction must wait for the markers"
+    );
     for committed in [true, false] {
         assert_eq!(
             world.end(second, true, committed),
@@ -305,7 +319,7 @@ fn a_transaction_of_version_2_ends_with_a_new_epoch() {
 }
 
 #[test]
-fn the_next_producer_of_an_id_fences_the_one_before() {
+fn new_producer_fences_previous_one() {
     for bumps_epoch in [false, true] {
         let mut world = World::new();
         let old = world.init(None).expect("the first InitProducerId succeeds");
@@ -318,8 +332,8 @@ fn the_next_producer_of_an_id_fences_the_one_before() {
         }
         let markers = world.complete();
         assert!(!markers.committed && markers.producer.epoch > old.1);
-        let refused = if bumps_epoch { ErrorCode::InvalidTxnState } else { ErrorCode::ProducerFenced };
-        assert_eq!(world.end(old, bumps_epoch, true), Err(refused));
+        let rejected = if bumps_epoch { ErrorCode::InvalidTxnState } else { ErrorCode::ProducerFenced };
+        assert_eq!(world.end(old, bumps_epoch, true), Err(rejected));
         let new = world.init(None).expect("InitProducerId succeeds without an open transaction");
         assert!(new.1 > markers.producer.epoch);
         for committed in [true, false] {
@@ -332,7 +346,7 @@ fn the_next_producer_of_an_id_fences_the_one_before() {
 
 /// An older client's EndTxn leaves the epoch unchanged, so the fenced producer's EndTxn could be mistaken for a retry.
 #[test]
-fn a_producer_that_was_fenced_does_not_get_the_epoch_of_the_next_one() {
+fn fenced_producer_cannot_obtain_successor_epoch() {
     let mut world = World::new();
     let first = world.init(None).expect("the first InitProducerId succeeds");
     world.add(first, true, false, 0).expect("the current producer is accepted");
@@ -347,7 +361,7 @@ fn a_producer_that_was_fenced_does_not_get_the_epoch_of_the_next_one() {
 }
 
 #[test]
-fn the_epoch_that_fences_writes_nothing() {
+fn max_epoch_cannot_add_partitions() {
     let mut world = World::new();
     let mut producer = world.init(None).expect("the first InitProducerId succeeds");
     while producer.1 < i16::MAX - 1 {
@@ -362,7 +376,7 @@ fn the_epoch_that_fences_writes_nothing() {
 }
 
 #[test]
-fn a_transaction_that_takes_too_long_is_aborted() {
+fn timed_out_transaction_is_aborted() {
     let mut world = World::new();
     let old = world.init(None).expect("the first InitProducerId succeeds");
     world.add(old, true, false, 0).expect("the current producer is accepted");
@@ -384,7 +398,7 @@ fn a_transaction_that_takes_too_long_is_aborted() {
 }
 
 #[test]
-fn a_producer_that_was_too_slow_with_its_last_epoch_gets_another_id() {
+fn timeout_at_last_epoch_rotates_producer_id() {
     let (mut world, last) = World::at_last_epoch();
     world.time_out();
     assert_eq!(world.init(Some(last)), Err(ErrorCode::ProducerFenced), "the fencing epoch is never given to a client");
@@ -393,13 +407,13 @@ fn a_producer_that_was_too_slow_with_its_last_epoch_gets_another_id() {
 
 /// The expected results are those of Apache Kafka 4.1 for the same requests.
 #[test]
-fn a_producer_that_was_too_slow_begins_anew_unless_another_has_its_place() {
-    for has_heir in [false, true] {
+fn timed_out_producer_reinitializes_unless_replaced() {
+    for has_successor in [false, true] {
         let mut world = World::new();
         let old = world.init(None).expect("the first InitProducerId succeeds");
         world.add(old, true, false, 0).expect("the current producer is accepted");
         world.time_out();
-        if has_heir {
+        if has_successor {
             assert_eq!(world.init(None), Ok((old.0, old.1 + 2)));
             assert_eq!(world.init(Some(old)), Err(ErrorCode::ProducerFenced));
             continue;
@@ -413,7 +427,7 @@ fn a_producer_that_was_too_slow_begins_anew_unless_another_has_its_place() {
 }
 
 #[test]
-fn what_was_decided_before_a_crash_is_carried_out_after_it() {
+fn prepared_transaction_completes_after_restart() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.add(producer, true, false, 0).expect("the current producer is accepted");
@@ -434,7 +448,7 @@ fn what_was_decided_before_a_crash_is_carried_out_after_it() {
 }
 
 #[test]
-fn a_producer_whose_epochs_are_used_up_gets_another_id() {
+fn epoch_exhaustion_rotates_producer_id() {
     let (mut world, last) = World::at_last_epoch();
     let (next, epoch) = world.end(last, true, true).expect("the open transaction can end");
     assert!(next != last.0 && epoch == 0);
@@ -447,7 +461,7 @@ fn a_producer_whose_epochs_are_used_up_gets_another_id() {
 }
 
 #[test]
-fn an_answer_that_was_lost_is_given_again() {
+fn init_producer_id_retry_is_idempotent() {
     let mut world = World::new();
     let first = world.init(None).expect("the first InitProducerId succeeds");
     let second = world.init(Some(first)).expect("the current producer is accepted");
@@ -467,7 +481,7 @@ fn unknown_ids_wrong_producers_and_bad_timeouts_change_nothing() {
     for timeout_ms in [-1, 0, 900_001] {
         let request =
             TransactionRequest::InitProducerId { transactional_id: ID.into(), timeout_ms, expected: None, spare_id: 5 };
-        assert_eq!(world.ask(request), Err(ErrorCode::InvalidTransactionTimeout));
+        assert_eq!(world.call(request), Err(ErrorCode::InvalidTransactionTimeout));
     }
     assert!(world.log.is_empty());
     let (id, epoch) = world.init(None).expect("the first InitProducerId succeeds");
@@ -478,7 +492,7 @@ fn unknown_ids_wrong_producers_and_bad_timeouts_change_nothing() {
 }
 
 #[test]
-fn ids_that_were_silent_for_a_week_are_forgotten() {
+fn idle_transactional_ids_expire() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.now_ms += 604_800_000 - 3_600_000;
@@ -493,7 +507,7 @@ fn ids_that_were_silent_for_a_week_are_forgotten() {
 }
 
 #[test]
-fn the_log_begins_where_the_state_was_written_anew() {
+fn snapshot_advances_log_start() {
     let mut world = World::new();
     world.machine = TransactionCoordinator::new(TransactionConfig::default(), 2_000);
     let mut last = (0, 0);
@@ -525,13 +539,13 @@ fn the_log_begins_where_the_state_was_written_anew() {
 }
 
 #[test]
-fn without_room_nothing_changes_and_whoever_asks_is_answered() {
+fn full_disk_rejects_writes_and_serves_reads() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     world.add(producer, true, false, 0).expect("the current producer is accepted");
     let before = world.machine.ids.clone();
     let deadline = world.machine.next_deadline();
-    world.has_room = false;
+    world.has_space = false;
     assert_eq!(world.init(None), Err(ErrorCode::CoordinatorNotAvailable));
     assert_eq!(world.add(producer, true, false, 1), Err(ErrorCode::CoordinatorNotAvailable));
     assert_eq!(world.end(producer, true, true), Err(ErrorCode::CoordinatorNotAvailable));
@@ -541,13 +555,13 @@ fn without_room_nothing_changes_and_whoever_asks_is_answered() {
     assert!(world.markers.is_empty());
     assert_eq!((&world.machine.ids, world.machine.deadlines.len()), (&before, 1));
     assert_eq!(world.machine.next_deadline(), deadline);
-    world.has_room = true;
+    world.has_space = true;
     world.tick();
     assert_eq!(world.state(), State::PrepareAbort, "the postponed timeout is processed");
 }
 
 #[test]
-fn a_transaction_that_no_record_can_hold_is_refused() {
+fn oversized_transaction_is_rejected() {
     let mut world = World::new();
     let producer = world.init(None).expect("the first InitProducerId succeeds");
     let request = |partitions: i32| TransactionRequest::AddPartitions {
@@ -558,13 +572,13 @@ fn a_transaction_that_no_record_can_hold_is_refused() {
         verify_only: false,
     };
     let before = world.machine.ids.clone();
-    assert_eq!(world.ask(request(5_000)), Err(ErrorCode::UnknownServerError));
+    assert_eq!(world.call(request(5_000)), Err(ErrorCode::UnknownServerError));
     assert_eq!(world.machine.ids, before);
-    assert!(world.ask(request(3_000)).is_ok());
+    assert!(world.call(request(3_000)).is_ok());
 }
 
 #[test]
-fn what_ids_take_is_counted_and_no_new_one_is_taken_without_memory() {
+fn new_ids_are_rejected_when_memory_is_exhausted() {
     let mut world = World::new();
     let empty = world.machine.memory_bytes();
     let producer = world.init(None).expect("the request fits in the memory budget");
@@ -573,14 +587,14 @@ fn what_ids_take_is_counted_and_no_new_one_is_taken_without_memory() {
     world.memory_left = 0;
     assert_eq!(world.add(producer, true, false, 0), Err(ErrorCode::CoordinatorLoadInProgress));
     assert_eq!(world.init(None), Ok((producer.0, producer.1 + 1)), "an existing transactional id needs no more memory");
-    let of_another = TransactionRequest::InitProducerId {
+    let other_init = TransactionRequest::InitProducerId {
         transactional_id: "another".into(),
         timeout_ms: 60_000,
         expected: None,
         spare_id: 1_000,
     };
     let records = world.log.len();
-    assert_eq!(world.producer(of_another.clone()), Err(ErrorCode::CoordinatorLoadInProgress));
+    assert_eq!(world.producer(other_init.clone()), Err(ErrorCode::CoordinatorLoadInProgress));
     assert_eq!((world.machine.memory_bytes(), world.log.len()), (one, records), "a rejected request changes nothing");
     world.memory_left = usize::MAX;
     let producer = (producer.0, producer.1 + 1);
@@ -589,27 +603,27 @@ fn what_ids_take_is_counted_and_no_new_one_is_taken_without_memory() {
     world.memory_left = 0;
     world.end(producer, true, true).expect("EndTxn needs no memory");
     world.memory_left = usize::MAX;
-    world.producer(of_another).expect("the request fits in the memory budget");
+    world.producer(other_init).expect("the request fits in the memory budget");
     assert!(world.machine.memory_bytes() > 2 * one - 200);
 }
 
 #[test]
-fn however_many_ids_come_those_that_are_known_go_on() {
+fn memory_reserve_keeps_existing_ids_working() {
     let mut world = World::new();
     let producer = world.init(None).expect("the request fits in the memory budget");
-    (world.memory_left, world.kept_for_known) = (100_000, 100_000);
-    let of_another = TransactionRequest::InitProducerId {
+    (world.memory_left, world.reserved_memory) = (100_000, 100_000);
+    let other_init = TransactionRequest::InitProducerId {
         transactional_id: "another".into(),
         timeout_ms: 60_000,
         expected: None,
         spare_id: 1_000,
     };
-    assert_eq!(world.producer(of_another), Err(ErrorCode::CoordinatorLoadInProgress));
+    assert_eq!(world.producer(other_init), Err(ErrorCode::CoordinatorLoadInProgress));
     world.add(producer, true, false, 0).expect("an existing transactional id can use the reserve");
 }
 
 #[test]
-fn an_epoch_that_a_damaged_log_may_have_given_is_not_given_again() {
+fn epochs_are_not_reused_after_log_corruption() {
     let mut world = World::new();
     let (id, _) = world.init(None).expect("the first InitProducerId succeeds");
     let known = world.log.clone();
@@ -619,11 +633,11 @@ fn an_epoch_that_a_damaged_log_may_have_given_is_not_given_again() {
             world.machine.replay(0, &record.key, record.value.as_deref()).expect("the coordinator's records decode");
         }
     };
-    for is_told_again in [false, true] {
+    for has_later_record in [false, true] {
         let mut later = World { next_id: 200, ..World::new() };
         replay(&mut later, &known);
         later.machine.replay_loss();
-        replay(&mut later, if is_told_again { &world.log[known.len()..] } else { &[] });
-        assert_eq!(later.init(None), Ok(if is_told_again { (id, 2) } else { (201, 0) }));
+        replay(&mut later, if has_later_record { &world.log[known.len()..] } else { &[] });
+        assert_eq!(later.init(None), Ok(if has_later_record { (id, 2) } else { (201, 0) }));
     }
 }

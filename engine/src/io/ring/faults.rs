@@ -14,7 +14,7 @@ const DELAY_NS: u64 = 1_000_000_000;
 
 /// How a completion is reported after fault injection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum FaultAction {
     /// Report the completion immediately with this result.
     Report(i32),
     /// Report the real result after this many nanoseconds.
@@ -42,7 +42,7 @@ struct Rule {
     fault: Fault,
     target: Target,
     first: u64,
-    lasting: bool,
+    repeats: bool,
     seen: u64,
 }
 
@@ -61,15 +61,13 @@ impl Faults {
 
     fn parse(rules: &str) -> Faults {
         let rules = rules.split(',').filter(|rule| !rule.is_empty());
-        Faults(
-            rules.map(|rule| parse(rule).unwrap_or_else(|| panic!("invalid CORELOG_FAULT rule: {rule}"))).collect(),
-        )
+        Faults(rules.map(|rule| parse(rule).unwrap_or_else(|| panic!("invalid CORELOG_FAULT rule: {rule}"))).collect())
     }
 
     /// Counts a submission, and removes its flush if an `unflushed` rule fires.
-    pub(super) fn begin(&mut self, op: &mut Op) {
+    pub(super) fn on_submit(&mut self, op: &mut Op) {
         for rule in self.0.iter_mut().filter(|rule| rule.fault == Fault::Unflushed) {
-            if rule.strikes(op, 0)
+            if rule.fires(op, 0)
                 && let Op::Write { durable, .. } = op
             {
                 *durable = false;
@@ -78,36 +76,36 @@ impl Faults {
     }
 
     /// Counts a completion and decides how to report it.
-    pub(super) fn strike(&mut self, op: &Op, result: i32) -> Verdict {
-        let mut verdict = Verdict::Report(result);
+    pub(super) fn on_complete(&mut self, op: &Op, result: i32) -> FaultAction {
+        let mut action = FaultAction::Report(result);
         for rule in self.0.iter_mut().filter(|rule| rule.fault != Fault::Unflushed) {
-            if rule.strikes(op, result) {
-                verdict = match rule.fault {
-                    Fault::Error(errno) => Verdict::Report(-errno),
-                    Fault::Short => Verdict::Report(if result > 0 { (result / 2).max(1) } else { result }),
-                    Fault::Delay => Verdict::Delay(DELAY_NS),
+            if rule.fires(op, result) {
+                action = match rule.fault {
+                    Fault::Error(errno) => FaultAction::Report(-errno),
+                    Fault::Short => FaultAction::Report(if result > 0 { (result / 2).max(1) } else { result }),
+                    Fault::Delay => FaultAction::Delay(DELAY_NS),
                     Fault::Unflushed => unreachable!("the unflushed fault is injected at submission"),
                 };
             }
         }
-        verdict
+        action
     }
 }
 
 impl Rule {
     /// Counts `op` if it matches the rule, and returns true if the rule fires. `result` is the kernel's result.
-    fn strikes(&mut self, op: &Op, result: i32) -> bool {
+    fn fires(&mut self, op: &Op, result: i32) -> bool {
         if !self.target.matches(op) {
             return false;
         }
         self.seen += 1;
-        let struck = self.seen == self.first || (self.lasting && self.seen > self.first);
-        if struck {
+        let fired = self.seen == self.first || (self.repeats && self.seen > self.first);
+        if fired {
             // Tests match this log line to verify that the rule fired.
             let (fault, operation, number) = (self.fault, self.target, self.seen);
             tracing::warn!(?fault, ?operation, number, result, "a fault is injected");
         }
-        struck
+        fired
     }
 }
 
@@ -143,9 +141,9 @@ fn parse(rule: &str) -> Option<Rule> {
         return None;
     }
     let count = parts.next()?;
-    let (count, lasting) = count.strip_suffix('+').map_or((count, false), |count| (count, true));
+    let (count, repeats) = count.strip_suffix('+').map_or((count, false), |count| (count, true));
     let first = count.parse().ok().filter(|first| *first > 0)?;
-    parts.next().is_none().then_some(Rule { fault, target, first, lasting, seen: 0 })
+    parts.next().is_none().then_some(Rule { fault, target, first, repeats, seen: 0 })
 }
 
 #[cfg(test)]
@@ -160,19 +158,19 @@ mod tests {
     }
 
     #[test]
-    fn the_nth_completion_of_its_kind_is_struck() {
+    fn rule_fires_on_nth_completion() {
         let mut faults = Faults::parse("eio:sync:2,ecanceled:sync:4+,eio:write:1");
-        let mut results = (0..5).map(|_| faults.strike(&sync(), 0));
-        let expected = [0, -libc::EIO, 0, -libc::ECANCELED, -libc::ECANCELED].map(Verdict::Report);
+        let mut results = (0..5).map(|_| faults.on_complete(&sync(), 0));
+        let expected = [0, -libc::EIO, 0, -libc::ECANCELED, -libc::ECANCELED].map(FaultAction::Report);
         assert!(expected.iter().all(|expected| results.next() == Some(*expected)));
     }
 
     #[test]
     fn short_results_make_progress() {
         let mut faults = Faults::parse("short:sync:1+");
-        assert_eq!(faults.strike(&sync(), 8192), Verdict::Report(4096));
-        assert_eq!(faults.strike(&sync(), 1), Verdict::Report(1));
-        assert_eq!(faults.strike(&sync(), -libc::EIO), Verdict::Report(-libc::EIO));
+        assert_eq!(faults.on_complete(&sync(), 8192), FaultAction::Report(4096));
+        assert_eq!(faults.on_complete(&sync(), 1), FaultAction::Report(1));
+        assert_eq!(faults.on_complete(&sync(), -libc::EIO), FaultAction::Report(-libc::EIO));
     }
 
     #[test]
@@ -181,7 +179,7 @@ mod tests {
         let mut faults = Faults::parse("unflushed:durable-write:2+");
         let flushed = [0; 3].map(|_| {
             let mut op = Op::Write { file: file.clone(), position: 0, bytes: Bytes::new(), durable: true };
-            faults.begin(&mut op);
+            faults.on_submit(&mut op);
             matches!(op, Op::Write { durable: true, .. })
         });
         assert_eq!(flushed, [true, false, false]);
@@ -189,7 +187,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "invalid CORELOG_FAULT rule")]
-    fn a_rule_without_meaning_is_refused() {
+    fn invalid_rule_panics() {
         Faults::parse("eio:write:0");
     }
 }

@@ -80,7 +80,7 @@ pub(in crate::io) enum Op {
     /// Accepts a connection. The result is the new descriptor.
     Accept {
         socket: Descriptor,
-        peer: Box<Peer>,
+        peer: Box<PeerAddress>,
     },
     Connect {
         socket: Descriptor,
@@ -90,7 +90,7 @@ pub(in crate::io) enum Op {
     Receive {
         socket: Descriptor,
         buffer: BytesMut,
-        most: usize,
+        max: usize,
     },
     Send {
         socket: Descriptor,
@@ -104,7 +104,7 @@ pub(in crate::io) enum Op {
 }
 
 /// Storage for the peer address that `accept` returns. An IPv4 address overlays `sin6_flowinfo`.
-pub(in crate::io) struct Peer {
+pub(in crate::io) struct PeerAddress {
     address: libc::sockaddr_in6,
     len: libc::socklen_t,
 }
@@ -129,9 +129,9 @@ const EMPTY_V6: libc::sockaddr_in6 = libc::sockaddr_in6 {
     sin6_scope_id: 0,
 };
 
-impl Peer {
-    pub(in crate::io) fn new() -> Box<Peer> {
-        Box::new(Peer { address: EMPTY_V6, len: size_of::<libc::sockaddr_in6>() as libc::socklen_t })
+impl PeerAddress {
+    pub(in crate::io) fn new() -> Box<PeerAddress> {
+        Box::new(PeerAddress { address: EMPTY_V6, len: size_of::<libc::sockaddr_in6>() as libc::socklen_t })
     }
 
     /// Decodes the peer address that the kernel stored.
@@ -218,7 +218,7 @@ impl Op {
 
     /// Builds the submission queue entry, which points to heap memory owned by `self`.
     pub(super) fn entry(&mut self) -> squeue::Entry {
-        let here = Fd(libc::AT_FDCWD);
+        let cwd = Fd(libc::AT_FDCWD);
         match self {
             Op::Read { file, position, buffer } => {
                 let len = buffer.len() as u32;
@@ -238,13 +238,13 @@ impl Op {
             }
             Op::Truncate { file, len } => opcode::Ftruncate::new(target(&**file), *len).build(),
             Op::Open { path, flags } => {
-                opcode::OpenAt::new(here, path.as_ptr()).flags(*flags | libc::O_CLOEXEC).mode(0o600).build()
+                opcode::OpenAt::new(cwd, path.as_ptr()).flags(*flags | libc::O_CLOEXEC).mode(0o600).build()
             }
-            Op::MakeDir { path } => opcode::MkDirAt::new(here, path.as_ptr()).mode(0o700).build(),
-            Op::Rename { from, to } => opcode::RenameAt::new(here, from.as_ptr(), here, to.as_ptr()).build(),
+            Op::MakeDir { path } => opcode::MkDirAt::new(cwd, path.as_ptr()).mode(0o700).build(),
+            Op::Rename { from, to } => opcode::RenameAt::new(cwd, from.as_ptr(), cwd, to.as_ptr()).build(),
             Op::Remove { path, dir } => {
                 let flags = if *dir { libc::AT_REMOVEDIR } else { 0 };
-                opcode::UnlinkAt::new(here, path.as_ptr()).flags(flags).build()
+                opcode::UnlinkAt::new(cwd, path.as_ptr()).flags(flags).build()
             }
             Op::Accept { socket, peer } => {
                 let address = (&raw mut peer.address).cast();
@@ -254,9 +254,9 @@ impl Op {
                 let (address, len) = address.raw();
                 opcode::Connect::new(target(&**socket), address, len).build()
             }
-            Op::Receive { socket, buffer, most } => {
+            Op::Receive { socket, buffer, max } => {
                 let spare = buffer.spare_capacity_mut();
-                let len = spare.len().min(*most).min(u32::MAX as usize) as u32;
+                let len = spare.len().min(*max).min(u32::MAX as usize) as u32;
                 opcode::Recv::new(target(&**socket), spare.as_mut_ptr().cast(), len).build()
             }
             Op::Send { socket, chunks, message } => send_entry(target(&**socket), chunks, message.as_deref()),

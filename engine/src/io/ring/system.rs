@@ -34,7 +34,7 @@ pub(in crate::io) fn thread_cpu_ns() -> u64 {
 
 /// Disables transparent huge pages for the process. Most allocations are small and pooled, yet each made the kernel
 /// zero 2 MiB, which was measured at 5 of 8 CPU-seconds per GB produced.
-pub(in crate::io) fn without_huge_pages() {
+pub(in crate::io) fn disable_huge_pages() {
     // SAFETY: the call takes no pointers. It fails harmlessly on kernels without huge pages.
     let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
@@ -55,20 +55,20 @@ pub fn raise_descriptor_limit() -> Option<usize> {
 }
 
 /// Returns the locked memory limit (RLIMIT_MEMLOCK) in bytes, or `u64::MAX` if unlimited.
-pub(in crate::io) fn most_locked_memory() -> u64 {
-    limit_of(libc::RLIMIT_MEMLOCK)
+pub(in crate::io) fn max_locked_memory() -> u64 {
+    soft_limit(libc::RLIMIT_MEMLOCK)
 }
 
 /// Returns the address space limit (RLIMIT_AS) in bytes, or `u64::MAX` if unlimited.
-pub fn most_address_space() -> u64 {
-    limit_of(libc::RLIMIT_AS)
+pub fn max_address_space() -> u64 {
+    soft_limit(libc::RLIMIT_AS)
 }
 
-fn limit_of(resource: libc::__rlimit_resource_t) -> u64 {
+fn soft_limit(resource: libc::__rlimit_resource_t) -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is valid for the call.
-    let asked = unsafe { check(libc::getrlimit(resource, &raw mut limit)) };
-    asked.map_or(u64::MAX, |_| limit.rlim_cur)
+    let result = unsafe { check(libc::getrlimit(resource, &raw mut limit)) };
+    result.map_or(u64::MAX, |_| limit.rlim_cur)
 }
 
 /// Lowers the current thread's scheduling priority to nice 10. Failure is ignored.
@@ -135,7 +135,7 @@ pub(in crate::io) fn stream_socket(address: SocketAddr) -> io::Result<OwnedFd> {
 }
 
 /// Returns true if the peer has closed its side of the socket, even if received data is still unread.
-pub(in crate::io) fn peer_has_ended(socket: BorrowedFd<'_>) -> bool {
+pub(in crate::io) fn is_peer_closed(socket: BorrowedFd<'_>) -> bool {
     let mut state = libc::pollfd { fd: socket.as_raw_fd(), events: libc::POLLRDHUP, revents: 0 };
     // SAFETY: `state` is valid for the call, which does not wait.
     let changed = unsafe { libc::poll(&raw mut state, 1, 0) };
@@ -143,7 +143,7 @@ pub(in crate::io) fn peer_has_ended(socket: BorrowedFd<'_>) -> bool {
 }
 
 /// Sends as much as the socket accepts without blocking. Returns the byte count, or 0 on any error.
-pub(in crate::io) fn send_at_once(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> usize {
+pub(in crate::io) fn try_send(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> usize {
     // SAFETY: an all-zero `msghdr` is valid: it has no address, data or control data.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     (header.msg_iov, header.msg_iovlen) = (slices.as_ptr().cast_mut().cast(), slices.len() as _);
@@ -156,8 +156,8 @@ pub(in crate::io) fn send_at_once(socket: BorrowedFd<'_>, slices: &[io::IoSlice<
 pub(in crate::io) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
     let mut bytes: libc::c_int = 0;
     // SAFETY: FIONREAD writes one integer, and `bytes` is valid for that write.
-    let told = unsafe { libc::ioctl(socket.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
-    if told == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::FIONREAD, &raw mut bytes) };
+    if result == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
 }
 
 /// Converts `path` to a C string.
@@ -187,7 +187,7 @@ pub(in crate::io) fn disk_space(at: &Path) -> io::Result<DiskSpace> {
 }
 
 /// Schedules SIGALRM to kill the process after `seconds`, even if its threads are blocked.
-pub(in crate::io) fn end_within(seconds: u32) {
+pub(in crate::io) fn kill_process_after(seconds: u32) {
     // SAFETY: the call takes no pointers.
     unsafe { libc::alarm(seconds) };
 }
@@ -208,11 +208,11 @@ pub(in crate::io) fn catch_termination() -> io::Result<BorrowedFd<'static>> {
             // SAFETY: another thread won the race, so this descriptor was never shared.
             drop(unsafe { OwnedFd::from_raw_fd(event) });
         }
-        handle(libc::SIGTERM, libc::SA_RESTART)?;
-        handle(libc::SIGINT, libc::SA_RESTART | libc::SA_RESETHAND)?;
+        install_handler(libc::SIGTERM, libc::SA_RESTART)?;
+        install_handler(libc::SIGINT, libc::SA_RESTART | libc::SA_RESETHAND)?;
         // Leave SIGHUP ignored under nohup, so that the process outlives its terminal.
         if !is_ignored(libc::SIGHUP)? {
-            handle(libc::SIGHUP, libc::SA_RESTART)?;
+            install_handler(libc::SIGHUP, libc::SA_RESTART)?;
         }
     }
     // SAFETY: the descriptor stays open as long as the process.
@@ -228,7 +228,7 @@ fn is_ignored(signal: libc::c_int) -> io::Result<bool> {
     }
 }
 
-fn handle(signal: libc::c_int, flags: libc::c_int) -> io::Result<()> {
+fn install_handler(signal: libc::c_int, flags: libc::c_int) -> io::Result<()> {
     // SAFETY: the handler only writes to a descriptor; the action is valid for the call.
     unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();

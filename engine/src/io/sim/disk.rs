@@ -14,7 +14,7 @@ use std::path::{Component, Path, PathBuf};
 use std::rc::Rc;
 
 use super::faults::{Coverage, FaultClass};
-use super::pages::{FileData, Landing, PAGE, SECTOR};
+use super::pages::{FileData, PAGE, SECTOR, WriteDurability};
 use super::random::Random;
 use crate::io::{DirEntry, DiskSpace, Instant, OpenMode};
 
@@ -26,7 +26,7 @@ pub(super) type Inode = u64;
 #[derive(Default)]
 struct Directory {
     entries: BTreeMap<String, Inode>,
-    medium: BTreeMap<String, Inode>,
+    durable: BTreeMap<String, Inode>,
 }
 
 enum Kind {
@@ -55,31 +55,31 @@ struct Filesystem {
     used: u64,
 }
 
-enum Change {
+enum DirectoryChange {
     Link { directory: Inode, name: String, inode: Inode },
     Unlink { directory: Inode, name: String },
     Rename { from: (Inode, String), to: (Inode, String), inode: Inode },
 }
 
-impl Change {
+impl DirectoryChange {
     /// The directory whose flush makes the change durable.
-    fn home(&self) -> Inode {
+    fn directory(&self) -> Inode {
         match self {
-            Change::Link { directory, .. } | Change::Unlink { directory, .. } => *directory,
-            Change::Rename { to, .. } => to.0,
+            DirectoryChange::Link { directory, .. } | DirectoryChange::Unlink { directory, .. } => *directory,
+            DirectoryChange::Rename { to, .. } => to.0,
         }
     }
 }
 
 /// A directory change that is not yet durable, with its logical timestamp.
-struct Pending {
-    made: u64,
-    change: Change,
+struct PendingChange {
+    changed_at: u64,
+    change: DirectoryChange,
 }
 
 /// A file range that the simulator corrupted and that has not been overwritten since.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Damage {
+pub struct CorruptRange {
     /// The file's current path, or `None` if it has been removed.
     pub path: Option<PathBuf>,
     /// The corrupt byte range, aligned to sectors.
@@ -89,7 +89,7 @@ pub struct Damage {
 pub(super) struct Disk {
     nodes: BTreeMap<Inode, Node>,
     next: Inode,
-    pending: Vec<Pending>,
+    pending: Vec<PendingChange>,
     /// A logical clock that counts changes. It determines which changes precede a flush request.
     clock: u64,
     /// The root filesystem, followed by any mounted ones.
@@ -104,13 +104,13 @@ pub(super) struct Disk {
     /// Sequence numbers of the operations that are scheduled to fail, and the errno to return.
     pub(super) planned: Option<(Range<u64>, i32)>,
     /// Paths at or below which every create, rename and remove fails, with the errno to return.
-    pub(super) stuck: Vec<(PathBuf, i32)>,
+    pub(super) path_errors: Vec<(PathBuf, i32)>,
     /// Files corrupted since the test last collected this list. The corruption may since have been overwritten.
-    pub(super) struck: Vec<Inode>,
+    pub(super) corrupted: Vec<Inode>,
     pub(super) random: Random,
     /// Number of files that the current process has open. `max_open_files` is the peak.
     pub(super) open_files: Rc<Cell<usize>>,
-    pub(super) most_open_files: usize,
+    pub(super) max_open_files: usize,
 }
 
 fn os_error(code: i32) -> io::Error {
@@ -131,11 +131,11 @@ impl Disk {
             hangs_until: Instant::default(),
             operations: 0,
             planned: None,
-            stuck: Vec::new(),
-            struck: Vec::new(),
+            path_errors: Vec::new(),
+            corrupted: Vec::new(),
             random,
             open_files: Rc::default(),
-            most_open_files: 0,
+            max_open_files: 0,
         }
     }
 
@@ -157,17 +157,23 @@ impl Disk {
 
     /// Mounts a new filesystem of `capacity` bytes at `path`, creating the directory if necessary.
     pub(super) fn mount(&mut self, path: &Path, capacity: u64) {
-        let mut above: Vec<&Path> = path.ancestors().collect();
-        above.reverse();
-        for dir in above.iter().skip(1) {
+        let mut ancestors: Vec<&Path> = path.ancestors().collect();
+        ancestors.reverse();
+        for dir in ancestors.iter().skip(1) {
             // The directory may already exist.
             let _ = self.create_dir(dir);
         }
-        above.iter().for_each(|dir| self.sync_dir(dir, u64::MAX).expect("the mount point and its ancestors must be directories"));
+        ancestors.iter().for_each(|dir| {
+            self.sync_dir(dir, u64::MAX).expect("the mount point and its ancestors must be directories")
+        });
         let inode = self.resolve(path).expect("the mount point was just created");
-        assert!(self.directory(inode).is_ok_and(|dir| dir.entries.is_empty()), "the mount point must be an empty directory");
+        assert!(
+            self.directory(inode).is_ok_and(|dir| dir.entries.is_empty()),
+            "the mount point must be an empty directory"
+        );
         self.filesystems.push(Filesystem { capacity, used: 0 });
-        self.nodes.get_mut(&inode).expect("the mount point's inode was just resolved").filesystem = self.filesystems.len() - 1;
+        self.nodes.get_mut(&inode).expect("the mount point's inode was just resolved").filesystem =
+            self.filesystems.len() - 1;
     }
 
     /// Sets the capacity of every filesystem.
@@ -177,7 +183,8 @@ impl Disk {
 
     /// Resizes the filesystem that contains `path` (all filesystems if `None`) so that only `spare` bytes are free.
     pub(super) fn fill(&mut self, path: Option<&Path>, spare: u64) {
-        let only = path.map(|path| self.filesystem_of(self.resolve(path).expect("the path of the disk to fill must exist")));
+        let only =
+            path.map(|path| self.filesystem_of(self.resolve(path).expect("the path of the disk to fill must exist")));
         for (number, filesystem) in self.filesystems.iter_mut().enumerate() {
             if only.is_none_or(|only| only == number) {
                 filesystem.capacity = filesystem.used + spare;
@@ -197,8 +204,8 @@ impl Disk {
     }
 
     /// Returns the errno injected for creating, renaming or removing `path`, if any.
-    pub(super) fn stuck(&self, path: &Path) -> Option<i32> {
-        self.stuck.iter().find(|(stuck, _)| path.starts_with(stuck)).map(|(_, code)| *code)
+    pub(super) fn path_errors(&self, path: &Path) -> Option<i32> {
+        self.path_errors.iter().find(|(path_errors, _)| path.starts_with(path_errors)).map(|(_, code)| *code)
     }
 
     pub(super) fn space(&self, path: &Path) -> io::Result<DiskSpace> {
@@ -252,14 +259,14 @@ impl Disk {
         self.next += 1;
         self.nodes.insert(inode, Node::new(kind, self.filesystem_of(directory)));
         self.directory_mut(directory).entries.insert(name.clone(), inode);
-        self.change(Change::Link { directory, name, inode });
+        self.change(DirectoryChange::Link { directory, name, inode });
         self.sweep_if_many();
         inode
     }
 
-    fn change(&mut self, change: Change) {
-        let made = self.tick();
-        self.pending.push(Pending { made, change });
+    fn change(&mut self, change: DirectoryChange) {
+        let changed_at = self.tick();
+        self.pending.push(PendingChange { changed_at, change });
     }
 
     fn is_directory(&self, inode: Inode) -> bool {
@@ -310,12 +317,12 @@ impl Disk {
                 (false, true) => return Err(os_error(libc::EISDIR)),
                 (true, false) => return Err(os_error(libc::ENOTDIR)),
                 (true, true) if !self.directory(replaced)?.entries.is_empty() => return Err(os_error(libc::ENOTEMPTY)),
-                _ => self.discharge(replaced),
+                _ => self.release_space(replaced),
             }
         }
         self.directory_mut(from.0).entries.remove(&from.1);
         self.directory_mut(to.0).entries.insert(to.1.clone(), inode);
-        self.change(Change::Rename { from, to, inode });
+        self.change(DirectoryChange::Rename { from, to, inode });
         Ok(())
     }
 
@@ -328,9 +335,9 @@ impl Disk {
             Kind::Directory(removed) if !removed.entries.is_empty() => return Err(os_error(libc::ENOTEMPTY)),
             _ => {}
         }
-        self.discharge(inode);
+        self.release_space(inode);
         self.directory_mut(parent).entries.remove(&name);
-        self.change(Change::Unlink { directory: parent, name });
+        self.change(DirectoryChange::Unlink { directory: parent, name });
         Ok(())
     }
 
@@ -340,39 +347,45 @@ impl Disk {
         self.directory(directory)?;
         let (synced, pending): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending)
             .into_iter()
-            .partition(|pending| pending.made <= limit && pending.change.home() == directory);
+            .partition(|pending| pending.changed_at <= limit && pending.change.directory() == directory);
         self.pending = pending;
-        for Pending { change, .. } in synced {
+        for PendingChange { change, .. } in synced {
             // The file cannot come back under its old name once its new one is durable.
-            if let Change::Rename { from, inode, .. } = &change {
-                let old = |p: &Pending| matches!(&p.change, Change::Link { directory, name, inode: linked } if linked == inode && *directory == from.0 && *name == from.1);
+            if let DirectoryChange::Rename { from, inode, .. } = &change {
+                let old = |p: &PendingChange| matches!(&p.change, DirectoryChange::Link { directory, name, inode: linked } if linked == inode && *directory == from.0 && *name == from.1);
                 self.pending.retain(|pending| !old(pending));
             }
-            self.apply_to_medium(change);
+            self.make_durable(change);
         }
         self.sweep_if_many();
         Ok(())
     }
 
-    fn apply_to_medium(&mut self, change: Change) {
+    fn make_durable(&mut self, change: DirectoryChange) {
         match change {
-            Change::Link { directory, name, inode } => {
-                self.medium_names(directory, |names| names.insert(name, inode));
+            DirectoryChange::Link { directory, name, inode } => {
+                self.update_durable_entries(directory, |names| names.insert(name, inode));
             }
-            Change::Unlink { directory, name } => self.medium_names(directory, |names| names.remove(&name)),
-            Change::Rename { from, to, inode } => {
-                self.medium_names(from.0, |names| {
+            DirectoryChange::Unlink { directory, name } => {
+                self.update_durable_entries(directory, |names| names.remove(&name))
+            }
+            DirectoryChange::Rename { from, to, inode } => {
+                self.update_durable_entries(from.0, |names| {
                     (names.get(&from.1) == Some(&inode)).then(|| names.remove(&from.1)).flatten()
                 });
-                self.medium_names(to.0, |names| names.insert(to.1, inode));
+                self.update_durable_entries(to.0, |names| names.insert(to.1, inode));
             }
         }
     }
 
     /// Applies `change` to the directory's durable entries. Does nothing if the directory no longer exists.
-    fn medium_names(&mut self, directory: Inode, change: impl FnOnce(&mut BTreeMap<String, Inode>) -> Option<Inode>) {
+    fn update_durable_entries(
+        &mut self,
+        directory: Inode,
+        change: impl FnOnce(&mut BTreeMap<String, Inode>) -> Option<Inode>,
+    ) {
         if let Some(Node { kind: Kind::Directory(directory), .. }) = self.nodes.get_mut(&directory) {
-            change(&mut directory.medium);
+            change(&mut directory.durable);
         }
     }
 
@@ -389,11 +402,11 @@ impl Disk {
         for node in self.nodes.values() {
             if let Kind::Directory(directory) = &node.kind {
                 live.extend(directory.entries.values());
-                live.extend(directory.medium.values());
+                live.extend(directory.durable.values());
             }
         }
         for pending in &self.pending {
-            if let Change::Link { inode, .. } | Change::Rename { inode, .. } = &pending.change {
+            if let DirectoryChange::Link { inode, .. } | DirectoryChange::Rename { inode, .. } = &pending.change {
                 live.insert(*inode);
             }
         }
@@ -416,7 +429,7 @@ impl Disk {
         }
     }
 
-    fn discharge(&mut self, inode: Inode) {
+    fn release_space(&mut self, inode: Inode) {
         if !self.is_directory(inode) {
             let freed = std::mem::take(&mut self.file_mut(inode).allocated);
             self.filesystem_mut(inode).used -= freed;
@@ -429,7 +442,7 @@ impl Disk {
     }
 
     /// Returns true if growing the file to `end` bytes would exceed its filesystem's capacity.
-    pub(super) fn lacks_space(&self, inode: Inode, end: u64) -> bool {
+    pub(super) fn exceeds_capacity(&self, inode: Inode, end: u64) -> bool {
         let more = end.next_multiple_of(PAGE as u64).saturating_sub(self.file(inode).allocated);
         let filesystem = &self.filesystems[self.filesystem_of(inode)];
         more > 0 && filesystem.used + more > filesystem.capacity
@@ -442,7 +455,7 @@ impl Disk {
     }
 
     /// Returns true if any directory has an entry for `inode`.
-    pub(super) fn has_name(&self, inode: Inode) -> bool {
+    pub(super) fn is_linked(&self, inode: Inode) -> bool {
         self.nodes.values().any(|node| match &node.kind {
             Kind::Directory(directory) => directory.entries.values().any(|named| *named == inode),
             _ => false,
@@ -479,10 +492,10 @@ impl Disk {
     }
 
     /// Writes whole sectors. The caller has checked for space.
-    pub(super) fn write(&mut self, inode: Inode, position: u64, bytes: &[u8], landing: Landing) {
-        self.store(inode, position, bytes, landing, false);
+    pub(super) fn write(&mut self, inode: Inode, position: u64, bytes: &[u8], durability: WriteDurability) {
+        self.store(inode, position, bytes, durability, false);
         self.extend_to(inode, position + bytes.len() as u64);
-        if landing == Landing::Durable {
+        if durability == WriteDurability::Durable {
             self.file_mut(inode).commit_len();
         }
     }
@@ -491,33 +504,40 @@ impl Disk {
     pub(super) fn write_torn(&mut self, inode: Inode, position: u64, bytes: &[u8]) {
         for (index, sector) in bytes.chunks(SECTOR).enumerate() {
             if self.random.coin() {
-                self.write(inode, position + (index * SECTOR) as u64, sector, Landing::Cached);
+                self.write(inode, position + (index * SECTOR) as u64, sector, WriteDurability::Cached);
             }
         }
     }
 
     /// Simulates a lost write: the old contents remain and are recorded as corrupt.
-    pub(super) fn lose_write(&mut self, inode: Inode, position: u64, len: usize, landing: Landing) {
-        self.mark_damaged(inode, position..position + len as u64);
+    pub(super) fn lose_write(&mut self, inode: Inode, position: u64, len: usize, durability: WriteDurability) {
+        self.mark_corrupt(inode, position..position + len as u64);
         self.extend_to(inode, position + len as u64);
-        if landing == Landing::Durable {
+        if durability == WriteDurability::Durable {
             self.file_mut(inode).commit_len();
         }
     }
 
     /// Stores the bytes of a misdirected write and records them as corrupt. The file's length is unchanged.
     pub(super) fn misdirect(&mut self, inode: Inode, position: u64, bytes: &[u8]) {
-        self.struck.push(inode);
-        self.store(inode, position, bytes, Landing::Durable, true);
+        self.corrupted.push(inode);
+        self.store(inode, position, bytes, WriteDurability::Durable, true);
     }
 
-    fn store(&mut self, inode: Inode, mut position: u64, mut bytes: &[u8], landing: Landing, damage: bool) {
+    fn store(
+        &mut self,
+        inode: Inode,
+        mut position: u64,
+        mut bytes: &[u8],
+        durability: WriteDurability,
+        corruption: bool,
+    ) {
         let now = self.tick();
         let file = self.file_mut(inode);
         while !bytes.is_empty() {
             let within = position as usize % PAGE;
             let (piece, rest) = bytes.split_at(bytes.len().min(PAGE - within));
-            file.store_in_page(position / PAGE as u64, within, piece, landing, damage, now);
+            file.store_in_page(position / PAGE as u64, within, piece, durability, corruption, now);
             position += piece.len() as u64;
             bytes = rest;
         }
@@ -537,7 +557,7 @@ impl Disk {
     pub(super) fn truncate(&mut self, inode: Inode, len: u64) {
         let now = self.tick();
         let file = self.file_mut(inode);
-        file.cut(len, now);
+        file.truncate(len, now);
         let kept = len.next_multiple_of(PAGE as u64);
         let freed = file.allocated.saturating_sub(kept);
         file.allocated -= freed;
@@ -570,7 +590,7 @@ impl Disk {
             if page.dirtied <= limit {
                 match random.below(3) {
                     0 => page.revert(page.dirty),
-                    1 => page.doomed |= page.dirty,
+                    1 => page.unflushable |= page.dirty,
                     _ => return true,
                 }
                 lost += 1;
@@ -585,7 +605,7 @@ impl Disk {
     /// Simulates a power failure. Each unflushed sector, directory change and file length is independently kept or
     /// lost; with `total`, all are lost. The process must already have exited.
     pub(super) fn lose_power(&mut self, total: bool, coverage: &mut Coverage) {
-        self.lose_names(total, coverage);
+        self.lose_directory_changes(total, coverage);
         let Disk { nodes, random, filesystems, .. } = self;
         filesystems.iter_mut().for_each(|filesystem| filesystem.used = 0);
         // Some crashes lose all unflushed data and some lose none; most lose a part.
@@ -609,15 +629,15 @@ impl Disk {
         self.nodes.get(&inode).map(|node| node.lock.clone())
     }
 
-    fn lose_names(&mut self, total: bool, coverage: &mut Coverage) {
+    fn lose_directory_changes(&mut self, total: bool, coverage: &mut Coverage) {
         let pending = std::mem::take(&mut self.pending);
         // A journaling file system keeps a prefix of its changes; POSIX promises not even that.
         let in_order = self.random.coin();
         let kept = self.random.between(0, pending.len() as u64) as usize;
-        for (index, Pending { change, .. }) in pending.into_iter().enumerate() {
+        for (index, PendingChange { change, .. }) in pending.into_iter().enumerate() {
             let survives = !total && if in_order { index < kept } else { self.random.coin() };
             if survives {
-                self.apply_to_medium(change);
+                self.make_durable(change);
             } else {
                 coverage.add(FaultClass::LostName, 1);
             }
@@ -630,7 +650,7 @@ impl Disk {
     /// Recursively resets a directory to its durable entries, keeping each file in only one directory.
     fn restore_directory(&mut self, inode: Inode, live: &mut BTreeSet<Inode>) {
         live.insert(inode);
-        let mut names = self.directory_mut(inode).medium.clone();
+        let mut names = self.directory_mut(inode).durable.clone();
         names.retain(|_, child| self.nodes.contains_key(child) && !live.contains(child));
         for child in names.values() {
             if self.is_directory(*child) {
@@ -641,7 +661,7 @@ impl Disk {
         }
         let directory = self.directory_mut(inode);
         directory.entries = names.clone();
-        directory.medium = names;
+        directory.durable = names;
     }
 
     /// Flips a random bit in a flushed page. Returns the position of the affected sector, or `None` if there is no such
@@ -664,8 +684,8 @@ impl Disk {
         let page = file.pages.get_mut(&index).expect("the chosen page must exist");
         let content = page.current.as_mut().expect("the chosen page must have content");
         content[byte] ^= 1 << random.below(8);
-        page.damage |= 1 << (byte / SECTOR);
-        self.struck.push(inode);
+        page.corruption |= 1 << (byte / SECTOR);
+        self.corrupted.push(inode);
         Some(index * PAGE as u64 + (byte / SECTOR * SECTOR) as u64)
     }
 
@@ -676,28 +696,28 @@ impl Disk {
 
     /// Returns true if the range contains a permanently bad sector. Otherwise makes the range readable again, as a
     /// rewrite would.
-    pub(super) fn is_dead(&mut self, inode: Inode, position: u64, len: usize) -> bool {
-        self.file_mut(inode).is_dead(position, len)
+    pub(super) fn is_unwritable(&mut self, inode: Inode, position: u64, len: usize) -> bool {
+        self.file_mut(inode).is_unwritable(position, len)
     }
 
     /// Makes sectors unreadable, either permanently or until they are rewritten, and records them as corrupt.
-    pub(super) fn make_unreadable(&mut self, inode: Inode, range: Range<u64>, for_good: bool) {
-        self.mark_damaged(inode, range.clone());
+    pub(super) fn make_unreadable(&mut self, inode: Inode, range: Range<u64>, permanent: bool) {
+        self.mark_corrupt(inode, range.clone());
         let sectors = range.start / SECTOR as u64..range.end.div_ceil(SECTOR as u64);
-        self.file_mut(inode).unreadable.extend(sectors.map(|sector| (sector, for_good)));
+        self.file_mut(inode).unreadable.extend(sectors.map(|sector| (sector, permanent)));
     }
 
     /// Makes up to eight consecutive sectors at a random position in the file unreadable. Returns the position of the
     /// first.
-    pub(super) fn spoil_sectors(&mut self, inode: Inode) -> Option<u64> {
-        let sectors = self.file(inode).medium_len.min(self.file(inode).len) / SECTOR as u64;
+    pub(super) fn make_random_sectors_unreadable(&mut self, inode: Inode) -> Option<u64> {
+        let sectors = self.file(inode).durable_len.min(self.file(inode).len) / SECTOR as u64;
         if sectors == 0 {
             return None;
         }
         let first = self.random.below(sectors);
         let end = (first + self.random.between(1, 8)).min(sectors);
-        let for_good = self.random.coin();
-        self.make_unreadable(inode, first * SECTOR as u64..end * SECTOR as u64, for_good);
+        let permanent = self.random.coin();
+        self.make_unreadable(inode, first * SECTOR as u64..end * SECTOR as u64, permanent);
         Some(first * SECTOR as u64)
     }
 
@@ -709,9 +729,9 @@ impl Disk {
 
     /// Durably creates or replaces a file, including its parent directories.
     pub(super) fn put_file(&mut self, path: &Path, content: &[u8]) {
-        let mut above: Vec<&Path> = path.ancestors().skip(1).collect();
-        above.reverse();
-        for dir in above.iter().skip(1) {
+        let mut ancestors: Vec<&Path> = path.ancestors().skip(1).collect();
+        ancestors.reverse();
+        for dir in ancestors.iter().skip(1) {
             // The directory may already exist.
             let _ = self.create_dir(dir);
         }
@@ -719,10 +739,12 @@ impl Disk {
         self.truncate(inode, 0);
         let mut sectors = content.to_vec();
         sectors.resize(content.len().next_multiple_of(SECTOR), 0);
-        self.write(inode, 0, &sectors, Landing::Durable);
+        self.write(inode, 0, &sectors, WriteDurability::Durable);
         self.truncate(inode, content.len() as u64);
         self.sync(inode, u64::MAX);
-        above.iter().for_each(|dir| self.sync_dir(dir, u64::MAX).expect("the file's ancestors must be directories"));
+        ancestors
+            .iter()
+            .for_each(|dir| self.sync_dir(dir, u64::MAX).expect("the file's ancestors must be directories"));
     }
 
     /// Durably truncates a file to `len` bytes.
@@ -733,14 +755,14 @@ impl Disk {
         Ok(())
     }
 
-    fn mark_damaged(&mut self, inode: Inode, range: Range<u64>) {
-        self.struck.push(inode);
+    fn mark_corrupt(&mut self, inode: Inode, range: Range<u64>) {
+        self.corrupted.push(inode);
         let file = self.file_mut(inode);
         for sector in range.start / SECTOR as u64..range.end.div_ceil(SECTOR as u64) {
             let per_page = (PAGE / SECTOR) as u64;
             let page = file.pages.entry(sector / per_page).or_default();
-            page.damage |= 1 << (sector % per_page);
-            page.medium_damage |= 1 << (sector % per_page);
+            page.corruption |= 1 << (sector % per_page);
+            page.durable_corruption |= 1 << (sector % per_page);
         }
     }
 
@@ -768,14 +790,14 @@ impl Disk {
     }
 
     /// Returns the file's corrupt ranges that overlap `range`, with adjacent ranges merged.
-    pub(super) fn damaged(&self, inode: Inode, range: Range<u64>) -> Vec<Range<u64>> {
+    pub(super) fn corrupt_ranges(&self, inode: Inode, range: Range<u64>) -> Vec<Range<u64>> {
         let mut found: Vec<Range<u64>> = Vec::new();
         let Some(Node { kind: Kind::File(file), .. }) = self.nodes.get(&inode) else { return found };
         if range.is_empty() {
             return found;
         }
         for (index, page) in file.pages.range(range.start / PAGE as u64..range.end.div_ceil(PAGE as u64)) {
-            for sector in (0..PAGE / SECTOR).filter(|sector| page.damage & (1 << sector) != 0) {
+            for sector in (0..PAGE / SECTOR).filter(|sector| page.corruption & (1 << sector) != 0) {
                 let start = index * PAGE as u64 + (sector * SECTOR) as u64;
                 let end = start + SECTOR as u64;
                 match found.last_mut() {
@@ -789,13 +811,13 @@ impl Disk {
     }
 
     /// Returns all corrupt ranges on the disk. Files that are removed but still open have no path.
-    pub(super) fn all_damage(&self) -> Vec<Damage> {
+    pub(super) fn all_corrupt_ranges(&self) -> Vec<CorruptRange> {
         let paths: BTreeMap<Inode, PathBuf> = self.files().into_iter().map(|(inode, path, _)| (inode, path)).collect();
         let of_file = |inode: &Inode| {
             let path = paths.get(inode).cloned();
-            self.damaged(*inode, 0..u64::MAX - PAGE as u64)
+            self.corrupt_ranges(*inode, 0..u64::MAX - PAGE as u64)
                 .into_iter()
-                .map(move |range| Damage { path: path.clone(), range })
+                .map(move |range| CorruptRange { path: path.clone(), range })
         };
         self.nodes.keys().flat_map(of_file).collect()
     }

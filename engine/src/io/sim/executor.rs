@@ -23,7 +23,7 @@ use super::random::Random;
 use super::{CrashKind, NodeId};
 use crate::io::Instant;
 use crate::io::local::Sender;
-use crate::io::mailbox::Letterbox;
+use crate::io::mailbox::AnyInbox;
 use crate::io::ring::system;
 
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -92,13 +92,13 @@ struct Tasks {
 pub(super) enum Event {
     Timer(Sender<()>),
     Disk(u64),
-    Arrival { connection: u64, lane: usize },
+    Arrival { connection: u64, pipe: usize },
     Connect(super::net::Connecting),
-    Letter { node: usize, incarnation: u32, from: usize, to: usize, letterbox: Arc<dyn Letterbox> },
+    MailboxDelivery { node: usize, incarnation: u32, from: usize, to: usize, inbox: Arc<dyn AnyInbox> },
     Crash { node: usize, incarnation: u32, kind: CrashKind },
     Resume { node: usize, incarnation: u32 },
     Heal(Vec<(usize, usize)>),
-    Mischief,
+    PeriodicFaults,
 }
 
 struct Scheduled {
@@ -142,8 +142,8 @@ pub(super) struct Machine {
 
 /// A test callback that runs periodically between simulation steps.
 pub(super) struct Watcher {
-    pub(super) every: u64,
-    pub(super) look: Box<dyn Fn(Instant)>,
+    pub(super) interval: u64,
+    pub(super) callback: Box<dyn Fn(Instant)>,
 }
 
 /// The simulator's state, shared by all I/O handles.
@@ -154,16 +154,16 @@ pub(super) struct Sim {
     steps: Cell<u64>,
     trace: Cell<u64>,
     /// Work reported during the current task poll, in cost units. `max_poll_cost` is the maximum over all polls.
-    turn: Cell<usize>,
-    longest_turn: Cell<usize>,
+    poll_cost: Cell<usize>,
+    max_poll_cost: Cell<usize>,
     /// The node whose task polls are timed. `max_poll_ns` is the CPU time of its longest poll.
     timed: Cell<Option<usize>>,
-    longest_poll_ns: Cell<u64>,
+    max_poll_ns: Cell<u64>,
     events: RefCell<BinaryHeap<Reverse<Scheduled>>>,
     tasks: RefCell<Tasks>,
     pub(super) signals: SharedSignals,
-    order: RefCell<Random>,
-    chance: RefCell<Random>,
+    scheduling_rng: RefCell<Random>,
+    rng: RefCell<Random>,
     pub(super) machines: RefCell<Vec<Machine>>,
     pub(super) disks: RefCell<Vec<Disk>>,
     pub(super) operations: RefCell<BTreeMap<u64, DiskOperation>>,
@@ -171,10 +171,10 @@ pub(super) struct Sim {
     pub(super) faults: RefCell<Faults>,
     pub(super) coverage: RefCell<Coverage>,
     pub(super) next_operation: Cell<u64>,
-    mischief_scheduled: Cell<bool>,
+    periodic_faults_scheduled: Cell<bool>,
     pub(super) watcher: RefCell<Option<Watcher>>,
     /// The virtual time at which the watcher runs next.
-    look_at: Cell<u64>,
+    next_watch_at: Cell<u64>,
 }
 
 /// The initial value of simulated wall clocks: 2026-01-01T00:00:00Z, in milliseconds.
@@ -189,15 +189,15 @@ impl Sim {
             sequence: Cell::new(0),
             steps: Cell::new(0),
             trace: Cell::new(seed),
-            turn: Cell::new(0),
-            longest_turn: Cell::new(0),
+            poll_cost: Cell::new(0),
+            max_poll_cost: Cell::new(0),
             timed: Cell::new(None),
-            longest_poll_ns: Cell::new(0),
+            max_poll_ns: Cell::new(0),
             events: RefCell::default(),
             tasks: RefCell::default(),
             signals: SharedSignals::default(),
-            order: RefCell::new(Random::stream(seed, 1)),
-            chance: RefCell::new(Random::stream(seed, 2)),
+            scheduling_rng: RefCell::new(Random::stream(seed, 1)),
+            rng: RefCell::new(Random::stream(seed, 2)),
             machines: RefCell::default(),
             disks: RefCell::default(),
             operations: RefCell::default(),
@@ -205,9 +205,9 @@ impl Sim {
             faults: RefCell::new(faults),
             coverage: RefCell::default(),
             next_operation: Cell::new(0),
-            mischief_scheduled: Cell::new(false),
+            periodic_faults_scheduled: Cell::new(false),
             watcher: RefCell::default(),
-            look_at: Cell::new(0),
+            next_watch_at: Cell::new(0),
         }
     }
 
@@ -216,12 +216,12 @@ impl Sim {
     }
 
     /// Runs the watcher's callback if it is due.
-    pub(super) fn look(&self) {
-        if self.now() >= self.look_at.get()
+    pub(super) fn run_watcher(&self) {
+        if self.now() >= self.next_watch_at.get()
             && let Some(watcher) = &*self.watcher.borrow()
         {
-            self.look_at.set(self.now().saturating_add(watcher.every));
-            (watcher.look)(Instant(self.now()));
+            self.next_watch_at.set(self.now().saturating_add(watcher.interval));
+            (watcher.callback)(Instant(self.now()));
         }
     }
 
@@ -233,26 +233,26 @@ impl Sim {
         self.trace.get()
     }
 
-    pub(super) fn note_work(&self, cost: usize) {
-        self.turn.set(self.turn.get() + cost);
-        self.longest_turn.set(self.longest_turn.get().max(self.turn.get()));
+    pub(super) fn record_work(&self, cost: usize) {
+        self.poll_cost.set(self.poll_cost.get() + cost);
+        self.max_poll_cost.set(self.max_poll_cost.get().max(self.poll_cost.get()));
     }
 
-    pub(super) fn longest_turn(&self) -> usize {
-        self.longest_turn.get()
+    pub(super) fn max_poll_cost(&self) -> usize {
+        self.max_poll_cost.get()
     }
 
     pub(super) fn time_polls(&self, node: usize) {
         self.timed.set(Some(node));
-        self.longest_poll_ns.set(0);
+        self.max_poll_ns.set(0);
     }
 
-    pub(super) fn longest_poll_ns(&self) -> u64 {
-        self.longest_poll_ns.get()
+    pub(super) fn max_poll_ns(&self) -> u64 {
+        self.max_poll_ns.get()
     }
 
     /// Folds an event into the trace hash.
-    pub(super) fn note(&self, kind: u64, a: u64, b: u64) {
+    pub(super) fn trace_event(&self, kind: u64, a: u64, b: u64) {
         let mut hash = self.trace.get();
         for word in [self.now.get(), kind, a, b] {
             hash = (hash.rotate_left(23) ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -300,8 +300,8 @@ impl Sim {
     }
 
     /// Starts a process and returns its incarnation number. The process exits once `mains` main tasks have finished.
-    pub(super) fn begin(&self, node: usize, cores: usize, mains: usize) -> u32 {
-        self.start_mischief();
+    pub(super) fn start_process(&self, node: usize, cores: usize, mains: usize) -> u32 {
+        self.schedule_periodic_faults();
         let mut machines = self.machines.borrow_mut();
         let machine = &mut machines[node];
         assert!(!machine.running, "node {node} is already running");
@@ -312,7 +312,7 @@ impl Sim {
         machine.terminating = false;
         machine.paused = false;
         machine.parked.clear();
-        self.note(1, node as u64, cores as u64);
+        self.trace_event(1, node as u64, cores as u64);
         machine.incarnation
     }
 
@@ -381,7 +381,7 @@ impl Sim {
         if signals.ready.is_empty() {
             return None;
         }
-        let index = self.order.borrow_mut().below(signals.ready.len() as u64) as usize;
+        let index = self.scheduling_rng.borrow_mut().below(signals.ready.len() as u64) as usize;
         Some(signals.ready.swap_remove(index))
     }
 
@@ -390,17 +390,17 @@ impl Sim {
         if self.timed.get().is_none_or(|timed| node != Some(timed)) {
             return self.poll_untimed(key);
         }
-        let began = system::thread_cpu_ns();
+        let started = system::thread_cpu_ns();
         self.poll_untimed(key);
-        self.longest_poll_ns.set(self.longest_poll_ns.get().max(system::thread_cpu_ns() - began));
+        self.max_poll_ns.set(self.max_poll_ns.get().max(system::thread_cpu_ns() - started));
     }
 
     fn poll_untimed(&self, key: TaskKey) {
         let Some((mut future, waker)) = self.take_task(key) else { return };
-        let cost = self.order.borrow_mut().below(1000);
+        let cost = self.scheduling_rng.borrow_mut().below(1000);
         self.now.set(self.now.get() + cost);
-        self.turn.set(0);
-        self.note(2, u64::from(key.slot), u64::from(key.generation));
+        self.poll_cost.set(0);
+        self.trace_event(2, u64::from(key.slot), u64::from(key.generation));
         let finished = future.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Ready(());
         if finished {
             drop(future);
@@ -444,7 +444,7 @@ impl Sim {
             machines[node].mains_left == 0
         };
         if ended {
-            self.note(3, node as u64, 0);
+            self.trace_event(3, node as u64, 0);
             self.end_process(node, None);
         }
     }
@@ -466,7 +466,7 @@ impl Sim {
             Some(CrashKind::Kill) => self.count(FaultClass::Kill),
             Some(CrashKind::PowerLoss | CrashKind::TotalPowerLoss) => self.count(FaultClass::PowerLoss),
         }
-        self.note(4, node as u64, crash.map_or(0, |kind| kind as u64 + 1));
+        self.trace_event(4, node as u64, crash.map_or(0, |kind| kind as u64 + 1));
         self.drop_connections(node, matches!(crash, Some(CrashKind::PowerLoss | CrashKind::TotalPowerLoss)));
         self.drop_tasks(node);
         self.settle_operations(node, crash);
@@ -493,12 +493,12 @@ impl Sim {
         match event {
             Event::Timer(done) => done.send(()),
             Event::Disk(operation) => self.complete_disk(operation),
-            Event::Arrival { connection, lane } => self.arrive(connection, lane),
+            Event::Arrival { connection, pipe } => self.arrive(connection, pipe),
             Event::Connect(connecting) => self.finish_connect(connecting),
-            Event::Letter { node, incarnation, from, to, letterbox } => {
+            Event::MailboxDelivery { node, incarnation, from, to, inbox } => {
                 if self.is_alive(node, incarnation) {
-                    self.note(5, from as u64, to as u64);
-                    if let Some(waker) = letterbox.deliver_from(from) {
+                    self.trace_event(5, from as u64, to as u64);
+                    if let Some(waker) = inbox.deliver_from(from) {
                         waker.wake();
                     }
                 }
@@ -510,10 +510,10 @@ impl Sim {
             }
             Event::Resume { node, incarnation } => self.resume(node, incarnation),
             Event::Heal(links) => self.heal_links(&links),
-            Event::Mischief => {
-                self.mischief_scheduled.set(false);
-                self.make_mischief();
-                self.start_mischief();
+            Event::PeriodicFaults => {
+                self.periodic_faults_scheduled.set(false);
+                self.inject_periodic_faults();
+                self.schedule_periodic_faults();
             }
         }
     }
@@ -536,87 +536,89 @@ impl Sim {
     }
 
     /// Schedules the next round of periodic faults, if any periodic fault class is enabled.
-    pub(super) fn start_mischief(&self) {
+    pub(super) fn schedule_periodic_faults(&self) {
         let faults = self.faults.borrow();
         let any = faults.bit_flip + faults.unreadable + faults.partition + faults.clock_jump > 0.0;
-        if any && !self.mischief_scheduled.replace(true) {
-            let mean = Faults::MISCHIEF_INTERVAL.as_nanos() as u64;
-            let delay = self.chance.borrow_mut().between(mean / 2, mean * 3 / 2);
-            self.schedule(delay, Event::Mischief);
+        if any && !self.periodic_faults_scheduled.replace(true) {
+            let mean = Faults::PERIODIC_FAULT_INTERVAL.as_nanos() as u64;
+            let delay = self.rng.borrow_mut().between(mean / 2, mean * 3 / 2);
+            self.schedule(delay, Event::PeriodicFaults);
         }
     }
 
-    fn make_mischief(&self) {
+    fn inject_periodic_faults(&self) {
         let faults = self.faults.borrow().clone();
         let nodes = self.machines.borrow().len();
         for node in 0..nodes {
-            if self.chance.borrow_mut().chance(faults.bit_flip) {
-                self.flip_bit_somewhere(node, &faults);
+            if self.rng.borrow_mut().with_probability(faults.bit_flip) {
+                self.inject_bit_flip(node, &faults);
             }
-            if self.chance.borrow_mut().chance(faults.unreadable) {
-                self.spoil_sectors_somewhere(node, &faults);
+            if self.rng.borrow_mut().with_probability(faults.unreadable) {
+                self.inject_bad_sectors(node, &faults);
             }
-            if self.chance.borrow_mut().chance(faults.clock_jump) {
+            if self.rng.borrow_mut().with_probability(faults.clock_jump) {
                 self.jump_clock(node);
             }
         }
-        if nodes > 1 && self.chance.borrow_mut().chance(faults.partition) {
-            self.partition_somewhere(nodes as u64);
+        if nodes > 1 && self.rng.borrow_mut().with_probability(faults.partition) {
+            self.inject_partition(nodes as u64);
         }
     }
 
-    fn flip_bit_somewhere(&self, node: usize, faults: &Faults) {
+    fn inject_bit_flip(&self, node: usize, faults: &Faults) {
         let disk = &mut self.disks.borrow_mut()[node];
-        if let Some(position) = some_file(disk, faults).and_then(|inode| disk.flip_bit(inode)) {
+        if let Some(position) = pick_corruptible_file(disk, faults).and_then(|inode| disk.flip_bit(inode)) {
             self.count(FaultClass::BitFlip);
-            self.note(6, node as u64, position);
+            self.trace_event(6, node as u64, position);
         }
     }
 
-    fn spoil_sectors_somewhere(&self, node: usize, faults: &Faults) {
+    fn inject_bad_sectors(&self, node: usize, faults: &Faults) {
         let disk = &mut self.disks.borrow_mut()[node];
-        if let Some(position) = some_file(disk, faults).and_then(|inode| disk.spoil_sectors(inode)) {
+        if let Some(position) =
+            pick_corruptible_file(disk, faults).and_then(|inode| disk.make_random_sectors_unreadable(inode))
+        {
             self.count(FaultClass::Unreadable);
-            self.note(10, node as u64, position);
+            self.trace_event(10, node as u64, position);
         }
     }
 
     fn jump_clock(&self, node: usize) {
-        let chance = &mut *self.chance.borrow_mut();
-        let reach = [2_000, 60_000, 3_600_000, YEAR_MS][chance.below(4) as usize];
-        let jump = chance.between(0, 2 * reach) as i64 - reach as i64;
+        let rng = &mut *self.rng.borrow_mut();
+        let max_jump_ms = [2_000, 60_000, 3_600_000, YEAR_MS][rng.below(4) as usize];
+        let jump = rng.between(0, 2 * max_jump_ms) as i64 - max_jump_ms as i64;
         self.machines.borrow_mut()[node].clock_offset_ms += jump;
         self.count(FaultClass::ClockJump);
-        self.note(7, node as u64, jump as u64);
+        self.trace_event(7, node as u64, jump as u64);
     }
 
-    fn partition_somewhere(&self, nodes: u64) {
+    fn inject_partition(&self, nodes: u64) {
         let (links, duration) = {
-            let chance = &mut *self.chance.borrow_mut();
-            let a = chance.below(nodes) as usize;
-            let b = (a + 1 + chance.below(nodes - 1) as usize) % nodes as usize;
-            let links = if chance.coin() { vec![(a, b), (b, a)] } else { vec![(a, b)] };
-            (links, chance.between(10_000_000, 15_000_000_000))
+            let rng = &mut *self.rng.borrow_mut();
+            let a = rng.below(nodes) as usize;
+            let b = (a + 1 + rng.below(nodes - 1) as usize) % nodes as usize;
+            let links = if rng.coin() { vec![(a, b), (b, a)] } else { vec![(a, b)] };
+            (links, rng.between(10_000_000, 15_000_000_000))
         };
         self.count(FaultClass::Partition);
-        self.net.borrow_mut().cut(&links);
+        self.net.borrow_mut().blocked_links(&links);
         self.schedule(duration, Event::Heal(links));
     }
 
-    pub(super) fn deliver(&self, node: usize, incarnation: u32, from: usize, to: usize, letterbox: Arc<dyn Letterbox>) {
+    pub(super) fn deliver(&self, node: usize, incarnation: u32, from: usize, to: usize, inbox: Arc<dyn AnyInbox>) {
         let slow = {
             let p = self.faults.borrow().slow_mail;
-            self.order.borrow_mut().chance(p)
+            self.scheduling_rng.borrow_mut().with_probability(p)
         };
         if slow {
             self.count(FaultClass::SlowMail);
         }
-        let delay = self.order.borrow_mut().below(if slow { 1_000_000 } else { 2_000 });
-        self.schedule(delay, Event::Letter { node, incarnation, from, to, letterbox });
+        let delay = self.scheduling_rng.borrow_mut().below(if slow { 1_000_000 } else { 2_000 });
+        self.schedule(delay, Event::MailboxDelivery { node, incarnation, from, to, inbox });
     }
 
     pub(super) fn timer_slack(&self) -> u64 {
-        self.order.borrow_mut().below(50_000)
+        self.scheduling_rng.borrow_mut().below(50_000)
     }
 
     /// Drops all tasks, events and operations, to break their reference cycles with the simulator.
@@ -633,8 +635,9 @@ impl Sim {
 }
 
 /// Picks a random non-empty file that the fault configuration allows to be corrupted.
-fn some_file(disk: &mut Disk, faults: &Faults) -> Option<Inode> {
-    let files: Vec<_> = disk.files().into_iter().filter(|(_, path, len)| *len > 0 && faults.may_damage(path)).collect();
+fn pick_corruptible_file(disk: &mut Disk, faults: &Faults) -> Option<Inode> {
+    let files: Vec<_> =
+        disk.files().into_iter().filter(|(_, path, len)| *len > 0 && faults.may_corrupt(path)).collect();
     if files.is_empty() {
         return None;
     }

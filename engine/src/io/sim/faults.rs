@@ -51,7 +51,7 @@ pub struct Faults {
     /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that a stored bit flips.
     pub bit_flip: f64,
     /// Restricts corruption to matching files. `None` allows all files.
-    pub damage_filter: Option<PathFilter>,
+    pub corruption_filter: Option<PathFilter>,
     /// Probability that a network read or write is partial, and that a chunk is split in transit.
     pub chunking: f64,
     /// Probability that a network delivery takes up to [`Faults::network_delay_max`] instead of under a millisecond.
@@ -74,7 +74,7 @@ pub struct Faults {
 
 impl Faults {
     /// The mean interval between opportunities for periodic faults, such as bit flips and network partitions.
-    pub(crate) const MISCHIEF_INTERVAL: Duration = Duration::from_millis(250);
+    pub(crate) const PERIODIC_FAULT_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Returns a configuration without faults. Scheduling order and latency still vary with the seed.
     pub fn none() -> Faults {
@@ -95,7 +95,7 @@ impl Faults {
             lost_write: 0.0,
             misdirected_write: 0.0,
             bit_flip: 0.0,
-            damage_filter: None,
+            corruption_filter: None,
             chunking: 0.0,
             network_delay: 0.0,
             network_delay_max: Duration::from_millis(50),
@@ -112,12 +112,12 @@ impl Faults {
     ///
     /// `corruption` permits lost writes, misdirected writes and bit flips. Descriptor exhaustion, memory exhaustion and
     /// unreadable sectors are left for the caller to enable.
-    pub fn swarm(seed: u64, damage: bool) -> Faults {
+    pub fn swarm(seed: u64, corruption: bool) -> Faults {
         let mut random = Random::stream(seed, 0x5357_4152_4d21);
         let network_delay_max = Duration::from_millis(1 + random.below(200));
-        let mut draw = |most: f64| {
+        let mut draw = |max: f64| {
             let on = random.coin();
-            let rate = most * (random.below(1000) + 1) as f64 / 1000.0;
+            let rate = max * (random.below(1000) + 1) as f64 / 1000.0;
             if on { rate } else { 0.0 }
         };
         let mut faults = Faults {
@@ -137,7 +137,7 @@ impl Faults {
             lost_write: draw(0.0005),
             misdirected_write: draw(0.0005),
             bit_flip: draw(0.05),
-            damage_filter: None,
+            corruption_filter: None,
             chunking: draw(0.5),
             network_delay: draw(0.1),
             network_delay_max,
@@ -147,7 +147,7 @@ impl Faults {
             clock_jump: draw(0.02),
             slow_mail: draw(0.1),
         };
-        if !damage {
+        if !corruption {
             faults.lost_write = 0.0;
             faults.misdirected_write = 0.0;
             faults.bit_flip = 0.0;
@@ -155,8 +155,8 @@ impl Faults {
         faults
     }
 
-    pub(super) fn may_damage(&self, path: &Path) -> bool {
-        self.damage_filter.as_ref().is_none_or(|filter| filter(path))
+    pub(super) fn may_corrupt(&self, path: &Path) -> bool {
+        self.corruption_filter.as_ref().is_none_or(|filter| filter(path))
     }
 }
 

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use super::disk::{Disk, Inode};
 use super::executor::{Event, Sim};
 use super::faults::{FaultClass, Faults};
-use super::pages::{Landing, SECTOR};
+use super::pages::{SECTOR, WriteDurability};
 use super::random::Random;
 use super::{CrashKind, SimIo};
 use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::fault::of_flush;
+use crate::io::fault::flush_error;
 use crate::io::local::{Sender, oneshot};
 use crate::io::{DirEntry, DiskSpace, OpenMode};
 
@@ -53,23 +53,23 @@ impl Drop for OpenFile {
     }
 }
 
-type Answer<T> = Sender<io::Result<T>>;
+type ResultSender<T> = Sender<io::Result<T>>;
 
-pub(super) enum Action {
+pub(super) enum FileAction {
     Read { position: u64, buffer: Buffer, done: Sender<(io::Result<usize>, Buffer)> },
-    Write { position: u64, bytes: Bytes, landing: Landing, done: Answer<usize> },
-    Sync { limit: u64, done: Answer<()> },
-    Allocate { end: u64, done: Answer<()> },
-    Truncate { len: u64, done: Answer<()> },
+    Write { position: u64, bytes: Bytes, durability: WriteDurability, done: ResultSender<usize> },
+    Sync { limit: u64, done: ResultSender<()> },
+    Allocate { end: u64, done: ResultSender<()> },
+    Truncate { len: u64, done: ResultSender<()> },
 }
 
-pub(super) enum NameAction {
-    Open { path: PathBuf, mode: OpenMode, done: Answer<Rc<OpenFile>> },
-    CreateDir { path: PathBuf, done: Answer<()> },
-    ReadDir { path: PathBuf, done: Answer<Vec<DirEntry>> },
-    Rename { from: PathBuf, to: PathBuf, done: Answer<()> },
-    Remove { path: PathBuf, directory: bool, done: Answer<()> },
-    SyncDir { path: PathBuf, limit: u64, done: Answer<()> },
+pub(super) enum PathAction {
+    Open { path: PathBuf, mode: OpenMode, done: ResultSender<Rc<OpenFile>> },
+    CreateDir { path: PathBuf, done: ResultSender<()> },
+    ReadDir { path: PathBuf, done: ResultSender<Vec<DirEntry>> },
+    Rename { from: PathBuf, to: PathBuf, done: ResultSender<()> },
+    Remove { path: PathBuf, directory: bool, done: ResultSender<()> },
+    SyncDir { path: PathBuf, limit: u64, done: ResultSender<()> },
 }
 
 pub(super) struct DiskOperation {
@@ -80,16 +80,16 @@ pub(super) struct DiskOperation {
 }
 
 enum Target {
-    File(Rc<OpenFile>, Action),
-    Names(NameAction),
+    File(Rc<OpenFile>, FileAction),
+    Path(PathAction),
 }
 
 /// The files of an exited process that are kept open by operations still in flight. All other handles count as closed
 /// at exit.
 #[derive(Default)]
-struct Survivors(BTreeMap<*const OpenFile, Rc<OpenFile>>);
+struct OrphanedFiles(BTreeMap<*const OpenFile, Rc<OpenFile>>);
 
-impl Survivors {
+impl OrphanedFiles {
     fn adopt(&mut self, file: &Rc<OpenFile>, disk: &Disk) -> Rc<OpenFile> {
         let adopt = || {
             let lock = disk.lock_of(file.inode).unwrap_or_default();
@@ -115,12 +115,12 @@ fn os_error(code: i32) -> io::Error {
 const CODE_EIO: i32 = libc::EIO;
 
 impl SimFile {
-    async fn ask<T>(&self, action: impl FnOnce(Sender<T>) -> Action) -> T {
-        let (done, answer) = oneshot();
+    async fn execute<T>(&self, action: impl FnOnce(Sender<T>) -> FileAction) -> T {
+        let (done, result) = oneshot();
         self.io.check_alive().await;
         self.io.sim.submit(self.io.node, Target::File(self.file.clone(), action(done)));
-        match answer.await {
-            Some(answer) => answer,
+        match result.await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
@@ -128,7 +128,7 @@ impl SimFile {
     /// Performs a single read into `buffer`. Like the system call, it may be short or interrupted.
     pub(crate) async fn read_once(&self, position: u64, buffer: Buffer) -> (io::Result<usize>, Buffer) {
         assert_direct(position, buffer.as_ptr(), buffer.len());
-        self.ask(|done| Action::Read { position, buffer, done }).await
+        self.execute(|done| FileAction::Read { position, buffer, done }).await
     }
 
     /// Performs a single write, which may be short or interrupted. `durable` simulates RWF_DSYNC.
@@ -137,14 +137,14 @@ impl SimFile {
         if !self.file.writable {
             return Err(os_error(libc::EBADF));
         }
-        let landing = if durable { Landing::Durable } else { Landing::Cached };
-        self.ask(|done| Action::Write { position, bytes, landing, done }).await
+        let durability = if durable { WriteDurability::Durable } else { WriteDurability::Cached };
+        self.execute(|done| FileAction::Write { position, bytes, durability, done }).await
     }
 
     /// See [`crate::io::File::sync`].
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let limit = self.io.sim.disks.borrow()[self.io.node].clock();
-        self.ask(|done| Action::Sync { limit, done }).await
+        self.execute(|done| FileAction::Sync { limit, done }).await
     }
 
     /// See [`crate::io::File::allocate`].
@@ -152,7 +152,7 @@ impl SimFile {
         if !self.file.writable {
             return Err(os_error(libc::EBADF));
         }
-        self.ask(|done| Action::Allocate { end: position + len, done }).await
+        self.execute(|done| FileAction::Allocate { end: position + len, done }).await
     }
 
     /// See [`crate::io::File::truncate`].
@@ -160,7 +160,7 @@ impl SimFile {
         if !self.file.writable {
             return Err(os_error(libc::EINVAL));
         }
-        self.ask(|done| Action::Truncate { len, done }).await
+        self.execute(|done| FileAction::Truncate { len, done }).await
     }
 
     /// See [`crate::io::File::len`].
@@ -175,9 +175,9 @@ impl SimFile {
         Ok(self.io.wall_clock_ms())
     }
 
-    /// See [`crate::io::File::has_name`].
-    pub(crate) fn has_name(&self) -> bool {
-        self.io.sim.disks.borrow()[self.io.node].has_name(self.file.inode)
+    /// See [`crate::io::File::is_linked`].
+    pub(crate) fn is_linked(&self) -> bool {
+        self.io.sim.disks.borrow()[self.io.node].is_linked(self.file.inode)
     }
 
     /// See [`crate::io::File::try_lock`].
@@ -200,12 +200,12 @@ fn assert_direct(position: u64, memory: *const u8, len: usize) {
 }
 
 impl SimIo {
-    async fn ask_names<T>(&self, action: impl FnOnce(Answer<T>) -> NameAction) -> io::Result<T> {
-        let (done, answer) = oneshot();
+    async fn execute_path_action<T>(&self, action: impl FnOnce(ResultSender<T>) -> PathAction) -> io::Result<T> {
+        let (done, result) = oneshot();
         self.check_alive().await;
-        self.sim.submit(self.node, Target::Names(action(done)));
-        match answer.await {
-            Some(answer) => answer,
+        self.sim.submit(self.node, Target::Path(action(done)));
+        match result.await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
@@ -213,39 +213,39 @@ impl SimIo {
     /// See [`crate::io::Io::open`].
     pub(crate) async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<SimFile> {
         let path = path.to_owned();
-        let file = self.ask_names(|done| NameAction::Open { path, mode, done }).await?;
+        let file = self.execute_path_action(|done| PathAction::Open { path, mode, done }).await?;
         Ok(SimFile { io: self.clone(), file })
     }
 
     /// See [`crate::io::Io::create_dir`].
     pub(crate) async fn create_dir(&self, path: &Path) -> io::Result<()> {
-        self.ask_names(|done| NameAction::CreateDir { path: path.to_owned(), done }).await
+        self.execute_path_action(|done| PathAction::CreateDir { path: path.to_owned(), done }).await
     }
 
     /// See [`crate::io::Io::read_dir`].
     pub(crate) async fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
-        self.ask_names(|done| NameAction::ReadDir { path: path.to_owned(), done }).await
+        self.execute_path_action(|done| PathAction::ReadDir { path: path.to_owned(), done }).await
     }
 
     /// See [`crate::io::Io::rename`].
     pub(crate) async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.ask_names(|done| NameAction::Rename { from: from.to_owned(), to: to.to_owned(), done }).await
+        self.execute_path_action(|done| PathAction::Rename { from: from.to_owned(), to: to.to_owned(), done }).await
     }
 
     /// See [`crate::io::Io::remove_file`].
     pub(crate) async fn remove_file(&self, path: &Path) -> io::Result<()> {
-        self.ask_names(|done| NameAction::Remove { path: path.to_owned(), directory: false, done }).await
+        self.execute_path_action(|done| PathAction::Remove { path: path.to_owned(), directory: false, done }).await
     }
 
     /// See [`crate::io::Io::remove_dir`].
     pub(crate) async fn remove_dir(&self, path: &Path) -> io::Result<()> {
-        self.ask_names(|done| NameAction::Remove { path: path.to_owned(), directory: true, done }).await
+        self.execute_path_action(|done| PathAction::Remove { path: path.to_owned(), directory: true, done }).await
     }
 
     /// See [`crate::io::Io::sync_dir`].
     pub(crate) async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let limit = self.sim.disks.borrow()[self.node].clock();
-        self.ask_names(|done| NameAction::SyncDir { path: path.to_owned(), limit, done }).await
+        self.execute_path_action(|done| PathAction::SyncDir { path: path.to_owned(), limit, done }).await
     }
 
     /// See [`crate::io::Io::disk_space`].
@@ -255,7 +255,7 @@ impl SimIo {
 }
 
 /// Whether fault injection lets an operation proceed or fails it with an errno.
-enum Verdict {
+enum FaultOutcome {
     Proceed,
     Fail(i32),
 }
@@ -266,17 +266,17 @@ impl Sim {
             let mut operations = self.operations.borrow_mut();
             let id = self.next_operation.replace(self.next_operation.get() + 1);
             let removal_ns = match &on {
-                Target::Names(NameAction::Remove { path, directory: false, .. }) => {
+                Target::Path(PathAction::Remove { path, directory: false, .. }) => {
                     self.disks.borrow()[node].removal_time(path)
                 }
                 _ => 0,
             };
             let size = match &on {
-                Target::File(_, Action::Read { buffer, .. }) => buffer.len(),
-                Target::File(_, Action::Write { bytes, .. }) => bytes.len(),
+                Target::File(_, FileAction::Read { buffer, .. }) => buffer.len(),
+                Target::File(_, FileAction::Write { bytes, .. }) => bytes.len(),
                 _ => 0,
             };
-            self.note(8, id, size as u64);
+            self.trace_event(8, id, size as u64);
             let planned = self.disks.borrow_mut()[node].count_operation();
             operations.insert(id, DiskOperation { node, on, planned });
             (id, removal_ns)
@@ -290,11 +290,11 @@ impl Sim {
         let faults = self.faults.borrow();
         let random = &mut self.disks.borrow_mut()[node].random;
         let usual = random.between(10_000, 150_000);
-        if random.chance(faults.stall) {
+        if random.with_probability(faults.stall) {
             self.count(FaultClass::Stall);
             return random.between(1_000_000_000, 10_000_000_000);
         }
-        if random.chance(faults.slow_disk) {
+        if random.with_probability(faults.slow_disk) {
             self.count(FaultClass::SlowDisk);
             return usual * random.between(20, 1000);
         }
@@ -305,25 +305,25 @@ impl Sim {
         // A crash may already have removed the operation.
         let Some(operation) = self.operations.borrow_mut().remove(&id) else { return };
         let DiskOperation { node, on, planned } = operation;
-        self.note(9, id, node as u64);
+        self.trace_event(9, id, node as u64);
         let planned = planned.filter(|code| can_fail(&self.disks.borrow()[node], &on, *code));
         if planned.is_some() {
             self.count(FaultClass::Planned);
-            self.note(11, id, node as u64);
+            self.trace_event(11, id, node as u64);
         }
         match on {
             Target::File(file, action) => self.complete_file_action(node, &file, action, planned),
-            Target::Names(action) => self.complete_name_action(node, action, planned),
+            Target::Path(action) => self.complete_path_action(node, action, planned),
         }
     }
 
-    fn complete_file_action(&self, node: usize, file: &OpenFile, action: Action, planned: Option<i32>) {
+    fn complete_file_action(&self, node: usize, file: &OpenFile, action: FileAction, planned: Option<i32>) {
         let faults = self.faults.borrow();
         let mut disks = self.disks.borrow_mut();
         let disk = &mut disks[node];
         // Release the borrows before sending a result, because sending may run destructors.
         match action {
-            Action::Read { position, mut buffer, done } => {
+            FileAction::Read { position, mut buffer, done } => {
                 let result = match planned {
                     Some(code) => Err(os_error(code)),
                     None => self.read(&faults, disk, file, position, &mut buffer),
@@ -331,15 +331,15 @@ impl Sim {
                 drop((disks, faults));
                 done.send((result, buffer));
             }
-            Action::Write { position, bytes, landing, done } => {
+            FileAction::Write { position, bytes, durability, done } => {
                 let result = match planned {
                     Some(code) => Err(fail_write(disk, file, position, &bytes, code)),
-                    None => self.write(&faults, disk, file, position, &bytes, landing),
+                    None => self.write(&faults, disk, file, position, &bytes, durability),
                 };
                 drop((disks, faults));
                 done.send(result);
             }
-            Action::Sync { limit, done } => {
+            FileAction::Sync { limit, done } => {
                 let result = match planned {
                     Some(code) => Err(self.fail_sync(disk, file, limit, code)),
                     None => self.sync(&faults, disk, file, limit),
@@ -347,11 +347,11 @@ impl Sim {
                 drop((disks, faults));
                 done.send(result);
             }
-            Action::Allocate { end, done } => {
-                let memory = self.refuse_briefly(&faults, &mut disk.random);
+            FileAction::Allocate { end, done } => {
+                let memory = self.inject_retryable_error(&faults, &mut disk.random);
                 // Like XFS, fail on a full disk even if the range is already allocated.
-                let refused = disk.is_full(file.inode) || disk.lacks_space(file.inode, end);
-                let space = memory.and_then(|()| self.refuse_space(&faults, disk, file, end, refused));
+                let is_full = disk.is_full(file.inode) || disk.exceeds_capacity(file.inode, end);
+                let space = memory.and_then(|()| self.inject_enospc(&faults, disk, file, end, is_full));
                 let result = match planned {
                     Some(code) => Err(os_error(code)),
                     None => space.map(|()| disk.allocate(file.inode, end)),
@@ -359,10 +359,12 @@ impl Sim {
                 drop((disks, faults));
                 done.send(result);
             }
-            Action::Truncate { len, done } => {
+            FileAction::Truncate { len, done } => {
                 let result = match planned {
                     Some(code) => Err(os_error(code)),
-                    None => self.refuse_briefly(&faults, &mut disk.random).map(|()| disk.truncate(file.inode, len)),
+                    None => {
+                        self.inject_retryable_error(&faults, &mut disk.random).map(|()| disk.truncate(file.inode, len))
+                    }
                 };
                 drop((disks, faults));
                 done.send(result);
@@ -370,97 +372,98 @@ impl Sim {
         }
     }
 
-    fn complete_name_action(&self, node: usize, action: NameAction, planned: Option<i32>) {
+    fn complete_path_action(&self, node: usize, action: PathAction, planned: Option<i32>) {
         let mut disks = self.disks.borrow_mut();
         let disk = &mut disks[node];
-        let refusal = planned.or_else(|| self.refuse_name_action(disk, &action));
-        let refuse = || refusal.map_or(Ok(()), |code| Err(os_error(code)));
+        let errno = planned.or_else(|| self.inject_path_error(disk, &action));
+        let check_injected = || errno.map_or(Ok(()), |code| Err(os_error(code)));
         match action {
-            NameAction::Open { path, mode, done } => {
-                let opened = refuse().and_then(|()| disk.open(&path, mode)).map(|(inode, lock)| {
+            PathAction::Open { path, mode, done } => {
+                let opened = check_injected().and_then(|()| disk.open(&path, mode)).map(|(inode, lock)| {
                     let writable = mode != OpenMode::Read;
                     let _open = Open::new(&disk.open_files);
-                    disk.most_open_files = disk.most_open_files.max(disk.open_files.get());
+                    disk.max_open_files = disk.max_open_files.max(disk.open_files.get());
                     Rc::new(OpenFile { inode, writable, lock, holds_lock: Cell::new(false), _open })
                 });
                 drop(disks);
                 done.send(opened);
             }
-            NameAction::CreateDir { path, done } => done.send(refuse().and_then(|()| disk.create_dir(&path))),
-            NameAction::ReadDir { path, done } => done.send(refuse().and_then(|()| disk.read_dir(&path))),
-            NameAction::Rename { from, to, done } => done.send(refuse().and_then(|()| disk.rename(&from, &to))),
-            NameAction::Remove { path, directory, done } => {
-                done.send(refuse().and_then(|()| disk.remove(&path, directory)))
+            PathAction::CreateDir { path, done } => done.send(check_injected().and_then(|()| disk.create_dir(&path))),
+            PathAction::ReadDir { path, done } => done.send(check_injected().and_then(|()| disk.read_dir(&path))),
+            PathAction::Rename { from, to, done } => done.send(check_injected().and_then(|()| disk.rename(&from, &to))),
+            PathAction::Remove { path, directory, done } => {
+                done.send(check_injected().and_then(|()| disk.remove(&path, directory)))
             }
-            NameAction::SyncDir { path, limit, done } => {
+            PathAction::SyncDir { path, limit, done } => {
                 // Without a descriptor the directory was not even opened.
-                let needs_descriptor = matches!(refusal, Some(libc::EMFILE | libc::ENFILE));
-                let flushed = refuse().map_err(|error| if needs_descriptor { error } else { of_flush(error) });
+                let needs_descriptor = matches!(errno, Some(libc::EMFILE | libc::ENFILE));
+                let flushed =
+                    check_injected().map_err(|error| if needs_descriptor { error } else { flush_error(error) });
                 done.send(flushed.and_then(|()| disk.sync_dir(&path, limit)));
             }
         }
     }
 
     /// Returns the errno to inject into a directory operation, if any. A failed operation has no effect.
-    fn refuse_name_action(&self, disk: &mut Disk, action: &NameAction) -> Option<i32> {
-        let stuck = match action {
-            NameAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. }
+    fn inject_path_error(&self, disk: &mut Disk, action: &PathAction) -> Option<i32> {
+        let path_error = match action {
+            PathAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. }
                 if disk.resolve(path).is_ok() =>
             {
                 None
             }
-            NameAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. }
-            | NameAction::CreateDir { path, .. }
-            | NameAction::Remove { path, .. } => disk.stuck(path),
-            NameAction::Rename { from, to, .. } => disk.stuck(from).or_else(|| disk.stuck(to)),
+            PathAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. }
+            | PathAction::CreateDir { path, .. }
+            | PathAction::Remove { path, .. } => disk.path_errors(path),
+            PathAction::Rename { from, to, .. } => disk.path_errors(from).or_else(|| disk.path_errors(to)),
             _ => None,
         };
-        if stuck.is_some() {
+        if path_error.is_some() {
             self.count(FaultClass::Planned);
-            return stuck;
+            return path_error;
         }
         let faults = self.faults.borrow();
         // An existing directory entry needs no new space.
         let is_new = |path: &Path| if disk.resolve(path).is_err() { faults.no_space } else { 0.0 };
         let new_name = match action {
-            NameAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. } => is_new(path),
-            NameAction::CreateDir { path, .. } | NameAction::Rename { to: path, .. } => is_new(path),
+            PathAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. } => is_new(path),
+            PathAction::CreateDir { path, .. } | PathAction::Rename { to: path, .. } => is_new(path),
             _ => 0.0,
         };
-        let transient = (faults.transient, FaultClass::Transient, interruption(&faults, &mut disk.random));
+        let transient = (faults.transient, FaultClass::Transient, transient_errno(&faults, &mut disk.random));
         let space = (new_name, FaultClass::NoSpace, libc::ENOSPC);
-        let lacks_descriptor =
+        let descriptor_errno =
             if faults.no_descriptors > 0.0 && disk.random.coin() { libc::EMFILE } else { libc::ENFILE };
-        let descriptor = (faults.no_descriptors, FaultClass::NoDescriptors, lacks_descriptor);
+        let descriptor = (faults.no_descriptors, FaultClass::NoDescriptors, descriptor_errno);
         let memory = (faults.no_memory, FaultClass::NoMemory, libc::ENOMEM);
-        let broken = (faults.write_error, FaultClass::WriteError, CODE_EIO);
+        let eio = (faults.write_error, FaultClass::WriteError, CODE_EIO);
         let unsynced = (faults.sync_error, FaultClass::SyncError, CODE_EIO);
-        let chances = match action {
-            NameAction::Open { mode: OpenMode::Create | OpenMode::CreateNew, .. } => {
+        let candidates = match action {
+            PathAction::Open { mode: OpenMode::Create | OpenMode::CreateNew, .. } => {
                 vec![transient, space, descriptor, memory]
             }
-            NameAction::CreateDir { .. } => vec![transient, space, memory],
-            NameAction::Open { .. } | NameAction::ReadDir { .. } => vec![transient, descriptor, memory],
-            NameAction::Rename { .. } => vec![transient, space, broken, memory],
-            NameAction::Remove { .. } => vec![transient, broken, memory],
-            NameAction::SyncDir { .. } => vec![unsynced, descriptor],
+            PathAction::CreateDir { .. } => vec![transient, space, memory],
+            PathAction::Open { .. } | PathAction::ReadDir { .. } => vec![transient, descriptor, memory],
+            PathAction::Rename { .. } => vec![transient, space, eio, memory],
+            PathAction::Remove { .. } => vec![transient, eio, memory],
+            PathAction::SyncDir { .. } => vec![unsynced, descriptor],
         };
-        let (_, class, code) = chances.into_iter().find(|(p, ..)| disk.random.chance(*p))?;
+        let (_, class, code) = candidates.into_iter().find(|(p, ..)| disk.random.with_probability(*p))?;
         self.count(class);
         Some(code)
     }
 
     /// Randomly injects EINTR, EAGAIN or ENOMEM: errors that have no effect and can be retried.
-    fn refuse_briefly(&self, faults: &Faults, random: &mut Random) -> io::Result<()> {
-        if random.chance(faults.transient) {
+    fn inject_retryable_error(&self, faults: &Faults, random: &mut Random) -> io::Result<()> {
+        if random.with_probability(faults.transient) {
             self.count(FaultClass::Transient);
-            return Err(os_error(interruption(faults, random)));
+            return Err(os_error(transient_errno(faults, random)));
         }
-        self.refuse_memory(faults, random)
+        self.inject_enomem(faults, random)
     }
 
-    fn refuse_memory(&self, faults: &Faults, random: &mut Random) -> io::Result<()> {
-        if random.chance(faults.no_memory) {
+    fn inject_enomem(&self, faults: &Faults, random: &mut Random) -> io::Result<()> {
+        if random.with_probability(faults.no_memory) {
             self.count(FaultClass::NoMemory);
             return Err(os_error(libc::ENOMEM));
         }
@@ -468,20 +471,27 @@ impl Sim {
     }
 
     /// Draws the faults common to reads, writes and flushes. `eio` is the probability of EIO.
-    fn judge(&self, faults: &Faults, random: &mut Random, broken: f64, class: FaultClass, canceled: f64) -> Verdict {
-        if random.chance(faults.transient) {
+    fn draw_fault(
+        &self,
+        faults: &Faults,
+        random: &mut Random,
+        eio: f64,
+        class: FaultClass,
+        canceled: f64,
+    ) -> FaultOutcome {
+        if random.with_probability(faults.transient) {
             self.count(FaultClass::Transient);
-            return Verdict::Fail(if random.coin() { libc::EINTR } else { libc::EAGAIN });
+            return FaultOutcome::Fail(if random.coin() { libc::EINTR } else { libc::EAGAIN });
         }
-        if random.chance(canceled) {
+        if random.with_probability(canceled) {
             self.count(FaultClass::Canceled);
-            return Verdict::Fail(libc::ECANCELED);
+            return FaultOutcome::Fail(libc::ECANCELED);
         }
-        if random.chance(broken) {
+        if random.with_probability(eio) {
             self.count(class);
-            return Verdict::Fail(CODE_EIO);
+            return FaultOutcome::Fail(CODE_EIO);
         }
-        Verdict::Proceed
+        FaultOutcome::Proceed
     }
 
     fn read(
@@ -492,18 +502,18 @@ impl Sim {
         position: u64,
         buffer: &mut [u8],
     ) -> io::Result<usize> {
-        let verdict = self.judge(faults, &mut disk.random, faults.read_error, FaultClass::ReadError, 0.0);
-        if let Verdict::Fail(code) = verdict {
+        let outcome = self.draw_fault(faults, &mut disk.random, faults.read_error, FaultClass::ReadError, 0.0);
+        if let FaultOutcome::Fail(code) = outcome {
             return Err(os_error(code));
         }
-        self.refuse_memory(faults, &mut disk.random)?;
+        self.inject_enomem(faults, &mut disk.random)?;
         if disk.is_unreadable(file.inode, position, buffer.len()) {
             self.count(FaultClass::UnreadableRead);
             return Err(os_error(CODE_EIO));
         }
         let blocks = (buffer.len() / BLOCK) as u64;
         let mut len = buffer.len();
-        if blocks > 1 && disk.random.chance(faults.short_read) {
+        if blocks > 1 && disk.random.with_probability(faults.short_read) {
             self.count(FaultClass::ShortRead);
             len = disk.random.between(1, blocks - 1) as usize * BLOCK;
         }
@@ -511,18 +521,18 @@ impl Sim {
     }
 
     fn check_space(&self, faults: &Faults, disk: &mut Disk, file: &OpenFile, end: u64) -> io::Result<()> {
-        self.refuse_space(faults, disk, file, end, disk.lacks_space(file.inode, end))
+        self.inject_enospc(faults, disk, file, end, disk.exceeds_capacity(file.inode, end))
     }
 
-    fn refuse_space(
+    fn inject_enospc(
         &self,
         faults: &Faults,
         disk: &mut Disk,
         file: &OpenFile,
         end: u64,
-        refused: bool,
+        is_full: bool,
     ) -> io::Result<()> {
-        if refused || (disk.grows(file.inode, end) && disk.random.chance(faults.no_space)) {
+        if is_full || (disk.grows(file.inode, end) && disk.random.with_probability(faults.no_space)) {
             self.count(FaultClass::NoSpace);
             return Err(os_error(libc::ENOSPC));
         }
@@ -536,32 +546,33 @@ impl Sim {
         file: &OpenFile,
         position: u64,
         bytes: &[u8],
-        landing: Landing,
+        durability: WriteDurability,
     ) -> io::Result<usize> {
-        let verdict = self.judge(faults, &mut disk.random, faults.write_error, FaultClass::WriteError, faults.canceled);
+        let outcome =
+            self.draw_fault(faults, &mut disk.random, faults.write_error, FaultClass::WriteError, faults.canceled);
         self.check_space(faults, disk, file, position + bytes.len() as u64)?;
-        if let Verdict::Fail(code) = verdict {
+        if let FaultOutcome::Fail(code) = outcome {
             return Err(fail_write(disk, file, position, bytes, code));
         }
-        self.refuse_memory(faults, &mut disk.random)?;
-        if disk.is_dead(file.inode, position, bytes.len()) {
+        self.inject_enomem(faults, &mut disk.random)?;
+        if disk.is_unwritable(file.inode, position, bytes.len()) {
             self.count(FaultClass::UnreadableRead);
             return Err(os_error(CODE_EIO));
         }
         let sectors = (bytes.len() / SECTOR) as u64;
         let mut bytes = bytes;
-        if sectors > 1 && disk.random.chance(faults.short_write) {
+        if sectors > 1 && disk.random.with_probability(faults.short_write) {
             self.count(FaultClass::ShortWrite);
             bytes = &bytes[..disk.random.between(1, sectors - 1) as usize * SECTOR];
         }
-        let may_damage = |disk: &Disk| disk.path_of(file.inode).is_some_and(|path| faults.may_damage(&path));
-        if disk.random.chance(faults.lost_write) && may_damage(disk) {
+        let may_corrupt = |disk: &Disk| disk.path_of(file.inode).is_some_and(|path| faults.may_corrupt(&path));
+        if disk.random.with_probability(faults.lost_write) && may_corrupt(disk) {
             self.count(FaultClass::LostWrite);
-            disk.lose_write(file.inode, position, bytes.len(), landing);
-        } else if disk.random.chance(faults.misdirected_write) && may_damage(disk) {
-            self.misdirect(faults, disk, file, position, bytes, landing);
+            disk.lose_write(file.inode, position, bytes.len(), durability);
+        } else if disk.random.with_probability(faults.misdirected_write) && may_corrupt(disk) {
+            self.misdirect(faults, disk, file, position, bytes, durability);
         } else {
-            disk.write(file.inode, position, bytes, landing);
+            disk.write(file.inode, position, bytes, durability);
         }
         Ok(bytes.len())
     }
@@ -575,10 +586,10 @@ impl Sim {
         file: &OpenFile,
         position: u64,
         bytes: &[u8],
-        landing: Landing,
+        durability: WriteDurability,
     ) {
         let len = bytes.len() as u64;
-        let fits = |(_, path, file_len): &(Inode, PathBuf, u64)| *file_len >= len && faults.may_damage(path);
+        let fits = |(_, path, file_len): &(Inode, PathBuf, u64)| *file_len >= len && faults.may_corrupt(path);
         let files: Vec<_> = disk.files().into_iter().filter(fits).collect();
         let target = (!files.is_empty()).then(|| {
             let (inode, _, file_len) = &files[disk.random.below(files.len() as u64) as usize];
@@ -587,22 +598,22 @@ impl Sim {
         match target.filter(|target| *target != (file.inode, position)) {
             Some((inode, elsewhere)) => {
                 self.count(FaultClass::MisdirectedWrite);
-                disk.lose_write(file.inode, position, bytes.len(), landing);
+                disk.lose_write(file.inode, position, bytes.len(), durability);
                 disk.misdirect(inode, elsewhere, bytes);
             }
-            None => disk.write(file.inode, position, bytes, landing),
+            None => disk.write(file.inode, position, bytes, durability),
         }
     }
 
     fn sync(&self, faults: &Faults, disk: &mut Disk, file: &OpenFile, limit: u64) -> io::Result<()> {
-        match self.judge(faults, &mut disk.random, faults.sync_error, FaultClass::SyncError, faults.canceled) {
-            Verdict::Fail(CODE_EIO) => Err(self.fail_sync(disk, file, limit, CODE_EIO)),
+        match self.draw_fault(faults, &mut disk.random, faults.sync_error, FaultClass::SyncError, faults.canceled) {
+            FaultOutcome::Fail(CODE_EIO) => Err(self.fail_sync(disk, file, limit, CODE_EIO)),
             // fdatasync can be cancelled but is never interrupted.
-            Verdict::Fail(libc::EINTR | libc::EAGAIN) | Verdict::Proceed => {
+            FaultOutcome::Fail(libc::EINTR | libc::EAGAIN) | FaultOutcome::Proceed => {
                 disk.sync(file.inode, limit);
                 Ok(())
             }
-            Verdict::Fail(code) => Err(os_error(code)),
+            FaultOutcome::Fail(code) => Err(os_error(code)),
         }
     }
 
@@ -623,22 +634,22 @@ impl Sim {
             operations.into_iter().partition(|(_, operation)| operation.node == node);
         self.operations.borrow_mut().extend(others);
         self.disks.borrow_mut()[node].release_files();
-        let mut survivors = Survivors::default();
+        let mut orphans = OrphanedFiles::default();
         for (id, operation) in left {
             let coin = self.disks.borrow_mut()[node].random.coin();
-            let goes_on = crash.is_none() || (crash == Some(CrashKind::Kill) && coin);
+            let continues = crash.is_none() || (crash == Some(CrashKind::Kill) && coin);
             match operation.on {
                 // The kernel finishes submitted operations before it closes the file.
-                Target::File(file, action) if goes_on => {
+                Target::File(file, action) if continues => {
                     self.coverage.borrow_mut().add(FaultClass::KillInFlight, u64::from(crash.is_some()));
-                    let file = survivors.adopt(&file, &self.disks.borrow()[node]);
+                    let file = orphans.adopt(&file, &self.disks.borrow()[node]);
                     let on = Target::File(file, action);
                     self.operations.borrow_mut().insert(id, DiskOperation { node, on, planned: None });
                 }
                 // A process does not exit until its last system call has returned.
-                Target::Names(action) if goes_on => self.complete_name_action(node, action, None),
-                Target::File(file, Action::Write { position, bytes, .. }) => {
-                    self.cut_short(node, &file, position, &bytes)
+                Target::Path(action) if continues => self.complete_path_action(node, action, None),
+                Target::File(file, FileAction::Write { position, bytes, .. }) => {
+                    self.tear_write(node, &file, position, &bytes)
                 }
                 _ => {}
             }
@@ -655,16 +666,16 @@ impl Sim {
     }
 
     /// Simulates a write interrupted by a crash: a random subset of its sectors, possibly none, is written.
-    fn cut_short(&self, node: usize, file: &OpenFile, position: u64, bytes: &[u8]) {
+    fn tear_write(&self, node: usize, file: &OpenFile, position: u64, bytes: &[u8]) {
         let disk = &mut self.disks.borrow_mut()[node];
-        if !disk.lacks_space(file.inode, position + bytes.len() as u64) && disk.random.coin() {
+        if !disk.exceeds_capacity(file.inode, position + bytes.len() as u64) && disk.random.coin() {
             disk.write_torn(file.inode, position, bytes);
         }
     }
 }
 
 /// Picks EINTR or EAGAIN as the errno of an interrupted operation.
-fn interruption(faults: &Faults, random: &mut Random) -> i32 {
+fn transient_errno(faults: &Faults, random: &mut Random) -> i32 {
     if faults.transient > 0.0 && random.coin() { libc::EINTR } else { libc::EAGAIN }
 }
 
@@ -672,17 +683,17 @@ fn interruption(faults: &Faults, random: &mut Random) -> i32 {
 fn can_fail(disk: &Disk, on: &Target, code: i32) -> bool {
     match (code, on) {
         (libc::ENOSPC | libc::EDQUOT, Target::File(file, action)) => match action {
-            Action::Write { position, bytes, .. } => disk.grows(file.inode, position + bytes.len() as u64),
-            Action::Allocate { end, .. } => disk.grows(file.inode, *end),
-            Action::Read { .. } | Action::Sync { .. } | Action::Truncate { .. } => false,
+            FileAction::Write { position, bytes, .. } => disk.grows(file.inode, position + bytes.len() as u64),
+            FileAction::Allocate { end, .. } => disk.grows(file.inode, *end),
+            FileAction::Read { .. } | FileAction::Sync { .. } | FileAction::Truncate { .. } => false,
         },
-        (libc::ENOSPC | libc::EDQUOT, Target::Names(action)) => match action {
-            NameAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. } => disk.resolve(path).is_err(),
-            NameAction::CreateDir { path, .. } | NameAction::Rename { to: path, .. } => disk.resolve(path).is_err(),
+        (libc::ENOSPC | libc::EDQUOT, Target::Path(action)) => match action {
+            PathAction::Open { path, mode: OpenMode::Create | OpenMode::CreateNew, .. } => disk.resolve(path).is_err(),
+            PathAction::CreateDir { path, .. } | PathAction::Rename { to: path, .. } => disk.resolve(path).is_err(),
             _ => false,
         },
-        (libc::EMFILE | libc::ENFILE, Target::Names(action)) => {
-            matches!(action, NameAction::Open { .. } | NameAction::ReadDir { .. } | NameAction::SyncDir { .. })
+        (libc::EMFILE | libc::ENFILE, Target::Path(action)) => {
+            matches!(action, PathAction::Open { .. } | PathAction::ReadDir { .. } | PathAction::SyncDir { .. })
         }
         (libc::EMFILE | libc::ENFILE, Target::File(..)) => false,
         _ => true,
@@ -691,7 +702,7 @@ fn can_fail(disk: &Disk, on: &Target, code: i32) -> bool {
 
 /// Fails a write with errno `code`. With EIO, some of its sectors may still be written.
 fn fail_write(disk: &mut Disk, file: &OpenFile, position: u64, bytes: &[u8], code: i32) -> io::Error {
-    if code == CODE_EIO && !disk.lacks_space(file.inode, position + bytes.len() as u64) {
+    if code == CODE_EIO && !disk.exceeds_capacity(file.inode, position + bytes.len() as u64) {
         disk.write_torn(file.inode, position, bytes);
     }
     os_error(code)

@@ -27,14 +27,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use disk::Damage;
+pub use disk::CorruptRange;
 use executor::{Event, Sim, Task, WALL_CLOCK_ORIGIN_MS, Watcher, address_of, nanoseconds};
 pub use faults::{Coverage, FaultClass, Faults, PathFilter};
 pub use files::SimFile;
 pub use net::{DetachedSimStream, SimListener, SimStream};
 
 use super::local::oneshot;
-use super::mailbox::Letterbox;
+use super::mailbox::AnyInbox;
 use super::{Class, Instant, Io};
 
 /// A node of a [`World`], counted from 0. Node n has the address 10.0.0.(n + 1).
@@ -54,7 +54,7 @@ pub enum CrashKind {
 }
 
 /// The timeout of [`World::block_on`], in virtual time.
-const PATIENCE: Duration = Duration::from_secs(24 * 3600);
+const BLOCK_ON_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 /// A simulated set of machines, disks and network links. Dropping it terminates all its processes.
 pub struct World(Rc<Sim>);
@@ -89,8 +89,8 @@ impl World {
     where
         F: Future<Output = ()> + 'static,
     {
-        let incarnation = self.0.begin(node.0, cores, cores);
-        self.0.disks.borrow_mut()[node.0].most_open_files = 0;
+        let incarnation = self.0.start_process(node.0, cores, cores);
+        self.0.disks.borrow_mut()[node.0].max_open_files = 0;
         for core in 0..cores {
             let io = self.handle(node, incarnation, core);
             let task: Task = Box::pin(main(Io::from(io)));
@@ -107,7 +107,7 @@ impl World {
     pub fn io(&self, node: NodeId, core: usize) -> Io {
         if !self.is_running(node) {
             // No main task ever returns, so the process runs until it is crashed.
-            self.0.begin(node.0, 1, 1);
+            self.0.start_process(node.0, 1, 1);
         }
         let incarnation = self.0.machines.borrow()[node.0].incarnation;
         Io::from(self.handle(node, incarnation, core))
@@ -154,7 +154,7 @@ impl World {
     /// Replaces the fault probabilities.
     pub fn set_faults(&self, faults: Faults) {
         *self.0.faults.borrow_mut() = faults;
-        self.0.start_mischief();
+        self.0.schedule_periodic_faults();
     }
 
     /// Returns the current fault probabilities.
@@ -196,8 +196,8 @@ impl World {
     }
 
     /// Returns the peak number of open files of the node's current or most recent process.
-    pub fn most_open_files(&self, node: NodeId) -> usize {
-        self.0.disks.borrow()[node.0].most_open_files
+    pub fn max_open_files(&self, node: NodeId) -> usize {
+        self.0.disks.borrow()[node.0].max_open_files
     }
 
     /// Returns the number of disk operations submitted on the node, which is also the sequence number of the next one.
@@ -217,18 +217,18 @@ impl World {
 
     /// Makes every create, rename and remove at or below `path` fail with errno `code`. The fault survives crashes
     /// until it is cleared with `None`. Failures are counted as [`FaultClass::Planned`].
-    pub fn stick_names(&self, node: NodeId, path: &Path, code: Option<i32>) {
-        let stuck = &mut self.0.disks.borrow_mut()[node.0].stuck;
-        stuck.retain(|(other, _)| other != path);
-        stuck.extend(code.map(|code| (path.to_owned(), code)));
+    pub fn fail_path_changes(&self, node: NodeId, path: &Path, code: Option<i32>) {
+        let failing_paths = &mut self.0.disks.borrow_mut()[node.0].path_errors;
+        failing_paths.retain(|(other, _)| other != path);
+        failing_paths.extend(code.map(|code| (path.to_owned(), code)));
     }
 
     /// Makes sectors of the file at `path` unreadable until they are rewritten. If `permanent`, writes to them fail
     /// too. The sectors are recorded as corrupt. Returns false if the file does not exist.
-    pub fn make_unreadable(&self, node: NodeId, path: &Path, range: Range<u64>, for_good: bool) -> bool {
+    pub fn make_unreadable(&self, node: NodeId, path: &Path, range: Range<u64>, permanent: bool) -> bool {
         let disk = &mut self.0.disks.borrow_mut()[node.0];
         let Ok(inode) = disk.resolve(path) else { return false };
-        disk.make_unreadable(inode, range, for_good);
+        disk.make_unreadable(inode, range, permanent);
         self.0.count(FaultClass::Unreadable);
         true
     }
@@ -254,8 +254,8 @@ impl World {
     }
 
     /// Blocks network traffic from `from` to `to` (one direction only) until the link is healed.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
-        self.0.net.borrow_mut().cut(&[(from.0, to.0)]);
+    pub fn block_link(&self, from: NodeId, to: NodeId) {
+        self.0.net.borrow_mut().blocked_links(&[(from.0, to.0)]);
     }
 
     /// Unblocks all network links and delivers the traffic that was held back.
@@ -279,8 +279,8 @@ impl World {
     }
 
     /// Returns the most work done in a single task poll, in [`super::YieldBudget`] cost units.
-    pub fn longest_turn(&self) -> usize {
-        self.0.longest_turn()
+    pub fn max_poll_cost(&self) -> usize {
+        self.0.max_poll_cost()
     }
 
     /// Starts measuring the real CPU time of each task poll on `node`.
@@ -290,8 +290,8 @@ impl World {
 
     /// Returns the real CPU time of the longest task poll on the timed node. The value is not deterministic. Tests use
     /// it to find loops without a [`super::YieldBudget`], which [`World::max_poll_cost`] cannot detect.
-    pub fn longest_poll(&self) -> Duration {
-        Duration::from_nanos(self.0.longest_poll_ns())
+    pub fn max_poll_time(&self) -> Duration {
+        Duration::from_nanos(self.0.max_poll_ns())
     }
 
     /// Returns a hash of all simulation events so far, including their order and times.
@@ -306,8 +306,8 @@ impl World {
 
     /// Calls `callback` between simulation steps, once per `interval` of virtual time. This does not alter the
     /// simulated history.
-    pub fn watch(&self, every: Duration, look: impl Fn(Instant) + 'static) {
-        *self.0.watcher.borrow_mut() = Some(Watcher { every: nanoseconds(every), look: Box::new(look) });
+    pub fn watch(&self, interval: Duration, callback: impl Fn(Instant) + 'static) {
+        *self.0.watcher.borrow_mut() = Some(Watcher { interval: nanoseconds(interval), callback: Box::new(callback) });
     }
 
     /// Runs for `duration` of virtual time.
@@ -320,7 +320,7 @@ impl World {
     pub fn run_until(&self, limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
         let end = self.0.now().saturating_add(nanoseconds(limit));
         loop {
-            self.0.look();
+            self.0.run_watcher();
             if condition() {
                 return true;
             }
@@ -351,9 +351,12 @@ impl World {
             *result.borrow_mut() = Some(value);
         });
         let seed = self.0.seed;
-        let done = self.run_until(PATIENCE, || {
+        let done = self.run_until(BLOCK_ON_TIMEOUT, || {
             let done = value.borrow().is_some();
-            assert!(done || self.is_running(node), "seed {seed}: the process exited before the block_on future completed");
+            assert!(
+                done || self.is_running(node),
+                "seed {seed}: the process exited before the block_on future completed"
+            );
             done
         });
         assert!(done, "seed {seed}: the block_on future did not complete within a day of virtual time");
@@ -362,25 +365,25 @@ impl World {
     }
 
     /// Returns all ranges on the node's disk that the simulator corrupted and that have not been overwritten.
-    pub fn damage(&self, node: NodeId) -> Vec<Damage> {
-        self.0.disks.borrow()[node.0].all_damage()
+    pub fn corruption(&self, node: NodeId) -> Vec<CorruptRange> {
+        self.0.disks.borrow()[node.0].all_corrupt_ranges()
     }
 
     /// Returns the current paths of the files that the simulator has corrupted since the previous call, even if the
     /// corruption was later overwritten.
-    pub fn take_struck(&self, node: NodeId) -> Vec<PathBuf> {
+    pub fn take_corrupted_files(&self, node: NodeId) -> Vec<PathBuf> {
         let disk = &mut self.0.disks.borrow_mut()[node.0];
-        let mut struck = std::mem::take(&mut disk.struck);
-        struck.sort_unstable();
-        struck.dedup();
-        struck.into_iter().filter_map(|inode| disk.path_of(inode)).collect()
+        let mut corrupted = std::mem::take(&mut disk.corrupted);
+        corrupted.sort_unstable();
+        corrupted.dedup();
+        corrupted.into_iter().filter_map(|inode| disk.path_of(inode)).collect()
     }
 
     /// Returns true if `range` of the file at `path` contains injected corruption that has not been overwritten.
     /// Returns false if the file does not exist.
-    pub fn is_damaged(&self, node: NodeId, path: &Path, range: Range<u64>) -> bool {
+    pub fn is_corrupt(&self, node: NodeId, path: &Path, range: Range<u64>) -> bool {
         let disk = &self.0.disks.borrow()[node.0];
-        disk.resolve(path).is_ok_and(|inode| !disk.damaged(inode, range).is_empty())
+        disk.resolve(path).is_ok_and(|inode| !disk.corrupt_ranges(inode, range).is_empty())
     }
 
     /// Flips a random bit in a random flushed page of the file at `path`. Returns the position of the affected sector.
@@ -482,10 +485,10 @@ impl SimIo {
 
     /// See [`Io::sleep`].
     pub(crate) async fn sleep(&self, duration: Duration) {
-        let (done, rings) = oneshot();
-        let late = self.sim.timer_slack();
-        self.sim.schedule(nanoseconds(duration) + late, Event::Timer(done));
-        if rings.await.is_none() {
+        let (done, fired) = oneshot();
+        let slack = self.sim.timer_slack();
+        self.sim.schedule(nanoseconds(duration) + slack, Event::Timer(done));
+        if fired.await.is_none() {
             std::future::pending::<()>().await;
         }
     }
@@ -496,8 +499,8 @@ impl SimIo {
     }
 
     /// Adds `cost` to the work recorded for the current task poll.
-    pub(super) fn note_work(&self, cost: usize) {
-        self.sim.note_work(cost);
+    pub(super) fn record_work(&self, cost: usize) {
+        self.sim.record_work(cost);
     }
 
     /// See [`Io::yield_now`].
@@ -516,22 +519,22 @@ impl SimIo {
     /// See [`Io::terminated`].
     pub(crate) async fn terminated(&self) {
         self.check_alive().await;
-        let asked = {
+        let requested = {
             let machine = &mut self.sim.machines.borrow_mut()[self.node];
             if machine.terminating {
                 return;
             }
-            let (done, asked) = oneshot();
+            let (done, requested) = oneshot();
             machine.termination.push(done);
-            asked
+            requested
         };
-        if asked.await.is_none() {
+        if requested.await.is_none() {
             std::future::pending::<()>().await;
         }
     }
 
     /// See [`super::mailbox`].
-    pub(crate) fn deliver(&self, to: usize, letterbox: Arc<dyn Letterbox>) {
-        self.sim.deliver(self.node, self.incarnation, self.core, to, letterbox);
+    pub(crate) fn deliver(&self, to: usize, inbox: Arc<dyn AnyInbox>) {
+        self.sim.deliver(self.node, self.incarnation, self.core, to, inbox);
     }
 }

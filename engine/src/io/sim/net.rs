@@ -26,9 +26,9 @@ const BACKLOG: usize = 128;
 const CONNECT_TIMEOUT: u64 = 10_000_000_000;
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
-type ReadAnswer = (io::Result<usize>, BytesMut);
-type WriteAnswer = (io::Result<usize>, Vec<Bytes>);
-type AcceptAnswer = io::Result<(SimStream, SocketAddr)>;
+type ReadResult = (io::Result<usize>, BytesMut);
+type WriteResult = (io::Result<usize>, Vec<Bytes>);
+type AcceptResult = io::Result<(SimStream, SocketAddr)>;
 
 enum Item {
     Data(Bytes),
@@ -37,19 +37,19 @@ enum Item {
 }
 
 /// One direction of a connection.
-struct Lane {
-    flight: VecDeque<Item>,
+struct Pipe {
+    in_flight: VecDeque<Item>,
     arrived: VecDeque<Bytes>,
     /// Bytes in flight or arrived and not yet read.
-    held: usize,
+    buffered: usize,
     window: usize,
     last_arrival: u64,
     /// Number of deliveries held back by a blocked link.
-    stuck: usize,
+    held_back: usize,
     ended: bool,
     /// Pending reads, each with its buffer and maximum byte count.
-    reader: VecDeque<(BytesMut, usize, Sender<ReadAnswer>)>,
-    writer: VecDeque<(Vec<Bytes>, Sender<WriteAnswer>)>,
+    reader: VecDeque<(BytesMut, usize, Sender<ReadResult>)>,
+    writer: VecDeque<(Vec<Bytes>, Sender<WriteResult>)>,
 }
 
 struct End {
@@ -65,7 +65,7 @@ struct End {
 
 struct Connection {
     ends: [End; 2],
-    lanes: [Lane; 2],
+    pipes: [Pipe; 2],
 }
 
 struct Listening {
@@ -73,21 +73,21 @@ struct Listening {
     core: usize,
     address: SocketAddr,
     backlog: VecDeque<u64>,
-    acceptors: VecDeque<(SimIo, Sender<AcceptAnswer>)>,
+    acceptors: VecDeque<(SimIo, Sender<AcceptResult>)>,
 }
 
 pub(super) struct Connecting {
     io: SimIo,
     to: SocketAddr,
     node: usize,
-    gives_up: u64,
+    deadline: u64,
     done: Sender<io::Result<SimStream>>,
 }
 
 pub(super) struct Net {
     connections: BTreeMap<u64, Connection>,
     listeners: BTreeMap<u64, Listening>,
-    cut: BTreeSet<(usize, usize)>,
+    blocked_links: BTreeSet<(usize, usize)>,
     next: u64,
     next_port: u16,
     random: Random,
@@ -98,14 +98,14 @@ impl Net {
         Net {
             connections: BTreeMap::new(),
             listeners: BTreeMap::new(),
-            cut: BTreeSet::new(),
+            blocked_links: BTreeSet::new(),
             next: 0,
             next_port: FIRST_EPHEMERAL_PORT,
             random,
         }
     }
 
-    fn number(&mut self) -> u64 {
+    fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
     }
@@ -116,8 +116,8 @@ impl Net {
         port
     }
 
-    pub(super) fn cut(&mut self, links: &[(usize, usize)]) {
-        self.cut.extend(links);
+    pub(super) fn blocked_links(&mut self, links: &[(usize, usize)]) {
+        self.blocked_links.extend(links);
     }
 
     /// Returns a listener on `port` of `node`, chosen at random if several share the port.
@@ -130,15 +130,15 @@ impl Net {
     }
 }
 
-impl Lane {
-    fn new(window: usize) -> Lane {
-        Lane {
-            flight: VecDeque::new(),
+impl Pipe {
+    fn new(window: usize) -> Pipe {
+        Pipe {
+            in_flight: VecDeque::new(),
             arrived: VecDeque::new(),
-            held: 0,
+            buffered: 0,
             window,
             last_arrival: 0,
-            stuck: 0,
+            held_back: 0,
             ended: false,
             reader: VecDeque::new(),
             writer: VecDeque::new(),
@@ -193,12 +193,12 @@ impl SimStream {
     }
 
     /// Performs a single read of up to `max` bytes into the spare capacity of `buffer`.
-    pub(crate) async fn read_once(&self, buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
+    pub(crate) async fn read_once(&self, buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
         self.0.io.check_alive().await;
-        let (done, answer) = oneshot();
-        self.0.io.sim.start_read(self.0.connection, self.0.side, (buffer, most), done);
-        match answer.await {
-            Some(answer) => answer,
+        let (done, result) = oneshot();
+        self.0.io.sim.start_read(self.0.connection, self.0.side, (buffer, max), done);
+        match result.await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
@@ -206,10 +206,10 @@ impl SimStream {
     /// Performs a single write, which may send only a prefix of `chunks`.
     pub(crate) async fn write_once(&self, chunks: Vec<Bytes>) -> (io::Result<usize>, Vec<Bytes>) {
         self.0.io.check_alive().await;
-        let (done, answer) = oneshot();
+        let (done, result) = oneshot();
         self.0.io.sim.start_write(self.0.connection, self.0.side, chunks, done);
-        match answer.await {
-            Some(answer) => answer,
+        match result.await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
@@ -219,17 +219,17 @@ impl SimStream {
         self.0.io.sim.shut_stream(self.0.connection, self.0.side);
     }
 
-    /// See [`crate::io::Stream::peer_has_ended`].
-    pub(crate) fn peer_has_ended(&self) -> bool {
+    /// See [`crate::io::Stream::is_peer_closed`].
+    pub(crate) fn is_peer_closed(&self) -> bool {
         let net = self.0.io.sim.net.borrow();
         let connection = net.connections.get(&self.0.connection);
-        connection.is_none_or(|both| both.lanes[1 - self.0.side].ended || both.ends[self.0.side].reset)
+        connection.is_none_or(|both| both.pipes[1 - self.0.side].ended || both.ends[self.0.side].reset)
     }
 
     /// See [`crate::io::Stream::unread_bytes`].
     pub(crate) fn unread_bytes(&self) -> usize {
         let net = self.0.io.sim.net.borrow();
-        net.connections.get(&self.0.connection).map_or(0, |both| both.lanes[1 - self.0.side].held)
+        net.connections.get(&self.0.connection).map_or(0, |both| both.pipes[1 - self.0.side].buffered)
     }
 
     /// See [`crate::io::Stream::detach`].
@@ -252,10 +252,10 @@ impl SimListener {
     /// See [`crate::io::Listener::accept`].
     pub(crate) async fn accept(&self) -> io::Result<(SimStream, SocketAddr)> {
         self.io.check_alive().await;
-        let (done, answer) = oneshot();
+        let (done, result) = oneshot();
         self.io.sim.start_accept(&self.io, self.id, done);
-        match answer.await {
-            Some(answer) => answer,
+        match result.await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
@@ -293,7 +293,7 @@ impl SimIo {
         if taken {
             return Err(os_error(libc::EADDRINUSE));
         }
-        let id = net.number();
+        let id = net.next_id();
         let listening = Listening {
             node: self.node,
             core: self.core,
@@ -309,12 +309,12 @@ impl SimIo {
     pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<SimStream> {
         self.check_alive().await;
         let node = self.node_at(address.ip()).ok_or_else(|| os_error(libc::EHOSTUNREACH))?;
-        let (done, answer) = oneshot();
-        let gives_up = self.sim.now() + CONNECT_TIMEOUT;
+        let (done, result) = oneshot();
+        let deadline = self.sim.now() + CONNECT_TIMEOUT;
         let delay = self.sim.network_delay();
-        self.sim.schedule(delay, Event::Connect(Connecting { io: self.clone(), to: address, node, gives_up, done }));
-        match answer.await {
-            Some(answer) => answer,
+        self.sim.schedule(delay, Event::Connect(Connecting { io: self.clone(), to: address, node, deadline, done }));
+        match result.await {
+            Some(result) => result,
             None => std::future::pending().await,
         }
     }
@@ -338,7 +338,7 @@ impl Sim {
     fn network_delay(&self) -> u64 {
         let faults = self.faults.borrow();
         let random = &mut self.net.borrow_mut().random;
-        if random.chance(faults.network_delay) {
+        if random.with_probability(faults.network_delay) {
             self.count(FaultClass::NetworkDelay);
             return random.between(100_000, super::executor::nanoseconds(faults.network_delay_max).max(100_000));
         }
@@ -346,26 +346,26 @@ impl Sim {
     }
 
     pub(super) fn finish_connect(self: &Rc<Self>, connecting: Connecting) {
-        let Connecting { io, to, node, gives_up, done } = connecting;
+        let Connecting { io, to, node, deadline, done } = connecting;
         if !self.is_alive(io.node, io.incarnation) {
             return;
         }
-        let parted = {
+        let is_partitioned = {
             let net = self.net.borrow();
-            net.cut.contains(&(io.node, node)) || net.cut.contains(&(node, io.node))
+            net.blocked_links.contains(&(io.node, node)) || net.blocked_links.contains(&(node, io.node))
         };
-        if parted {
-            if self.now() < gives_up {
-                let connecting = Connecting { io, to, node, gives_up, done };
+        if is_partitioned {
+            if self.now() < deadline {
+                let connecting = Connecting { io, to, node, deadline, done };
                 self.schedule(100_000_000, Event::Connect(connecting));
             } else {
                 done.send(Err(os_error(libc::ETIMEDOUT)));
             }
             return;
         }
-        let answer = self.establish(&io, to, node).ok_or_else(|| os_error(libc::ECONNREFUSED));
-        self.note(10, node as u64, u64::from(answer.is_ok()));
-        done.send(answer);
+        let result = self.establish(&io, to, node).ok_or_else(|| os_error(libc::ECONNREFUSED));
+        self.trace_event(10, node as u64, u64::from(result.is_ok()));
+        done.send(result);
     }
 
     fn establish(&self, io: &SimIo, to: SocketAddr, node: usize) -> Option<SimStream> {
@@ -379,8 +379,8 @@ impl Sim {
         let end = |node: usize, address: SocketAddr| End { node, address, open: true, shut: false, reset: false };
         let window = 16_384 << net.random.below(6);
         let connection =
-            Connection { ends: [end(io.node, from), end(node, to)], lanes: [Lane::new(window), Lane::new(window)] };
-        let id = net.number();
+            Connection { ends: [end(io.node, from), end(node, to)], pipes: [Pipe::new(window), Pipe::new(window)] };
+        let id = net.next_id();
         net.connections.insert(id, connection);
         let listening = net.listeners.get_mut(&listener).expect("the listener was just looked up");
         listening.backlog.push_back(id);
@@ -389,10 +389,10 @@ impl Sim {
         Some(SimStream::new(io, id, 0))
     }
 
-    fn start_accept(&self, io: &SimIo, listener: u64, done: Sender<AcceptAnswer>) {
+    fn start_accept(&self, io: &SimIo, listener: u64, done: Sender<AcceptResult>) {
         let mut net = self.net.borrow_mut();
         let p = self.faults.borrow().accept_error;
-        if net.random.chance(p) {
+        if net.random.with_probability(p) {
             self.count(FaultClass::AcceptError);
             let code = if net.random.coin() { libc::ECONNABORTED } else { libc::EMFILE };
             drop(net);
@@ -431,170 +431,170 @@ impl Sim {
         }
     }
 
-    fn start_read(&self, id: u64, side: usize, (buffer, most): (BytesMut, usize), done: Sender<ReadAnswer>) {
+    fn start_read(&self, id: u64, side: usize, (buffer, max): (BytesMut, usize), done: Sender<ReadResult>) {
         {
             let mut net = self.net.borrow_mut();
             let Some(connection) = net.connections.get_mut(&id) else {
                 drop(net);
                 return done.send((Err(os_error(libc::ECONNRESET)), buffer));
             };
-            connection.lanes[1 - side].reader.push_back((buffer, most, done));
+            connection.pipes[1 - side].reader.push_back((buffer, max, done));
         }
         self.pump_readers(id, 1 - side);
     }
 
-    fn start_write(&self, id: u64, side: usize, chunks: Vec<Bytes>, done: Sender<WriteAnswer>) {
+    fn start_write(&self, id: u64, side: usize, chunks: Vec<Bytes>, done: Sender<WriteResult>) {
         let reset = {
             let p = self.faults.borrow().reset;
-            self.net.borrow_mut().random.chance(p)
+            self.net.borrow_mut().random.with_probability(p)
         };
         if reset {
             self.count(FaultClass::Reset);
             self.reset_connection(id);
         }
-        let refusal = self.net.borrow().connections.get(&id).map_or(Some(libc::ECONNRESET), |connection| {
+        let errno = self.net.borrow().connections.get(&id).map_or(Some(libc::ECONNRESET), |connection| {
             let end = &connection.ends[side];
             if end.reset { Some(libc::ECONNRESET) } else { end.shut.then_some(libc::EPIPE) }
         });
-        if let Some(code) = refusal {
+        if let Some(code) = errno {
             return done.send((Err(os_error(code)), chunks));
         }
         if let Some(connection) = self.net.borrow_mut().connections.get_mut(&id) {
-            connection.lanes[side].writer.push_back((chunks, done));
+            connection.pipes[side].writer.push_back((chunks, done));
         }
         self.pump_writers(id, side);
     }
 
     /// Completes pending writes for as long as the pipe has capacity.
-    fn pump_writers(&self, id: u64, lane_index: usize) {
+    fn pump_writers(&self, id: u64, pipe_index: usize) {
         let chunking = self.faults.borrow().chunking;
         loop {
             let mut net = self.net.borrow_mut();
             let Net { connections, random, .. } = &mut *net;
             let Some(connection) = connections.get_mut(&id) else { return };
-            let lane = &mut connection.lanes[lane_index];
-            let mut room = lane.window.saturating_sub(lane.held);
-            if room == 0 {
+            let pipe = &mut connection.pipes[pipe_index];
+            let mut capacity = pipe.window.saturating_sub(pipe.buffered);
+            if capacity == 0 {
                 return;
             }
-            let Some((chunks, done)) = lane.writer.pop_front() else { return };
-            if random.chance(chunking) {
+            let Some((chunks, done)) = pipe.writer.pop_front() else { return };
+            if random.with_probability(chunking) {
                 self.count(FaultClass::Chunking);
-                room = random.between(1, room as u64) as usize;
+                capacity = random.between(1, capacity as u64) as usize;
             }
             let mut pieces = Vec::new();
             let mut taken = 0;
             for chunk in &chunks {
-                let len = chunk.len().min(room - taken);
+                let len = chunk.len().min(capacity - taken);
                 if len == 0 {
                     break;
                 }
                 let mut piece = chunk.slice(..len);
-                if len > 1 && random.chance(chunking) {
+                if len > 1 && random.with_probability(chunking) {
                     pieces.push(piece.split_to(random.between(1, len as u64 - 1) as usize));
                 }
                 pieces.push(piece);
                 taken += len;
             }
-            lane.held += taken;
+            pipe.buffered += taken;
             drop(net);
             for piece in pieces {
-                self.launch(id, lane_index, Item::Data(piece));
+                self.transmit(id, pipe_index, Item::Data(piece));
             }
             done.send((Ok(taken), chunks));
         }
     }
 
     /// Schedules the delivery of `item`, after all items sent earlier on the pipe.
-    fn launch(&self, id: u64, lane_index: usize, item: Item) {
+    fn transmit(&self, id: u64, pipe_index: usize, item: Item) {
         let delay = self.network_delay();
         let mut net = self.net.borrow_mut();
         let Some(connection) = net.connections.get_mut(&id) else { return };
-        let lane = &mut connection.lanes[lane_index];
-        lane.last_arrival = lane.last_arrival.max(self.now() + delay);
-        lane.flight.push_back(item);
-        self.schedule_at(lane.last_arrival, Event::Arrival { connection: id, lane: lane_index });
+        let pipe = &mut connection.pipes[pipe_index];
+        pipe.last_arrival = pipe.last_arrival.max(self.now() + delay);
+        pipe.in_flight.push_back(item);
+        self.schedule_at(pipe.last_arrival, Event::Arrival { connection: id, pipe: pipe_index });
     }
 
-    pub(super) fn arrive(&self, id: u64, lane_index: usize) {
+    pub(super) fn arrive(&self, id: u64, pipe_index: usize) {
         let item = {
             let mut net = self.net.borrow_mut();
-            let Net { connections, cut, .. } = &mut *net;
+            let Net { connections, blocked_links, .. } = &mut *net;
             let Some(connection) = connections.get_mut(&id) else { return };
-            let link = (connection.ends[lane_index].node, connection.ends[1 - lane_index].node);
-            let lane = &mut connection.lanes[lane_index];
-            if cut.contains(&link) {
-                lane.stuck += 1;
+            let link = (connection.ends[pipe_index].node, connection.ends[1 - pipe_index].node);
+            let pipe = &mut connection.pipes[pipe_index];
+            if blocked_links.contains(&link) {
+                pipe.held_back += 1;
                 return;
             }
-            lane.flight.pop_front()
+            pipe.in_flight.pop_front()
         };
         match item {
-            Some(Item::Data(bytes)) => self.arrive_data(id, lane_index, bytes),
+            Some(Item::Data(bytes)) => self.arrive_data(id, pipe_index, bytes),
             Some(Item::End) => {
-                self.note(11, id, lane_index as u64);
+                self.trace_event(11, id, pipe_index as u64);
                 if let Some(connection) = self.net.borrow_mut().connections.get_mut(&id) {
-                    connection.lanes[lane_index].ended = true;
+                    connection.pipes[pipe_index].ended = true;
                 }
-                self.pump_readers(id, lane_index);
+                self.pump_readers(id, pipe_index);
             }
-            Some(Item::Reset) => self.reset_end(id, 1 - lane_index),
+            Some(Item::Reset) => self.reset_end(id, 1 - pipe_index),
             None => {}
         }
     }
 
-    fn arrive_data(&self, id: u64, lane_index: usize, bytes: Bytes) {
-        self.note(12, id << 1 | lane_index as u64, bytes.len() as u64);
-        let (nobody, is_read) = {
+    fn arrive_data(&self, id: u64, pipe_index: usize, bytes: Bytes) {
+        self.trace_event(12, id << 1 | pipe_index as u64, bytes.len() as u64);
+        let (is_closed, is_read) = {
             let mut net = self.net.borrow_mut();
             let Some(connection) = net.connections.get_mut(&id) else { return };
-            let receiver = &connection.ends[1 - lane_index];
-            let (nobody, is_read) = (!receiver.open, receiver.open && !receiver.shut && !receiver.reset);
-            let lane = &mut connection.lanes[lane_index];
+            let receiver = &connection.ends[1 - pipe_index];
+            let (is_closed, is_read) = (!receiver.open, receiver.open && !receiver.shut && !receiver.reset);
+            let pipe = &mut connection.pipes[pipe_index];
             match is_read {
-                true => lane.arrived.push_back(bytes),
-                false => lane.held -= bytes.len(),
+                true => pipe.arrived.push_back(bytes),
+                false => pipe.buffered -= bytes.len(),
             }
-            (nobody, is_read)
+            (is_closed, is_read)
         };
         match is_read {
-            true => self.pump_readers(id, lane_index),
+            true => self.pump_readers(id, pipe_index),
             // Discarded data also frees capacity.
-            false => self.pump_writers(id, lane_index),
+            false => self.pump_writers(id, pipe_index),
         }
-        if nobody {
-            self.launch(id, 1 - lane_index, Item::Reset);
+        if is_closed {
+            self.transmit(id, 1 - pipe_index, Item::Reset);
         }
     }
 
     /// Completes pending reads with received data, end of stream or a reset error.
-    fn pump_readers(&self, id: u64, lane_index: usize) {
+    fn pump_readers(&self, id: u64, pipe_index: usize) {
         let chunking = self.faults.borrow().chunking;
         loop {
             let mut net = self.net.borrow_mut();
             let Net { connections, random, .. } = &mut *net;
             let Some(connection) = connections.get_mut(&id) else { return };
-            let receiver = &connection.ends[1 - lane_index];
-            let lane = &mut connection.lanes[lane_index];
-            let over = lane.ended || receiver.shut;
-            if lane.reader.is_empty() || (lane.arrived.is_empty() && !over && !receiver.reset) {
+            let receiver = &connection.ends[1 - pipe_index];
+            let pipe = &mut connection.pipes[pipe_index];
+            let at_eof = pipe.ended || receiver.shut;
+            if pipe.reader.is_empty() || (pipe.arrived.is_empty() && !at_eof && !receiver.reset) {
                 return;
             }
-            let Some((mut buffer, most, done)) = lane.reader.pop_front() else { return };
+            let Some((mut buffer, max, done)) = pipe.reader.pop_front() else { return };
             let result = if receiver.reset {
                 Err(os_error(libc::ECONNRESET))
             } else {
-                let mut room = (buffer.capacity() - buffer.len()).min(most);
-                if room > 1 && random.chance(chunking) {
-                    room = random.between(1, room as u64) as usize;
+                let mut capacity = (buffer.capacity() - buffer.len()).min(max);
+                if capacity > 1 && random.with_probability(chunking) {
+                    capacity = random.between(1, capacity as u64) as usize;
                 }
-                Ok(lane.take(&mut buffer, room))
+                Ok(pipe.take(&mut buffer, capacity))
             };
             drop(net);
             let moved = matches!(result, Ok(moved) if moved > 0);
             done.send((result, buffer));
             if moved {
-                self.pump_writers(id, lane_index);
+                self.pump_writers(id, pipe_index);
             }
         }
     }
@@ -610,13 +610,13 @@ impl Sim {
         {
             let mut net = self.net.borrow_mut();
             let Some(connection) = net.connections.get_mut(&id) else { return };
-            self.note(13, id, side as u64);
+            self.trace_event(13, id, side as u64);
             connection.ends[side].reset = true;
-            connection.lanes[side].drop_flight();
-            failed.extend(connection.lanes[side].writer.drain(..));
-            let incoming = &mut connection.lanes[1 - side];
+            connection.pipes[side].drop_in_flight();
+            failed.extend(connection.pipes[side].writer.drain(..));
+            let incoming = &mut connection.pipes[1 - side];
             let unread: usize = incoming.arrived.drain(..).map(|bytes| bytes.len()).sum();
-            incoming.held -= unread;
+            incoming.buffered -= unread;
         }
         for (chunks, done) in failed {
             done.send((Err(os_error(libc::ECONNRESET)), chunks));
@@ -633,13 +633,13 @@ impl Sim {
                 return;
             }
         }
-        self.launch(id, side, Item::End);
+        self.transmit(id, side, Item::End);
         self.pump_readers(id, 1 - side);
     }
 
     /// Closes one side of a connection after its last handle was dropped.
     pub(super) fn close_stream(&self, id: u64, side: usize) {
-        let goodbye;
+        let final_item;
         let dropped;
         {
             let mut net = self.net.borrow_mut();
@@ -649,29 +649,29 @@ impl Sim {
                 return;
             }
             // As in TCP, closing with unread data sends a reset.
-            let unread = !connection.lanes[1 - side].arrived.is_empty();
-            goodbye = match (end.reset, unread, end.shut) {
+            let unread = !connection.pipes[1 - side].arrived.is_empty();
+            final_item = match (end.reset, unread, end.shut) {
                 (true, ..) => None,
                 (_, true, _) => Some(Item::Reset),
                 (.., true) => None,
                 _ => Some(Item::End),
             };
             dropped = (
-                std::mem::take(&mut connection.lanes[1 - side].reader),
-                std::mem::take(&mut connection.lanes[side].writer),
+                std::mem::take(&mut connection.pipes[1 - side].reader),
+                std::mem::take(&mut connection.pipes[side].writer),
             );
             if !connection.ends[1 - side].open {
                 net.connections.remove(&id);
             }
         }
         drop(dropped);
-        if let Some(goodbye) = goodbye {
-            self.launch(id, side, goodbye);
+        if let Some(final_item) = final_item {
+            self.transmit(id, side, final_item);
         }
     }
 
     /// Resets all connections of an exited process. After a power loss, peers see the reset up to 5 s later.
-    pub(super) fn drop_connections(&self, node: usize, silent: bool) {
+    pub(super) fn drop_connections(&self, node: usize, lost_power: bool) {
         let mut sides = Vec::new();
         let listeners;
         {
@@ -690,15 +690,15 @@ impl Sim {
         }
         drop(listeners);
         for (id, side) in sides {
-            if silent {
+            if lost_power {
                 let mut net = self.net.borrow_mut();
                 let pause = net.random.between(0, 5_000_000_000);
                 if let Some(connection) = net.connections.get_mut(&id) {
-                    let lane = &mut connection.lanes[side];
-                    lane.last_arrival = lane.last_arrival.max(self.now() + pause);
+                    let pipe = &mut connection.pipes[side];
+                    pipe.last_arrival = pipe.last_arrival.max(self.now() + pause);
                 }
             }
-            self.launch(id, side, Item::Reset);
+            self.transmit(id, side, Item::Reset);
             self.close_stream(id, side);
         }
     }
@@ -706,39 +706,39 @@ impl Sim {
     pub(super) fn heal_links(&self, links: &[(usize, usize)]) {
         let mut net = self.net.borrow_mut();
         let mut released = Vec::new();
-        let Net { connections, cut, .. } = &mut *net;
+        let Net { connections, blocked_links, .. } = &mut *net;
         for link in links {
-            cut.remove(link);
+            blocked_links.remove(link);
         }
         for (id, connection) in connections {
-            for lane in 0..2 {
-                let link = (connection.ends[lane].node, connection.ends[1 - lane].node);
-                if !cut.contains(&link) {
-                    let stuck = std::mem::take(&mut connection.lanes[lane].stuck);
-                    released.extend(std::iter::repeat_n((*id, lane), stuck));
+            for pipe in 0..2 {
+                let link = (connection.ends[pipe].node, connection.ends[1 - pipe].node);
+                if !blocked_links.contains(&link) {
+                    let held_back = std::mem::take(&mut connection.pipes[pipe].held_back);
+                    released.extend(std::iter::repeat_n((*id, pipe), held_back));
                 }
             }
         }
         drop(net);
-        self.note(14, links.len() as u64, released.len() as u64);
-        for (connection, lane) in released {
-            self.schedule(1_000, Event::Arrival { connection, lane });
+        self.trace_event(14, links.len() as u64, released.len() as u64);
+        for (connection, pipe) in released {
+            self.schedule(1_000, Event::Arrival { connection, pipe });
         }
     }
 
     /// Heals all links.
     pub(super) fn heal_all(&self) {
-        let links: Vec<_> = self.net.borrow().cut.iter().copied().collect();
+        let links: Vec<_> = self.net.borrow().blocked_links.iter().copied().collect();
         self.heal_links(&links);
     }
 }
 
-impl Lane {
+impl Pipe {
     /// Moves up to `capacity` received bytes into `buffer` and returns their number.
-    fn take(&mut self, buffer: &mut BytesMut, room: usize) -> usize {
+    fn take(&mut self, buffer: &mut BytesMut, capacity: usize) -> usize {
         let mut taken = 0;
         while let Some(chunk) = self.arrived.front_mut() {
-            let len = chunk.len().min(room - taken);
+            let len = chunk.len().min(capacity - taken);
             buffer.extend_from_slice(&chunk[..len]);
             chunk.advance(len);
             taken += len;
@@ -747,15 +747,15 @@ impl Lane {
             }
             self.arrived.pop_front();
         }
-        self.held -= taken;
+        self.buffered -= taken;
         taken
     }
 
     /// Discards the data in flight. Its scheduled arrival events then have no effect.
-    fn drop_flight(&mut self) {
-        for item in self.flight.drain(..) {
+    fn drop_in_flight(&mut self) {
+        for item in self.in_flight.drain(..) {
             if let Item::Data(bytes) = item {
-                self.held -= bytes.len();
+                self.buffered -= bytes.len();
             }
         }
     }

@@ -19,19 +19,19 @@ pub(super) type Content = Option<Box<[u8; PAGE]>>;
 pub(super) struct Page {
     pub(super) current: Content,
     /// The durable contents of the page. Only meaningful while `dirty` is nonzero.
-    pub(super) medium: Content,
+    pub(super) durable: Content,
     /// Bit mask of the sectors in `current` that are not yet durable.
     pub(super) dirty: u8,
     /// Bit mask of the dirty sectors lost by a failed flush. Later flushes do not persist them.
-    pub(super) doomed: u8,
+    pub(super) unflushable: u8,
     /// Bit mask of the sectors in `current` that the simulator corrupted. `durable_corruption` is the same for
     /// `durable`.
-    pub(super) damage: u8,
-    pub(super) medium_damage: u8,
+    pub(super) corruption: u8,
+    pub(super) durable_corruption: u8,
     /// The logical time at which the page became dirty.
     pub(super) dirtied: u64,
     /// Whether the page is dirty only because a truncation removed it.
-    pub(super) cut: bool,
+    pub(super) truncated: bool,
 }
 
 #[derive(Default)]
@@ -39,7 +39,7 @@ pub(super) struct FileData {
     pub(super) pages: BTreeMap<u64, Page>,
     pub(super) dirty: BTreeSet<u64>,
     pub(super) len: u64,
-    pub(super) medium_len: u64,
+    pub(super) durable_len: u64,
     pub(super) allocated: u64,
     /// Unreadable sectors by number. The value is true if the fault is permanent, and false if a rewrite clears it.
     pub(super) unreadable: BTreeMap<u64, bool>,
@@ -47,7 +47,7 @@ pub(super) struct FileData {
 
 /// Whether a write is durable as soon as it completes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Landing {
+pub(super) enum WriteDurability {
     /// The data is volatile until it is flushed.
     Cached,
     /// The data is durable immediately.
@@ -60,48 +60,48 @@ impl FileData {
         index: u64,
         within: usize,
         bytes: &[u8],
-        landing: Landing,
-        damage: bool,
+        durability: WriteDurability,
+        corruption: bool,
         now: u64,
     ) {
         debug_assert!(within.is_multiple_of(SECTOR) && bytes.len().is_multiple_of(SECTOR));
         let mask = sector_mask(within / SECTOR, bytes.len() / SECTOR);
         let page = self.pages.entry(index).or_default();
-        match landing {
-            Landing::Cached => {
+        match durability {
+            WriteDurability::Cached => {
                 page.make_dirty(mask, now);
                 self.dirty.insert(index);
             }
-            Landing::Durable if page.dirty & !mask == 0 => {
+            WriteDurability::Durable if page.dirty & !mask == 0 => {
                 if page.dirty != 0 {
                     self.dirty.remove(&index);
                 }
                 page.clean();
             }
-            Landing::Durable => {
+            WriteDurability::Durable => {
                 page.dirty &= !mask;
-                put(&mut page.medium, within, bytes);
-                page.medium_damage = with_bits(page.medium_damage, mask, damage);
+                put(&mut page.durable, within, bytes);
+                page.durable_corruption = with_bits(page.durable_corruption, mask, corruption);
             }
         }
-        page.doomed &= !mask;
-        page.cut = false;
-        page.damage = with_bits(page.damage, mask, damage);
+        page.unflushable &= !mask;
+        page.truncated = false;
+        page.corruption = with_bits(page.corruption, mask, corruption);
         put(&mut page.current, within, bytes);
     }
 
     pub(super) fn commit_len(&mut self) {
-        if self.medium_len > self.len {
+        if self.durable_len > self.len {
             let pages = &mut self.pages;
             self.dirty.retain(|index| {
                 let page = pages.get_mut(index).expect("every page in the dirty set must exist");
-                if page.cut {
+                if page.truncated {
                     page.clean();
                 }
                 page.dirty != 0
             });
         }
-        self.medium_len = self.len;
+        self.durable_len = self.len;
     }
 
     /// Returns true if the range contains an unreadable sector.
@@ -111,25 +111,25 @@ impl FileData {
 
     /// Returns true if the range contains a permanently bad sector. Otherwise makes the range readable again, as a
     /// rewrite would.
-    pub(super) fn is_dead(&mut self, position: u64, len: usize) -> bool {
+    pub(super) fn is_unwritable(&mut self, position: u64, len: usize) -> bool {
         let within = sectors(position, len);
-        let is_dead = self.unreadable.range(within.clone()).any(|(_, for_good)| *for_good);
-        if !is_dead && !self.unreadable.is_empty() {
+        let is_unwritable = self.unreadable.range(within.clone()).any(|(_, permanent)| *permanent);
+        if !is_unwritable && !self.unreadable.is_empty() {
             self.unreadable.retain(|sector, _| !within.contains(sector));
         }
-        is_dead
+        is_unwritable
     }
 
     /// Sets the file's length. Truncated data reads as zeros if the file grows again.
-    pub(super) fn cut(&mut self, len: u64, now: u64) {
+    pub(super) fn truncate(&mut self, len: u64, now: u64) {
         if len < self.len {
-            let first_gone = len.div_ceil(PAGE as u64);
-            for (index, page) in self.pages.range_mut(first_gone..) {
+            let first_removed = len.div_ceil(PAGE as u64);
+            for (index, page) in self.pages.range_mut(first_removed..) {
                 page.make_dirty(0xff, now);
                 page.current = None;
-                page.damage = 0;
-                page.doomed = 0;
-                page.cut = true;
+                page.corruption = 0;
+                page.unflushable = 0;
+                page.truncated = true;
                 self.dirty.insert(*index);
             }
             self.zero_tail(len, Some(now));
@@ -159,23 +159,23 @@ impl FileData {
     /// Applies a power loss, which each unflushed sector survives with probability `survival`. With `None`, all
     /// unflushed sectors and length changes are lost.
     pub(super) fn lose_power(&mut self, survival: Option<f64>, random: &mut Random, coverage: &mut Coverage) {
-        let len = survival.map_or(self.medium_len, |_| self.len_after_power_loss(random));
+        let len = survival.map_or(self.durable_len, |_| self.len_after_power_loss(random));
         let survival = survival.unwrap_or(0.0);
         if len != self.len {
             coverage.add(FaultClass::LostLength, 1);
         }
-        let cut_lost = self.medium_len > self.len && len == self.medium_len;
+        let truncation_lost = self.durable_len > self.len && len == self.durable_len;
         for index in std::mem::take(&mut self.dirty) {
             let page = self.pages.get_mut(&index).expect("every page in the dirty set must exist");
-            let mut lost = page.doomed;
+            let mut lost = page.unflushable;
             for sector in 0..PAGE / SECTOR {
                 let mask = 1 << sector;
-                if page.dirty & mask != 0 && !random.chance(survival) {
+                if page.dirty & mask != 0 && !random.with_probability(survival) {
                     lost |= mask;
                 }
             }
-            if page.cut {
-                lost = if cut_lost { page.dirty } else { 0 };
+            if page.truncated {
+                lost = if truncation_lost { page.dirty } else { 0 };
             }
             coverage.add(FaultClass::LostUnsynced, u64::from(lost != 0));
             coverage.add(FaultClass::TornSector, u64::from(lost != 0 && lost != page.dirty));
@@ -183,7 +183,7 @@ impl FileData {
             page.clean();
         }
         self.len = len;
-        self.medium_len = len;
+        self.durable_len = len;
         self.pages.split_off(&len.div_ceil(PAGE as u64));
         self.zero_tail(len, None);
         self.allocated = len.next_multiple_of(PAGE as u64);
@@ -191,14 +191,14 @@ impl FileData {
 
     pub(super) fn len_after_power_loss(&self, random: &mut Random) -> u64 {
         match random.below(3) {
-            0 => self.medium_len,
+            0 => self.durable_len,
             1 => self.len,
             // A growing file may have been caught half-way.
-            _ if self.len > self.medium_len => {
-                let blocks = (self.len - self.medium_len) / PAGE as u64;
-                (self.medium_len + random.between(0, blocks) * PAGE as u64).min(self.len)
+            _ if self.len > self.durable_len => {
+                let blocks = (self.len - self.durable_len) / PAGE as u64;
+                (self.durable_len + random.between(0, blocks) * PAGE as u64).min(self.len)
             }
-            _ => self.medium_len,
+            _ => self.durable_len,
         }
     }
 }
@@ -207,48 +207,49 @@ impl Page {
     pub(super) fn make_dirty(&mut self, mask: u8, now: u64) {
         if self.dirty == 0 {
             // If the whole page is replaced, move its content instead of copying it.
-            self.medium = if mask == 0xff { self.current.take() } else { self.current.clone() };
-            self.medium_damage = self.damage;
+            self.durable = if mask == 0xff { self.current.take() } else { self.current.clone() };
+            self.durable_corruption = self.corruption;
             self.dirtied = now;
         }
         self.dirty |= mask;
     }
 
     pub(super) fn clean(&mut self) {
-        self.medium = None;
+        self.durable = None;
         self.dirty = 0;
-        self.doomed = 0;
-        self.cut = false;
+        self.unflushable = 0;
+        self.truncated = false;
     }
 
     /// Makes the current content durable, except for sectors lost by an earlier failed flush.
     pub(super) fn flush(&mut self) {
-        if self.doomed == 0 {
+        if self.unflushable == 0 {
             self.clean();
             return;
         }
-        for sector in (0..PAGE / SECTOR).filter(|sector| self.dirty & !self.doomed & (1 << sector) != 0) {
-            copy_sector(&mut self.medium, &self.current, sector);
-            self.medium_damage = with_bits(self.medium_damage, 1 << sector, self.damage & (1 << sector) != 0);
+        for sector in (0..PAGE / SECTOR).filter(|sector| self.dirty & !self.unflushable & (1 << sector) != 0) {
+            copy_sector(&mut self.durable, &self.current, sector);
+            self.durable_corruption =
+                with_bits(self.durable_corruption, 1 << sector, self.corruption & (1 << sector) != 0);
         }
-        self.dirty = self.doomed;
+        self.dirty = self.unflushable;
     }
 
     /// Restores the durable content of the sectors in the mask `sectors`, and marks them clean.
     pub(super) fn revert(&mut self, sectors: u8) {
         let sectors = sectors & self.dirty;
         if sectors == self.dirty {
-            self.current = self.medium.take();
-            self.damage = (self.damage & !sectors) | (self.medium_damage & sectors);
+            self.current = self.durable.take();
+            self.corruption = (self.corruption & !sectors) | (self.durable_corruption & sectors);
             self.clean();
             return;
         }
         for sector in (0..PAGE / SECTOR).filter(|sector| sectors & (1 << sector) != 0) {
-            copy_sector(&mut self.current, &self.medium, sector);
+            copy_sector(&mut self.current, &self.durable, sector);
         }
-        self.damage = (self.damage & !sectors) | (self.medium_damage & sectors);
+        self.corruption = (self.corruption & !sectors) | (self.durable_corruption & sectors);
         self.dirty &= !sectors;
-        self.doomed &= !sectors;
+        self.unflushable &= !sectors;
     }
 }
 

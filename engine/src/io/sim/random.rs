@@ -32,7 +32,7 @@ impl Random {
     }
 
     /// Returns true with probability `p`. Does not advance the generator if `p` is zero.
-    pub(super) fn chance(&mut self, p: f64) -> bool {
+    pub(super) fn with_probability(&mut self, p: f64) -> bool {
         p > 0.0 && ((self.next() >> 11) as f64) < p * (1u64 << 53) as f64
     }
 

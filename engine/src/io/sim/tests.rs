@@ -35,7 +35,7 @@ fn block_after(world: &World, node: NodeId, index: usize) -> Vec<u8> {
 }
 
 #[test]
-fn power_loss_takes_only_what_no_flush_has_covered() {
+fn power_loss_loses_only_unflushed_data() {
     let (mut lost, mut kept, mut torn) = (0, 0, 0);
     for seed in 0..200 {
         let world = World::new(seed, Faults::none());
@@ -52,7 +52,10 @@ fn power_loss_takes_only_what_no_flush_has_covered() {
         assert_eq!(block_after(&world, node, 1), vec![2; BLOCK], "seed {seed}: a durable write must survive");
         let unsynced = block_after(&world, node, 2);
         for sector in unsynced.chunks(512) {
-            assert!(sector.iter().all(|b| *b == 3) || sector.iter().all(|b| *b == 0), "seed {seed}: sector writes must be atomic");
+            assert!(
+                sector.iter().all(|b| *b == 3) || sector.iter().all(|b| *b == 0),
+                "seed {seed}: sector writes must be atomic"
+            );
         }
         match unsynced.iter().filter(|b| **b == 3).count() {
             0 => lost += 1,
@@ -64,7 +67,7 @@ fn power_loss_takes_only_what_no_flush_has_covered() {
 }
 
 #[test]
-fn kill_keeps_what_was_accepted() {
+fn kill_keeps_completed_writes() {
     for seed in 0..50 {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
@@ -78,7 +81,7 @@ fn kill_keeps_what_was_accepted() {
 }
 
 #[test]
-fn a_write_after_the_flush_was_asked_for_is_not_covered() {
+fn flush_does_not_cover_later_writes() {
     let mut lost = 0;
     for seed in 0..100 {
         let world = World::new(seed, Faults::none());
@@ -100,7 +103,7 @@ fn a_write_after_the_flush_was_asked_for_is_not_covered() {
 }
 
 #[test]
-fn a_flush_that_is_tried_again_does_not_bring_back_what_the_failed_one_lost() {
+fn retried_flush_does_not_recover_lost_writes() {
     let (mut at_once, mut later) = (0, 0);
     for seed in 0..100 {
         let world = World::new(seed, Faults::none());
@@ -108,7 +111,9 @@ fn a_flush_that_is_tried_again_does_not_bring_back_what_the_failed_one_lost() {
         world.block_on(node, |io| async move {
             durable_file(&io, 1).await.write_at(0, block_of(1)).await.expect("no I/O errors are injected")
         });
-        let flush = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist").sync().await };
+        let flush = |io: Io| async move {
+            io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist").sync().await
+        };
         world.set_faults(Faults { sync_error: 1.0, ..Faults::none() });
         assert!(world.block_on(node, flush).is_err());
         world.set_faults(Faults::none());
@@ -120,7 +125,10 @@ fn a_flush_that_is_tried_again_does_not_bring_back_what_the_failed_one_lost() {
         later += usize::from(before == 1 && block_after(&world, node, 0).contains(&0));
         assert!(before == 1 || after == 0);
     }
-    assert!(at_once > 10 && later > 10, "data was lost immediately in {at_once} seeds and at the power loss in {later}");
+    assert!(
+        at_once > 10 && later > 10,
+        "data was lost immediately in {at_once} seeds and at the power loss in {later}"
+    );
 }
 
 #[test]
@@ -152,7 +160,7 @@ fn a_rename_is_durable_after_its_directory_is_synced() {
 
 #[test]
 fn a_file_may_vanish_until_its_directory_is_synced() {
-    let mut gone = 0;
+    let mut lost = 0;
     for seed in 0..50 {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
@@ -161,9 +169,9 @@ fn a_file_may_vanish_until_its_directory_is_synced() {
             file.write_durable_at(0, block_of(1)).await.expect("no I/O errors are injected");
         });
         world.crash(node, CrashKind::PowerLoss);
-        gone += usize::from(world.files(node).is_empty());
+        lost += usize::from(world.files(node).is_empty());
     }
-    assert!(gone > 10 && gone < 50, "the file was lost in {gone} of 50 seeds");
+    assert!(lost > 10 && lost < 50, "the file was lost in {lost} of 50 seeds");
 }
 
 #[test]
@@ -201,7 +209,7 @@ fn a_lock_lasts_as_long_as_an_operation_in_flight() {
 
 /// Runs a two-node workload of files, mailboxes, connections and timers under many faults. Returns the trace hash, step
 /// count and fault coverage.
-fn busy_world(seed: u64) -> (u64, u64, Coverage) {
+fn run_mixed_workload(seed: u64) -> (u64, u64, Coverage) {
     let mut faults = Faults::swarm(seed, true);
     faults.network_delay_max = Duration::from_millis(20);
     let world = World::new(seed, faults);
@@ -244,11 +252,11 @@ fn busy_world(seed: u64) -> (u64, u64, Coverage) {
 }
 
 #[test]
-fn one_seed_has_one_history() {
+fn same_seed_gives_same_history() {
     let mut hashes = std::collections::BTreeSet::new();
     for seed in 0..30 {
-        let first = busy_world(seed);
-        assert!(first == busy_world(seed), "seed {seed}");
+        let first = run_mixed_workload(seed);
+        assert!(first == run_mixed_workload(seed), "seed {seed}");
         hashes.insert(first.0);
     }
     assert_eq!(hashes.len(), 30, "different seeds must produce different histories");
@@ -265,7 +273,10 @@ fn streams_keep_their_bytes_in_order() {
             if io.core() == 1 {
                 return;
             }
-            let listener = io.listen("0.0.0.0:9092".parse().expect("the address must be valid")).await.expect("the port must be free");
+            let listener = io
+                .listen("0.0.0.0:9092".parse().expect("the address must be valid"))
+                .await
+                .expect("the port must be free");
             loop {
                 let (stream, _) = listener.accept().await.expect("no I/O errors are injected");
                 let echo = async move {
@@ -291,7 +302,9 @@ fn streams_keep_their_bytes_in_order() {
                 }
             };
             let writer = stream.clone();
-            io.spawn(Class::Foreground, async move { writer.write(vec![Bytes::from(sent)]).await.expect("no resets are injected") });
+            io.spawn(Class::Foreground, async move {
+                writer.write(vec![Bytes::from(sent)]).await.expect("no resets are injected")
+            });
             let mut received = BytesMut::new();
             while received.len() < LEN {
                 received.reserve(5000);
@@ -306,7 +319,7 @@ fn streams_keep_their_bytes_in_order() {
 }
 
 #[test]
-fn a_cut_holds_bytes_back_and_a_crash_ends_the_connection() {
+fn blocked_link_delays_data_and_crash_resets_connection() {
     let world = World::new(7, Faults::none());
     let (server, client) = (world.add_node(), world.add_node());
     let seen: Rc<RefCell<Vec<u8>>> = Rc::default();
@@ -314,7 +327,10 @@ fn a_cut_holds_bytes_back_and_a_crash_ends_the_connection() {
     world.start(server, 1, |io| {
         let sink = sink.clone();
         async move {
-            let listener = io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
+            let listener = io
+                .listen("0.0.0.0:1".parse().expect("the address must be valid"))
+                .await
+                .expect("the port must be free");
             let (stream, _) = listener.accept().await.expect("no I/O errors are injected");
             loop {
                 let (read, buffer) = stream.read(BytesMut::with_capacity(10)).await;
@@ -325,11 +341,15 @@ fn a_cut_holds_bytes_back_and_a_crash_ends_the_connection() {
     });
     world.run_for(Duration::from_millis(1));
     let stream = world.block_on(client, |io| async move {
-        io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.expect("the server must be listening")
+        io.connect("10.0.0.1:1".parse().expect("the address must be valid"))
+            .await
+            .expect("the server must be listening")
     });
-    world.cut(client, server);
+    world.block_link(client, server);
     let writer = stream.clone();
-    world.block_on(client, |_| async move { writer.write(vec![Bytes::from_static(b"abc")]).await.expect("the write must be buffered") });
+    world.block_on(client, |_| async move {
+        writer.write(vec![Bytes::from_static(b"abc")]).await.expect("the write must be buffered")
+    });
     world.run_for(Duration::from_secs(5));
     assert!(seen.borrow().is_empty());
     world.heal();
@@ -338,13 +358,14 @@ fn a_cut_holds_bytes_back_and_a_crash_ends_the_connection() {
     world.crash(server, CrashKind::Kill);
     let (read, _) = world.block_on(client, |_| async move { stream.read(BytesMut::with_capacity(10)).await });
     assert!(read.is_err());
-    let refused =
-        world.block_on(client, |io| async move { io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.err() });
+    let refused = world.block_on(client, |io| async move {
+        io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.err()
+    });
     assert_eq!(refused.map(|error| error.kind()), Some(std::io::ErrorKind::ConnectionRefused));
 }
 
 #[test]
-fn a_detached_stream_goes_on_at_another_core_or_is_closed() {
+fn detached_stream_is_adopted_or_closed() {
     let world = World::new(2, Faults::none());
     let (server, client) = (world.add_node(), world.add_node());
     let mut boxes = mailboxes::<crate::io::DetachedStream>(2).into_iter();
@@ -353,11 +374,17 @@ fn a_detached_stream_goes_on_at_another_core_or_is_closed() {
         async move {
             if io.core() == 1 {
                 for detached in mailbox.receive().await {
-                    io.adopt(detached).write(vec![Bytes::from_static(b"core 1")]).await.expect("no resets are injected");
+                    io.adopt(detached)
+                        .write(vec![Bytes::from_static(b"core 1")])
+                        .await
+                        .expect("no resets are injected");
                 }
                 return;
             }
-            let listener = io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
+            let listener = io
+                .listen("0.0.0.0:1".parse().expect("the address must be valid"))
+                .await
+                .expect("the port must be free");
             let (first, _) = listener.accept().await.expect("no I/O errors are injected");
             mailbox.send(&io, 1, first.detach().expect("the stream must have no other clones"));
             let (second, _) = listener.accept().await.expect("no I/O errors are injected");
@@ -367,7 +394,10 @@ fn a_detached_stream_goes_on_at_another_core_or_is_closed() {
     });
     world.run_for(Duration::from_millis(1));
     let read_all = |io: Io| async move {
-        let stream = io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.expect("the server must be listening");
+        let stream = io
+            .connect("10.0.0.1:1".parse().expect("the address must be valid"))
+            .await
+            .expect("the server must be listening");
         let mut all = Vec::new();
         loop {
             let (read, buffer) = stream.read(BytesMut::with_capacity(100)).await;
@@ -382,11 +412,12 @@ fn a_detached_stream_goes_on_at_another_core_or_is_closed() {
 }
 
 #[test]
-fn a_reader_that_does_not_read_holds_the_writer_back() {
+fn stalled_reader_blocks_writer() {
     let world = World::new(4, Faults::none());
     let (server, client) = (world.add_node(), world.add_node());
     world.start(server, 1, |io| async move {
-        let listener = io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
+        let listener =
+            io.listen("0.0.0.0:1".parse().expect("the address must be valid")).await.expect("the port must be free");
         let _unread = listener.accept().await.expect("no I/O errors are injected");
         std::future::pending().await
     });
@@ -396,7 +427,10 @@ fn a_reader_that_does_not_read_holds_the_writer_back() {
     world.start(client, 1, |io| {
         let count = count.clone();
         async move {
-            let stream = io.connect("10.0.0.1:1".parse().expect("the address must be valid")).await.expect("the server must be listening");
+            let stream = io
+                .connect("10.0.0.1:1".parse().expect("the address must be valid"))
+                .await
+                .expect("the server must be listening");
             loop {
                 stream.write(vec![Bytes::from_static(&[0; 4096])]).await.expect("no resets are injected");
                 *count.borrow_mut() += 4096;
@@ -408,7 +442,7 @@ fn a_reader_that_does_not_read_holds_the_writer_back() {
 }
 
 #[test]
-fn mail_of_a_pair_keeps_its_order_and_that_of_others_does_not() {
+fn mailbox_preserves_order_only_per_sender() {
     let mut interleavings = std::collections::BTreeSet::new();
     for seed in 0..20 {
         let world = World::new(seed, Faults { slow_mail: 0.3, ..Faults::none() });
@@ -440,7 +474,7 @@ fn mail_of_a_pair_keeps_its_order_and_that_of_others_does_not() {
 }
 
 #[test]
-fn the_ledger_knows_the_damage_until_it_is_overwritten() {
+fn corruption_is_tracked_until_overwritten() {
     let world = World::new(3, Faults::none());
     let node = world.add_node();
     world.block_on(node, |io| async move {
@@ -451,39 +485,48 @@ fn the_ledger_knows_the_damage_until_it_is_overwritten() {
     let reopened = |io: Io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist") };
     let file = world.block_on(node, reopened);
     let lost = file.clone();
-    world.block_on(node, |_| async move { lost.write_durable_at(0, block_of(5)).await.expect("the faulty write must report success") });
+    world.block_on(node, |_| async move {
+        lost.write_durable_at(0, block_of(5)).await.expect("the faulty write must report success")
+    });
     assert_eq!(block_after(&world, node, 0), vec![9; BLOCK]);
-    assert!(world.is_damaged(node, path(), 100..101));
-    assert!(!world.is_damaged(node, path(), 4096..8192));
+    assert!(world.is_corrupt(node, path(), 100..101));
+    assert!(!world.is_corrupt(node, path(), 4096..8192));
     world.set_faults(Faults::none());
     let moved = Path::new("/moved");
     world.block_on(node, move |io| async move { io.rename(path(), moved).await.expect("no I/O errors are injected") });
-    assert_eq!(world.damage(node), [Damage { path: Some(moved.to_owned()), range: 0..4096 }]);
-    world.block_on(node, |_| async move { file.write_durable_at(0, block_of(6)).await.expect("no I/O errors are injected") });
-    assert!(world.damage(node).is_empty());
+    assert_eq!(world.corruption(node), [CorruptRange { path: Some(moved.to_owned()), range: 0..4096 }]);
+    world.block_on(node, |_| async move {
+        file.write_durable_at(0, block_of(6)).await.expect("no I/O errors are injected")
+    });
+    assert!(world.corruption(node).is_empty());
     let sector = world.flip_bit(node, moved).expect("the file must have a non-empty page");
-    assert!(world.is_damaged(node, moved, sector..sector + 1));
+    assert!(world.is_corrupt(node, moved, sector..sector + 1));
     let content = world.file_content(node, moved).expect("the file must exist");
     assert_eq!(content[..BLOCK].iter().filter(|b| **b != 6).count(), 1);
 }
 
 #[test]
-fn a_misdirected_write_damages_both_places() {
+fn misdirected_write_corrupts_both_positions() {
     let world = World::new(5, Faults::none());
     let node = world.add_node();
     let file = world.block_on(node, |io| async move { durable_file(&io, 8).await });
     world.set_faults(Faults { misdirected_write: 1.0, ..Faults::none() });
-    world.block_on(node, |_| async move { file.write_durable_at(0, block_of(1)).await.expect("the faulty write must report success") });
+    world.block_on(node, |_| async move {
+        file.write_durable_at(0, block_of(1)).await.expect("the faulty write must report success")
+    });
     let content = world.file_content(node, path()).expect("the file must exist");
-    let at = content.chunks(BLOCK).position(|block| block[0] == 1).expect("the misdirected block must be somewhere in the file") as u64;
+    let at = content
+        .chunks(BLOCK)
+        .position(|block| block[0] == 1)
+        .expect("the misdirected block must be somewhere in the file") as u64;
     assert_ne!(at, 0);
-    assert!(world.is_damaged(node, path(), 0..1));
-    assert!(world.is_damaged(node, path(), at * BLOCK as u64..at * BLOCK as u64 + 1));
+    assert!(world.is_corrupt(node, path(), 0..1));
+    assert!(world.is_corrupt(node, path(), at * BLOCK as u64..at * BLOCK as u64 + 1));
     assert_eq!(world.coverage().count(FaultClass::MisdirectedWrite), 1);
 }
 
 #[test]
-fn a_full_disk_refuses_growth_and_has_room_again() {
+fn full_disk_rejects_growth_until_space_is_freed() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.set_disk_capacity(node, 8 * BLOCK as u64);
@@ -493,12 +536,15 @@ fn a_full_disk_refuses_growth_and_has_room_again() {
         assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
         file.write_at(0, block_of(1)).await.expect("an overwrite must not need free space");
         io.remove_file(path()).await.expect("the file must exist");
-        assert_eq!(io.disk_space(Path::new("/")).await.expect("no I/O errors are injected").bytes_available, 8 * BLOCK as u64);
+        assert_eq!(
+            io.disk_space(Path::new("/")).await.expect("no I/O errors are injected").bytes_available,
+            8 * BLOCK as u64
+        );
     });
 }
 
 #[test]
-fn a_machine_has_several_disks_each_with_its_own_room() {
+fn mounted_disks_have_separate_capacity() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.mount_disk(node, Path::new("/mnt/two"), 4 * BLOCK as u64);
@@ -512,20 +558,24 @@ fn a_machine_has_several_disks_each_with_its_own_room() {
         other.allocate(0, 3 * BLOCK as u64).await.expect("the disk must have free space");
         assert_eq!(space("/mnt/two").await.bytes_available, BLOCK as u64);
         assert_ne!(space("/mnt/two/other").await.id, space("/mnt").await.id);
-        let moved = io.rename(Path::new("/own"), Path::new("/mnt/two/own")).await.expect_err("a rename across filesystems must fail");
+        let moved = io
+            .rename(Path::new("/own"), Path::new("/mnt/two/own"))
+            .await
+            .expect_err("a rename across filesystems must fail");
         assert_eq!(moved.raw_os_error(), Some(libc::EXDEV));
     });
     world.crash(node, CrashKind::TotalPowerLoss);
     world.fill_disk_at(node, Path::new("/mnt/two"), 0);
     let left = world.block_on(node, |io| async move {
-        let left = async |path: &str| io.disk_space(Path::new(path)).await.expect("the path must exist").bytes_available;
+        let left =
+            async |path: &str| io.disk_space(Path::new(path)).await.expect("the path must exist").bytes_available;
         (left("/mnt").await > 0, left("/mnt/two").await)
     });
     assert_eq!(left, (true, 0));
 }
 
 #[test]
-fn lengths_follow_writes_allocations_and_cuts() {
+fn length_follows_writes_allocations_and_truncations() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.block_on(node, |io| async move {
@@ -543,7 +593,7 @@ fn lengths_follow_writes_allocations_and_cuts() {
 }
 
 #[test]
-fn a_process_is_asked_to_stop_and_ends_with_its_mains() {
+fn process_exits_when_main_tasks_return() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.start(node, 2, |io| async move {
@@ -558,7 +608,7 @@ fn a_process_is_asked_to_stop_and_ends_with_its_mains() {
 }
 
 #[test]
-fn a_paused_process_stands_still_and_goes_on() {
+fn paused_process_resumes() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     let ticks: Rc<RefCell<u32>> = Rc::default();
@@ -580,7 +630,7 @@ fn a_paused_process_stands_still_and_goes_on() {
 }
 
 #[test]
-fn a_task_can_end_its_process() {
+fn task_can_kill_its_process() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     let killer = world.killer(node);
@@ -595,7 +645,7 @@ fn a_task_can_end_its_process() {
 }
 
 #[test]
-fn a_write_in_flight_at_a_kill_lands_whole_in_part_or_not() {
+fn kill_completes_tears_or_drops_write_in_flight() {
     let (mut whole, mut part, mut nothing) = (0, 0, 0);
     for seed in 0..200 {
         let world = World::new(seed, Faults::none());
@@ -617,21 +667,24 @@ fn a_write_in_flight_at_a_kill_lands_whole_in_part_or_not() {
             _ => part += 1,
         }
     }
-    assert!(whole > 10 && part > 10 && nothing > 10, "the write was complete in {whole} seeds, torn in {part} and lost in {nothing}");
+    assert!(
+        whole > 10 && part > 10 && nothing > 10,
+        "the write was complete in {whole} seeds, torn in {part} and lost in {nothing}"
+    );
 }
 
 const MODEL_BLOCKS: usize = 8;
 
 /// The values that each block may hold after a power loss: the last flushed value and all later ones.
 #[derive(Clone)]
-struct Allowed(Rc<RefCell<Vec<Vec<u8>>>>);
+struct AllowedValues(Rc<RefCell<Vec<Vec<u8>>>>);
 
-impl Allowed {
+impl AllowedValues {
     fn put(&self, block: usize, value: u8) {
         self.0.borrow_mut()[block].push(value);
     }
 
-    fn settle(&self, block: usize) {
+    fn mark_durable(&self, block: usize) {
         let values = &mut self.0.borrow_mut()[block];
         values.drain(..values.len() - 1);
     }
@@ -639,7 +692,7 @@ impl Allowed {
 
 /// Randomly writes, truncates and flushes a file. Adds each operation's possible outcome to `allowed` beforehand, and
 /// narrows `allowed` once the outcome is durable.
-async fn scribble(io: Io, allowed: Allowed) {
+async fn run_random_operations(io: Io, allowed: AllowedValues) {
     let file = io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist");
     loop {
         let block = io.random_u64() as usize % MODEL_BLOCKS;
@@ -648,7 +701,7 @@ async fn scribble(io: Io, allowed: Allowed) {
         match io.random_u64() % 8 {
             0 => {
                 file.sync().await.expect("flushes do not fail here");
-                (0..MODEL_BLOCKS).for_each(|block| allowed.settle(block));
+                (0..MODEL_BLOCKS).for_each(|block| allowed.mark_durable(block));
             }
             1 => {
                 (block..MODEL_BLOCKS).for_each(|block| allowed.put(block, 0));
@@ -657,7 +710,7 @@ async fn scribble(io: Io, allowed: Allowed) {
             2 | 3 => {
                 allowed.put(block, value);
                 file.write_durable_at(position, block_of(value)).await.expect("errors are transient");
-                allowed.settle(block);
+                allowed.mark_durable(block);
             }
             _ => {
                 allowed.put(block, value);
@@ -668,7 +721,7 @@ async fn scribble(io: Io, allowed: Allowed) {
 }
 
 #[test]
-fn each_block_holds_what_was_flushed_or_something_later() {
+fn blocks_hold_flushed_or_later_value_after_power_loss() {
     let mut coverage = Coverage::default();
     for seed in 0..300 {
         let faults = Faults { short_write: 0.2, short_read: 0.2, transient: 0.1, slow_disk: 0.1, ..Faults::none() };
@@ -677,11 +730,11 @@ fn each_block_holds_what_was_flushed_or_something_later() {
         world.block_on(node, |io| async move {
             durable_file(&io, MODEL_BLOCKS).await;
         });
-        let allowed = Allowed(Rc::new(RefCell::new(vec![vec![0]; MODEL_BLOCKS])));
+        let allowed = AllowedValues(Rc::new(RefCell::new(vec![vec![0]; MODEL_BLOCKS])));
         for round in 0..5 {
             let noted = allowed.clone();
             world.crash(node, CrashKind::Kill);
-            world.start(node, 1, |io| scribble(io, noted.clone()));
+            world.start(node, 1, |io| run_random_operations(io, noted.clone()));
             world.run_for(Duration::from_micros(1000 + seed * 37 % 9000));
             world.crash(node, CrashKind::PowerLoss);
             let mut content = world.file_content(node, path()).expect("a durably created file must survive");
@@ -743,7 +796,7 @@ fn the_wall_clock_may_jump_back_and_the_monotonic_one_does_not() {
 }
 
 #[test]
-fn planned_errors_strike_the_operations_that_can_have_them() {
+fn planned_errors_affect_only_applicable_operations() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     let first = world.disk_operations(node);
@@ -775,7 +828,7 @@ fn planned_errors_strike_the_operations_that_can_have_them() {
 }
 
 #[test]
-fn unreadable_sectors_are_read_again_once_they_are_written_unless_they_are_dead() {
+fn rewrite_repairs_bad_sectors_unless_permanent() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     let file = world.block_on(node, |io| async move { durable_file(&io, 4).await });
@@ -789,18 +842,19 @@ fn unreadable_sectors_are_read_again_once_they_are_written_unless_they_are_dead(
         })
     };
     assert!(world.make_unreadable(node, path(), 5000..5001, false));
-    assert!(world.is_damaged(node, path(), 0..2 * BLOCK as u64));
+    assert!(world.is_corrupt(node, path(), 0..2 * BLOCK as u64));
     assert_eq!(try_all(&file), (true, false, true, true));
-    assert!(!world.is_damaged(node, path(), 0..2 * BLOCK as u64));
+    assert!(!world.is_corrupt(node, path(), 0..2 * BLOCK as u64));
     assert!(world.make_unreadable(node, path(), 5000..5001, true));
     assert_eq!(try_all(&file), (true, false, false, false));
     world.crash(node, CrashKind::PowerLoss);
-    let file = world.block_on(node, |io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist") });
+    let file = world
+        .block_on(node, |io| async move { io.open(path(), OpenMode::ReadWrite).await.expect("the file must exist") });
     assert_eq!(try_all(&file), (true, false, false, false), "permanently bad sectors must survive a power loss");
 }
 
 #[test]
-fn files_are_lost_and_shortened_on_the_medium() {
+fn injected_file_loss_and_truncation_are_durable() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.block_on(node, |io| async move { durable_file(&io, 4).await });
@@ -813,7 +867,7 @@ fn files_are_lost_and_shortened_on_the_medium() {
 }
 
 #[test]
-fn a_total_power_loss_keeps_what_was_flushed_and_nothing_else() {
+fn total_power_loss_keeps_only_flushed_data() {
     for seed in 0..20 {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();

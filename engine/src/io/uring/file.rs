@@ -16,7 +16,7 @@ use crate::io::ring::op::{self, Op};
 use crate::io::ring::system;
 
 /// Maximum number of bytes that Linux transfers in one read or write.
-const MOST_AT_ONCE: usize = 0x7fff_f000;
+const MAX_IO_BYTES: usize = 0x7fff_f000;
 
 /// An open file; clones share it.
 #[derive(Clone)]
@@ -35,26 +35,26 @@ pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Re
     };
     let name = system::path(path)?;
     let (result, _) = core.start(Op::Open { path: name, flags: flags | libc::O_DIRECT }).await;
-    let opened = op::opened(result.map_err(|error| explain_direct(error, path))?);
+    let opened = op::opened(result.map_err(|error| explain_open_error(error, path))?);
     Ok(UringFile { core: core.clone(), file: Rc::new(fs::File::from(opened)) })
 }
 
 /// Replaces EINVAL from `open` with an error explaining that the filesystem does not support direct I/O.
-fn explain_direct(error: io::Error, path: &Path) -> io::Error {
+fn explain_open_error(error: io::Error, path: &Path) -> io::Error {
     if error.raw_os_error() != Some(libc::EINVAL) {
         return error;
     }
-    let place = path.display();
-    let sentence = format!(
-        "{place}: the filesystem does not support direct I/O (O_DIRECT); put the data directory on ext4 or XFS"
+    let display_path = path.display();
+    let message = format!(
+        "{display_path}: the filesystem does not support direct I/O (O_DIRECT); put the data directory on ext4 or XFS"
     );
-    io::Error::new(io::ErrorKind::Unsupported, sentence)
+    io::Error::new(io::ErrorKind::Unsupported, message)
 }
 
 impl UringFile {
     /// Performs a single read into `buffer`. The read may be short.
     pub(in crate::io) async fn read_once(&self, position: u64, buffer: Buffer) -> (io::Result<usize>, Buffer) {
-        assert!(buffer.len() <= MOST_AT_ONCE, "a single read must be smaller than 2 GiB");
+        assert!(buffer.len() <= MAX_IO_BYTES, "a single read must be smaller than 2 GiB");
         let file = descriptor(&self.file);
         match self.core.start(Op::Read { file, position, buffer }).await {
             (result, Op::Read { buffer, .. }) => (result, buffer),
@@ -64,7 +64,7 @@ impl UringFile {
 
     /// Performs a single write, which may be short. With `durable`, completes only when the data is on stable storage.
     pub(in crate::io) async fn write_once(&self, position: u64, bytes: Bytes, durable: bool) -> io::Result<usize> {
-        assert!(bytes.len() <= MOST_AT_ONCE, "a single write must be smaller than 2 GiB");
+        assert!(bytes.len() <= MAX_IO_BYTES, "a single write must be smaller than 2 GiB");
         let file = descriptor(&self.file);
         self.core.start(Op::Write { file, position, bytes, durable }).await.0
     }
@@ -90,7 +90,7 @@ impl UringFile {
     /// See [`crate::io::File::truncate`]. Before Linux 6.9 it blocks the core, while the filesystem reads the last block and
     /// waits for its own journal.
     pub(crate) async fn truncate(&self, len: u64) -> io::Result<()> {
-        match self.core.ring.truncates() {
+        match self.core.ring.supports_truncate() {
             true => self.core.start(Op::Truncate { file: descriptor(&self.file), len }).await.0.map(drop),
             false => self.file.set_len(len),
         }
@@ -107,8 +107,8 @@ impl UringFile {
         Ok(metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000))
     }
 
-    /// See [`crate::io::File::has_name`].
-    pub(crate) fn has_name(&self) -> bool {
+    /// See [`crate::io::File::is_linked`].
+    pub(crate) fn is_linked(&self) -> bool {
         self.file.metadata().map_or(true, |metadata| metadata.nlink() > 0)
     }
 

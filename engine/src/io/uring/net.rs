@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 
 use super::{Core, UringIo, descriptor};
-use crate::io::ring::op::{self, Address, MAX_CHUNKS, Op, Peer};
+use crate::io::ring::op::{self, Address, MAX_CHUNKS, Op, PeerAddress};
 use crate::io::ring::system;
 
 /// Number of times that binding a port in use is retried, `BIND_PAUSE` apart.
@@ -63,7 +63,7 @@ pub(super) fn adopt(core: &Rc<Core>, stream: DetachedUringStream) -> UringStream
 impl UringListener {
     /// See [`crate::io::Listener::accept`].
     pub(crate) async fn accept(&self) -> io::Result<(UringStream, SocketAddr)> {
-        let op = Op::Accept { socket: descriptor(&self.socket), peer: Peer::new() };
+        let op = Op::Accept { socket: descriptor(&self.socket), peer: PeerAddress::new() };
         let (result, Op::Accept { peer, .. }) = self.core.start(op).await else {
             unreachable!("the ring must return the operation that was submitted");
         };
@@ -91,8 +91,8 @@ pub struct DetachedUringStream(TcpStream);
 
 impl UringStream {
     /// Reads up to `max` bytes into the spare capacity of `buffer`.
-    pub(in crate::io) async fn read_once(&self, buffer: BytesMut, most: usize) -> (io::Result<usize>, BytesMut) {
-        let op = Op::Receive { socket: descriptor(&self.socket), buffer, most };
+    pub(in crate::io) async fn read_once(&self, buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
+        let op = Op::Receive { socket: descriptor(&self.socket), buffer, max };
         let (result, Op::Receive { mut buffer, .. }) = self.core.start(op).await else {
             unreachable!("the ring must return the operation that was submitted");
         };
@@ -113,8 +113,8 @@ impl UringStream {
     }
 
     /// Writes as much of `slices` as possible without blocking. Returns the byte count, which may be 0.
-    pub(in crate::io) fn write_at_once(&self, slices: &[io::IoSlice<'_>]) -> usize {
-        system::send_at_once(self.socket.as_fd(), slices)
+    pub(in crate::io) fn try_write(&self, slices: &[io::IoSlice<'_>]) -> usize {
+        system::try_send(self.socket.as_fd(), slices)
     }
 
     /// See [`crate::io::Stream::shutdown`].
@@ -123,9 +123,9 @@ impl UringStream {
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
-    /// See [`crate::io::Stream::peer_has_ended`].
-    pub(crate) fn peer_has_ended(&self) -> bool {
-        system::peer_has_ended(self.socket.as_fd())
+    /// See [`crate::io::Stream::is_peer_closed`].
+    pub(crate) fn is_peer_closed(&self) -> bool {
+        system::is_peer_closed(self.socket.as_fd())
     }
 
     /// See [`crate::io::Stream::unread_bytes`].

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use glommio::{GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares};
 
-use super::doorbell::Doorbell;
-use super::pump::{OTHER_QUEUES, Patrol, hear_doorbell, pump};
+use super::reactor::{OTHER_QUEUES, QueueBarrier, poll_remote_wakeups, run_reactor};
+use super::remote_waker::RemoteWaker;
 use super::timers::Timers;
-use super::{Core, Counted, Queues, RandomNumbers, Tasks, UringIo};
+use super::{Core, CountedTask, Queues, RandomNumbers, Tasks, UringIo};
 use crate::io::ring::{Ring, system};
 use crate::io::{Class, Io};
 
@@ -31,7 +31,7 @@ const PREEMPT: Duration = Duration::from_secs(24 * 3600);
 /// Estimated locked memory for one core's rings, in bytes. Three cores start with a 4 MiB limit but not with 2 MiB.
 const LOCKED_BYTES: u64 = 3 << 19;
 /// How long a core waits at shutdown for its operations in flight, in nanoseconds.
-const CLOSE_PATIENCE_NS: u64 = 60_000_000_000;
+const CLOSE_TIMEOUT_NS: u64 = 60_000_000_000;
 
 /// The configuration of one core thread.
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ pub enum StartError {
         "core {core} cannot run on CPU {cpu}: this process may use {available:?}; choose among these or \
          widen its cpuset"
     )]
-    Processor {
+    CpuUnavailable {
         /// The core's index.
         core: usize,
         /// The requested CPU.
@@ -113,14 +113,14 @@ where
     F: Fn(Io) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = ()> + 'static,
 {
-    check_processors(&cores)?;
+    check_cpus(&cores)?;
     let failed = |core| move |source| StartError::System { core, source };
     abort_on_panic();
-    system::without_huge_pages();
+    system::disable_huge_pages();
     system::catch_termination().map_err(failed(0))?;
     let needed = cores.len() as u64 * LOCKED_BYTES;
-    let doorbell = |core| Ok(Doorbell::new(system::eventfd().map_err(failed(core))?));
-    let doorbells: Arc<[Doorbell]> = (0..cores.len()).map(doorbell).collect::<Result<Vec<_>, _>>()?.into();
+    let remote_waker = |core| Ok(RemoteWaker::new(system::eventfd().map_err(failed(core))?));
+    let remote_wakers: Arc<[RemoteWaker]> = (0..cores.len()).map(remote_waker).collect::<Result<Vec<_>, _>>()?.into();
     let (report, reports) = mpsc::channel();
     let mut threads = Vec::new();
     // If a core fails, these senders are dropped unused, which makes the waiting cores exit.
@@ -128,9 +128,10 @@ where
     for (index, spec) in cores.into_iter().enumerate() {
         let (start, started) = mpsc::channel();
         starts.push(start);
-        let place = Place { index, spec, doorbells: doorbells.clone(), report: report.clone(), started };
+        let setup =
+            CoreThreadArgs { index, spec, remote_wakers: remote_wakers.clone(), report: report.clone(), started };
         let main = main.clone();
-        threads.push(spawn(place, main).map_err(failed(index))?);
+        threads.push(spawn(setup, main).map_err(failed(index))?);
     }
     drop(report);
     let ready = reports.into_iter().take(threads.len()).collect::<Result<(), StartError>>();
@@ -144,13 +145,13 @@ where
     for thread in threads {
         thread.join().expect("a core's panic aborts the process");
     }
-    ready.map_err(|error| of_locked_memory(error, needed))
+    ready.map_err(|error| diagnose_memlock_error(error, needed))
 }
 
 /// Attributes `error` to RLIMIT_MEMLOCK if that limit is too low. The kernel and glommio report this condition in
 /// several ways, including a plain ENOMEM.
-fn of_locked_memory(error: StartError, needed: u64) -> StartError {
-    let limit = system::most_locked_memory();
+fn diagnose_memlock_error(error: StartError, needed: u64) -> StartError {
+    let limit = system::max_locked_memory();
     match &error {
         StartError::System { source, .. }
             if limit < needed && source.raw_os_error().is_none_or(|code| code == libc::ENOMEM) =>
@@ -162,23 +163,23 @@ fn of_locked_memory(error: StartError, needed: u64) -> StartError {
 }
 
 /// The arguments passed to a new core thread.
-struct Place {
+struct CoreThreadArgs {
     index: usize,
     spec: CoreSpec,
-    doorbells: Arc<[Doorbell]>,
+    remote_wakers: Arc<[RemoteWaker]>,
     report: mpsc::Sender<Result<(), StartError>>,
     started: mpsc::Receiver<()>,
 }
 
-fn spawn<F, Fut>(place: Place, main: F) -> io::Result<JoinHandle<()>>
+fn spawn<F, Fut>(setup: CoreThreadArgs, main: F) -> io::Result<JoinHandle<()>>
 where
     F: Fn(Io) -> Fut + Send + 'static,
     Fut: Future<Output = ()> + 'static,
 {
-    let name = place.spec.name.clone();
+    let name = setup.spec.name.clone();
     let body = move || {
         ABORTS_ON_PANIC.set(true);
-        core_thread(place, main);
+        core_thread(setup, main);
     };
     system::with_signals_blocked(|| std::thread::Builder::new().name(name).spawn(body))
 }
@@ -187,9 +188,9 @@ where
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned.
-pub fn spawn_beside(name: &str, processor: Option<usize>, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
+pub fn spawn_background_thread(name: &str, cpu: Option<usize>, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
     let body = move || {
-        if let Some(id) = processor {
+        if let Some(id) = cpu {
             // A failure to pin is harmless, because the thread only sleeps and reads.
             core_affinity::set_for_current(core_affinity::CoreId { id });
         }
@@ -204,7 +205,7 @@ thread_local! {
 }
 
 /// Time allowed for printing a panic message before the process is killed.
-const SECONDS_TO_REPORT: u32 = 5;
+const PANIC_REPORT_TIMEOUT_S: u32 = 5;
 
 /// Installs a panic hook that aborts the process, without unwinding, when a core thread panics. The ring's memory must
 /// outlive its operations, and a core dump should show the panic site.
@@ -215,7 +216,7 @@ fn abort_on_panic() {
         std::panic::set_hook(Box::new(move |panic| {
             if ABORTS_ON_PANIC.get() {
                 // Printing blocks if the reader of stderr has stalled, which would hang the process.
-                system::end_within(SECONDS_TO_REPORT);
+                system::kill_process_after(PANIC_REPORT_TIMEOUT_S);
             }
             report(panic);
             if ABORTS_ON_PANIC.get() {
@@ -229,66 +230,66 @@ fn abort_on_panic() {
     });
 }
 
-fn check_processors(cores: &[CoreSpec]) -> Result<(), StartError> {
+fn check_cpus(cores: &[CoreSpec]) -> Result<(), StartError> {
     let available: Vec<usize> = core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|id| id.id).collect();
     for (core, spec) in cores.iter().enumerate() {
         if let Some(cpu) = spec.cpu
             && !available.contains(&cpu)
         {
-            return Err(StartError::Processor { core, cpu, available });
+            return Err(StartError::CpuUnavailable { core, cpu, available });
         }
     }
     Ok(())
 }
 
-fn core_thread<F, Fut>(place: Place, main: F)
+fn core_thread<F, Fut>(setup: CoreThreadArgs, main: F)
 where
     F: Fn(Io) -> Fut,
     Fut: Future<Output = ()> + 'static,
 {
     // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
-    let prepared = pin(&place).and_then(|()| make_ring(&place)).and_then(|ring| Ok((ring, make_executor(&place)?)));
+    let prepared = pin(&setup).and_then(|()| make_ring(&setup)).and_then(|ring| Ok((ring, make_executor(&setup)?)));
     let (ring, executor) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
-            let _ = place.report.send(Err(error));
+            let _ = setup.report.send(Err(error));
             return;
         }
     };
-    let _ = place.report.send(Ok(()));
-    if place.started.recv().is_err() {
-        ring.close(CLOSE_PATIENCE_NS);
+    let _ = setup.report.send(Ok(()));
+    if setup.started.recv().is_err() {
+        ring.close(CLOSE_TIMEOUT_NS);
         return;
     }
-    executor.run(live(place, ring, main));
+    executor.run(run_core(setup, ring, main));
 }
 
 /// Pins the thread to its CPU. glommio's own pinning reads /sys and panics in containers that do not mount it.
-fn pin(place: &Place) -> Result<(), StartError> {
-    let is_pinned = place.spec.cpu.is_none_or(|id| core_affinity::set_for_current(core_affinity::CoreId { id }));
+fn pin(setup: &CoreThreadArgs) -> Result<(), StartError> {
+    let is_pinned = setup.spec.cpu.is_none_or(|id| core_affinity::set_for_current(core_affinity::CoreId { id }));
     match is_pinned {
         true => Ok(()),
-        false => Err(StartError::System { core: place.index, source: io::Error::last_os_error() }),
+        false => Err(StartError::System { core: setup.index, source: io::Error::last_os_error() }),
     }
 }
 
-fn make_ring(place: &Place) -> Result<Ring, StartError> {
-    let spec = &place.spec;
+fn make_ring(setup: &CoreThreadArgs) -> Result<Ring, StartError> {
+    let spec = &setup.spec;
     Ring::new(spec.submission_entries, spec.completion_entries, spec.cpu).map_err(|error| match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => StartError::Forbidden(error),
         Some(libc::EINVAL) => StartError::Kernel(error),
-        _ => StartError::System { core: place.index, source: error },
+        _ => StartError::System { core: setup.index, source: error },
     })
 }
 
-fn make_executor(place: &Place) -> Result<LocalExecutor, StartError> {
+fn make_executor(setup: &CoreThreadArgs) -> Result<LocalExecutor, StartError> {
     let builder = LocalExecutorBuilder::new(Placement::Unbound)
-        .name(&place.spec.name)
+        .name(&setup.spec.name)
         .io_memory(EXECUTOR_MEMORY)
         .ring_depth(EXECUTOR_DEPTH)
         .preempt_timer(PREEMPT);
     builder.make().map_err(|error| StartError::System {
-        core: place.index,
+        core: setup.index,
         source: match error {
             GlommioError::IoError(source) => source,
             error => io::Error::other(error.to_string()),
@@ -297,18 +298,18 @@ fn make_executor(place: &Place) -> Result<LocalExecutor, StartError> {
 }
 
 /// Runs a core inside its executor, from setup to shutdown.
-async fn live<F, Fut>(place: Place, ring: Ring, main: F)
+async fn run_core<F, Fut>(setup: CoreThreadArgs, ring: Ring, main: F)
 where
     F: Fn(Io) -> Fut,
     Fut: Future<Output = ()> + 'static,
 {
     let core = Rc::new(Core {
-        index: place.index,
+        index: setup.index,
         ring,
-        doorbells: place.doorbells,
+        remote_wakers: setup.remote_wakers,
         queues: make_queues(),
         timers: Timers::default(),
-        spin: place.spec.spin,
+        spin: setup.spec.spin,
         polls: Cell::default(),
         random: RefCell::new(RandomNumbers::default()),
         tasks: Tasks::default(),
@@ -317,34 +318,34 @@ where
     });
     let foreground = core.queues.of(Class::Foreground);
     let just_made = "the task queue was just created";
-    let patrol = Rc::new(Patrol::default());
-    let others: [Class; OTHER_QUEUES] = [Class::Replication, Class::CatchUp, Class::Background, Class::Upkeep];
+    let barrier = Rc::new(QueueBarrier::default());
+    let others: [Class; OTHER_QUEUES] = [Class::Replication, Class::CatchUp, Class::Background, Class::Maintenance];
     let mut helpers = Vec::new();
-    for (place, class) in others.into_iter().enumerate() {
-        let standing = patrol.clone().stand(place);
-        helpers.push(glommio::spawn_local_into(standing, core.queues.of(class)).expect(just_made));
+    for (setup, class) in others.into_iter().enumerate() {
+        let marker = barrier.clone().run_marker(setup);
+        helpers.push(glommio::spawn_local_into(marker, core.queues.of(class)).expect(just_made));
     }
-    helpers.push(glommio::spawn_local_into(hear_doorbell(core.clone()), foreground).expect(just_made));
-    let (main, of_life) = (main(Io::from(UringIo(core.clone()))), core.clone());
-    let life = async move {
+    helpers.push(glommio::spawn_local_into(poll_remote_wakeups(core.clone()), foreground).expect(just_made));
+    let (main, main_core) = (main(Io::from(UringIo(core.clone()))), core.clone());
+    let main_task = async move {
         main.await;
-        end_tasks(&of_life).await;
-        of_life.ended.set(true);
+        cancel_tasks(&main_core).await;
+        main_core.ended.set(true);
     };
-    let life = Counted::new(&core, life, None);
-    glommio::spawn_local_into(life, foreground).expect(just_made).detach();
+    let main_task = CountedTask::new(&core, main_task, None);
+    glommio::spawn_local_into(main_task, foreground).expect(just_made).detach();
     // The executor polls this future again only when no task is runnable, which is after the reactor has exited.
-    glommio::spawn_local_into(pump(core.clone(), patrol), foreground).expect(just_made).await;
+    glommio::spawn_local_into(run_reactor(core.clone(), barrier), foreground).expect(just_made).await;
 
     for helper in helpers {
         helper.cancel().await;
     }
-    core.ring.close(CLOSE_PATIENCE_NS);
-    drop(core.doorbells[core.index].close());
+    core.ring.close(CLOSE_TIMEOUT_NS);
+    drop(core.remote_wakers[core.index].close());
 }
 
 /// Drops all tasks on the core, including any that are spawned while they are being dropped.
-async fn end_tasks(core: &Core) {
+async fn cancel_tasks(core: &Core) {
     core.stopping.set(true);
     core.tasks.cancel_all();
     while core.tasks.alive.get() > 0 {
@@ -360,7 +361,7 @@ fn make_queues() -> Queues {
         replication: queue(500, "replication"),
         catch_up: queue(200, "catch-up"),
         background: queue(100, "background"),
-        upkeep: queue(50, "upkeep"),
+        maintenance: queue(50, "upkeep"),
     }
 }
 
@@ -375,7 +376,7 @@ mod tests {
     const IS_CHILD: &str = "CORELOG_TEST_PANICS";
 
     #[test]
-    fn a_panic_ends_the_process_also_if_nobody_reads_of_it() {
+    fn panic_kills_process_even_if_stderr_is_blocked() {
         if std::env::var_os(IS_CHILD).is_some() {
             let spec = CoreSpec::new("panics", None, Duration::ZERO);
             run(vec![spec], |_| async { panic!("intentional test panic") }).expect("the core must start");

@@ -12,10 +12,10 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::limits::is_reachable;
+use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::protocol::Uuid;
-use crate::record::batch::{WORTH_COMBINING, batches};
+use crate::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
 use crate::record::crc::concatenated;
 
 /// Magic number of a commit group: the bytes "CLJG" on disk.
@@ -61,7 +61,7 @@ pub enum EntryKind {
     /// [`super::direct::Extent`].
     Extent = 3,
     /// Truncates the log to `end_offset` and its segments to `base_offset`. Has no payload. See [`super::truncation`].
-    Cut = 4,
+    Truncate = 4,
 }
 
 /// A journal entry: describes one operation on one partition within a commit group.
@@ -72,7 +72,7 @@ pub struct Entry {
     /// The partition that the entry applies to.
     pub id: PartitionId,
     /// The partition's owner epoch, which increases each time the partition moves to another journal.
-    pub ownership: u64,
+    pub owner_epoch: u64,
     /// The first offset that the entry covers.
     pub base_offset: i64,
     /// One past the last offset that the entry covers.
@@ -80,7 +80,7 @@ pub struct Entry {
     /// When the broker received the newest batch, in seconds since the Unix epoch; 0 if unknown.
     pub received_s: u32,
     /// How many times the log had been truncated when the entry was written. A truncation entry counts itself.
-    pub cut: u32,
+    pub truncations: u32,
     /// Length of the payload, in bytes.
     pub length: u32,
     /// CRC-32C of the payload.
@@ -97,11 +97,11 @@ impl Entry {
         out.put_u8(self.kind as u8);
         out.put_slice(&self.id.topic_id.0);
         out.put_i32_le(self.id.partition);
-        out.put_u64_le(self.ownership);
+        out.put_u64_le(self.owner_epoch);
         out.put_i64_le(self.base_offset);
         out.put_i64_le(self.end_offset);
         out.put_u32_le(self.received_s);
-        out.put_u32_le(self.cut);
+        out.put_u32_le(self.truncations);
         out.put_u32_le(self.length);
         out.put_u32_le(self.crc);
     }
@@ -114,7 +114,7 @@ impl Entry {
             1 => EntryKind::Append,
             2 => EntryKind::LogStart,
             3 => EntryKind::Extent,
-            4 => EntryKind::Cut,
+            4 => EntryKind::Truncate,
             _ => return None,
         };
         let mut topic_id = [0; 16];
@@ -123,22 +123,23 @@ impl Entry {
         let entry = Entry {
             kind,
             id,
-            ownership: bytes.get_u64_le(),
+            owner_epoch: bytes.get_u64_le(),
             base_offset: bytes.get_i64_le(),
             end_offset: bytes.get_i64_le(),
             received_s: Some(bytes.get_u32_le()).filter(|_| version > 1).unwrap_or(0),
-            cut: if version > 2 { bytes.get_u32_le() } else { 0 },
+            truncations: if version > 2 { bytes.get_u32_le() } else { 0 },
             length: bytes.get_u32_le(),
             crc: bytes.get_u32_le(),
         };
-        let goes_forward = (0..=entry.end_offset).contains(&entry.base_offset);
-        (goes_forward && is_reachable(entry.end_offset) && is_reachable(entry.ownership)).then_some(entry)
+        let is_valid_range = (0..=entry.end_offset).contains(&entry.base_offset);
+        (is_valid_range && is_plausible_count(entry.end_offset) && is_plausible_count(entry.owner_epoch))
+            .then_some(entry)
     }
 }
 
 /// The header fields that position a commit group in the journal's sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GroupPlace {
+pub struct CommitGroupPosition {
     /// Identifies the journal file, and the use of it, that the commit group is written to.
     pub lineage: Lineage,
     /// The commit group's sequence number, consecutive within a journal.
@@ -150,17 +151,17 @@ pub struct GroupPlace {
 }
 
 /// A commit group under construction. Payloads are copied directly into the buffer that is written to disk.
-pub(crate) struct GroupBuilder {
+pub(crate) struct CommitGroupBuilder {
     buffer: Buffer,
     entries: Vec<Entry>,
 }
 
-impl GroupBuilder {
+impl CommitGroupBuilder {
     /// Creates an empty commit group with an initial buffer capacity of about `expected` bytes.
-    pub(crate) fn new(expected: usize) -> GroupBuilder {
+    pub(crate) fn new(expected: usize) -> CommitGroupBuilder {
         let mut buffer = Buffer::with_capacity(expected.max(BLOCK));
         buffer.set_len(HEADER_BYTES);
-        GroupBuilder { buffer, entries: Vec::new() }
+        CommitGroupBuilder { buffer, entries: Vec::new() }
     }
 
     /// Returns true if no entry has been added.
@@ -192,7 +193,11 @@ impl GroupBuilder {
     /// Adds an entry with a copy of its payload, which `patch` may change in place before it is checksummed;
     /// `entry.length` and `entry.crc` are set here.
     pub(crate) fn push(&mut self, mut entry: Entry, payload: &[u8], patch: impl FnOnce(&mut [u8])) {
-        assert!(entry.base_offset <= entry.end_offset, "{}: a journal entry's base offset must not exceed its end offset", entry.id);
+        assert!(
+            entry.base_offset <= entry.end_offset,
+            "{}: a journal entry's base offset must not exceed its end offset",
+            entry.id
+        );
         self.reserve(payload.len());
         let start = self.buffer.len();
         self.buffer.extend_from_slice(payload);
@@ -206,7 +211,7 @@ impl GroupBuilder {
     /// is faster.
     fn payload_crc(&self) -> u32 {
         let payload = &self.buffer[HEADER_BYTES..];
-        if payload.len() < self.entries.len() * WORTH_COMBINING {
+        if payload.len() < self.entries.len() * MIN_CRC_COMBINE_BYTES {
             return crc32c::crc32c(payload);
         }
         self.entries.iter().fold(0, |crc, entry| concatenated(crc, entry.crc, entry.length as usize))
@@ -219,14 +224,14 @@ impl GroupBuilder {
         }
     }
 
-    fn move_to(&mut self, mut roomier: Buffer) {
-        roomier.extend_from_slice(&self.buffer);
-        self.buffer = roomier;
+    fn move_to(&mut self, mut new_buffer: Buffer) {
+        new_buffer.extend_from_slice(&self.buffer);
+        self.buffer = new_buffer;
     }
 
     /// Completes the commit group: adds the entry directory, padding, header and CRC.
-    pub(crate) fn finish(mut self, place: GroupPlace, previous: &[Entry]) -> Group {
-        assert!(place.synced_up_to < place.sequence, "a commit group cannot be durable before it is written");
+    pub(crate) fn finish(mut self, position: CommitGroupPosition, previous: &[Entry]) -> CommitGroup {
+        assert!(position.synced_up_to < position.sequence, "a commit group cannot be durable before it is written");
         let payload_len = self.buffer.len() - HEADER_BYTES;
         let mut directory = Vec::with_capacity(ENTRY_BYTES * (self.entries.len() + previous.len()));
         for entry in self.entries.iter().chain(previous) {
@@ -240,11 +245,11 @@ impl GroupBuilder {
         }
         self.buffer.extend_from_slice(&directory);
         self.buffer.pad_to_block();
-        write_header(&mut self.buffer, place, total, payload_len, self.entries.len(), previous.len());
+        write_header(&mut self.buffer, position, total, payload_len, self.entries.len(), previous.len());
         let head_crc = crc32c::crc32c(&self.buffer[CRC_FROM..HEADER_BYTES]);
         let crc = crc32c::crc32c_append(concatenated(head_crc, payload_crc, payload_len), &directory);
         self.buffer[8..CRC_FROM].copy_from_slice(&crc.to_le_bytes());
-        Group { bytes: self.buffer.freeze(), crc, place, entries: self.entries, previous: previous.to_vec() }
+        CommitGroup { bytes: self.buffer.freeze(), crc, position, entries: self.entries, previous: previous.to_vec() }
     }
 }
 
@@ -253,25 +258,32 @@ impl GroupBuilder {
 pub(in crate::log) fn crc_of_batches(bytes: &[u8]) -> u32 {
     let (mut crc, mut at) = (0, 0);
     for batch in batches(bytes).map_while(Result::ok) {
-        crc = concatenated(crc, batch.crc_of_all(), batch.total_size());
+        crc = concatenated(crc, batch.full_crc(), batch.total_size());
         at += batch.total_size();
     }
     crc32c::crc32c_append(crc, &bytes[at..])
 }
 
-fn write_header(buffer: &mut Buffer, place: GroupPlace, total: usize, payload: usize, entries: usize, previous: usize) {
+fn write_header(
+    buffer: &mut Buffer,
+    position: CommitGroupPosition,
+    total: usize,
+    payload: usize,
+    entries: usize,
+    previous: usize,
+) {
     let mut header = &mut buffer[..HEADER_BYTES];
     header.put_u32_le(MAGIC);
     header.put_u16_le(VERSION);
     header.put_u16_le(0);
     header.put_u32_le(0);
     header.put_u32_le(total as u32);
-    header.put_slice(&place.lineage.journal);
-    header.put_u64_le(place.lineage.file_sequence);
-    header.put_u64_le(place.lineage.incarnation);
-    header.put_u64_le(place.sequence);
-    header.put_u64_le(place.synced_up_to);
-    header.put_u32_le(place.previous_crc);
+    header.put_slice(&position.lineage.journal);
+    header.put_u64_le(position.lineage.file_sequence);
+    header.put_u64_le(position.lineage.incarnation);
+    header.put_u64_le(position.sequence);
+    header.put_u64_le(position.synced_up_to);
+    header.put_u32_le(position.previous_crc);
     header.put_u32_le(payload as u32);
     header.put_u32_le(entries as u32);
     header.put_u32_le(previous as u32);
@@ -279,13 +291,13 @@ fn write_header(buffer: &mut Buffer, place: GroupPlace, total: usize, payload: u
 
 /// One complete journal write, either just built or read back with a valid checksum.
 #[derive(Debug, Clone)]
-pub struct Group {
+pub struct CommitGroup {
     /// The encoded commit group, padded to the block size.
     pub bytes: Bytes,
     /// The commit group's CRC, which the next group's header repeats.
     pub crc: u32,
     /// The commit group's position in the journal's sequence.
-    pub place: GroupPlace,
+    pub position: CommitGroupPosition,
     /// The commit group's entries, in append order.
     pub entries: Vec<Entry>,
     /// A copy of the preceding commit group's entries.
@@ -294,14 +306,14 @@ pub struct Group {
 
 /// The reason that bytes could not be parsed as a commit group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NotAGroup {
+pub(crate) enum CommitGroupError {
     /// The bytes are zeros or were left by an earlier use of the file.
     Stale,
     /// A header is present, but the commit group is inconsistent or fails its checksum.
-    Damaged,
+    Corrupt,
 }
 
-impl Group {
+impl CommitGroup {
     /// Iterates over the entries with their payloads, which share the commit group's buffer.
     pub(crate) fn payloads(&self) -> impl Iterator<Item = (&Entry, Bytes)> {
         let mut at = HEADER_BYTES;
@@ -314,43 +326,43 @@ impl Group {
 
     /// Parses the commit group at the start of `bytes`, which must belong to `lineage`.
     #[cfg(test)]
-    pub(crate) fn parse(bytes: &Bytes, lineage: Lineage) -> Result<Group, NotAGroup> {
-        let group = Group::parse_any(bytes)?;
-        if group.place.lineage == lineage { Ok(group) } else { Err(NotAGroup::Stale) }
+    pub(crate) fn parse(bytes: &Bytes, lineage: Lineage) -> Result<CommitGroup, CommitGroupError> {
+        let group = CommitGroup::parse_any(bytes)?;
+        if group.position.lineage == lineage { Ok(group) } else { Err(CommitGroupError::Stale) }
     }
 
     /// Parses the commit group at the start of `bytes` without checking its lineage, which is unknown if the file
     /// header is lost.
-    pub(crate) fn parse_any(bytes: &Bytes) -> Result<Group, NotAGroup> {
-        let header = Header::parse(bytes).ok_or(NotAGroup::Stale)?;
+    pub(crate) fn parse_any(bytes: &Bytes) -> Result<CommitGroup, CommitGroupError> {
+        let header = Header::parse(bytes).ok_or(CommitGroupError::Stale)?;
         let total = header.total as usize;
         let directory = HEADER_BYTES + header.payload as usize;
         if total > bytes.len() || header.directory_end() != total {
-            return Err(NotAGroup::Damaged);
+            return Err(CommitGroupError::Corrupt);
         }
         let mut is_corrupt = crc32c::crc32c(&bytes[CRC_FROM..total]) != header.crc;
         if planted!(NoCrcAtRecovery) {
             is_corrupt = false;
         }
         if is_corrupt {
-            return Err(NotAGroup::Damaged);
+            return Err(CommitGroupError::Corrupt);
         }
         let mut rest = &bytes[directory..total];
         let mut take =
             |count: u32| (0..count).map(|_| Entry::decode(&mut rest, header.version)).collect::<Option<Vec<_>>>();
-        let entries = take(header.entries).ok_or(NotAGroup::Damaged)?;
-        let previous = take(header.previous).ok_or(NotAGroup::Damaged)?;
+        let entries = take(header.entries).ok_or(CommitGroupError::Corrupt)?;
+        let previous = take(header.previous).ok_or(CommitGroupError::Corrupt)?;
         if entries.iter().map(|entry| entry.length as u64).sum::<u64>() != u64::from(header.payload) {
-            return Err(NotAGroup::Damaged);
+            return Err(CommitGroupError::Corrupt);
         }
         let bytes = bytes.slice(..round_up(total).min(bytes.len()));
-        Ok(Group { bytes, crc: header.crc, place: header.place, entries, previous })
+        Ok(CommitGroup { bytes, crc: header.crc, position: header.position, entries, previous })
     }
 
     /// Returns the size declared by the commit group header at the start of `bytes`. Returns `None` if there is no
     /// header, if it is inconsistent, or if it does not match a given `lineage`.
-    pub(crate) fn announced(bytes: &[u8], lineage: Option<Lineage>) -> Option<usize> {
-        let header = Header::parse(bytes).filter(|header| lineage.is_none_or(|own| own == header.place.lineage))?;
+    pub(crate) fn declared_size(bytes: &[u8], lineage: Option<Lineage>) -> Option<usize> {
+        let header = Header::parse(bytes).filter(|header| lineage.is_none_or(|own| own == header.position.lineage))?;
         (header.directory_end() == header.total as usize).then_some(header.total as usize)
     }
 
@@ -374,8 +386,8 @@ impl Group {
 
     /// Returns the declared size if `bytes` starts with a commit group header of `lineage`, even if the group is
     /// incomplete or inconsistent.
-    pub(crate) fn begun(bytes: &[u8], lineage: Lineage) -> Option<usize> {
-        Header::parse(bytes).filter(|header| header.place.lineage == lineage).map(|header| header.total as usize)
+    pub(crate) fn declared_size_unchecked(bytes: &[u8], lineage: Lineage) -> Option<usize> {
+        Header::parse(bytes).filter(|header| header.position.lineage == lineage).map(|header| header.total as usize)
     }
 }
 
@@ -386,7 +398,7 @@ struct Header {
     payload: u32,
     entries: u32,
     previous: u32,
-    place: GroupPlace,
+    position: CommitGroupPosition,
 }
 
 impl Header {
@@ -410,11 +422,11 @@ impl Header {
         bytes.copy_to_slice(&mut journal);
         let lineage = Lineage { journal, file_sequence: bytes.get_u64_le(), incarnation: bytes.get_u64_le() };
         let (sequence, synced_up_to) = (bytes.get_u64_le(), bytes.get_u64_le());
-        let place = GroupPlace { lineage, sequence, synced_up_to, previous_crc: bytes.get_u32_le() };
+        let position = CommitGroupPosition { lineage, sequence, synced_up_to, previous_crc: bytes.get_u32_le() };
         let (payload, entries, previous) = (bytes.get_u32_le(), bytes.get_u32_le(), bytes.get_u32_le());
         let fits = (HEADER_BYTES as u64 + u64::from(payload)) <= u64::from(total) && total as usize >= HEADER_BYTES;
-        let is_possible = fits && is_reachable(sequence) && is_reachable(lineage.file_sequence);
-        is_possible.then_some(Header { version, crc, total, payload, entries, previous, place })
+        let is_possible = fits && is_plausible_count(sequence) && is_plausible_count(lineage.file_sequence);
+        is_possible.then_some(Header { version, crc, total, payload, entries, previous, position })
     }
 }
 
@@ -441,7 +453,7 @@ pub(crate) struct FileSpan {
     /// The file's length, in bytes.
     pub bytes: u64,
     /// True once the next journal file has been durably started. Set only in the second copy of the header.
-    pub is_followed: bool,
+    pub has_next_file: bool,
 }
 
 impl FileHeader {
@@ -456,8 +468,8 @@ impl FileHeader {
 
     /// Returns the position and bytes of the write that sets `has_next_file`. It replaces only the second copy, so a
     /// torn write leaves the first intact.
-    pub(super) fn encode_followed(&self) -> (u64, Bytes) {
-        let followed = FileHeader { span: FileSpan { is_followed: true, ..self.span }, ..*self };
+    pub(super) fn encode_has_next_file(&self) -> (u64, Bytes) {
+        let followed = FileHeader { span: FileSpan { has_next_file: true, ..self.span }, ..*self };
         (BLOCK as u64, Buffer::copy_of(&followed.encode_copy()).freeze())
     }
 
@@ -475,7 +487,7 @@ impl FileHeader {
         let crc = crc32c::crc32c(&block);
         block.put_u32_le(crc);
         block.put_u64_le(self.span.bytes);
-        block.put_u8(u8::from(self.span.is_followed));
+        block.put_u8(u8::from(self.span.has_next_file));
         block.put_u32_le(crc32c::crc32c_append(crc, &block[FILE_HEADER_BYTES..]));
         block.resize(BLOCK, 0);
         block
@@ -485,8 +497,8 @@ impl FileHeader {
     pub(crate) fn parse(bytes: &[u8]) -> Option<FileHeader> {
         let mut copies = bytes.chunks(BLOCK).take(2).filter_map(FileHeader::parse_copy);
         let first = copies.next()?;
-        let knows_more = |second: &FileHeader| second.lineage == first.lineage && second.span != FileSpan::default();
-        Some(copies.next().filter(knows_more).unwrap_or(first))
+        let has_span = |second: &FileHeader| second.lineage == first.lineage && second.span != FileSpan::default();
+        Some(copies.next().filter(has_span).unwrap_or(first))
     }
 
     fn parse_copy(block: &[u8]) -> Option<FileHeader> {
@@ -510,7 +522,7 @@ impl FileHeader {
             synced_up_to: body.get_u64_le(),
             span: FileSpan::parse(&block[FILE_HEADER_BYTES..], crc).unwrap_or_default(),
         };
-        (is_reachable(header.last_sequence) && is_reachable(lineage.file_sequence)).then_some(header)
+        (is_plausible_count(header.last_sequence) && is_plausible_count(lineage.file_sequence)).then_some(header)
     }
 }
 
@@ -518,8 +530,8 @@ impl FileSpan {
     /// Parses and verifies the span fields. Their checksum continues from `header_crc`.
     fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
         let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
-        let is_whole = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();
-        is_whole.then(|| FileSpan { bytes: body.get_u64_le(), is_followed: body.get_u8() != 0 })
+        let is_intact = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();
+        is_intact.then(|| FileSpan { bytes: body.get_u64_le(), has_next_file: body.get_u8() != 0 })
     }
 }
 
@@ -531,33 +543,33 @@ mod tests {
         Lineage { journal: [7; 16], file_sequence: 3, incarnation: 99 }
     }
 
-    fn group(payload: &[u8]) -> Group {
+    fn group(payload: &[u8]) -> CommitGroup {
         let id = PartitionId { topic_id: Uuid([1; 16]), partition: 4 };
         let entry = |base_offset| Entry {
             kind: EntryKind::Append,
             id,
-            ownership: 2,
+            owner_epoch: 2,
             base_offset,
             end_offset: base_offset + 10,
             received_s: 5,
-            cut: 3,
+            truncations: 3,
             length: 0,
             crc: 0,
         };
-        let mut builder = GroupBuilder::new(0);
+        let mut builder = CommitGroupBuilder::new(0);
         builder.push(entry(10), payload, |_| {});
         builder.push(entry(20), b"second", |_| {});
-        let place = GroupPlace { lineage: lineage(), sequence: 8, synced_up_to: 7, previous_crc: 1234 };
-        builder.finish(place, &[entry(0)])
+        let position = CommitGroupPosition { lineage: lineage(), sequence: 8, synced_up_to: 7, previous_crc: 1234 };
+        builder.finish(position, &[entry(0)])
     }
 
     #[test]
-    fn what_was_written_is_read_back() {
+    fn commit_group_round_trips() {
         for size in [0, 1, 4000, 4096, 100_000] {
             let written = group(&vec![3; size]);
             assert_eq!(written.bytes.len() % BLOCK, 0);
-            let read = Group::parse(&written.bytes, lineage()).expect("the commit group is valid");
-            assert_eq!((read.place, read.crc), (written.place, written.crc));
+            let read = CommitGroup::parse(&written.bytes, lineage()).expect("the commit group is valid");
+            assert_eq!((read.position, read.crc), (written.position, written.crc));
             assert_eq!((&read.entries, &read.previous), (&written.entries, &written.previous));
             let payloads: Vec<_> = read.payloads().map(|(_, bytes)| bytes).collect();
             assert_eq!(payloads, [Bytes::from(vec![3; size]), Bytes::from_static(b"second")]);
@@ -565,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_seen() {
+    fn every_flipped_bit_is_detected() {
         let whole = group(b"first payload");
         let used = HEADER_BYTES + 19 + 3 * ENTRY_BYTES;
         for bit in 0..used * 8 {
@@ -575,7 +587,7 @@ mod tests {
             if (6..8).contains(&(bit / 8)) {
                 continue;
             }
-            assert!(Group::parse(&bytes.into(), lineage()).is_err(), "bit {bit}");
+            assert!(CommitGroup::parse(&bytes.into(), lineage()).is_err(), "bit {bit}");
         }
     }
 
@@ -583,18 +595,21 @@ mod tests {
     fn another_use_of_the_file_is_stale() {
         let whole = group(b"x");
         let other = Lineage { incarnation: 100, ..lineage() };
-        assert_eq!(Group::parse(&whole.bytes, other).expect_err("stale"), NotAGroup::Stale);
-        assert_eq!(Group::parse(&Bytes::from(vec![0; BLOCK]), other).expect_err("zeros"), NotAGroup::Stale);
+        assert_eq!(CommitGroup::parse(&whole.bytes, other).expect_err("stale"), CommitGroupError::Stale);
+        assert_eq!(
+            CommitGroup::parse(&Bytes::from(vec![0; BLOCK]), other).expect_err("zeros"),
+            CommitGroupError::Stale
+        );
     }
 
     #[test]
-    fn either_copy_of_a_file_header_serves() {
-        let span = FileSpan { bytes: 1 << 20, is_followed: false };
+    fn either_file_header_copy_is_sufficient() {
+        let span = FileSpan { bytes: 1 << 20, has_next_file: false };
         let header = FileHeader { lineage: lineage(), last_sequence: 41, last_crc: 5, synced_up_to: 40, span };
         let mut bytes = header.encode().to_vec();
-        let (position, followed) = header.encode_followed();
+        let (position, followed) = header.encode_has_next_file();
         let later = [&bytes[..position as usize], &followed].concat();
-        assert_eq!(FileHeader::parse(&later).map(|said| said.span), Some(FileSpan { is_followed: true, ..span }));
+        assert_eq!(FileHeader::parse(&later).map(|parsed| parsed.span), Some(FileSpan { has_next_file: true, ..span }));
         bytes[20] ^= 1;
         assert_eq!(FileHeader::parse(&bytes), Some(header));
         bytes[BLOCK + 20] ^= 1;

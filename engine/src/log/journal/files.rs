@@ -16,22 +16,22 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::commit_group::FILE_GROUPS_START;
-use super::{Journal, State, file_name, lock};
+use super::{Journal, JournalState, file_name, lock};
 use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Class, File, OpenMode};
-use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, largest_batch};
+use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, max_ordinary_batch_bytes};
 
 /// The purpose of a journal append, which decides whether it may use reserved files.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum For {
+pub(super) enum AppendPurpose {
     /// A regular append of new data.
-    News,
+    NewData,
     /// A copy of batches that cannot be drained, made so that an older journal file can be released.
-    Copy,
+    CopyForward,
 }
 
 /// A journal file that is no longer written to and has not been released yet.
-pub(super) struct Full {
+pub(super) struct FullFile {
     pub sequence: u64,
     /// `None` if startup recovery used this file beyond the file limit. It is then closed, and the next startup removes
     /// it.
@@ -49,7 +49,7 @@ pub(super) struct LargeUse {
 }
 
 /// The kind of journal file that must be created next.
-enum Missing {
+enum NeededFile {
     /// A file of the configured size.
     Ordinary,
     /// A large file of this many bytes, which may equal the ordinary size.
@@ -57,25 +57,25 @@ enum Missing {
 }
 
 /// A large journal file that is free for reuse.
-pub(super) struct Large {
+pub(super) struct LargeFile {
     pub file: File,
     pub bytes: u64,
 }
 
 /// All files of a journal except the one being written.
-pub(super) struct Files {
+pub(super) struct FilePool {
     /// Filled files whose commit groups may still be needed, oldest first.
-    pub full: VecDeque<Full>,
+    pub full: VecDeque<FullFile>,
     /// Pre-written ordinary files that are ready for use.
     pub free: Vec<File>,
     /// The number of ordinary files, including the current one.
     pub count: usize,
     /// The number of ordinary files created since startup, including one being created.
-    pub made: usize,
+    pub created: usize,
     /// The number of free files reserved for copied-forward batches.
-    pub kept_for_copies: usize,
+    pub reserved_for_copies: usize,
     /// Large files that are ready for use.
-    pub larges: Vec<Large>,
+    pub free_large: Vec<LargeFile>,
     /// The greatest large-file size requested since a large file was last prepared, in bytes, indexed by
     /// `AppendPurpose`.
     pub wanted: [u64; 2],
@@ -86,69 +86,70 @@ pub(super) struct Files {
     /// journals than exist now, and nothing can be drained yet to free files.
     pub unbounded: bool,
     /// The error of the last attempt to create a file, if that attempt failed.
-    pub unmade: Option<(io::ErrorKind, String)>,
+    pub create_error: Option<(io::ErrorKind, String)>,
     /// The number for the name of the next file to create.
     next_name: u32,
 }
 
-impl Files {
-    pub(super) fn new(reusable: Vec<File>, next_name: u32) -> Files {
-        Files {
+impl FilePool {
+    pub(super) fn new(reusable: Vec<File>, next_name: u32) -> FilePool {
+        FilePool {
             full: VecDeque::new(),
             count: reusable.len(),
-            made: 0,
+            created: 0,
             free: reusable,
-            kept_for_copies: 0,
-            larges: Vec::new(),
+            reserved_for_copies: 0,
+            free_large: Vec::new(),
             wanted: [0; 2],
             large_waiting: [0; 2],
             unbounded: true,
-            unmade: None,
+            create_error: None,
             next_name,
         }
     }
 
     /// Returns the maximum number of ordinary files.
-    pub(super) fn most(&self) -> usize {
-        JOURNAL_FILES + 2 * self.kept_for_copies
+    pub(super) fn max_files(&self) -> usize {
+        JOURNAL_FILES + 2 * self.reserved_for_copies
     }
 
     /// Returns the index of the smallest free large file that fits a commit group of `size` bytes.
     pub(super) fn large_for(&self, size: usize) -> Option<usize> {
-        let fit = |large: &Large| large.bytes >= FILE_GROUPS_START + size as u64;
-        let fitting = self.larges.iter().enumerate().filter(|(_, large)| fit(large));
+        let fit = |large: &LargeFile| large.bytes >= FILE_GROUPS_START + size as u64;
+        let fitting = self.free_large.iter().enumerate().filter(|(_, large)| fit(large));
         fitting.min_by_key(|(_, large)| large.bytes).map(|(at, _)| at)
     }
 }
 
-impl State {
+impl JournalState {
     /// Returns true if a large file may be used now. After startup, only one large file may hold new data at a time.
-    pub(super) fn may_take_large(&self, whom: For) -> bool {
+    pub(super) fn may_take_large(&self, purpose: AppendPurpose) -> bool {
         let current = self.current.iter().map(|current| current.large);
         let in_use = self.files.full.iter().map(|full| full.large).chain(current);
-        let holds_news = |large: Option<LargeUse>| large.is_some_and(|large| !large.holds_copy);
-        whom == For::Copy || self.files.unbounded || !in_use.into_iter().any(holds_news)
+        let holds_new_data = |large: Option<LargeUse>| large.is_some_and(|large| !large.holds_copy);
+        purpose == AppendPurpose::CopyForward || self.files.unbounded || !in_use.into_iter().any(holds_new_data)
     }
 }
 
 impl Journal {
     /// Reserves enough files to copy forward `bytes` of batches that cannot be drained, in addition to the files they
     /// occupy now.
-    pub(crate) fn keep_for_copies(&self, bytes: usize) {
+    pub(crate) fn reserve_for_copies(&self, bytes: usize) {
         // Every file is at least half filled.
-        let files = bytes.div_ceil(largest_batch(self.config.file_bytes));
+        let files = bytes.div_ceil(max_ordinary_batch_bytes(self.config.file_bytes));
         let kept = if bytes == 0 { 0 } else { files + 1 };
-        if std::mem::replace(&mut self.state.borrow_mut().files.kept_for_copies, kept) != kept {
-            self.give_surplus_back();
-            self.work_bell.ring();
+        if std::mem::replace(&mut self.state.borrow_mut().files.reserved_for_copies, kept) != kept {
+            self.truncate_surplus_files();
+            self.work_notify.notify();
         }
     }
 
     /// Releases the disk space of free files beyond the limit by truncating them. The next startup removes the empty
     /// files.
-    fn give_surplus_back(&self) {
+    fn truncate_surplus_files(&self) {
         let files = &mut self.state.borrow_mut().files;
-        let surplus = if files.unbounded { 0 } else { files.count.saturating_sub(files.most()).min(files.free.len()) };
+        let surplus =
+            if files.unbounded { 0 } else { files.count.saturating_sub(files.max_files()).min(files.free.len()) };
         files.count -= surplus;
         for file in files.free.drain(..surplus) {
             self.io.spawn(Class::Background, async move {
@@ -160,7 +161,7 @@ impl Journal {
     }
 
     /// Requests the creation of a large file, if an entry of `len` bytes needs one.
-    pub(super) fn want(&self, whom: For, len: usize) {
+    pub(super) fn request_large_file(&self, purpose: AppendPurpose, len: usize) {
         if !self.is_large(len) {
             return;
         }
@@ -168,12 +169,12 @@ impl Journal {
             return;
         }
         // Allow for the repeated entry directory of the previous commit group, which is at most one group in size.
-        let most = FILE_GROUPS_START + (len + self.most_group_bytes() + 2 * BLOCK) as u64;
-        let wanted = most.next_multiple_of(JOURNAL_FILE_STEP);
-        let known = self.state.borrow().files.wanted[whom as usize];
+        let max_bytes = FILE_GROUPS_START + (len + self.max_group_bytes() + 2 * BLOCK) as u64;
+        let wanted = max_bytes.next_multiple_of(JOURNAL_FILE_STEP);
+        let known = self.state.borrow().files.wanted[purpose as usize];
         if wanted > known {
-            self.state.borrow_mut().files.wanted[whom as usize] = wanted;
-            self.work_bell.ring();
+            self.state.borrow_mut().files.wanted[purpose as usize] = wanted;
+            self.work_notify.notify();
         }
     }
 
@@ -194,31 +195,32 @@ impl Journal {
         assert!(file_sequence <= self.current_file_sequence(), "the current journal file cannot be released");
         let mut state = self.state.borrow_mut();
         while state.files.full.front().is_some_and(|full| full.sequence < file_sequence) {
-            let Full { file, large, .. } = state.files.full.pop_front().expect("the queue of full files is not empty");
+            let FullFile { file, large, .. } =
+                state.files.full.pop_front().expect("the queue of full files is not empty");
             match (file, large) {
-                (Some(file), Some(LargeUse { bytes, .. })) => state.files.larges.push(Large { file, bytes }),
+                (Some(file), Some(LargeUse { bytes, .. })) => state.files.free_large.push(LargeFile { file, bytes }),
                 (Some(file), None) => state.files.free.push(file),
                 (None, _) => {}
             }
         }
         drop(state);
-        self.give_surplus_back();
-        self.work_bell.ring();
+        self.truncate_surplus_files();
+        self.work_notify.notify();
     }
 
     /// Returns the total size of the ordinary files that the journal may still create, in bytes.
-    pub(crate) fn unmade_bytes(&self) -> u64 {
+    pub(crate) fn remaining_growth_bytes(&self) -> u64 {
         let count = self.state.borrow().files.count;
         JOURNAL_FILES.saturating_sub(count) as u64 * self.config.file_bytes
     }
 
     /// Returns the number of ordinary files created since startup, including one being created.
-    pub(crate) fn files_made(&self) -> usize {
-        self.state.borrow().files.made
+    pub(crate) fn files_created(&self) -> usize {
+        self.state.borrow().files.created
     }
 
     /// Starts enforcing the [`JOURNAL_FILES`] limit. Called when startup recovery has finished.
-    pub(crate) fn keep_to_bound(&self) {
+    pub(crate) fn enforce_file_limit(&self) {
         self.state.borrow_mut().files.unbounded = false;
     }
 
@@ -230,50 +232,55 @@ impl Journal {
         state.files.count += files.len();
         state.files.free.extend(files);
         drop(state);
-        self.work_bell.ring();
+        self.work_notify.notify();
     }
 
     /// Background task that keeps one spare file ready, within the file limit, and creates large files on request.
     pub(super) async fn keep_files_ready(&self) {
         loop {
-            let made = match self.work_bell.until(|| self.missing_file()).await {
-                Missing::Ordinary => self.prepare_file().await,
-                Missing::Large(bytes) => self.prepare_large_file(bytes).await,
+            let created = match self.work_notify.wait_until(|| self.missing_file()).await {
+                NeededFile::Ordinary => self.prepare_file().await,
+                NeededFile::Large(bytes) => self.prepare_large_file(bytes).await,
             };
-            self.state.borrow_mut().files.unmade = made.as_ref().err().map(|error| (error.kind(), error.to_string()));
-            self.work_bell.ring();
-            if let Err(error) = made {
+            self.state.borrow_mut().files.create_error =
+                created.as_ref().err().map(|error| (error.kind(), error.to_string()));
+            self.work_notify.notify();
+            if let Err(error) = created {
                 // Not fatal: appends wait for files to be released, and creation is retried.
-                tracing::warn!("cannot create a journal file ({error}); retrying in one second, and writes may be delayed");
+                tracing::warn!(
+                    "cannot create a journal file ({error}); retrying in one second, and writes may be delayed"
+                );
                 self.io.sleep(Duration::from_secs(1)).await;
             }
         }
     }
 
     /// Returns the file to create next, if any. A spare ordinary file has priority over a requested large file.
-    fn missing_file(&self) -> Option<Missing> {
+    fn missing_file(&self) -> Option<NeededFile> {
         let state = self.state.borrow();
-        if state.files.free.len() <= state.files.kept_for_copies
-            && (state.files.unbounded || state.files.count < state.files.most())
+        if state.files.free.len() <= state.files.reserved_for_copies
+            && (state.files.unbounded || state.files.count < state.files.max_files())
         {
-            return Some(Missing::Ordinary);
+            return Some(NeededFile::Ordinary);
         }
         if self.is_large(state.open.payload_bytes()) {
             // An existing large file is reserved for the open commit group and must not be taken for extension.
             return None;
         }
-        let wanted = |whom: For| if state.may_take_large(whom) { state.files.wanted[whom as usize] } else { 0 };
-        let wanted = wanted(For::News).max(wanted(For::Copy));
-        let is_missing = state.files.larges.iter().all(|large| large.bytes < wanted);
-        (wanted > 0 && is_missing).then_some(Missing::Large(wanted))
+        let wanted = |purpose: AppendPurpose| {
+            if state.may_take_large(purpose) { state.files.wanted[purpose as usize] } else { 0 }
+        };
+        let wanted = wanted(AppendPurpose::NewData).max(wanted(AppendPurpose::CopyForward));
+        let is_missing = state.files.free_large.iter().all(|large| large.bytes < wanted);
+        (wanted > 0 && is_missing).then_some(NeededFile::Large(wanted))
     }
 
     /// Creates an ordinary file and adds it to the free list.
     pub(super) async fn prepare_file(&self) -> io::Result<()> {
-        self.state.borrow_mut().files.made += 1;
-        let made = self.make_file(self.config.file_bytes).await;
+        self.state.borrow_mut().files.created += 1;
+        let created = self.create_file(self.config.file_bytes).await;
         let mut state = self.state.borrow_mut();
-        let file = made.inspect_err(|_| state.files.made -= 1)?;
+        let file = created.inspect_err(|_| state.files.created -= 1)?;
         state.files.count += 1;
         state.files.free.push(file);
         Ok(())
@@ -283,30 +290,30 @@ impl Journal {
     async fn prepare_large_file(&self, bytes: u64) -> io::Result<()> {
         // If creation fails, the remaining waiters repeat their requests.
         self.state.borrow_mut().files.wanted = [0; 2];
-        let smaller = self.state.borrow_mut().files.larges.pop();
-        let made = match smaller {
-            None => Ok(Large { file: self.make_file(bytes).await?, bytes }),
-            Some(Large { file, bytes: before }) => match self.fill(&file, before, bytes).await {
-                Ok(()) => Ok(Large { file, bytes }),
-                Err(error) => Err((Large { file, bytes: before }, error)),
+        let smaller = self.state.borrow_mut().files.free_large.pop();
+        let created = match smaller {
+            None => Ok(LargeFile { file: self.create_file(bytes).await?, bytes }),
+            Some(LargeFile { file, bytes: before }) => match self.fill(&file, before, bytes).await {
+                Ok(()) => Ok(LargeFile { file, bytes }),
+                Err(error) => Err((LargeFile { file, bytes: before }, error)),
             },
         };
-        let (large, result) = made.map_or_else(|(large, error)| (large, Err(error)), |large| (large, Ok(())));
-        self.state.borrow_mut().files.larges.push(large);
+        let (large, result) = created.map_or_else(|(large, error)| (large, Err(error)), |large| (large, Ok(())));
+        self.state.borrow_mut().files.free_large.push(large);
         result
     }
 
     /// Creates and zero-fills a file, so that later flushes do not update file system metadata. Removes the partial
     /// file on error.
-    async fn make_file(&self, bytes: u64) -> io::Result<File> {
+    async fn create_file(&self, bytes: u64) -> io::Result<File> {
         let name = self.state.borrow().files.next_name;
         let path = self.config.dir.join(file_name(name));
         let file = match self.write_file(&path, bytes).await {
             Err(error) => {
-                if let Err(stays) = self.io.remove_file(&path).await
-                    && stays.kind() != io::ErrorKind::NotFound
+                if let Err(remove_error) = self.io.remove_file(&path).await
+                    && remove_error.kind() != io::ErrorKind::NotFound
                 {
-                    tracing::warn!(path = %path.display(), "cannot remove a partly created journal file: {stays}");
+                    tracing::warn!(path = %path.display(), "cannot remove a partly created journal file: {remove_error}");
                 }
                 return Err(error);
             }
@@ -339,19 +346,19 @@ impl Journal {
 }
 
 /// A guard that registers a task as waiting to append a batch that needs a large file.
-pub(super) struct LargeWaiting(Journal, For);
+pub(super) struct LargeWaiter(Journal, AppendPurpose);
 
-impl LargeWaiting {
-    pub(super) fn new(journal: &Journal, whom: For) -> LargeWaiting {
-        journal.state.borrow_mut().files.large_waiting[whom as usize] += 1;
-        LargeWaiting(journal.clone(), whom)
+impl LargeWaiter {
+    pub(super) fn new(journal: &Journal, purpose: AppendPurpose) -> LargeWaiter {
+        journal.state.borrow_mut().files.large_waiting[purpose as usize] += 1;
+        LargeWaiter(journal.clone(), purpose)
     }
 }
 
-impl Drop for LargeWaiting {
+impl Drop for LargeWaiter {
     fn drop(&mut self) {
         self.0.state.borrow_mut().files.large_waiting[self.1 as usize] -= 1;
-        self.0.work_bell.ring();
+        self.0.work_notify.notify();
     }
 }
 
@@ -373,18 +380,28 @@ mod tests {
         let config = JournalConfig { dir: dir.to_owned(), file_bytes: FILE_BYTES };
         let start = JournalStart::new(&io);
         let journal = Journal::new(io, config, start, Vec::new(), 0, DiskFailure::default());
-        journal.begin().await.expect("no faults");
-        journal.keep_to_bound();
+        journal.start().await.expect("no faults");
+        journal.enforce_file_limit();
         journal
     }
 
     fn entry() -> Entry {
         let (kind, id) = (EntryKind::Append, PartitionId { topic_id: Uuid([7; 16]), partition: 0 });
-        Entry { kind, id, ownership: 1, base_offset: 0, end_offset: 1, received_s: 1, cut: 0, length: 0, crc: 0 }
+        Entry {
+            kind,
+            id,
+            owner_epoch: 1,
+            base_offset: 0,
+            end_offset: 1,
+            received_s: 1,
+            truncations: 0,
+            length: 0,
+            crc: 0,
+        }
     }
 
     #[test]
-    fn a_start_waits_for_the_next_group_where_no_other_file_can_be_made() {
+    fn startup_fills_current_file_when_no_other_can_be_created() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let journal = world.block_on(node, |io| async move {
@@ -393,13 +410,13 @@ mod tests {
             let config = JournalConfig { dir: dir.to_owned(), file_bytes: FILE_BYTES };
             let start = JournalStart::new(&io);
             let journal = Journal::new(io, config, start, Vec::new(), 0, DiskFailure::default());
-            journal.begin().await.expect("no faults");
+            journal.start().await.expect("no faults");
             journal
         });
         world.fill_disk(node, 0);
-        world.run_until(Duration::from_secs(1), || journal.state.borrow().files.unmade.is_some());
+        world.run_until(Duration::from_secs(1), || journal.state.borrow().files.create_error.is_some());
         let taken = world.block_on(node, |_| async move {
-            while journal.room_at_start(10_000).await.is_ok() {
+            while journal.wait_for_capacity_at_startup(10_000).await.is_ok() {
                 journal.append(entry(), &[1; 10_000], |_| {});
             }
             journal.written_bytes()
@@ -408,44 +425,44 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_that_small_batches_have_filled_takes_the_start_of_a_log() {
+    fn full_journal_still_accepts_log_start_entry() {
         for len in [1, 100, 2_000] {
             let world = World::new(1, Faults::none());
             let node = world.add_node();
-            let has_room = world.block_on(node, move |io| async move {
+            let has_capacity = world.block_on(node, move |io| async move {
                 let journal = journal(io.clone()).await;
                 // Fill one commit group at a time until the journal is full.
-                while journal.has_room(len) {
-                    while journal.has_room(len) {
+                while journal.has_capacity(len) {
+                    while journal.has_capacity(len) {
                         journal.append(entry(), &vec![1; len], |_| {});
                     }
                     io.sleep(Duration::from_millis(40)).await;
                 }
                 io.sleep(Duration::from_secs(1)).await;
-                (journal.files_in_use(), journal.has_room(0))
+                (journal.files_in_use(), journal.has_capacity(0))
             });
-            assert_eq!(has_room, (JOURNAL_FILES, true), "batches of {len} bytes");
+            assert_eq!(has_capacity, (JOURNAL_FILES, true), "batches of {len} bytes");
         }
     }
 
     #[test]
-    fn what_was_needed_for_copies_is_given_back() {
+    fn files_reserved_for_copies_are_released() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let journal = world.block_on(node, journal);
         let bytes = || world.files(node).iter().map(|(_, len)| len).sum::<u64>();
         for _ in 0..3 {
-            journal.keep_for_copies(40 << 20);
+            journal.reserve_for_copies(40 << 20);
             let (copies, copying) = (journal.clone(), journal.clone());
             world.block_on(node, |_| async move {
                 let before = copies.written_bytes();
                 while copies.written_bytes() < before + (60 << 20) {
-                    copies.room_for_copy(10_000).await;
+                    copies.wait_for_copy_capacity(10_000).await;
                     copies.append_copy(entry(), &[1; 10_000]);
                 }
             });
             assert!(bytes() > (JOURNAL_FILES as u64 + 2) * FILE_BYTES);
-            copying.keep_for_copies(0);
+            copying.reserve_for_copies(0);
             copying.release_before(copying.current_file_sequence());
             world.run_for(Duration::from_secs(10));
             assert!(bytes() <= (JOURNAL_FILES as u64 + 1) * FILE_BYTES, "{} bytes are left", bytes());
@@ -453,28 +470,28 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_any_size_gets_its_file_and_no_more() {
-        let smallest = largest_batch(FILE_BYTES) + 1;
+    fn large_batch_gets_exactly_one_large_file() {
+        let smallest = max_ordinary_batch_bytes(FILE_BYTES) + 1;
         // The range includes sizes whose large file is exactly as long as an ordinary file.
         for len in (smallest..FILE_BYTES as usize).step_by(JOURNAL_FILE_STEP as usize / 2) {
             let world = World::new(1, Faults::none());
             let node = world.add_node();
-            let made = world.block_on(node, move |io| async move {
+            let created = world.block_on(node, move |io| async move {
                 let journal = journal(io.clone()).await;
-                let room = async {
-                    journal.room(len).await;
+                let capacity = async {
+                    journal.wait_for_capacity(len).await;
                     true
                 };
-                let late = async {
+                let timeout = async {
                     io.sleep(Duration::from_secs(10)).await;
                     false
                 };
-                let has_room = futures_lite::future::or(room, late).await;
+                let has_capacity = futures_lite::future::or(capacity, timeout).await;
                 io.sleep(Duration::from_secs(10)).await;
                 let state = journal.state.borrow();
-                (has_room, state.files.count, state.files.larges.len())
+                (has_capacity, state.files.count, state.files.free_large.len())
             });
-            assert_eq!(made, (true, 2, 1), "a batch of {len} bytes");
+            assert_eq!(created, (true, 2, 1), "a batch of {len} bytes");
         }
     }
 }

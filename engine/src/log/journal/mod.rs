@@ -25,34 +25,35 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use files::{Files, For, Full, Large, LargeUse, LargeWaiting};
+use files::{AppendPurpose, FilePool, FullFile, LargeFile, LargeUse, LargeWaiter};
 
 use crate::io::buffer::{BLOCK, round_up};
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::io::{Class, File, Instant, Io};
-use crate::limits::{GROUP_BYTES, GROUPS_IN_FLIGHT, SEAL_AFTER, largest_batch};
+use crate::limits::{COMMIT_GROUP_BYTES, GROUPS_IN_FLIGHT, SEAL_AFTER, max_ordinary_batch_bytes};
 use commit_group::{
-    ENTRY_BYTES, Entry, FILE_GROUPS_START, FileHeader, FileSpan, Group, GroupBuilder, GroupPlace, Lineage,
+    CommitGroup, CommitGroupBuilder, CommitGroupPosition, ENTRY_BYTES, Entry, FILE_GROUPS_START, FileHeader, FileSpan,
+    Lineage,
 };
 
 /// Bytes of the last available journal file that record batches may not use. On a full disk, space can be freed only by
 /// advancing log start offsets, and that requires journal entries.
-const KEPT_FOR_STARTS: u64 = 4 * BLOCK as u64;
+const LOG_START_RESERVE_BYTES: u64 = 4 * BLOCK as u64;
 
 /// A shared flag for a fatal disk error. Once it is set, nothing more is acknowledged. The process exits, and the next
 /// startup recovers from the disk's actual contents.
 #[derive(Clone, Default)]
-pub struct DiskFailure(Rc<RefCell<Option<String>>>, Bell);
+pub struct DiskFailure(Rc<RefCell<Option<String>>>, Notify);
 
 impl DiskFailure {
     /// Records and logs the first failure, and wakes all waiters. Later calls have no effect.
-    pub(crate) fn set(&self, what: String) {
+    pub(crate) fn set(&self, message: String) {
         if self.is_set() {
             return;
         }
-        tracing::error!("fatal storage error; this node stops acknowledging writes and will exit: {what}");
-        *self.0.borrow_mut() = Some(what);
-        self.1.ring();
+        tracing::error!("fatal storage error; this node stops acknowledging writes and will exit: {message}");
+        *self.0.borrow_mut() = Some(message);
+        self.1.notify();
     }
 
     /// Returns true if a fatal disk error has occurred.
@@ -62,7 +63,7 @@ impl DiskFailure {
 
     /// Waits for a fatal disk error and returns its description.
     pub(crate) async fn wait(&self) -> String {
-        self.1.until(|| self.0.borrow().clone()).await
+        self.1.wait_until(|| self.0.borrow().clone()).await
     }
 }
 
@@ -102,13 +103,13 @@ impl JournalStart {
 /// A commit group that is on stable storage, with the journal file that holds it.
 pub struct DurableGroup {
     /// The commit group, including its entries and payloads.
-    pub group: Group,
+    pub group: CommitGroup,
     /// Sequence number of the journal file that holds the commit group. The file must not be reused while the group is
     /// needed.
     pub file_sequence: u64,
 }
 
-struct Current {
+struct CurrentFile {
     file: File,
     header: FileHeader,
     position: u64,
@@ -118,7 +119,7 @@ struct Current {
 }
 
 /// A switch to a new journal file whose header has yet to be written.
-struct Switch {
+struct FileSwitch {
     file: File,
     header: FileHeader,
     /// The previous file and its header; `None` for the first file since startup.
@@ -126,21 +127,21 @@ struct Switch {
     ticket: u64,
 }
 
-struct Written {
+struct InFlightWrite {
     /// The commit group being written, or `None` for a file header write.
-    group: Option<Group>,
+    group: Option<CommitGroup>,
     /// When the commit group received its first entry.
     opened: Instant,
     done: bool,
 }
 
-struct State {
+struct JournalState {
     start: JournalStart,
-    current: Option<Current>,
-    files: Files,
+    current: Option<CurrentFile>,
+    files: FilePool,
     /// True if the open commit group is a copied-forward entry that needs a large file.
-    opens_copy: bool,
-    open: GroupBuilder,
+    open_is_copy: bool,
+    open: CommitGroupBuilder,
     /// When the open commit group received its first entry.
     opened: Instant,
     /// The wall clock time at `opened`, in seconds since the Unix epoch.
@@ -152,13 +153,13 @@ struct State {
     last_entries: Vec<Entry>,
     synced_up_to: u64,
     sealed: bool,
-    in_flight: VecDeque<Written>,
+    in_flight: VecDeque<InFlightWrite>,
     /// The ticket of the first write in `in_flight`. Tickets number all writes consecutively.
     first_in_flight: u64,
     durable: VecDeque<DurableGroup>,
 }
 
-impl State {
+impl JournalState {
     /// Returns the open commit group's size with another entry of `len` bytes. Allows for one extra entry, because a
     /// truncation entry must share a group with the batches that it keeps of a checksum range.
     fn size_with(&self, len: usize) -> usize {
@@ -171,11 +172,11 @@ impl State {
 pub struct Journal {
     io: Io,
     config: Rc<JournalConfig>,
-    state: Rc<RefCell<State>>,
+    state: Rc<RefCell<JournalState>>,
     /// Notified when a commit group becomes durable or has been applied.
-    durable_bell: Bell,
+    durable_notify: Notify,
     /// Notified when there may be data to write or capacity to append.
-    work_bell: Bell,
+    work_notify: Notify,
     failure: DiskFailure,
 }
 
@@ -190,12 +191,12 @@ impl Journal {
         next_name: u32,
         failure: DiskFailure,
     ) -> Journal {
-        let state = State {
+        let state = JournalState {
             start,
             current: None,
-            files: Files::new(reusable, next_name),
-            opens_copy: false,
-            open: GroupBuilder::new(BLOCK),
+            files: FilePool::new(reusable, next_name),
+            open_is_copy: false,
+            open: CommitGroupBuilder::new(BLOCK),
             opened: Instant::default(),
             opened_s: 0,
             last_sequence: start.last_sequence,
@@ -212,8 +213,8 @@ impl Journal {
             io,
             config: Rc::new(config),
             state: Rc::new(RefCell::new(state)),
-            durable_bell: Bell::default(),
-            work_bell: Bell::default(),
+            durable_notify: Notify::default(),
+            work_notify: Notify::default(),
             failure,
         }
     }
@@ -221,12 +222,12 @@ impl Journal {
     /// Durably starts the first journal file, which permanently invalidates anything that older files hold after the
     /// last recovered commit group. Then spawns the tasks that write commit groups, seal an idle journal and prepare
     /// files in advance.
-    pub async fn begin(&self) -> io::Result<()> {
+    pub async fn start(&self) -> io::Result<()> {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
         }
-        let Switch { file, header, ticket, .. } = self.switch_file(false);
-        file.write_durable_despite_lacks(&self.io, 0, header.encode()).await?;
+        let FileSwitch { file, header, ticket, .. } = self.switch_file(false);
+        file.write_durable_retrying(&self.io, 0, header.encode()).await?;
         self.complete(ticket);
         let journal = self.clone();
         self.io.spawn(Class::Foreground, async move { journal.write_groups().await });
@@ -238,85 +239,90 @@ impl Journal {
     }
 
     /// Returns true if an entry with `len` payload bytes can be appended now.
-    pub(crate) fn has_room(&self, len: usize) -> bool {
+    pub(crate) fn has_capacity(&self, len: usize) -> bool {
         // The next commit group repeats this group's entry directory.
         let directory = round_up(ENTRY_BYTES * (self.state.borrow().open.entries() + 1)) as u64;
-        let kept_in_last = if len == 0 { 0 } else { KEPT_FOR_STARTS + directory };
-        self.has_room_for(For::News, len, kept_in_last)
+        let reserved_in_last = if len == 0 { 0 } else { LOG_START_RESERVE_BYTES + directory };
+        self.has_capacity_for(AppendPurpose::NewData, len, reserved_in_last)
     }
 
     /// Like [`Journal::has_capacity`], but if the open commit group is full, waits for the next group before deciding.
-    pub(crate) async fn has_room_soon(&self, len: usize) -> bool {
+    pub(crate) async fn has_capacity_soon(&self, len: usize) -> bool {
         let found = || {
-            let has_room = self.has_room(len);
-            (has_room || !self.is_group_full(&self.state.borrow(), len)).then_some(has_room)
+            let has_capacity = self.has_capacity(len);
+            (has_capacity || !self.is_group_full(&self.state.borrow(), len)).then_some(has_capacity)
         };
-        self.work_bell.until(found).await
+        self.work_notify.wait_until(found).await
     }
 
     /// Returns true if another entry of `len` bytes does not fit into the open commit group.
-    fn is_group_full(&self, state: &State, len: usize) -> bool {
-        !state.open.is_empty() && state.size_with(len) > self.most_group_bytes()
+    fn is_group_full(&self, state: &JournalState, len: usize) -> bool {
+        !state.open.is_empty() && state.size_with(len) > self.max_group_bytes()
     }
 
     /// Returns true if an entry of `len` bytes fits while leaving `reserved_in_last` bytes unused in the last available
     /// file.
-    fn has_room_for(&self, whom: For, len: usize, kept_in_last: u64) -> bool {
+    fn has_capacity_for(&self, purpose: AppendPurpose, len: usize, reserved_in_last: u64) -> bool {
         let state = self.state.borrow();
         if self.failure.is_set() {
             return false;
         }
         let size = state.size_with(len);
         if self.is_large(len) {
-            return state.open.is_empty() && state.may_take_large(whom) && state.files.large_for(size).is_some();
+            return state.open.is_empty() && state.may_take_large(purpose) && state.files.large_for(size).is_some();
         }
-        let gives_way = [For::News, For::Copy].into_iter().any(|whom| {
-            let is_made = || state.files.larges.iter().any(|large| large.bytes >= state.files.wanted[whom as usize]);
-            state.files.large_waiting[whom as usize] > 0 && state.may_take_large(whom) && is_made()
+        let large_has_priority = [AppendPurpose::NewData, AppendPurpose::CopyForward].into_iter().any(|purpose| {
+            let is_ready =
+                || state.files.free_large.iter().any(|large| large.bytes >= state.files.wanted[purpose as usize]);
+            state.files.large_waiting[purpose as usize] > 0 && state.may_take_large(purpose) && is_ready()
         });
-        if gives_way || self.is_group_full(&state, len) {
+        if large_has_priority || self.is_group_full(&state, len) {
             return false;
         }
         let left = state.current.as_ref().map_or(0, |current| current.end - current.position);
-        let kept = if whom == For::Copy { 0 } else { state.files.kept_for_copies };
-        size as u64 + kept_in_last <= left || state.files.free.len() > kept
+        let kept = if purpose == AppendPurpose::CopyForward { 0 } else { state.files.reserved_for_copies };
+        size as u64 + reserved_in_last <= left || state.files.free.len() > kept
     }
 
     /// Waits until [`Journal::append_copy`] can append an entry of `len` bytes.
-    pub(crate) async fn room_for_copy(&self, len: usize) {
-        self.room_for(For::Copy, len).await;
+    pub(crate) async fn wait_for_copy_capacity(&self, len: usize) {
+        self.wait_for_capacity_for(AppendPurpose::CopyForward, len).await;
     }
 
     /// Like [`Journal::append`], for batches that cannot be drained to a segment and are copied forward from an older
     /// journal file.
     pub(crate) fn append_copy(&self, entry: Entry, payload: &[u8]) {
-        self.state.borrow_mut().opens_copy = self.is_large(payload.len());
+        self.state.borrow_mut().open_is_copy = self.is_large(payload.len());
         self.append(entry, payload, |_| {});
     }
 
     /// Returns true if an entry of `len` bytes needs a dedicated large file.
     fn is_large(&self, len: usize) -> bool {
-        len > largest_batch(self.config.file_bytes)
+        len > max_ordinary_batch_bytes(self.config.file_bytes)
     }
 
     /// Returns the maximum size of a commit group with several entries. Even with the smallest files, this leaves space
     /// for the next group's copy of the entry directory.
-    fn most_group_bytes(&self) -> usize {
-        GROUP_BYTES.min(largest_batch(self.config.file_bytes))
+    fn max_group_bytes(&self) -> usize {
+        COMMIT_GROUP_BYTES.min(max_ordinary_batch_bytes(self.config.file_bytes))
     }
 
     /// Waits until an entry with `len` payload bytes can be appended.
-    pub async fn room(&self, len: usize) {
-        self.room_for(For::News, len).await;
+    pub async fn wait_for_capacity(&self, len: usize) {
+        self.wait_for_capacity_for(AppendPurpose::NewData, len).await;
     }
 
-    async fn room_for(&self, whom: For, len: usize) {
-        let _waiting = self.is_large(len).then(|| LargeWaiting::new(self, whom));
-        self.work_bell
-            .until(|| {
-                self.want(whom, len);
-                let has_room = if whom == For::Copy { self.has_room_for(whom, len, 0) } else { self.has_room(len) };
-                has_room.then_some(())
+    async fn wait_for_capacity_for(&self, purpose: AppendPurpose, len: usize) {
+        let _waiting = self.is_large(len).then(|| LargeWaiter::new(self, purpose));
+        self.work_notify
+            .wait_until(|| {
+                self.request_large_file(purpose, len);
+                let has_capacity = if purpose == AppendPurpose::CopyForward {
+                    self.has_capacity_for(purpose, len, 0)
+                } else {
+                    self.has_capacity(len)
+                };
+                has_capacity.then_some(())
             })
             .await;
     }
@@ -335,52 +341,52 @@ impl Journal {
         self.io.stats().journal.appended_bytes.add(payload.len() as u64);
         state.open.push(entry, payload, patch);
         drop(state);
-        self.work_bell.ring();
+        self.work_notify.notify();
     }
 
     /// Waits for and returns the next durable commit group, in sequence order.
     pub async fn next_durable(&self) -> DurableGroup {
-        self.durable_bell.until(|| self.state.borrow_mut().durable.pop_front()).await
+        self.durable_notify.wait_until(|| self.state.borrow_mut().durable.pop_front()).await
     }
 
     /// Waits until everything appended before this call is durable and has been returned by `next_durable`. Does not
     /// wait for later appends.
-    pub(crate) async fn idle(&self) {
+    pub(crate) async fn wait_until_flushed(&self) {
         let last = {
             let state = self.state.borrow();
             state.last_sequence + u64::from(!state.open.is_empty())
         };
-        let are_dealt_with = || {
+        let are_applied = || {
             let state = self.state.borrow();
             let in_flight = state.in_flight.iter().filter_map(|written| written.group.as_ref());
             let mut left = in_flight.chain(state.durable.iter().map(|durable| &durable.group));
-            state.last_sequence >= last && left.all(|group| group.place.sequence > last)
+            state.last_sequence >= last && left.all(|group| group.position.sequence > last)
         };
-        self.durable_bell.until(|| are_dealt_with().then_some(())).await;
+        self.durable_notify.wait_until(|| are_applied().then_some(())).await;
     }
 
     /// Like [`Journal::wait_until_flushed`], but also returns on a fatal disk error.
-    pub(crate) async fn idle_or(&self, failure: &DiskFailure) {
+    pub(crate) async fn wait_until_flushed_or_failed(&self, failure: &DiskFailure) {
         let failed = async {
             failure.wait().await;
         };
-        futures_lite::future::or(self.idle(), failed).await;
+        futures_lite::future::or(self.wait_until_flushed(), failed).await;
     }
 
     /// Waits until `condition` is true, rechecking it each time a durable commit group has been applied.
-    pub(crate) async fn when_dealt_with(&self, mut condition: impl FnMut() -> bool) {
-        self.durable_bell.until(|| condition().then_some(())).await;
+    pub(crate) async fn wait_until(&self, mut condition: impl FnMut() -> bool) {
+        self.durable_notify.wait_until(|| condition().then_some(())).await;
     }
 
     /// Returns false if any open journal file has been unlinked. Data written to such a file is lost when the process
     /// exits.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn files_exist(&self) -> bool {
         let state = self.state.borrow();
         let in_use = state.current.iter().map(|current| &current.file);
         let full = state.files.full.iter().filter_map(|full| full.file.as_ref());
         let mut files =
-            in_use.chain(full).chain(&state.files.free).chain(state.files.larges.iter().map(|large| &large.file));
-        files.all(File::has_name)
+            in_use.chain(full).chain(&state.files.free).chain(state.files.free_large.iter().map(|large| &large.file));
+        files.all(File::is_linked)
     }
 
     /// Returns the sequence number of the last commit group submitted for writing.
@@ -390,8 +396,8 @@ impl Journal {
 
     /// Wakes the tasks that wait for durability. The consumer of [`Journal::next_durable`] calls this after applying
     /// each commit group.
-    pub fn dealt_with(&self) {
-        self.durable_bell.ring();
+    pub fn notify_applied(&self) {
+        self.durable_notify.notify();
     }
 
     /// Returns the sequence number of the file being written. A replay that starts at this number covers this file and
@@ -418,16 +424,16 @@ impl Journal {
 
     /// Returns the oldest file that holds a commit group not yet returned by `next_durable`. The affected logs do not
     /// know yet that they depend on that file.
-    pub(crate) fn oldest_unsettled_file(&self) -> Option<u64> {
+    pub(crate) fn oldest_unapplied_file(&self) -> Option<u64> {
         let state = self.state.borrow();
         let in_flight = state.in_flight.iter().filter_map(|written| written.group.as_ref());
         let durable = state.durable.iter().map(|durable| &durable.group);
-        in_flight.chain(durable).map(|group| group.place.lineage.file_sequence).min()
+        in_flight.chain(durable).map(|group| group.position.lineage.file_sequence).min()
     }
 
     async fn write_groups(&self) {
         loop {
-            self.work_bell.until(|| self.can_write().then_some(())).await;
+            self.work_notify.wait_until(|| self.can_write().then_some(())).await;
             // Let runnable tasks add their appends to this commit group.
             self.io.yield_now().await;
             if self.can_write() {
@@ -459,48 +465,55 @@ impl Journal {
         }
         let journal = self.clone();
         self.spawn_write(ticket, async move { journal.write(&file, position, bytes).await });
-        self.work_bell.ring();
+        self.work_notify.notify();
     }
 
     fn close_group(&self) -> (File, u64, Bytes, u64) {
         let state = &mut *self.state.borrow_mut();
         let current = state.current.as_mut().expect("a journal file is started before any commit group is written");
-        let place = GroupPlace {
+        let group_position = CommitGroupPosition {
             lineage: current.header.lineage,
             sequence: state.last_sequence + 1,
             synced_up_to: state.synced_up_to,
             previous_crc: state.last_crc,
         };
-        let next = GroupBuilder::new(state.open.size(0).min(GROUP_BYTES));
-        let group = std::mem::replace(&mut state.open, next).finish(place, &state.last_entries);
+        let next = CommitGroupBuilder::new(state.open.size(0).min(COMMIT_GROUP_BYTES));
+        let group = std::mem::replace(&mut state.open, next).finish(group_position, &state.last_entries);
         let position = current.position;
         current.position += group.bytes.len() as u64;
         assert!(current.position <= current.end, "a commit group must fit within its journal file");
         if current.large.is_some() {
             current.end = current.position;
         }
-        state.last_sequence = place.sequence;
+        state.last_sequence = group_position.sequence;
         state.written_bytes += group.bytes.len() as u64;
         state.last_crc = group.crc;
         state.last_entries.clone_from(&group.entries);
         state.sealed = group.entries.is_empty();
         let (file, bytes) = (current.file.clone(), group.bytes.clone());
         let ticket = state.first_in_flight + state.in_flight.len() as u64;
-        state.in_flight.push_back(Written { group: Some(group), opened: state.opened, done: false });
+        state.in_flight.push_back(InFlightWrite { group: Some(group), opened: state.opened, done: false });
         (file, position, bytes, ticket)
     }
 
     /// Makes a free file the current file: a large one if `to_large`. The caller must write its header.
-    fn switch_file(&self, to_large: bool) -> Switch {
+    fn switch_file(&self, to_large: bool) -> FileSwitch {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
-        let holds_copy = std::mem::take(&mut state.opens_copy);
+        let holds_copy = std::mem::take(&mut state.open_is_copy);
         let (file, end) = if to_large {
             let at = state.files.large_for(state.open.size(state.last_entries.len()));
-            let Large { file, bytes } = state.files.larges.swap_remove(at.expect("a large batch is appended only once a large journal file is ready"));
+            let LargeFile { file, bytes } = state
+                .files
+                .free_large
+                .swap_remove(at.expect("a large batch is appended only once a large journal file is ready"));
             (file, bytes)
         } else {
-            let file = state.files.free.pop().expect("an append that overflows the current journal file waits for a free file");
+            let file = state
+                .files
+                .free
+                .pop()
+                .expect("an append that overflows the current journal file waits for a free file");
             (file, self.config.file_bytes)
         };
         let large = to_large.then_some(LargeUse { bytes: end, holds_copy });
@@ -514,35 +527,35 @@ impl Journal {
             last_sequence: state.last_sequence,
             last_crc: state.last_crc,
             synced_up_to: state.synced_up_to,
-            span: FileSpan { bytes: end, is_followed: false },
+            span: FileSpan { bytes: end, has_next_file: false },
         };
         let previous = state.current.as_ref().map(|current| (current.file.clone(), current.header));
-        let next = Current { file: file.clone(), header, position: FILE_GROUPS_START, end, large };
-        if let Some(Current { file, header, large, .. }) = state.current.replace(next) {
+        let next = CurrentFile { file: file.clone(), header, position: FILE_GROUPS_START, end, large };
+        if let Some(CurrentFile { file, header, large, .. }) = state.current.replace(next) {
             let is_kept = match large {
                 // Keep only one of the large files used during startup recovery.
                 Some(_) => !state.files.unbounded || !state.files.full.iter().any(|full| full.large.is_some()),
-                None => !state.files.unbounded || state.files.count <= state.files.most(),
+                None => !state.files.unbounded || state.files.count <= state.files.max_files(),
             };
             state.files.count -= usize::from(!is_kept && large.is_none());
             let file = is_kept.then_some(file);
-            state.files.full.push_back(Full { sequence: header.lineage.file_sequence, file, large });
+            state.files.full.push_back(FullFile { sequence: header.lineage.file_sequence, file, large });
         }
         let ticket = state.first_in_flight + state.in_flight.len() as u64;
-        state.in_flight.push_back(Written { group: None, opened: state.opened, done: false });
-        Switch { file, header, previous, ticket }
+        state.in_flight.push_back(InFlightWrite { group: None, opened: state.opened, done: false });
+        FileSwitch { file, header, previous, ticket }
     }
 
     /// Writes the new file's header, then marks the previous file's header as having a next file.
-    async fn write_headers(&self, switch: Switch) -> io::Result<()> {
+    async fn write_headers(&self, switch: FileSwitch) -> io::Result<()> {
         self.write(&switch.file, 0, switch.header.encode()).await?;
         if planted!(NextFileUnannounced) {
             return Ok(());
         }
         let Some((file, header)) = switch.previous else { return Ok(()) };
         // The previous file's own header write may still be in flight to the same block.
-        self.durable_bell.until(|| (self.state.borrow().first_in_flight >= switch.ticket).then_some(())).await;
-        let (position, bytes) = header.encode_followed();
+        self.durable_notify.wait_until(|| (self.state.borrow().first_in_flight >= switch.ticket).then_some(())).await;
+        let (position, bytes) = header.encode_has_next_file();
         self.write(&file, position, bytes).await
     }
 
@@ -569,10 +582,10 @@ impl Journal {
         }
         let (began, written) = (self.io.now(), bytes.len());
         let mut result = match must_flush {
-            true => file.write_durable_despite_lacks(&self.io, position, bytes.clone()).await,
+            true => file.write_durable_retrying(&self.io, position, bytes.clone()).await,
             false => file.write_at(position, bytes.clone()).await,
         };
-        if planted!(LackEndsJournal) {
+        if planted!(ExhaustionFailsJournal) {
             result = file.write_durable_at(position, bytes.clone()).await;
         }
         if planted!(RetryFailedFlush) && result.is_err() {
@@ -602,22 +615,26 @@ impl Journal {
             state.first_in_flight += 1;
             if let Some(group) = written.group {
                 self.count_durable(&group, written.opened);
-                assert_eq!(group.place.sequence, state.synced_up_to + 1, "commit groups must become durable in sequence order");
-                state.synced_up_to = group.place.sequence;
-                let file_sequence = group.place.lineage.file_sequence;
+                assert_eq!(
+                    group.position.sequence,
+                    state.synced_up_to + 1,
+                    "commit groups must become durable in sequence order"
+                );
+                state.synced_up_to = group.position.sequence;
+                let file_sequence = group.position.lineage.file_sequence;
                 state.durable.push_back(DurableGroup { group, file_sequence });
             }
         }
-        self.durable_bell.ring();
-        self.work_bell.ring();
+        self.durable_notify.notify();
+        self.work_notify.notify();
     }
 
     /// Records flush metrics for a durable commit group. Empty groups (seals) are excluded, because no request waits
     /// for them.
-    fn count_durable(&self, group: &Group, opened: Instant) {
+    fn count_durable(&self, group: &CommitGroup, opened: Instant) {
         if !group.entries.is_empty() {
             self.io.stats().stages.flush.record(self.io.now().since(opened));
-            self.io.stats().journal.groups.add(1);
+            self.io.stats().journal.commit_groups.add(1);
         }
     }
 
@@ -625,14 +642,14 @@ impl Journal {
     /// recovery could not tell a corrupt last group from a torn write.
     async fn seal_when_idle(&self) {
         loop {
-            self.work_bell.until(|| (!self.state.borrow().sealed).then_some(())).await;
+            self.work_notify.wait_until(|| (!self.state.borrow().sealed).then_some(())).await;
             let seen = self.state.borrow().last_sequence;
             self.io.sleep(SEAL_AFTER).await;
-            let idle = {
+            let is_idle = {
                 let state = self.state.borrow();
                 state.last_sequence == seen && state.open.is_empty() && state.in_flight.is_empty() && !state.sealed
             };
-            if idle && self.has_room(0) && !self.failure.is_set() {
+            if is_idle && self.has_capacity(0) && !self.failure.is_set() {
                 self.write_group();
             }
         }
@@ -643,20 +660,20 @@ impl Journal {
     /// # Errors
     /// If the journal is full and no file can be created. Waiting would not help, because no file is released before
     /// recovery ends.
-    pub(crate) async fn room_at_start(&self, len: usize) -> io::Result<()> {
-        let _waiting = self.is_large(len).then(|| LargeWaiting::new(self, For::News));
-        let room_or_none = || {
-            self.want(For::News, len);
-            let has_room = self.has_room_for(For::News, len, 0);
+    pub(crate) async fn wait_for_capacity_at_startup(&self, len: usize) -> io::Result<()> {
+        let _waiting = self.is_large(len).then(|| LargeWaiter::new(self, AppendPurpose::NewData));
+        let poll_capacity = || {
+            self.request_large_file(AppendPurpose::NewData, len);
+            let has_capacity = self.has_capacity_for(AppendPurpose::NewData, len, 0);
             let state = self.state.borrow();
-            match &state.files.unmade {
-                _ if has_room => Some(Ok(())),
+            match &state.files.create_error {
+                _ if has_capacity => Some(Ok(())),
                 // Fail only if the open commit group is empty; otherwise the next group may have capacity.
-                Some((kind, why)) if state.open.is_empty() => Some(Err(io::Error::new(*kind, why.clone()))),
+                Some((kind, reason)) if state.open.is_empty() => Some(Err(io::Error::new(*kind, reason.clone()))),
                 _ => None,
             }
         };
-        self.work_bell.until(room_or_none).await
+        self.work_notify.wait_until(poll_capacity).await
     }
 }
 

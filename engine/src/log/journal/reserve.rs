@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::io::fault::{DiskFault, Lack};
+use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::{Io, OpenMode};
 use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 
@@ -20,45 +20,45 @@ const NAME: &str = "reserve";
 const EMPTY_FILES: usize = JOURNAL_FILES + 4;
 /// The allocation unit of the reserve, in bytes. One unit more than startup needs is reserved, because on a full disk
 /// nothing else could absorb the checkpoint files growing by a few blocks.
-const PIECE_BYTES: u64 = 1 << 20;
+const UNIT_BYTES: u64 = 1 << 20;
 
 /// Returns the bytes that startup writes before it can release anything: journal files for `undrained` bytes, and both
 /// checkpoint mirrors.
-pub(crate) fn bytes_of_start(undrained: u64, file_bytes: u64) -> u64 {
+pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
     let files = undrained.div_ceil(file_bytes) + 2;
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
 }
 
 /// The disk space that one journal reserves for the next startup.
-pub(crate) struct Reserve {
+pub(crate) struct StartupReserve {
     io: Io,
     dir: PathBuf,
     bytes: u64,
     /// Additional bytes reserved for checkpoints that need more than [`CHECKPOINT_RESERVE_BYTES`].
     large_checkpoint: Cell<u64>,
     /// True if `large_checkpoint` has grown since the reserve was last allocated.
-    is_outgrown: Cell<bool>,
+    needs_growth: Cell<bool>,
     /// Bytes currently allocated to the reserve file.
     held: Cell<u64>,
 }
 
-impl Reserve {
+impl StartupReserve {
     /// Describes a reserve of `bytes` for the journal in `dir`. Allocates nothing yet.
-    pub(crate) fn new(io: &Io, dir: &Path, bytes: u64) -> Reserve {
-        Reserve {
+    pub(crate) fn new(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
+        StartupReserve {
             io: io.clone(),
             dir: dir.to_owned(),
-            bytes: bytes + PIECE_BYTES,
+            bytes: bytes + UNIT_BYTES,
             large_checkpoint: Cell::default(),
-            is_outgrown: Cell::default(),
+            needs_growth: Cell::default(),
             held: Cell::default(),
         }
     }
 
     /// Like `new`, for startup: infers the extra space for checkpoints from the size of the previous run's reserve
     /// file.
-    pub(crate) async fn as_kept(io: &Io, dir: &Path, bytes: u64) -> Reserve {
-        let reserve = Reserve::new(io, dir, bytes);
+    pub(crate) async fn from_existing(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
+        let reserve = StartupReserve::new(io, dir, bytes);
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
             && let Ok(kept) = file.len().await
         {
@@ -69,15 +69,15 @@ impl Reserve {
 
     /// Adjusts the target size for a full checkpoint of `bytes` per mirror, allowing the next one to be 50% larger.
     pub(crate) fn expect_checkpoint(&self, bytes: u64) {
-        let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(PIECE_BYTES);
+        let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(UNIT_BYTES);
         if more > self.large_checkpoint.replace(more) {
-            self.is_outgrown.set(true);
+            self.needs_growth.set(true);
         }
     }
 
     /// Returns true if the target size has grown since the reserve was last allocated.
-    pub(crate) fn is_outgrown(&self) -> bool {
-        self.is_outgrown.get()
+    pub(crate) fn needs_growth(&self) -> bool {
+        self.needs_growth.get()
     }
 
     fn wanted(&self) -> u64 {
@@ -87,8 +87,8 @@ impl Reserve {
     /// Returns true if the disk has less free space or fewer free inodes than the reserves of `cores` cores need.
     pub(crate) async fn is_scarce(&self, cores: usize) -> io::Result<bool> {
         let space = self.io.disk_space(&self.dir).await?;
-        let takes_files = space.files_available >= (EMPTY_FILES * cores) as u64;
-        Ok(space.bytes_available < self.wanted() * cores as u64 || !takes_files)
+        let has_inodes = space.files_available >= (EMPTY_FILES * cores) as u64;
+        Ok(space.bytes_available < self.wanted() * cores as u64 || !has_inodes)
     }
 
     fn empty_files(&self) -> impl Iterator<Item = PathBuf> {
@@ -96,12 +96,12 @@ impl Reserve {
     }
 
     /// Releases the reserve for the current startup, unless the disk has enough free space for all `cores` without it.
-    pub(crate) async fn give_up_if_needed(&self, cores: usize) -> io::Result<()> {
+    pub(crate) async fn release_if_needed(&self, cores: usize) -> io::Result<()> {
         if !self.is_scarce(cores).await? {
             return Ok(());
         }
-        let is_there = self.give_up().await?;
-        if is_there {
+        let existed = self.release().await?;
+        if existed {
             tracing::warn!(
                 reserve = self.wanted(),
                 "the disk is nearly full; using the space reserved for startup recovery"
@@ -111,18 +111,18 @@ impl Reserve {
     }
 
     /// Removes the reserve's files. Returns true if any existed.
-    async fn give_up(&self) -> io::Result<bool> {
-        let mut is_there = false;
+    async fn release(&self) -> io::Result<bool> {
+        let mut existed = false;
         for path in self.empty_files().chain([self.dir.join(NAME)]) {
             match self.io.remove_file(&path).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => is_there = removed.map(|()| true)?,
+                removed => existed = removed.map(|()| true)?,
             }
         }
-        if is_there {
+        if existed {
             self.io.sync_dir(&self.dir).await?;
         }
-        Ok(is_there)
+        Ok(existed)
     }
 
     /// Returns the bytes currently reserved, excluding the extra space for large checkpoints.
@@ -135,15 +135,15 @@ impl Reserve {
     /// # Errors
     /// If the disk has too little space. Other errors are only logged, because the reserve matters only once the disk
     /// is full.
-    pub(crate) async fn keep(&self) -> io::Result<()> {
-        self.is_outgrown.set(false);
+    pub(crate) async fn replenish(&self) -> io::Result<()> {
+        self.needs_growth.set(false);
         if planted!(StartKeepsNoReserve) {
             return Ok(());
         }
         match self.allocate().await {
             // Not every file system supports preallocation.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
-            Err(error) if DiskFault::lack(&error) != Some(Lack::Space) => {
+            Err(error) if DiskFault::exhausted(&error) != Some(Exhausted::Space) => {
                 tracing::error!(
                     "cannot reserve disk space for the next startup; if the disk fills up, free some space \
                      before restarting: {error}"
@@ -165,7 +165,7 @@ impl Reserve {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             file => file?,
         };
-        if file.len().await? + PIECE_BYTES < self.bytes {
+        if file.len().await? + UNIT_BYTES < self.bytes {
             return Ok(false);
         }
         let left = self.bytes - CHECKPOINT_RESERVE_BYTES;
@@ -178,7 +178,7 @@ impl Reserve {
 
     /// Creates the empty files that reserve inodes. They are not synced: if a power failure loses them, their inodes
     /// are free anyway.
-    pub(crate) async fn keep_files(&self) {
+    pub(crate) async fn reserve_inodes(&self) {
         for path in self.empty_files() {
             if let Err(error) = self.io.open(&path, OpenMode::Create).await {
                 tracing::error!(
@@ -209,12 +209,12 @@ impl Reserve {
                     // A failed allocation may have consumed the rest of the disk, which is still needed to delete a
                     // topic.
                     file.truncate(held).await?;
-                    let is_last = more <= PIECE_BYTES || DiskFault::lack(&error) != Some(Lack::Space);
+                    let is_last = more <= UNIT_BYTES || DiskFault::exhausted(&error) != Some(Exhausted::Space);
                     result = Err(error);
                     if is_last {
                         break;
                     }
-                    more = (more / 2).next_multiple_of(PIECE_BYTES);
+                    more = (more / 2).next_multiple_of(UNIT_BYTES);
                 }
             }
         }
@@ -223,6 +223,6 @@ impl Reserve {
             file.sync().await?;
             self.io.sync_dir(&self.dir).await?;
         }
-        if held + PIECE_BYTES >= wanted { Ok(()) } else { result }
+        if held + UNIT_BYTES >= wanted { Ok(()) } else { result }
     }
 }

@@ -25,27 +25,27 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::scan::Scan;
-use crate::accounts::{Accounts, Class};
-use crate::io::{BYTES_PER_COST, Io, Pace};
-use crate::limits::{SEGMENT_WRITE_BYTES, full_below};
+use crate::io::{BYTES_PER_COST, Io, YieldBudget};
+use crate::limits::{SEGMENT_WRITE_BYTES, disk_full_threshold};
 use crate::log::partition::activity::Activity;
-use crate::log::partition::config::Compaction;
+use crate::log::partition::config::CompactionConfig;
 use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::partition::{Log, SharedLog, directory};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::chunk::Chunk;
-use crate::log::segment::{ActiveSegment, Indexes, Segment};
+use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment};
+use crate::memory::{Class, MemoryBudget};
 use crate::record::batch::{BatchView, batches, set_base_offset};
 use crate::record::control::parse_marker;
 use crate::record::retain::without_records;
-use crate::record::{CompressionError, Record, Retained, Unpacked, Unreadable};
-use keys::Keys;
+use crate::record::{BatchFilter, CompressionError, Record, Retained, Unreadable};
+use keys::OffsetMap;
 use throttle::Throttle;
-pub(crate) use throttle::Traffic;
+pub(crate) use throttle::ThrottleInputs;
 
 /// The work selected for one compaction pass over a log.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Plan {
+pub(crate) struct CompactionPlan {
     /// The fraction of the bytes in `segments` that is dirty, from 0 to 1. The log with the highest ratio is compacted
     /// first.
     pub dirty_ratio: f64,
@@ -58,32 +58,34 @@ pub(crate) struct Plan {
 impl Log {
     /// Returns true if a running compaction pass must stop: the log is deleted, is being reset, or is no longer
     /// configured for compaction.
-    pub(crate) fn calls_pass_off(&self) -> bool {
+    pub(crate) fn should_cancel_compaction(&self) -> bool {
         self.is_deleted() || !self.is_compacted() || self.is_running(Activity::Reset)
     }
 
     /// Returns true if corruption or an oversized batch prevents part of the log from being compacted (compaction K8:
     /// compaction stops at corrupt offsets).
-    pub(crate) fn is_kept_from_compaction(&self) -> bool {
-        let damage = self.damage_above(self.log_start_offset() - 1);
-        let is_behind = |segment: &Segment| segment.sealed && segment.end_offset > damage;
+    pub(crate) fn is_compaction_blocked(&self) -> bool {
+        let corruption = self.next_corrupt_offset(self.log_start_offset() - 1);
+        let is_past_corruption = |segment: &Segment| segment.sealed && segment.end_offset > corruption;
         let keeps_tombstones = self.bounds().settled.max(self.log_start_offset()) < self.bounds().clean;
-        self.is_compacted() && !self.is_deleted() && (keeps_tombstones || self.segments().iter().any(is_behind))
+        self.is_compacted()
+            && !self.is_deleted()
+            && (keeps_tombstones || self.segments().iter().any(is_past_corruption))
     }
 
     /// Returns the compaction work that is due at `now_ms`, or `None` if there is none.
-    pub(crate) fn to_compact(&self, now_ms: i64) -> Option<Plan> {
-        let rules = self.config().compaction.filter(|_| !self.calls_pass_off() && !self.is_broken())?;
+    pub(crate) fn plan_compaction(&self, now_ms: i64) -> Option<CompactionPlan> {
+        let config = self.config().compaction.filter(|_| !self.should_cancel_compaction() && !self.is_broken())?;
         let mut stable = self.last_stable_offset();
         if planted!(CleanAboveStable) {
             stable = self.durable_end_offset();
         }
-        let stable = stable.min(self.damage_above(self.log_start_offset() - 1));
-        let is_ripe = |segment: &&Segment| {
-            let is_young = rules.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= rules.min_lag_ms;
+        let stable = stable.min(self.next_corrupt_offset(self.log_start_offset() - 1));
+        let is_cleanable = |segment: &&Segment| {
+            let is_young = config.min_lag_ms > 0 && now_ms.saturating_sub(segment.newest_ms()) <= config.min_lag_ms;
             segment.sealed && segment.end_offset <= stable && !is_young
         };
-        let segments: Vec<Segment> = self.segments().iter().take_while(is_ripe).copied().collect();
+        let segments: Vec<Segment> = self.segments().iter().take_while(is_cleanable).copied().collect();
         let end = segments.last()?.end_offset;
         let dirty_from = self.bounds().clean.max(self.log_start_offset()).min(end);
         let dirty = segments.iter().filter(|segment| segment.end_offset > dirty_from);
@@ -92,63 +94,64 @@ impl Log {
             dirty.clone().map(|segment| segment.size).sum::<u64>(),
         );
         let dirty_ratio = dirty_bytes as f64 / all.max(1) as f64;
-        let is_late = dirty.clone().any(|segment| now_ms.saturating_sub(segment.first_timestamp) > rules.max_lag_ms);
-        if dirty_ratio > rules.min_dirty_ratio || (dirty_bytes > 0 && is_late) {
-            return Some(Plan { dirty_ratio, segments, dirty_from: Some(dirty_from) });
+        let is_overdue =
+            dirty.clone().any(|segment| now_ms.saturating_sub(segment.first_timestamp) > config.max_lag_ms);
+        if dirty_ratio > config.min_dirty_ratio || (dirty_bytes > 0 && is_overdue) {
+            return Some(CompactionPlan { dirty_ratio, segments, dirty_from: Some(dirty_from) });
         }
         let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= self.bounds().settled;
         let due: Vec<Segment> = segments.into_iter().filter(has_due).collect();
-        (!due.is_empty()).then_some(Plan { dirty_ratio: 0.0, segments: due, dirty_from: None })
+        (!due.is_empty()).then_some(CompactionPlan { dirty_ratio: 0.0, segments: due, dirty_from: None })
     }
 }
 
 /// The resources and limits of a compaction pass.
-pub(crate) struct Means<'a> {
+pub(crate) struct CleanerContext<'a> {
     /// The core's I/O handle.
     pub io: &'a Io,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
     /// The core's memory budget.
-    pub accounts: &'a Accounts,
+    pub memory: &'a MemoryBudget,
     /// Maximum size of the offset map, in bytes.
-    pub most_key_bytes: usize,
+    pub max_key_bytes: usize,
     /// Maximum decompressed size of a batch, in bytes. Larger batches are left uncompacted.
-    pub most_batch_bytes: usize,
+    pub max_batch_bytes: usize,
     /// Returns the current rate limit, write counters and cancellation flag, for throttling.
-    pub traffic: &'a dyn Fn() -> Traffic,
+    pub traffic: &'a dyn Fn() -> ThrottleInputs,
     /// Wall clock time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
 }
 
 /// Byte counts of a compaction pass.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Done {
+pub(crate) struct CompactionStats {
     /// Total size of the input segments processed, in bytes.
     pub read_bytes: u64,
     /// Total size of those segments after compaction, in bytes.
     pub written_bytes: u64,
 }
 
-fn invalid(why: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.to_string())
+fn invalid(reason: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
 /// Fails with ENOSPC unless the file system of `dir` has at least `bytes` available.
-async fn check_room(io: &Io, dir: &Path, bytes: u64) -> io::Result<()> {
-    let has_room = io.disk_space(dir).await?.bytes_available >= bytes;
-    if has_room { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOSPC)) }
+async fn check_free_space(io: &Io, dir: &Path, bytes: u64) -> io::Result<()> {
+    let has_space = io.disk_space(dir).await?.bytes_available >= bytes;
+    if has_space { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOSPC)) }
 }
 
 /// Takes from `rest` the next segments that fit into one output segment. Unless `is_full_pass`, only adjacent segments
 /// are grouped, because a gap may hold a segment that this pass does not rewrite.
-fn next_group(rest: &mut VecDeque<Segment>, most_bytes: u64, sees_all: bool) -> Vec<Segment> {
+fn next_group(rest: &mut VecDeque<Segment>, max_bytes: u64, is_full_pass: bool) -> Vec<Segment> {
     let mut group: Vec<Segment> = Vec::new();
     let mut bytes = 0;
     while let Some(next) = rest.front() {
         let fits = |first: &Segment| {
-            bytes + next.size <= most_bytes
+            bytes + next.size <= max_bytes
                 && next.end_offset - first.base_offset <= i64::from(i32::MAX)
-                && (sees_all || follows(&group, next))
+                && (is_full_pass || is_adjacent(&group, next))
         };
         if !group.first().is_none_or(fits) {
             break;
@@ -160,101 +163,101 @@ fn next_group(rest: &mut VecDeque<Segment>, most_bytes: u64, sees_all: bool) -> 
 }
 
 /// Returns true if `group` is empty or `next` starts exactly where it ends.
-fn follows(group: &[Segment], next: &Segment) -> bool {
+fn is_adjacent(group: &[Segment], next: &Segment) -> bool {
     group.last().is_none_or(|last| last.end_offset == next.base_offset)
 }
 
 /// One compaction pass over a log. Builds the offset map, then rewrites one group of segments at a time.
-pub(crate) struct Pass<'a> {
-    means: &'a Means<'a>,
+pub(crate) struct CompactionPass<'a> {
+    context: &'a CleanerContext<'a>,
     log: &'a SharedLog,
-    rules: Compaction,
+    config: CompactionConfig,
     /// The log's `settled` bound before this pass. A tombstone at or above it may still be preceded by a value for its
     /// key.
     settled: i64,
     /// The exclusive end of the offsets in the offset map. `None` if the pass only visits segments with expired
     /// tombstones.
-    noted_to: Option<i64>,
+    mapped_to: Option<i64>,
     /// True if the offset map starts at or below `settled`, so that this pass may advance that bound. Otherwise an
     /// earlier pass skipped a batch, it is no longer known which of that batch's records are superseded, and later
     /// tombstones must be kept.
-    settles: bool,
+    advances_settled: bool,
     /// Base offset of the first batch skipped because it decompresses beyond the limit; `i64::MAX` if there is none.
-    passed_over: i64,
+    first_skipped: i64,
     /// The segments still to be rewritten.
     rest: VecDeque<Segment>,
-    transactions: Transactions,
-    keys: Keys,
-    unpacked: Unpacked,
-    pace: Pace,
+    transactions: TransactionTracker,
+    keys: OffsetMap,
+    unpacked: BatchFilter,
+    yield_budget: YieldBudget,
     throttle: Throttle<'a>,
-    done: Done,
-    group: Group,
+    stats: CompactionStats,
+    group: RewriteState,
 }
 
 /// State collected while one group of segments is rewritten.
-struct Group {
+struct RewriteState {
     /// True if the output differs from the input and must replace it.
     is_changed: bool,
     /// One past the offset of the last tombstone or abort marker removed.
-    gone: i64,
+    tombstones_removed: i64,
     /// The earliest delete horizon of the retained tombstones and abort markers; `i64::MAX` if there is none.
     horizon_ms: i64,
     /// The transactions whose abort markers were retained.
     aborted: Vec<AbortedTransaction>,
 }
 
-impl Group {
-    fn new(is_changed: bool) -> Group {
-        Group { is_changed, gone: 0, horizon_ms: i64::MAX, aborted: Vec::new() }
+impl RewriteState {
+    fn new(is_changed: bool) -> RewriteState {
+        RewriteState { is_changed, tombstones_removed: 0, horizon_ms: i64::MAX, aborted: Vec::new() }
     }
 
-    fn remind(&mut self, horizon_ms: Option<i64>) {
+    fn record_horizon(&mut self, horizon_ms: Option<i64>) {
         self.horizon_ms = self.horizon_ms.min(horizon_ms.unwrap_or(i64::MAX));
     }
 }
 
 /// Tracks which transactions were aborted and which still have records, while batches are scanned in offset order. The
 /// scan may skip batches.
-struct Transactions {
+struct TransactionTracker {
     /// Aborted transactions that the scan has not reached yet, sorted by first offset.
-    coming: VecDeque<AbortedTransaction>,
+    upcoming: VecDeque<AbortedTransaction>,
     /// Aborted transactions that the scan has reached, by producer id. The flag is true once one of their batches has
     /// been seen.
     aborted: BTreeMap<i64, (AbortedTransaction, bool)>,
     committed: BTreeSet<i64>,
 }
 
-impl Transactions {
-    fn new(aborted: &[AbortedTransaction]) -> Transactions {
-        let mut coming = aborted.to_vec();
-        coming.sort_by_key(|transaction| transaction.first_offset);
-        Transactions { coming: coming.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
+impl TransactionTracker {
+    fn new(aborted: &[AbortedTransaction]) -> TransactionTracker {
+        let mut upcoming = aborted.to_vec();
+        upcoming.sort_by_key(|transaction| transaction.first_offset);
+        TransactionTracker { upcoming: upcoming.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
     }
 
-    fn begin_to(&mut self, last_offset: i64) {
-        while let Some(transaction) = self.coming.front().copied().filter(|next| next.first_offset <= last_offset) {
-            self.coming.pop_front();
+    fn advance_to(&mut self, last_offset: i64) {
+        while let Some(transaction) = self.upcoming.front().copied().filter(|next| next.first_offset <= last_offset) {
+            self.upcoming.pop_front();
             self.aborted.insert(transaction.producer_id, (transaction, false));
         }
     }
 
     /// Registers a data batch and returns true if it belongs to an aborted transaction.
     fn is_aborted(&mut self, batch: &BatchView<'_>) -> bool {
-        self.begin_to(batch.last_offset());
+        self.advance_to(batch.last_offset());
         if !batch.attributes().is_transactional() {
             return false;
         }
         if planted!(AbortOutlivesMarker)
-            && let Some((_, went_by)) = self.aborted.get_mut(&batch.producer_id())
+            && let Some((_, is_seen)) = self.aborted.get_mut(&batch.producer_id())
         {
-            *went_by = true;
+            *is_seen = true;
             return true;
         }
         match self.aborted.get_mut(&batch.producer_id()) {
             // The entry can be stale, because the scan may have skipped its abort marker.
-            Some((transaction, went_by)) if batch.last_offset() < transaction.last_offset => {
-                *went_by = true;
+            Some((transaction, is_seen)) if batch.last_offset() < transaction.last_offset => {
+                *is_seen = true;
                 true
             }
             _ => {
@@ -267,11 +270,11 @@ impl Transactions {
     /// Registers a control batch. Returns whether no record of its transaction remains and, for an abort, the
     /// transaction index entry.
     fn end(&mut self, batch: &BatchView<'_>) -> (bool, Option<AbortedTransaction>) {
-        self.begin_to(batch.last_offset());
+        self.advance_to(batch.last_offset());
         match parse_marker(batch) {
             Ok(Some(marker)) if marker.committed => (!self.committed.remove(&marker.producer_id), None),
             Ok(Some(marker)) => match self.aborted.remove(&marker.producer_id) {
-                Some((transaction, went_by)) => (!went_by, Some(transaction)),
+                Some((transaction, is_seen)) => (!is_seen, Some(transaction)),
                 None => (true, None),
             },
             // Other control batches do not affect transactions.
@@ -281,19 +284,23 @@ impl Transactions {
 }
 
 /// The result of compacting one batch: kept unchanged, rewritten into a new buffer, or dropped.
-enum Left {
+enum CleanedBatch {
     Whole,
     Changed(Vec<u8>),
     Nothing,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> CompactionPass<'a> {
     /// Starts a pass and builds the offset map of the dirty segments.
     ///
     /// # Errors
     /// `InvalidData` if a batch cannot be read, in which case the log's records are unchanged. Other errors come from
     /// the disk.
-    pub(crate) async fn begin(means: &'a Means<'a>, log: &'a SharedLog, plan: Plan) -> io::Result<Pass<'a>> {
+    pub(crate) async fn begin(
+        context: &'a CleanerContext<'a>,
+        log: &'a SharedLog,
+        plan: CompactionPlan,
+    ) -> io::Result<CompactionPass<'a>> {
         let (first, last) = (plan.segments[0], plan.segments[plan.segments.len() - 1]);
         let (start, end) = (first.base_offset, last.end_offset);
         let mut leaves_holes = plan.dirty_from.is_some();
@@ -301,35 +308,43 @@ impl<'a> Pass<'a> {
             leaves_holes = false;
         }
         if leaves_holes {
-            log.borrow_mut().expect_holes(end);
+            log.borrow_mut().raise_compaction_bounds(end);
         }
-        directory::check(means.io, log).await?;
-        let aborted = reader::aborted_transactions(means.io, log, means.opened, start, end).await?;
-        let mut pass = Pass {
-            means,
+        directory::check_ownership(context.io, log).await?;
+        let aborted = reader::aborted_transactions(context.io, log, context.opened, start, end).await?;
+        let mut pass = CompactionPass {
+            context,
             log,
-            rules: log.borrow().config().compaction.ok_or_else(|| invalid("the topic's cleanup.policy no longer includes compact"))?,
+            config: log
+                .borrow()
+                .config()
+                .compaction
+                .ok_or_else(|| invalid("the topic's cleanup.policy no longer includes compact"))?,
             settled: log.borrow().bounds().settled,
-            noted_to: None,
-            settles: false,
-            passed_over: i64::MAX,
+            mapped_to: None,
+            advances_settled: false,
+            first_skipped: i64::MAX,
             rest: VecDeque::new(),
-            transactions: Transactions::new(&aborted),
-            keys: Keys::new(means.io, means.accounts.nothing(Class::Compaction), means.most_key_bytes),
-            unpacked: Unpacked::default(),
-            pace: Pace::short(means.io),
-            throttle: Throttle::new(means.io, means.traffic),
-            done: Done::default(),
-            group: Group::new(false),
+            transactions: TransactionTracker::new(&aborted),
+            keys: OffsetMap::new(
+                context.io,
+                context.memory.empty_reservation(Class::Compaction),
+                context.max_key_bytes,
+            ),
+            unpacked: BatchFilter::default(),
+            yield_budget: YieldBudget::short(context.io),
+            throttle: Throttle::new(context.io, context.traffic),
+            stats: CompactionStats::default(),
+            group: RewriteState::new(false),
         };
         if let Some(dirty_from) = plan.dirty_from {
-            let noted_to = pass.note_keys(&plan.segments, dirty_from).await?;
-            pass.transactions = Transactions::new(&aborted);
-            pass.noted_to = Some(noted_to);
-            pass.settles = dirty_from <= pass.settled.max(log.borrow().log_start_offset());
+            let mapped_to = pass.build_offset_map(&plan.segments, dirty_from).await?;
+            pass.transactions = TransactionTracker::new(&aborted);
+            pass.mapped_to = Some(mapped_to);
+            pass.advances_settled = dirty_from <= pass.settled.max(log.borrow().log_start_offset());
         }
-        let is_noted = |segment: &Segment| pass.noted_to.is_none_or(|noted_to| segment.base_offset < noted_to);
-        pass.rest = plan.segments.into_iter().filter(is_noted).collect();
+        let is_mapped = |segment: &Segment| pass.mapped_to.is_none_or(|mapped_to| segment.base_offset < mapped_to);
+        pass.rest = plan.segments.into_iter().filter(is_mapped).collect();
         Ok(pass)
     }
 
@@ -341,46 +356,46 @@ impl<'a> Pass<'a> {
     /// See [`CompactionPass::begin`].
     pub(crate) async fn rewrite_next(&mut self) -> io::Result<bool> {
         // Skip segments that retention has deleted in the meantime.
-        let is_gone = |segment: &Segment| {
+        let is_deleted = |segment: &Segment| {
             let log = self.log.borrow();
             segment.end_offset <= log.log_start_offset() && !log.has_segment(segment.name())
         };
-        self.rest.retain(|segment| !is_gone(segment));
-        let group = next_group(&mut self.rest, self.log.borrow().config().segment_bytes, self.noted_to.is_some());
+        self.rest.retain(|segment| !is_deleted(segment));
+        let group = next_group(&mut self.rest, self.log.borrow().config().segment_bytes, self.mapped_to.is_some());
         if !group.is_empty() {
             // The log may have been truncated, or its topic deleted.
             return Ok(self.log.borrow().has_segments(&group) && self.rewrite(&group).await?);
         }
-        if let Some(noted_to) = self.noted_to {
+        if let Some(mapped_to) = self.mapped_to {
             let mut log = self.log.borrow_mut();
-            if self.settles && (self.settled..noted_to).contains(&self.passed_over) {
+            if self.advances_settled && (self.settled..mapped_to).contains(&self.first_skipped) {
                 tracing::warn!(
                     partition = %log.id,
-                    offset = self.passed_over,
+                    offset = self.first_skipped,
                     "compaction skipped a batch that decompresses to more than {} bytes; later tombstones \
                      are kept until the broker is restarted with more --memory, or restarted after the batch \
                      has been deleted",
-                    self.means.most_batch_bytes
+                    self.context.max_batch_bytes
                 );
             }
-            log.on_compacted(self.settled_by(noted_to), noted_to);
+            log.on_compacted(self.settled_by(mapped_to), mapped_to);
         }
         Ok(false)
     }
 
     /// Returns the bytes that the pass has read and written so far.
-    pub(crate) fn done(&self) -> Done {
-        self.done
+    pub(crate) fn stats(&self) -> CompactionStats {
+        self.stats
     }
 
     async fn scan(&self, segment: &Segment) -> io::Result<Scan> {
         let dir = self.log.borrow().dir().to_owned();
-        Scan::open(self.means.io, self.means.opened, &dir, segment).await
+        Scan::open(self.context.io, self.context.opened, &dir, segment).await
     }
 
     /// Adds the keys from `dirty_from` onwards to the offset map. Returns the offset at which the map filled up, or the
     /// end of `segments`.
-    async fn note_keys(&mut self, segments: &[Segment], dirty_from: i64) -> io::Result<i64> {
+    async fn build_offset_map(&mut self, segments: &[Segment], dirty_from: i64) -> io::Result<i64> {
         for segment in segments.iter().filter(|segment| segment.end_offset > dirty_from) {
             let mut scan = match self.scan(segment).await {
                 // Retention has already deleted the segment.
@@ -391,17 +406,17 @@ impl<'a> Pass<'a> {
                 }
                 scan => scan?,
             };
-            while let Some(bytes) = scan.next(self.means.io).await? {
+            while let Some(bytes) = scan.next(self.context.io).await? {
                 self.throttle.admit(bytes.len()).await?;
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
-                    spend(&self.pace, batch.total_size()).await;
+                    spend(&self.yield_budget, batch.total_size()).await;
                     self.throttle.step(batch.total_size()).await;
                     if batch.attributes().is_control() {
                         self.transactions.end(&batch);
                     } else if !self.transactions.is_aborted(&batch)
                         && batch.last_offset() >= dirty_from
-                        && !self.note(&batch).await?
+                        && !self.map_batch_keys(&batch).await?
                     {
                         return match batch.base_offset() > dirty_from {
                             true => Ok(batch.base_offset()),
@@ -415,27 +430,27 @@ impl<'a> Pass<'a> {
     }
 
     /// Adds the batch's keys to the offset map. Returns false if the map is full.
-    async fn note(&mut self, batch: &BatchView<'_>) -> io::Result<bool> {
-        let Pass { keys, unpacked, pace, means, .. } = self;
+    async fn map_batch_keys(&mut self, batch: &BatchView<'_>) -> io::Result<bool> {
+        let CompactionPass { keys, unpacked, yield_budget, context, .. } = self;
         let mut fits = true;
-        let see = |record: &Record<'_>, offset| {
+        let visit = |record: &Record<'_>, offset| {
             fits = fits && record.key.is_none_or(|key| keys.put(key, offset));
         };
-        let work = async |bytes| spend(pace, bytes).await;
-        let seen = unpacked.each(batch, means.most_batch_bytes, &work, see).await;
-        Ok(self.or_pass_over(batch, seen)?.is_none() || fits)
+        let work = async |bytes| spend(yield_budget, bytes).await;
+        let seen = unpacked.for_each(batch, context.max_batch_bytes, &work, visit).await;
+        Ok(self.skip_if_oversized(batch, seen)?.is_none() || fits)
     }
 
     /// Converts the result of decoding a batch. If the batch decompresses beyond the limit, records it as skipped and
     /// returns `None`.
-    fn or_pass_over<T>(&mut self, batch: &BatchView<'_>, result: Result<T, Unreadable>) -> io::Result<Option<T>> {
+    fn skip_if_oversized<T>(&mut self, batch: &BatchView<'_>, result: Result<T, Unreadable>) -> io::Result<Option<T>> {
         match result {
             Ok(found) => Ok(Some(found)),
             Err(Unreadable::Compression(CompressionError::TooLarge(_))) => {
-                self.passed_over = self.passed_over.min(batch.base_offset());
+                self.first_skipped = self.first_skipped.min(batch.base_offset());
                 Ok(None)
             }
-            Err(why) => Err(invalid(format!("cannot decode the batch at offset {}: {why}", batch.base_offset()))),
+            Err(reason) => Err(invalid(format!("cannot decode the batch at offset {}: {reason}", batch.base_offset()))),
         }
     }
 
@@ -446,18 +461,18 @@ impl<'a> Pass<'a> {
         let dir = self.log.borrow().dir().to_owned();
         // A compacted segment never keeps generation 0. That is how an offset gap left by compaction is distinguished
         // from corruption.
-        self.group = Group::new(group.len() > 1 || first.generation == 0);
+        self.group = RewriteState::new(group.len() > 1 || first.generation == 0);
         let written = self.write(group, into, &dir).await?;
         let new = written.map(|written| Segment { sealed: true, horizon_ms: self.group.horizon_ms, ..written });
-        self.done.read_bytes += group.iter().map(|segment| segment.size).sum::<u64>();
-        self.done.written_bytes += new.map_or(0, |new| new.size);
+        self.stats.read_bytes += group.iter().map(|segment| segment.size).sum::<u64>();
+        self.stats.written_bytes += new.map_or(0, |new| new.size);
         // A deleted topic's files are removed with its directory. If a new topic has reused the directory name,
         // housekeeping removes the new files as orphans.
-        if self.log.borrow().calls_pass_off() {
+        if self.log.borrow().should_cancel_compaction() {
             return Ok(false);
         }
         if !self.group.is_changed && self.group.horizon_ms == first.horizon_ms {
-            remove_files(self.means.io, &dir, into).await?;
+            remove_files(self.context.io, &dir, into).await?;
             return Ok(true);
         }
         Ok(self.log.borrow_mut().replace_segments(group, new))
@@ -467,98 +482,98 @@ impl<'a> Pass<'a> {
     async fn write(&mut self, group: &[Segment], into: Segment, dir: &Path) -> io::Result<Option<Segment>> {
         // Compaction must run on a full disk, because it frees space. The passes of all cores together may use half of
         // the space that is kept free from producers.
-        let space = self.means.io.disk_space(dir).await?;
-        let spared = space.bytes_available.min(full_below(space.bytes)) / 2;
-        let mut active = ActiveSegment::create(self.means.io, dir, into).await?;
+        let space = self.context.io.disk_space(dir).await?;
+        let reserved = space.bytes_available.min(disk_full_threshold(space.bytes)) / 2;
+        let mut active = ActiveSegment::create(self.context.io, dir, into).await?;
         let mut waiting = Vec::with_capacity(SEGMENT_WRITE_BYTES);
         for segment in group {
             let mut scan = self.scan(segment).await?;
-            while let Some(bytes) = scan.next(self.means.io).await? {
+            while let Some(bytes) = scan.next(self.context.io).await? {
                 self.throttle.admit(bytes.len()).await?;
                 for batch in batches(&bytes) {
                     let batch = batch.map_err(invalid)?;
-                    spend(&self.pace, batch.total_size()).await;
+                    spend(&self.yield_budget, batch.total_size()).await;
                     self.throttle.step(batch.total_size()).await;
-                    let left = self.left(&batch).await?;
-                    self.group.is_changed |= !matches!(left, Left::Whole);
+                    let cleaned = self.clean(&batch).await?;
+                    self.group.is_changed |= !matches!(cleaned, CleanedBatch::Whole);
                     let at = waiting.len();
-                    match left {
-                        Left::Whole => waiting.extend_from_slice(batch.bytes()),
-                        Left::Changed(bytes) => waiting.extend_from_slice(&bytes),
-                        Left::Nothing => {}
+                    match cleaned {
+                        CleanedBatch::Whole => waiting.extend_from_slice(batch.bytes()),
+                        CleanedBatch::Changed(bytes) => waiting.extend_from_slice(&bytes),
+                        CleanedBatch::Nothing => {}
                     }
                     if planted!(OffsetsChanged) && at == 0 && !waiting.is_empty() {
                         set_base_offset(&mut waiting, active.segment.end_offset);
                     }
                     if waiting.len() >= SEGMENT_WRITE_BYTES {
                         self.throttle.admit(waiting.len()).await?;
-                        check_room(self.means.io, dir, spared + waiting.len() as u64).await?;
+                        check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;
                         append(&mut active, std::mem::take(&mut waiting), segment.received_s).await?;
                     }
                 }
             }
             if !waiting.is_empty() {
-                check_room(self.means.io, dir, spared + waiting.len() as u64).await?;
+                check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;
                 append(&mut active, std::mem::take(&mut waiting), segment.received_s).await?;
             }
         }
-        if self.group.gone > 0 {
-            self.log.borrow_mut().on_tombstones_removed(self.group.gone);
+        if self.group.tombstones_removed > 0 {
+            self.log.borrow_mut().on_tombstones_removed(self.group.tombstones_removed);
         }
         if active.segment.size == 0 {
             return Ok(None);
         }
         active.add_aborted(&self.group.aborted);
-        active.cover_to(group[group.len() - 1].end_offset);
+        active.extend_to(group[group.len() - 1].end_offset);
         let seal = active.prepare_seal();
         if planted!(CompactedBeforeFlush) {
-            return self.means.io.sync_dir(dir).await.map(|()| Some(active.segment));
+            return self.context.io.sync_dir(dir).await.map(|()| Some(active.segment));
         }
-        if let Indexes::Lost(error) = seal.run().await? {
+        if let IndexWriteOutcome::Failed(error) = seal.run().await? {
             return Err(error);
         }
-        self.means.io.sync_dir(dir).await?;
+        self.context.io.sync_dir(dir).await?;
         Ok(Some(active.segment))
     }
 
     /// Compacts one batch and returns the part to keep.
-    async fn left(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
-        let is_last_of_producer = self.log.borrow_mut().producers().is_last(batch);
-        let left = if batch.record_count() == 0 {
+    async fn clean(&mut self, batch: &BatchView<'_>) -> io::Result<CleanedBatch> {
+        let is_last_of_producer = self.log.borrow_mut().producers().is_last_batch(batch);
+        let clean = if batch.record_count() == 0 {
             // An earlier pass already emptied this batch.
-            if is_last_of_producer { Left::Whole } else { Left::Nothing }
+            if is_last_of_producer { CleanedBatch::Whole } else { CleanedBatch::Nothing }
         } else if batch.attributes().is_control() {
-            self.left_of_marker(batch).await?
+            self.clean_marker(batch).await?
         } else {
             let mut is_aborted = self.transactions.is_aborted(batch);
             if planted!(MarkerBeforeItsData) {
                 is_aborted = false;
             }
-            if is_aborted { Left::Nothing } else { self.left_of_records(batch).await? }
+            if is_aborted { CleanedBatch::Nothing } else { self.clean_records(batch).await? }
         };
         if planted!(LastOfProducerDropped) {
-            return Ok(left);
+            return Ok(clean);
         }
-        Ok(match left {
-            Left::Nothing if is_last_of_producer => Left::Changed(without_records(batch)),
-            left => left,
+        Ok(match clean {
+            CleanedBatch::Nothing if is_last_of_producer => CleanedBatch::Changed(without_records(batch)),
+            clean => clean,
         })
     }
 
     /// Returns true if the pass knows all keys up to `batch`. A tombstone or marker gets its delete horizon only once
     /// the records that it deletes are removed.
-    fn is_noted(&self, batch: &BatchView<'_>) -> bool {
-        self.noted_to.is_none_or(|noted_to| batch.last_offset() < self.settled_by(noted_to))
+    fn is_mapped(&self, batch: &BatchView<'_>) -> bool {
+        self.mapped_to.is_none_or(|mapped_to| batch.last_offset() < self.settled_by(mapped_to))
     }
 
     /// Returns the `settled` bound after a pass that mapped keys up to `mapped_to`. The bound stops at a skipped batch,
     /// which may still hold values that later tombstones delete.
-    fn settled_by(&self, noted_to: i64) -> i64 {
+    fn settled_by(&self, mapped_to: i64) -> i64 {
         if planted!(SettledEarly) {
-            return noted_to;
+            return mapped_to;
         }
-        match self.settles {
-            true => noted_to.min(self.passed_over).max(self.settled),
+        match self.advances_settled {
+            true => mapped_to.min(self.first_skipped).max(self.settled),
             false => self.settled,
         }
     }
@@ -566,16 +581,16 @@ impl<'a> Pass<'a> {
     /// Returns true if the batch's tombstones or marker may be removed: the delete horizon has passed and the records
     /// they delete are already removed.
     fn is_due(&self, batch: &BatchView<'_>) -> bool {
-        let has_had_its_time = batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.means.now_ms);
-        has_had_its_time && batch.last_offset() < self.settled
+        let is_past_horizon = batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.context.now_ms);
+        is_past_horizon && batch.last_offset() < self.settled
     }
 
-    async fn left_of_marker(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
-        let sees_all = self.noted_to.is_some();
+    async fn clean_marker(&mut self, batch: &BatchView<'_>) -> io::Result<CleanedBatch> {
+        let is_full_pass = self.mapped_to.is_some();
         let (mut is_over, aborted) = self.transactions.end(batch);
         // Aborted records were removed immediately, but committed ones may be in segments that this pass does not read.
-        if aborted.is_none() && !sees_all {
-            return Ok(Left::Whole);
+        if aborted.is_none() && !is_full_pass {
+            return Ok(CleanedBatch::Whole);
         }
         if planted!(MarkerBeforeItsData) {
             is_over = true;
@@ -589,29 +604,31 @@ impl<'a> Pass<'a> {
                 counts = false;
             }
             if counts {
-                self.group.gone = batch.last_offset() + 1;
+                self.group.tombstones_removed = batch.last_offset() + 1;
             }
-            return Ok(Left::Nothing);
+            return Ok(CleanedBatch::Nothing);
         }
         self.group.aborted.extend(aborted);
         // Commit markers do not schedule a pass. The next full pass removes them.
-        let reminds = aborted.is_some();
+        let schedules_pass = aborted.is_some();
         match batch.delete_horizon_ms() {
-            None if is_over && sees_all && self.is_noted(batch) => self.dated(batch, batch.bytes(), reminds).await,
+            None if is_over && is_full_pass && self.is_mapped(batch) => {
+                self.with_delete_horizon(batch, batch.bytes(), schedules_pass).await
+            }
             horizon_ms => {
-                self.group.remind(horizon_ms.filter(|_| reminds));
-                Ok(Left::Whole)
+                self.group.record_horizon(horizon_ms.filter(|_| schedules_pass));
+                Ok(CleanedBatch::Whole)
             }
         }
     }
 
-    async fn left_of_records(&mut self, batch: &BatchView<'_>) -> io::Result<Left> {
+    async fn clean_records(&mut self, batch: &BatchView<'_>) -> io::Result<CleanedBatch> {
         let mut is_due = self.is_due(batch);
         if planted!(TombstoneBeforeItsHorizon) {
             is_due = true;
         }
-        let is_noted = self.is_noted(batch);
-        let Pass { keys, group, unpacked, pace, means, .. } = self;
+        let is_mapped = self.is_mapped(batch);
+        let CompactionPass { keys, group, unpacked, yield_budget, context, .. } = self;
         let mut has_tombstone = false;
         let keep = |record: &Record<'_>, offset: i64| {
             let is_latest = record.key.is_some_and(|key| keys.latest(key).is_none_or(|latest| offset >= latest));
@@ -619,46 +636,54 @@ impl<'a> Pass<'a> {
                 return is_latest;
             }
             if is_due {
-                group.gone = group.gone.max(offset + 1);
+                group.tombstones_removed = group.tombstones_removed.max(offset + 1);
             }
             has_tombstone |= !is_due;
             !is_due
         };
-        let work = async |bytes| spend(pace, bytes).await;
-        let kept = unpacked.retain(batch, means.most_batch_bytes, &work, None, keep).await;
-        let Some(kept) = self.or_pass_over(batch, kept)? else { return Ok(Left::Whole) };
+        let work = async |bytes| spend(yield_budget, bytes).await;
+        let kept = unpacked.retain(batch, context.max_batch_bytes, &work, None, keep).await;
+        let Some(kept) = self.skip_if_oversized(batch, kept)? else { return Ok(CleanedBatch::Whole) };
         let horizon_ms = batch.delete_horizon_ms();
         // Set the delete horizon, which schedules the removal of the batch's tombstones.
-        let is_dated_now = has_tombstone && is_noted && horizon_ms.is_none();
+        let needs_horizon = has_tombstone && is_mapped && horizon_ms.is_none();
         match kept {
-            Retained::Nothing => Ok(Left::Nothing),
-            Retained::Whole if is_dated_now => self.dated(batch, batch.bytes(), true).await,
-            Retained::Part(bytes) if is_dated_now => self.dated(batch, &bytes, true).await,
+            Retained::Nothing => Ok(CleanedBatch::Nothing),
+            Retained::Whole if needs_horizon => self.with_delete_horizon(batch, batch.bytes(), true).await,
+            Retained::Part(bytes) if needs_horizon => self.with_delete_horizon(batch, &bytes, true).await,
             kept => {
-                self.group.remind(horizon_ms.filter(|_| has_tombstone));
-                Ok(if let Retained::Part(bytes) = kept { Left::Changed(bytes) } else { Left::Whole })
+                self.group.record_horizon(horizon_ms.filter(|_| has_tombstone));
+                Ok(if let Retained::Part(bytes) = kept { CleanedBatch::Changed(bytes) } else { CleanedBatch::Whole })
             }
         }
     }
 
     /// Sets the delete horizon on `retained`, the kept part of `batch`. If `schedules_pass`, a compaction pass becomes
     /// due at the horizon even without new records.
-    async fn dated(&mut self, batch: &BatchView<'_>, left: &[u8], reminds: bool) -> io::Result<Left> {
-        let horizon_ms = self.means.now_ms.saturating_add(self.rules.delete_retention_ms);
-        self.group.remind(Some(horizon_ms).filter(|_| reminds));
-        let left = BatchView::parse(left).map_err(invalid)?;
-        let Pass { unpacked, pace, means, .. } = self;
-        let work = async |bytes| spend(pace, bytes).await;
-        let dated = unpacked.retain(&left, means.most_batch_bytes, &work, Some(horizon_ms), |_, _| true).await;
-        match self.or_pass_over(batch, dated)? {
-            Some(Retained::Part(bytes)) => Ok(Left::Changed(bytes)),
-            other => Err(invalid(format!("setting the delete horizon on a batch gave the unexpected result {other:?}"))),
+    async fn with_delete_horizon(
+        &mut self,
+        batch: &BatchView<'_>,
+        retained: &[u8],
+        schedules_pass: bool,
+    ) -> io::Result<CleanedBatch> {
+        let horizon_ms = self.context.now_ms.saturating_add(self.config.delete_retention_ms);
+        self.group.record_horizon(Some(horizon_ms).filter(|_| schedules_pass));
+        let retained = BatchView::parse(retained).map_err(invalid)?;
+        let CompactionPass { unpacked, yield_budget, context, .. } = self;
+        let work = async |bytes| spend(yield_budget, bytes).await;
+        let with_delete_horizon =
+            unpacked.retain(&retained, context.max_batch_bytes, &work, Some(horizon_ms), |_, _| true).await;
+        match self.skip_if_oversized(batch, with_delete_horizon)? {
+            Some(Retained::Part(bytes)) => Ok(CleanedBatch::Changed(bytes)),
+            other => {
+                Err(invalid(format!("setting the delete horizon on a batch gave the unexpected result {other:?}")))
+            }
         }
     }
 }
 
-async fn spend(pace: &Pace, bytes: usize) {
-    pace.spend(bytes.div_ceil(BYTES_PER_COST)).await;
+async fn spend(yield_budget: &YieldBudget, bytes: usize) {
+    yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
 }
 
 /// Removes the files of a segment that belongs to no log.

@@ -12,7 +12,7 @@ use super::truncation;
 use crate::io::{Instant, Io};
 use crate::log::PartitionId;
 use crate::log::partition::activity::Activity;
-use crate::log::partition::directory::{self, Label};
+use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::{Log, SharedLog};
 use crate::log::segment::{Segment, SegmentName};
 
@@ -24,16 +24,16 @@ use crate::log::segment::{Segment, SegmentName};
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be removed.
-pub(crate) async fn remove_unknown_files(io: &Io, log: &SharedLog, until: Instant) -> io::Result<bool> {
-    directory::check(io, log).await?;
+pub(crate) async fn remove_orphan_files(io: &Io, log: &SharedLog, until: Instant) -> io::Result<bool> {
+    directory::check_ownership(io, log).await?;
     let may_have_dir = log.borrow().may_have_dir();
-    if !may_have_dir || !directory::is_logs_own(io, log).await? {
+    if !may_have_dir || !directory::is_owned_by_log(io, log).await? {
         return Ok(true);
     }
     if log.borrow().is_deleted() {
         return Ok(true);
     }
-    if !log.borrow().is_as_checkpointed() {
+    if !log.borrow().are_removals_checkpointed() {
         return Ok(false);
     }
     // Block segment creation, and also topic deletion, after which another topic could reuse the directory name.
@@ -56,34 +56,34 @@ async fn remove_all_but(
     known: &[SegmentName],
     until: Instant,
 ) -> io::Result<bool> {
-    let mut unknown = unknown_files(io, dir, id, |name| known.binary_search(&name).is_ok()).await?;
-    if unknown.is_empty() {
+    let mut orphans = orphan_files(io, dir, id, |name| known.binary_search(&name).is_ok()).await?;
+    if orphans.is_empty() {
         return Ok(true);
     }
-    while let Some(name) = unknown.pop() {
+    while let Some(name) = orphans.pop() {
         io.remove_file(&dir.join(name)).await?;
         if io.now() >= until {
             break;
         }
     }
-    io.sync_dir(dir).await.map(|()| unknown.is_empty())
+    io.sync_dir(dir).await.map(|()| orphans.is_empty())
 }
 
 /// Returns the names of the segment files in `dir` whose segments fail `is_known`. Returns none if the directory
 /// belongs to another partition.
-pub(super) async fn unknown_files(
+pub(super) async fn orphan_files(
     io: &Io,
     dir: &Path,
     id: PartitionId,
     is_known: impl Fn(SegmentName) -> bool,
 ) -> io::Result<Vec<String>> {
     let names = io.read_dir(dir).await?.into_iter().map(|entry| entry.name);
-    let unknown: Vec<_> =
+    let orphans: Vec<_> =
         names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name))).collect();
-    if !unknown.is_empty() && Label::of(io, dir).await?.is_of_another(id) {
+    if !orphans.is_empty() && PartitionMetadataFile::read(io, dir).await?.belongs_to_other(id) {
         tracing::warn!(partition = %id, "the partition.metadata in {} names a different partition; no files there will be deleted until it \
              names this partition", dir.display());
         return Ok(Vec::new());
     }
-    Ok(unknown)
+    Ok(orphans)
 }

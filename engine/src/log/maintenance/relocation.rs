@@ -21,8 +21,8 @@ use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::partition::activity::Activity;
-use crate::log::partition::directory::{self, Label, other_name};
-use crate::log::partition::open_files::Places;
+use crate::log::partition::directory::{self, PartitionMetadataFile, fallback_name};
+use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::partition::{Log, SharedLog, drain};
 use crate::log::segment::{Segment, SegmentName};
@@ -30,60 +30,60 @@ use crate::log::segment::{Segment, SegmentName};
 /// Name prefix of the staging directory of a move in progress.
 const MOVING: &str = "@moving-";
 /// The log is not locked for the final copy while more than this many bytes remain, because the lock blocks drains.
-const MOST_COPIED_STILL: u64 = 64 << 20;
+const MAX_LOCKED_COPY_BYTES: u64 = 64 << 20;
 
 /// Path functions for a segment's files other than its `.log` file.
 const SIDE_FILES: [fn(&Segment, &Path) -> PathBuf; 3] =
     [Segment::index_path, Segment::transaction_index_path, Segment::producers_path];
 
 /// Returns the name of the staging directory into which partition `id` is copied.
-pub(crate) fn copy_name(id: PartitionId) -> String {
+pub(crate) fn staging_name(id: PartitionId) -> String {
     format!("{MOVING}{id}")
 }
 
 /// Parses a staging directory name into its partition. Returns `None` for any other name.
-pub(crate) fn partition_of_copy(name: &str) -> Option<PartitionId> {
-    directory::partition_of_other(&format!("@{}", name.strip_prefix(MOVING)?))
+pub(crate) fn parse_staging_name(name: &str) -> Option<PartitionId> {
+    directory::parse_fallback_name(&format!("@{}", name.strip_prefix(MOVING)?))
 }
 
 /// The per-core resources that a log directory move uses.
-pub(crate) struct Means<'a> {
+pub(crate) struct RelocationContext<'a> {
     /// The core's I/O handle.
     pub io: &'a Io,
     /// Set if an error leaves it uncertain which directory holds the log, or what that directory contains.
     pub failure: &'a DiskFailure,
     /// The core's open-file slots for active segments.
-    pub places: &'a Places,
+    pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
 }
 
 /// The copy progress of one segment.
 #[derive(Default)]
-struct Copied {
+struct CopyProgress {
     /// Bytes of the `.log` file copied so far.
     bytes: u64,
     /// The segment's metadata at the time all its files had been copied; `None` until then.
-    whole: Option<Segment>,
+    complete: Option<Segment>,
 }
 
 /// The result of trying to finish a log directory move.
-pub(crate) enum Moved {
+pub(crate) enum MoveOutcome {
     /// The move is complete. Holds the log's old directory.
-    From(Rc<Path>),
+    MovedFrom(Rc<Path>),
     /// The topic was deleted, and the copy has been removed.
-    Gone,
+    TopicDeleted,
     /// Too much remains to be copied, for example after a compaction. Copying must continue.
     NotYet,
 }
 
 /// A move of one log to another data directory, in progress.
 pub(crate) struct Relocation<'a> {
-    means: Means<'a>,
+    context: RelocationContext<'a>,
     log: SharedLog,
     data_dir: PathBuf,
     copy: PathBuf,
-    copied: BTreeMap<SegmentName, Copied>,
+    copied: BTreeMap<SegmentName, CopyProgress>,
     /// The value of [`super::Log::rewrites`] when copying started.
     rewrites: (u32, u32),
 }
@@ -93,20 +93,24 @@ impl<'a> Relocation<'a> {
     ///
     /// # Errors
     /// If the staging directory cannot be created.
-    pub(crate) async fn begin(means: Means<'a>, log: SharedLog, data_dir: &Path) -> io::Result<Relocation<'a>> {
-        directory::check(means.io, &log).await?;
-        let (copy, rewrites) = (data_dir.join(copy_name(log.borrow().id)), log.borrow().rewrites());
-        match means.io.create_dir(&copy).await {
+    pub(crate) async fn begin(
+        context: RelocationContext<'a>,
+        log: SharedLog,
+        data_dir: &Path,
+    ) -> io::Result<Relocation<'a>> {
+        directory::check_ownership(context.io, &log).await?;
+        let (copy, rewrites) = (data_dir.join(staging_name(log.borrow().id)), log.borrow().rewrites());
+        match context.io.create_dir(&copy).await {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => remove_files(means.io, &copy, |_| true).await?,
+            _ => remove_files(context.io, &copy, |_| true).await?,
         }
-        Ok(Relocation { means, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), rewrites })
+        Ok(Relocation { context, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), rewrites })
     }
 
     /// Returns the bytes of batches copied so far, and the offset up to which segments are completely copied.
     pub(crate) fn copied(&self) -> (u64, i64) {
-        let whole = self.copied.values().map_while(|copied| copied.whole);
-        (self.copied.values().map(|copied| copied.bytes).sum(), whole.last().map_or(0, |segment| segment.end_offset))
+        let complete = self.copied.values().map_while(|copied| copied.complete);
+        (self.copied.values().map(|copied| copied.bytes).sum(), complete.last().map_or(0, |segment| segment.end_offset))
     }
 
     /// Copies the next chunk and returns its size in bytes. Returns `None` if little enough remains to finish the move.
@@ -117,24 +121,24 @@ impl<'a> Relocation<'a> {
         let rewrites = self.log.borrow().rewrites();
         if self.rewrites != rewrites {
             // After a truncation or repair the copied batches may be stale, so start over.
-            remove_files(self.means.io, &self.copy, |_| true).await?;
+            remove_files(self.context.io, &self.copy, |_| true).await?;
             (self.rewrites, self.copied) = (rewrites, BTreeMap::new());
         }
-        let lacking = self.log.borrow().segments().iter().find(|segment| self.lacks_much_of(segment)).copied();
-        let Some(segment) = lacking else { return Ok(None) };
-        self.copy_piece_if_there(&segment).await.map(Some)
+        let remaining = self.log.borrow().segments().iter().find(|segment| self.needs_copying(segment)).copied();
+        let Some(segment) = remaining else { return Ok(None) };
+        self.copy_chunk_if_exists(&segment).await.map(Some)
     }
 
     /// Copies the next chunk of `segment`, or skips the segment if its file has been deleted or lost. A lost file stays
     /// missing in the copy, so that it does not prevent evacuating a disk.
-    async fn copy_piece_if_there(&mut self, segment: &Segment) -> io::Result<u64> {
-        match self.copy_piece(segment).await {
+    async fn copy_chunk_if_exists(&mut self, segment: &Segment) -> io::Result<u64> {
+        match self.copy_chunk(segment).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if self.log.borrow().misses(segment.name()) {
+                if self.log.borrow().requires_segment(segment.name()) {
                     tracing::error!(partition = %self.log.borrow().id, segment = segment.base_offset, "a segment file is missing; the partition is moved to the new log directory without it");
                 }
                 if self.log.borrow().has_segment(segment.name()) {
-                    self.copied.entry(segment.name()).or_default().whole = Some(*segment);
+                    self.copied.entry(segment.name()).or_default().complete = Some(*segment);
                 } else {
                     self.copied.remove(&segment.name());
                 }
@@ -145,35 +149,35 @@ impl<'a> Relocation<'a> {
     }
 
     /// Returns the bytes of the log's segments that have not been copied yet.
-    fn lacking_bytes(&self) -> u64 {
+    fn remaining_bytes(&self) -> u64 {
         let log = self.log.borrow();
-        let lacking = log.segments().iter().map(|segment| match self.copied.get(&segment.name()) {
-            Some(copied) if copied.whole == Some(*segment) => 0,
+        let remaining = log.segments().iter().map(|segment| match self.copied.get(&segment.name()) {
+            Some(copied) if copied.complete == Some(*segment) => 0,
             copied => segment.size.saturating_sub(copied.map_or(0, |copied| copied.bytes)),
         });
-        lacking.sum()
+        remaining.sum()
     }
 
-    fn lacks_much_of(&self, segment: &Segment) -> bool {
+    fn needs_copying(&self, segment: &Segment) -> bool {
         let copied = self.copied.get(&segment.name());
-        if copied.is_some_and(|copied| copied.whole == Some(*segment)) {
+        if copied.is_some_and(|copied| copied.complete == Some(*segment)) {
             return false;
         }
         match segment.sealed {
             true => true,
             // The last block of an unsealed segment will still be rewritten.
             false => {
-                let (from, least) = copied.map_or((0, 2 * BLOCK), |copied| (copied.bytes, 2 * DISK_READ_BYTES));
-                segment.size >= from + least as u64
+                let (from, min_bytes) = copied.map_or((0, 2 * BLOCK), |copied| (copied.bytes, 2 * DISK_READ_BYTES));
+                segment.size >= from + min_bytes as u64
             }
         }
     }
 
     /// Copies the next chunk of the segment's `.log` file or, once that is done, its other files. Returns the bytes of
     /// batches copied.
-    async fn copy_piece(&mut self, segment: &Segment) -> io::Result<u64> {
-        let (io, dir) = (self.means.io, self.log.borrow().dir().clone());
-        let _permit = self.means.opened.permit().await;
+    async fn copy_chunk(&mut self, segment: &Segment) -> io::Result<u64> {
+        let (io, dir) = (self.context.io, self.log.borrow().dir().clone());
+        let _permit = self.context.opened.permit().await;
         let copied = self.copied.entry(segment.name()).or_default();
         let path = segment.log_path(&self.copy);
         if copied.bytes < segment.size {
@@ -193,7 +197,7 @@ impl<'a> Relocation<'a> {
         if !planted!(MovedBeforeFlush) {
             file.sync().await?;
         }
-        copied.whole = Some(*segment);
+        copied.complete = Some(*segment);
         Ok(0)
     }
 
@@ -203,7 +207,7 @@ impl<'a> Relocation<'a> {
     /// # Errors
     /// If the log's directory cannot be listed.
     pub(crate) async fn has_outdated_files(&self) -> io::Result<bool> {
-        outdated_files(self.means.io, &self.log).await.map(|files| !files.is_empty())
+        outdated_files(self.context.io, &self.log).await.map(|files| !files.is_empty())
     }
 
     /// Locks the log, copies the remainder and switches directories. If much remains, returns `NotYet` unless `force`
@@ -211,35 +215,37 @@ impl<'a> Relocation<'a> {
     ///
     /// # Errors
     /// If a read or write fails. The log then stays in its old directory.
-    pub(crate) async fn finish(&mut self, must: bool) -> io::Result<Moved> {
-        let (log, places) = (self.log.clone(), self.means.places);
-        let guard = places.finished().until(|| Log::try_begin(&log, Activity::Move)).await;
-        if !must && self.lacking_bytes() > MOST_COPIED_STILL {
-            drain::end(guard, places);
-            return Ok(Moved::NotYet);
+    pub(crate) async fn finish(&mut self, force: bool) -> io::Result<MoveOutcome> {
+        let (log, slots) = (self.log.clone(), self.context.slots);
+        let guard = slots.finished().wait_until(|| Log::try_begin(&log, Activity::Move)).await;
+        if !force && self.remaining_bytes() > MAX_LOCKED_COPY_BYTES {
+            drain::unlock(guard, slots);
+            return Ok(MoveOutcome::NotYet);
         }
-        let moved = self.finish_still().await;
+        let moved = self.finish_locked().await;
         // After a fatal error the log stays locked, because the next startup could choose either directory.
-        if self.means.failure.is_set() {
+        if self.context.failure.is_set() {
             guard.hold_permanently();
         } else {
-            drain::end(guard, places);
+            drain::unlock(guard, slots);
         }
         match moved? {
-            Some(old) => Ok(Moved::From(old)),
-            None => self.abandon().await.map(|()| Moved::Gone),
+            Some(old) => Ok(MoveOutcome::MovedFrom(old)),
+            None => self.abandon().await.map(|()| MoveOutcome::TopicDeleted),
         }
     }
 
-    async fn finish_still(&mut self) -> io::Result<Option<Rc<Path>>> {
-        let (io, log) = (self.means.io, self.log.clone());
+    async fn finish_locked(&mut self) -> io::Result<Option<Rc<Path>>> {
+        let (io, log) = (self.context.io, self.log.clone());
         if log.borrow().is_deleted() {
             return Ok(None);
         }
         if let Err(error) = drain::close_active(io, &log).await {
             // This flush was of the log itself, not the copy, so the segment's data may be lost.
-            if DiskFault::of(&error) == DiskFault::Flush {
-                self.means.failure.set(format!("flushing a segment before moving it to another log directory failed: {error}"));
+            if DiskFault::classify(&error) == DiskFault::Flush {
+                self.context
+                    .failure
+                    .set(format!("flushing a segment before moving it to another log directory failed: {error}"));
             }
             return Err(error);
         }
@@ -251,32 +257,34 @@ impl<'a> Relocation<'a> {
             if planted!(MoveForgetsTheLatest) && self.copied.contains_key(&segment.name()) {
                 continue;
             }
-            while self.copied.get(&segment.name()).is_none_or(|copied| copied.whole != Some(*segment)) {
-                self.copy_piece_if_there(segment).await?;
+            while self.copied.get(&segment.name()).is_none_or(|copied| copied.complete != Some(*segment)) {
+                self.copy_chunk_if_exists(segment).await?;
             }
         }
-        let is_of_none = |name: &str| {
-            let name = SegmentName::of(name).map(|(name, _)| name);
+        let is_orphan = |name: &str| {
+            let name = SegmentName::parse(name).map(|(name, _)| name);
             !segments.iter().any(|segment| Some(segment.name()) == name)
         };
-        remove_files(io, &self.copy, is_of_none).await?;
+        remove_files(io, &self.copy, is_orphan).await?;
         for name in outdated_files(io, &log).await? {
             copy_file(io, &old.join(&name), &self.copy.join(&name)).await?;
         }
-        let moves = Label::of(io, &old).await?.moves;
-        directory::identify(io, &self.copy, id, moves + 1).await?;
+        let moves = PartitionMetadataFile::read(io, &old).await?.moves;
+        directory::write_metadata(io, &self.copy, id, moves + 1).await?;
         let new = self.free_name(&old, id).await?;
         if log.borrow().is_deleted() {
             return Ok(None);
         }
         io.rename(&self.copy, &new).await?;
         let flush = async || io.sync_dir(&self.data_dir).await;
-        if let Err(error) = fault::despite_lacks(io, "the move of a partition", flush).await {
-            self.means.failure.set(format!("syncing the target log directory after moving a partition failed: {error}"));
+        if let Err(error) = fault::retry_on_exhaustion(io, "the move of a partition", flush).await {
+            self.context
+                .failure
+                .set(format!("syncing the target log directory after moving a partition failed: {error}"));
             return Err(error);
         }
-        self.means.opened.forget(id);
-        log.borrow_mut().moved_to(new.into());
+        self.context.opened.invalidate(id);
+        log.borrow_mut().set_dir(new.into());
         Ok(Some(old))
     }
 
@@ -284,14 +292,17 @@ impl<'a> Relocation<'a> {
     /// name.
     async fn free_name(&self, old: &Path, id: PartitionId) -> io::Result<PathBuf> {
         let usual = self.data_dir.join(old.file_name().expect("a partition's directory has a name"));
-        for name in [usual, self.data_dir.join(other_name(id))] {
-            match self.means.io.read_dir(&name).await {
+        for name in [usual, self.data_dir.join(fallback_name(id))] {
+            match self.context.io.read_dir(&name).await {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(name),
                 Err(error) => return Err(error),
                 Ok(_) => {}
             }
         }
-        Err(io::Error::new(io::ErrorKind::AlreadyExists, "the target log directory already contains both the usual and the fallback directory of this partition"))
+        Err(io::Error::new(
+            io::ErrorKind::AlreadyExists,
+            "the target log directory already contains both the usual and the fallback directory of this partition",
+        ))
     }
 
     /// Cancels the move and removes its staging directory.
@@ -299,7 +310,7 @@ impl<'a> Relocation<'a> {
     /// # Errors
     /// If the directory cannot be removed.
     pub(crate) async fn abandon(&self) -> io::Result<()> {
-        remove_copy(self.means.io, &self.copy).await
+        remove_copy(self.context.io, &self.copy).await
     }
 }
 
@@ -307,7 +318,7 @@ impl<'a> Relocation<'a> {
 /// the next checkpoint.
 async fn outdated_files(io: &Io, log: &SharedLog) -> io::Result<Vec<String>> {
     let (dir, id) = (log.borrow().dir().clone(), log.borrow().id);
-    match prune::unknown_files(io, &dir, id, |name| log.borrow().has_segment(name)).await {
+    match prune::orphan_files(io, &dir, id, |name| log.borrow().has_segment(name)).await {
         // A log without segments has no directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         files => files,
@@ -340,7 +351,7 @@ async fn remove_files(io: &Io, dir: &Path, which: impl Fn(&str) -> bool) -> io::
 /// zeros, so they are corrupt in the copy too.
 async fn copy_blocks(io: &Io, source: &File, target: &File, from: u64, to: u64) -> io::Result<()> {
     let len = round_up((to - from) as usize);
-    let (mut bytes, _) = source.read_around_faults(io, from, len).await?;
+    let (mut bytes, _) = source.read_skipping_bad_blocks(io, from, len).await?;
     bytes.pad_to_block();
     if bytes.is_empty() { Ok(()) } else { target.write_at(from, bytes.freeze()).await }
 }

@@ -13,20 +13,20 @@ use std::ops::Range;
 use crate::io::buffer::{Buffer, round_down, round_up};
 use crate::io::{File, Io, OpenMode};
 use crate::log::LeaderEpochs;
-use crate::log::partition::open_files::Places;
+use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::partition::{Log, SharedLog, drain};
-use crate::log::segment::offset_index::{self, Run};
+use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, ActiveSegment, Segment};
 use crate::record::batch::batches;
 
 /// The result of verifying the checksum range that contains an offset.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Finding {
+pub(crate) enum RangeStatus {
     /// The range matches its checksum.
-    Whole,
+    Intact,
     /// This part of the segment is corrupt or missing and can be repaired.
-    Damaged(Extent),
+    Corrupt(RepairRegion),
     /// The original contents cannot be determined, so no repair is possible.
     Unknown,
 }
@@ -34,7 +34,7 @@ pub(crate) enum Finding {
 /// A part of a segment to repair: a checksum range, or a *hole*, which is a gap in an index that was rebuilt from
 /// corrupt batches.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Extent {
+pub(crate) struct RepairRegion {
     /// The offsets that the region held.
     pub offsets: Range<i64>,
     /// The region's byte range in the segment file.
@@ -43,14 +43,14 @@ pub(crate) struct Extent {
     pub crc: Option<u32>,
 }
 
-impl Extent {
+impl RepairRegion {
     /// Returns the region's length in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.positions.end - self.positions.start
     }
 
     /// Returns true if `bytes` is the original content: the entire checksum range, or the leading batches of a hole.
-    fn has_held(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
+    fn matches_original(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
         if let Some(crc) = self.crc {
             return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
         }
@@ -70,60 +70,67 @@ impl Extent {
 }
 
 /// A repair region together with its segment and index entry.
-struct Located {
+struct LocatedRegion {
     segment: Segment,
     /// The segment's `.log` file; `None` if it is missing.
     file: Option<File>,
-    run: Option<Run>,
-    extent: Extent,
+    range: Option<ChecksumRange>,
+    region: RepairRegion,
 }
 
 /// Reads and verifies the checksum range that contains `offset`.
 ///
 /// # Errors
 /// If the segment cannot be opened, or on resource exhaustion.
-pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<Finding> {
+pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<RangeStatus> {
     let _permit = opened.permit_for(io, log).await?;
-    let Some(Located { file, run, extent, .. }) = find(io, log, offset).await? else { return Ok(Finding::Unknown) };
-    Ok(match file.zip(run) {
-        Some((file, run)) if reader::check_runs(io, &file, &[run]).await?[0] => Finding::Whole,
-        _ => Finding::Damaged(extent),
+    let Some(LocatedRegion { file, range, region, .. }) = find(io, log, offset).await? else {
+        return Ok(RangeStatus::Unknown);
+    };
+    Ok(match file.zip(range) {
+        Some((file, range)) if reader::verify_ranges(io, &file, &[range]).await?[0] => RangeStatus::Intact,
+        _ => RangeStatus::Corrupt(region),
     })
 }
 
-async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Located>> {
+async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<LocatedRegion>> {
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
     let segment = disk.segment;
-    let (file, runs) = match disk.files(io).await {
+    let (file, ranges) = match disk.files(io).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let dir = log.borrow().dir().clone();
             let closed = segment::read_index(io, &dir, &segment).await?;
-            (None, closed.into_iter().flatten().chain(segment.open_run).collect())
+            (None, closed.into_iter().flatten().chain(segment.open_range).collect())
         }
-        files => files.map(|(file, runs)| (Some(file), runs))?,
+        files => files.map(|(file, ranges)| (Some(file), ranges))?,
     };
-    let (before, after) = runs.split_at(offset_index::find(&runs, offset).min(runs.len()));
-    let run = after.first().copied().filter(|run| run.base_offset <= offset);
-    let extent = match run {
-        Some(run) => Some(Extent {
-            offsets: run.base_offset..run.end_offset,
-            positions: run.position..run.end_position(),
-            crc: Some(run.crc),
+    let (before, after) = ranges.split_at(offset_index::find(&ranges, offset).min(ranges.len()));
+    let range = after.first().copied().filter(|range| range.base_offset <= offset);
+    let region = match range {
+        Some(range) => Some(RepairRegion {
+            offsets: range.base_offset..range.end_offset,
+            positions: range.position..range.end_position(),
+            crc: Some(range.crc),
         }),
         None => hole_between(&log.borrow(), &segment, before.last(), after.first()),
     };
-    let extent = extent.filter(|extent| extent.offsets.contains(&offset));
-    Ok(extent.map(|extent| Located { segment, file, run, extent }))
+    let region = region.filter(|region| region.offsets.contains(&offset));
+    Ok(region.map(|region| LocatedRegion { segment, file, range, region }))
 }
 
 /// Returns the hole between two index entries. Returns `None` if it is empty or may not have held a record at every
 /// offset, because of compaction or journal corruption.
-fn hole_between(log: &Log, segment: &Segment, before: Option<&Run>, after: Option<&Run>) -> Option<Extent> {
-    let (from, start) = before.map_or((segment.base_offset, 0), |run| (run.end_offset, run.end_position()));
-    let (to, end) = after.map_or((segment.end_offset, segment.size), |run| (run.base_offset, run.position));
+fn hole_between(
+    log: &Log,
+    segment: &Segment,
+    before: Option<&ChecksumRange>,
+    after: Option<&ChecksumRange>,
+) -> Option<RepairRegion> {
+    let (from, start) = before.map_or((segment.base_offset, 0), |range| (range.end_offset, range.end_position()));
+    let (to, end) = after.map_or((segment.end_offset, segment.size), |range| (range.base_offset, range.position));
     let is_compacted = segment.generation > 0 || from < log.bounds().holes;
-    let lacks_some = log.damage_at(from).is_some() || log.damage_above(from) < to;
-    (start < end && !is_compacted && !lacks_some).then_some(Extent {
+    let has_lost_offsets = log.corrupt_range_at(from).is_some() || log.next_corrupt_offset(from) < to;
+    (start < end && !is_compacted && !has_lost_offsets).then_some(RepairRegion {
         offsets: from..to,
         positions: start..end,
         crc: None,
@@ -137,37 +144,43 @@ fn hole_between(log: &Log, segment: &Segment, before: Option<&Run>, after: Optio
 /// On a disk failure or resource exhaustion.
 pub(crate) async fn rewrite(
     io: &Io,
-    (opened, places): (&OpenSegments, &Places),
+    (opened, slots): (&OpenSegments, &OpenFileSlots),
     log: &SharedLog,
     offset: i64,
     bytes: &[u8],
 ) -> io::Result<bool> {
     // The drain lock prevents appends to the segment, truncation and directory moves.
-    let guard = drain::begin(log, places).await;
-    let written = rewrite_still(io, opened, log, offset, bytes).await;
-    drain::end(guard, places);
+    let guard = drain::lock(log, slots).await;
+    let written = rewrite_locked(io, opened, log, offset, bytes).await;
+    drain::unlock(guard, slots);
     written
 }
 
-async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64, bytes: &[u8]) -> io::Result<bool> {
+async fn rewrite_locked(
+    io: &Io,
+    opened: &OpenSegments,
+    log: &SharedLog,
+    offset: i64,
+    bytes: &[u8],
+) -> io::Result<bool> {
     let _permit = opened.permit_for(io, log).await?;
-    let Some(Located { segment, extent, .. }) = find(io, log, offset).await? else { return Ok(false) };
-    if !extent.has_held(bytes, log.borrow().leader_epochs()) {
+    let Some(LocatedRegion { segment, region, .. }) = find(io, log, offset).await? else { return Ok(false) };
+    if !region.matches_original(bytes, log.borrow().leader_epochs()) {
         return Ok(false);
     }
-    let (position, end_position) = (extent.positions.start, extent.positions.start + bytes.len() as u64);
+    let (position, end_position) = (region.positions.start, region.positions.start + bytes.len() as u64);
     // A deleted topic's file names may already belong to a new topic.
-    let is_there = || log.borrow().misses(segment.name());
+    let is_live = || log.borrow().requires_segment(segment.name());
     let path = segment.log_path(log.borrow().dir());
     let file = match with_active(log, &segment, |active| active.file().clone()) {
-        _ if !is_there() => return Ok(false),
+        _ if !is_live() => return Ok(false),
         Some(file) => file,
-        None => segment::open_alone(io, &path, OpenMode::Create).await?,
+        None => segment::open_exclusive(io, &path, OpenMode::Create).await?,
     };
     let (start, end) = (round_down(position as usize), round_up(end_position as usize));
     let (length, mut blocks) = (file.len().await?, vec![0; end - start]);
-    let (around, _) = file.read_around_faults(io, start as u64, end - start).await?;
-    if !is_there() {
+    let (around, _) = file.read_skipping_bad_blocks(io, start as u64, end - start).await?;
+    if !is_live() {
         return Ok(false);
     }
     blocks[..around.len()].copy_from_slice(&around);
@@ -180,19 +193,19 @@ async fn rewrite_still(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: 
     file.sync().await?;
     log.borrow_mut().on_repaired();
     // Cached indexes may have been rebuilt without these batches.
-    opened.forget(log.borrow().id);
-    if extent.crc.is_none() {
-        forget_hole(io, log, &segment).await?;
+    opened.invalidate(log.borrow().id);
+    if region.crc.is_none() {
+        reindex_active(io, log, &segment).await?;
     }
     Ok(true)
 }
 
 /// Rebuilds the in-memory index after a hole was filled, if `segment` is the active segment.
-async fn forget_hole(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<()> {
-    let known = with_active(log, segment, |active| active.runs.iter().copied().map(Some).collect::<Vec<_>>());
+async fn reindex_active(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<()> {
+    let known = with_active(log, segment, |active| active.ranges.iter().copied().map(Some).collect::<Vec<_>>());
     let (Some(known), dir) = (known, log.borrow().dir().clone()) else { return Ok(()) };
-    let runs = segment::rebuild_index(io, &dir, segment, &known).await?;
-    with_active(log, segment, |active| active.on_hole_filled(runs));
+    let ranges = segment::rebuild_index(io, &dir, segment, &known).await?;
+    with_active(log, segment, |active| active.on_hole_filled(ranges));
     Ok(())
 }
 
@@ -216,19 +229,22 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_takes_only_what_it_has_held() {
+    fn hole_accepts_only_its_original_batches() {
         let mut epochs = LeaderEpochs::default();
         epochs.assign(3, 0);
         let (first, second) = (batch(5, 3, b"a"), batch(6, 3, b"b"));
-        let hole = Extent { offsets: 5..7, positions: 0..2 * first.len() as u64, crc: None };
-        let takes = |batches: &[&[u8]]| hole.has_held(&batches.concat(), &epochs);
-        assert!(takes(&[&first]) && takes(&[&first, &second]));
-        assert!(!takes(&[&first, &batch(6, 4, b"b")]), "another epoch");
-        assert!(!takes(&[]) && !takes(&[&second]) && !takes(&[&first[1..]]));
-        assert!(!takes(&[&first, &batch(6, 3, b"")]) && !takes(&[&first, &batch(6, 3, b"bb")]), "batches of a different length are rejected");
+        let hole = RepairRegion { offsets: 5..7, positions: 0..2 * first.len() as u64, crc: None };
+        let accepts = |batches: &[&[u8]]| hole.matches_original(&batches.concat(), &epochs);
+        assert!(accepts(&[&first]) && accepts(&[&first, &second]));
+        assert!(!accepts(&[&first, &batch(6, 4, b"b")]), "another epoch");
+        assert!(!accepts(&[]) && !accepts(&[&second]) && !accepts(&[&first[1..]]));
+        assert!(
+            !accepts(&[&first, &batch(6, 3, b"")]) && !accepts(&[&first, &batch(6, 3, b"bb")]),
+            "batches of a different length are rejected"
+        );
         let mut flipped = first.clone();
         *flipped.last_mut().expect("the batch is not empty") ^= 1;
-        assert!(!takes(&[&flipped]));
+        assert!(!accepts(&[&flipped]));
     }
 
     #[cfg(feature = "planted")]
@@ -236,6 +252,6 @@ mod tests {
     #[should_panic(expected = "another epoch")]
     fn planted_repair_from_any_epoch_is_found() {
         crate::planted::plant(Some(crate::planted::Bug::RepairAnyEpoch));
-        a_hole_takes_only_what_it_has_held();
+        hole_accepts_only_its_original_batches();
     }
 }

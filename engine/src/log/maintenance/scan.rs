@@ -11,14 +11,14 @@ use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::DISK_READ_BYTES;
 use crate::log::partition::reader::OpenSegments;
-use crate::log::segment::offset_index::Run;
+use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
 
 /// Reads a segment from start to end and verifies its checksums. Holds a read permit only during each read, because a
 /// scan can take hours.
 pub(crate) struct Scan {
     file: File,
-    runs: Rc<Vec<Run>>,
+    ranges: Rc<Vec<ChecksumRange>>,
     next: usize,
     /// The byte position at which range `next` must start. It equals `size` at the end of the scan.
     position: u64,
@@ -32,9 +32,9 @@ impl Scan {
         let _permit = opened.permit().await;
         // Open the `.log` file first, so that the index of a just-deleted segment is not mistaken for corrupt.
         let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
-        let mut runs = segment::load_index(io, dir, segment).await?;
-        runs.extend(segment.open_run);
-        Ok(Scan { file, runs: Rc::new(runs), next: 0, position: 0, size: segment.size, opened: opened.clone() })
+        let mut ranges = segment::load_index(io, dir, segment).await?;
+        ranges.extend(segment.open_range);
+        Ok(Scan { file, ranges: Rc::new(ranges), next: 0, position: 0, size: segment.size, opened: opened.clone() })
     }
 
     /// Returns the next verified batches, stopping before any corruption. Returns `None` at the end of the segment.
@@ -42,67 +42,72 @@ impl Scan {
     /// # Errors
     /// `InvalidData` if the next range fails its checksum or is missing from the index.
     pub(crate) async fn next(&mut self, io: &Io) -> io::Result<Option<Bytes>> {
-        let first = match self.runs.get(self.next) {
+        let first = match self.ranges.get(self.next) {
             None if self.position == self.size => return Ok(None),
             Some(first) if self.position == first.position => *first,
-            _ => return Err(damaged(format!("the index has no entry for byte {} of {}", self.position, self.size))),
+            _ => {
+                return Err(corruption_error(format!(
+                    "the index has no entry for byte {} of {}",
+                    self.position, self.size
+                )));
+            }
         };
         let mut end = first.position;
-        let wanted = |run: &&Run| {
-            let follows = run.position == end && run.end_position() - first.position <= DISK_READ_BYTES as u64;
-            end = if follows { run.end_position() } else { end };
+        let wanted = |range: &&ChecksumRange| {
+            let follows = range.position == end && range.end_position() - first.position <= DISK_READ_BYTES as u64;
+            end = if follows { range.end_position() } else { end };
             follows
         };
-        let count = self.runs[self.next..].iter().take_while(wanted).count().max(1);
-        let runs = &self.runs[self.next..self.next + count];
+        let count = self.ranges[self.next..].iter().take_while(wanted).count().max(1);
+        let ranges = &self.ranges[self.next..self.next + count];
         let start = first.position - first.position % BLOCK as u64;
-        let end = runs[count - 1].end_position();
+        let end = ranges[count - 1].end_position();
         let permit = self.opened.permit().await;
-        let (bytes, _) = self.file.read_around_faults(io, start, round_up((end - start) as usize)).await?;
+        let (bytes, _) = self.file.read_skipping_bad_blocks(io, start, round_up((end - start) as usize)).await?;
         drop(permit);
         let bytes = bytes.freeze();
-        let is_whole = |run: &&Run| {
-            let from = (run.position - start) as usize;
-            bytes.get(from..from + run.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == run.crc)
+        let is_intact = |range: &&ChecksumRange| {
+            let from = (range.position - start) as usize;
+            bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == range.crc)
         };
-        let whole = runs.iter().take_while(is_whole).count();
-        let Some(last) = runs[..whole].last() else {
-            if planted!(CleanOverDamage) {
+        let intact = ranges.iter().take_while(is_intact).count();
+        let Some(last) = ranges[..intact].last() else {
+            if planted!(CleanOverCorruption) {
                 return Ok(None);
             }
-            return Err(damaged(format!("checksum mismatch at offset {}", first.base_offset)));
+            return Err(corruption_error(format!("checksum mismatch at offset {}", first.base_offset)));
         };
-        (self.next, self.position) = (self.next + whole, last.end_position());
+        (self.next, self.position) = (self.next + intact, last.end_position());
         Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))
     }
 
     /// Skips the corrupt range or index gap at which [`Scan::next`] failed. Returns false if the scan was already at
     /// the end.
-    pub(crate) fn pass_over(&mut self) -> bool {
-        let next = self.runs.get(self.next).copied();
-        let (runs, position) = match next {
-            Some(run) if run.position == self.position => (1, run.end_position()),
-            Some(run) => (0, run.position),
+    pub(crate) fn skip_corrupt(&mut self) -> bool {
+        let next = self.ranges.get(self.next).copied();
+        let (ranges, position) = match next {
+            Some(range) if range.position == self.position => (1, range.end_position()),
+            Some(range) => (0, range.position),
             None => (0, self.size),
         };
-        self.next += runs;
+        self.next += ranges;
         std::mem::replace(&mut self.position, position) != position
     }
 }
 
-fn damaged(at: String) -> io::Error {
+fn corruption_error(at: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the segment is corrupt: {at}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::accounts::Accounts;
     use crate::io::buffer::Buffer;
     use crate::io::sim::{Faults, World};
-    use crate::limits::{LEAST_MEMORY_PER_CORE, segment_descriptors};
+    use crate::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
     use crate::log::segment::ActiveSegment;
     use crate::log::segment::chunk::Chunk;
+    use crate::memory::MemoryBudget;
     use crate::record::batch::{batches, set_base_offset};
     use crate::record::{BatchBuilder, BatchView};
 
@@ -143,19 +148,19 @@ mod tests {
                 let position = (batch * 40_070 + 8_000).next_multiple_of(BLOCK as u64);
                 file.write_at(position, Buffer::zeroed(BLOCK).freeze()).await?;
             }
-            let opened = OpenSegments::new(&segment_descriptors(None, 1), &Accounts::new(LEAST_MEMORY_PER_CORE));
+            let opened = OpenSegments::new(&segment_descriptors(None, 1), &MemoryBudget::new(MIN_MEMORY_PER_CORE));
             let mut scan = Scan::open(&io, &opened, Path::new(DIR), &segment).await?;
-            let (mut offsets, mut is_whole) = (Vec::new(), true);
+            let (mut offsets, mut is_intact) = (Vec::new(), true);
             loop {
                 match scan.next(&io).await {
                     Ok(Some(bytes)) => {
-                        let whole = batches(&bytes).flatten().filter(BatchView::crc_ok);
-                        offsets.extend(whole.map(|batch| batch.base_offset()));
+                        let intact = batches(&bytes).flatten().filter(BatchView::crc_ok);
+                        offsets.extend(intact.map(|batch| batch.base_offset()));
                     }
-                    Ok(None) => return Ok::<_, io::Error>((offsets, is_whole)),
+                    Ok(None) => return Ok::<_, io::Error>((offsets, is_intact)),
                     Err(_) => {
-                        is_whole = false;
-                        assert!(scan.pass_over(), "the corrupt range can be skipped");
+                        is_intact = false;
+                        assert!(scan.skip_corrupt(), "the corrupt range can be skipped");
                     }
                 }
             }
@@ -164,17 +169,17 @@ mod tests {
     }
 
     #[test]
-    fn damage_costs_its_run_and_not_those_that_are_read_with_it() {
-        let (offsets, is_whole) = scanned(Some(7), true);
-        assert!(!is_whole && !offsets.contains(&7) && offsets.len() as i64 >= BATCHES - 2, "{offsets:?}");
+    fn corruption_affects_only_its_checksum_range() {
+        let (offsets, is_intact) = scanned(Some(7), true);
+        assert!(!is_intact && !offsets.contains(&7) && offsets.len() as i64 >= BATCHES - 2, "{offsets:?}");
     }
 
     #[test]
-    fn what_no_index_and_no_batch_tells_of_is_damaged_and_not_left_out() {
+    fn gap_in_rebuilt_index_is_reported_as_corruption() {
         assert_eq!(scanned(None, false), ((0..BATCHES).collect(), true));
         for lost in [1, 7, 30, BATCHES as u64 - 1] {
-            let (offsets, is_whole) = scanned(Some(lost), false);
-            assert!(!is_whole, "corrupt batch {lost} must be reported instead of silently skipped");
+            let (offsets, is_intact) = scanned(Some(lost), false);
+            assert!(!is_intact, "corrupt batch {lost} must be reported instead of silently skipped");
             assert_eq!(offsets, (0..lost as i64).collect::<Vec<_>>());
         }
     }

@@ -17,12 +17,12 @@ use futures_lite::future::or;
 use super::scan::Scan;
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::RUN_BYTES;
+use crate::limits::CHECKSUM_RANGE_BYTES;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::activity::Activity;
-use crate::log::partition::open_files::Places;
-use crate::log::partition::reader::{self, Found, OpenSegments};
-use crate::log::partition::{Below, Log, SharedLog, directory, drain};
+use crate::log::partition::open_files::OpenFileSlots;
+use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
+use crate::log::partition::{Log, RetainedPrefix, SharedLog, directory, drain};
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
 use crate::log::segment::chunk::Chunk;
@@ -30,7 +30,7 @@ use crate::log::segment::{self, Segment, producer_snapshot, transaction_index};
 use crate::record::batch::batches;
 
 /// The per-core resources that a truncation uses.
-pub(crate) struct Means<'a> {
+pub(crate) struct TruncationContext<'a> {
     /// The core's I/O handle.
     pub io: &'a Io,
     /// The journal that the log writes to.
@@ -38,22 +38,22 @@ pub(crate) struct Means<'a> {
     /// The fatal disk error flag, which aborts the truncation's waits.
     pub failure: &'a DiskFailure,
     /// The core's open-file slots for active segments.
-    pub places: &'a Places,
+    pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
     /// True if other replicas could repair corruption. Truncation then fails on corrupt batches instead of skipping
     /// them, because their producer and transaction state would remain unknown after the repair.
-    pub has_others: bool,
+    pub has_other_replicas: bool,
 }
 
 /// The payload of an `InvalidData` error: corruption at this offset prevents the truncation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot truncate the log: records that must be kept are corrupt at offset {0}")]
-pub(crate) struct DamagedAt(pub i64);
+pub(crate) struct CorruptAt(pub i64);
 
-impl From<DamagedAt> for io::Error {
-    fn from(damage: DamagedAt) -> io::Error {
-        io::Error::new(io::ErrorKind::InvalidData, damage)
+impl From<CorruptAt> for io::Error {
+    fn from(corruption: CorruptAt) -> io::Error {
+        io::Error::new(io::ErrorKind::InvalidData, corruption)
     }
 }
 
@@ -63,8 +63,8 @@ impl From<DamagedAt> for io::Error {
 /// # Errors
 /// `InvalidInput` if `at` is below the log start offset or in the compacted part of the log; `InvalidData` if records
 /// that must be kept are unreadable. The log is unchanged in both cases. Other errors come from the disk.
-pub(crate) async fn truncate(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
-    as_only_cut(means, log, truncate_still(means, log, at)).await
+pub(crate) async fn truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
+    with_truncation_lock(context, log, truncate_locked(context, log, at)).await
 }
 
 /// Empties a log and restarts it at offset `start` (replication R19: a follower whose log ends below the leader's log
@@ -75,94 +75,96 @@ pub(crate) async fn truncate(means: &Means<'_>, log: &SharedLog, at: i64) -> io:
 ///
 /// # Errors
 /// If the disk has failed.
-pub(crate) async fn empty(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
-    as_only_cut(means, log, empty_still(means, log, start)).await
+pub(crate) async fn reset(context: &TruncationContext<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
+    with_truncation_lock(context, log, reset_locked(context, log, start)).await
 }
 
 /// Waits for any other truncation of the log to finish, then runs `work` while the log accepts no appends.
-async fn as_only_cut<T>(means: &Means<'_>, log: &SharedLog, work: impl Future<Output = T>) -> T {
-    let guard = means.places.finished().until(|| Log::try_begin(log, Activity::Truncate)).await;
+async fn with_truncation_lock<T>(context: &TruncationContext<'_>, log: &SharedLog, work: impl Future<Output = T>) -> T {
+    let guard = context.slots.finished().wait_until(|| Log::try_begin(log, Activity::Truncate)).await;
     let result = work.await;
-    drain::end(guard, means.places);
+    drain::unlock(guard, context.slots);
     result
 }
 
-async fn empty_still(means: &Means<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
-    let is_still = || {
+async fn reset_locked(context: &TruncationContext<'_>, log: &SharedLog, start: i64) -> io::Result<()> {
+    let is_quiescent = || {
         let log = log.borrow();
-        log.is_deleted() || log.is_settled() && log.start_to_be() == log.log_start_offset()
+        log.is_deleted() || log.is_quiescent() && log.pending_start_offset() == log.log_start_offset()
     };
     loop {
-        until(means, is_still).await?;
-        let guard = drain::begin(log, means.places).await;
-        let is_done = is_still();
+        wait_until(context, is_quiescent).await?;
+        let guard = drain::lock(log, context.slots).await;
+        let is_done = is_quiescent();
         if is_done && !log.borrow().is_deleted() {
-            log.borrow_mut().begin_anew(start);
-            means.opened.forget(log.borrow().id);
+            log.borrow_mut().reset(start);
+            context.opened.invalidate(log.borrow().id);
         }
-        drain::end(guard, means.places);
+        drain::unlock(guard, context.slots);
         if is_done {
             return Ok(());
         }
     }
 }
 
-async fn truncate_still(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
+async fn truncate_locked(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     loop {
-        until(means, || log.borrow().is_settled()).await?;
-        let guard = drain::begin(log, means.places).await;
-        let end = cut(means, log, at).await;
+        wait_until(context, || log.borrow().is_quiescent()).await?;
+        let guard = drain::lock(log, context.slots).await;
+        let end = try_truncate(context, log, at).await;
         // Keep the drain lock after a journal failure, so that no checkpoint records a truncation that never became
         // durable.
-        if means.failure.is_set() {
+        if context.failure.is_set() {
             guard.hold_permanently();
             return end.and(Err(io::Error::other("the disk has failed")));
         }
-        drain::end(guard, means.places);
+        drain::unlock(guard, context.slots);
         match end? {
-            Cut::Done(end) => return Ok(end),
-            Cut::LacksRoom(bytes) => or(means.journal.room(bytes), failed(means)).await,
+            TruncationAttempt::Done(end) => return Ok(end),
+            TruncationAttempt::JournalFull(bytes) => {
+                or(context.journal.wait_for_capacity(bytes), failed(context)).await
+            }
         }
     }
 }
 
 /// The result of one attempt to truncate a log.
-enum Cut {
+enum TruncationAttempt {
     /// The log now ends at this offset.
     Done(i64),
     /// The attempt must be repeated once the journal has capacity for this many bytes.
-    LacksRoom(usize),
+    JournalFull(usize),
 }
 
-async fn failed(means: &Means<'_>) {
-    means.failure.wait().await;
+async fn failed(context: &TruncationContext<'_>) {
+    context.failure.wait().await;
 }
 
 /// Waits until `condition` is true, rechecking it whenever a commit group is applied or a drain ends. Fails on a fatal
 /// disk error.
-async fn until(means: &Means<'_>, condition: impl Fn() -> bool) -> io::Result<()> {
-    let written = means.places.finished().until(|| condition().then_some(()));
-    or(means.journal.when_dealt_with(&condition), or(written, failed(means))).await;
-    if means.failure.is_set() { Err(io::Error::other("the disk has failed")) } else { Ok(()) }
+async fn wait_until(context: &TruncationContext<'_>, condition: impl Fn() -> bool) -> io::Result<()> {
+    let written = context.slots.finished().wait_until(|| condition().then_some(()));
+    or(context.journal.wait_until(&condition), or(written, failed(context))).await;
+    if context.failure.is_set() { Err(io::Error::other("the disk has failed")) } else { Ok(()) }
 }
 
 /// Attempts the truncation. The caller must hold the drain lock and have blocked appends.
-async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
+async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<TruncationAttempt> {
     let end = log.borrow().log_end_offset();
     if log.borrow().is_deleted() || at >= end {
-        return Ok(Cut::Done(end));
+        return Ok(TruncationAttempt::Done(end));
     }
     let at = log.borrow().batch_boundary(at);
-    log.borrow().check_cut(at)?;
+    log.borrow().check_truncation_offset(at)?;
     let is_drained = at < log.borrow().drained_end_offset();
     let below = match is_drained {
         true => {
-            drain::close_active(means.io, log).await?;
-            let from = run_start(means, log, at).await?;
-            let rest = rest_of_run(means, log, from..at).await?;
-            log.borrow().check_cut(rest.as_ref().map_or(from, |rest| rest.end_offset))?;
-            match below(means.io, means.opened, log, from).await? {
-                (_, Some(damage)) if means.has_others => return Err(damage.into()),
+            drain::close_active(context.io, log).await?;
+            let from = range_start(context, log, at).await?;
+            let rest = read_retained_batches(context, log, from..at).await?;
+            log.borrow().check_truncation_offset(rest.as_ref().map_or(from, |rest| rest.end_offset))?;
+            match retained_prefix(context.io, context.opened, log, from).await? {
+                (_, Some(corruption)) if context.has_other_replicas => return Err(corruption.into()),
                 (below, _) => Some((below, rest)),
             }
         }
@@ -170,60 +172,65 @@ async fn cut(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<Cut> {
     };
     let new_end = below.as_ref().map_or(at, |(below, rest)| rest.as_ref().map_or(below.at, |rest| rest.end_offset));
     let rest_bytes = below.as_ref().and_then(|below| below.1.as_ref()).map_or(0, |rest| rest.bytes.len());
-    if !means.journal.has_room(rest_bytes) {
-        return Ok(Cut::LacksRoom(rest_bytes));
+    if !context.journal.has_capacity(rest_bytes) {
+        return Ok(TruncationAttempt::JournalFull(rest_bytes));
     }
     // In the meantime the topic may have been deleted, or the log start offset may have advanced.
     if log.borrow().is_deleted() {
-        return Ok(Cut::Done(end));
+        return Ok(TruncationAttempt::Done(end));
     }
-    log.borrow().check_cut(new_end)?;
+    log.borrow().check_truncation_offset(new_end)?;
     assert_eq!(log.borrow().log_end_offset(), end, "a log must not be appended to during its truncation");
-    if planted!(SegmentsCutEarly)
+    if planted!(SegmentsTruncatedEarly)
         && let Some(last) = below.as_ref().and_then(|below| below.0.last)
     {
         let dir = log.borrow().dir().clone();
-        segment::cut_files(means.io, &dir, &last).await?;
+        segment::truncate_files(context.io, &dir, &last).await?;
     }
     let id = log.borrow().id;
-    let new_end = log.borrow_mut().cut_off(means.journal, at, below);
-    means.opened.forget(id);
+    let new_end = log.borrow_mut().truncate_to(context.journal, at, below);
+    context.opened.invalidate(id);
     tracing::info!(partition = %id, end, new_end, "truncated the log");
     let is_durable = || {
-        if planted!(CutCountsBeforeDurable) {
+        if planted!(TruncationCountsBeforeDurable) {
             return true;
         }
-        log.borrow().is_cut_durable()
+        log.borrow().is_truncation_durable()
     };
-    until(means, is_durable).await?;
-    if planted!(CutRecycledEarly) {
+    wait_until(context, is_durable).await?;
+    if planted!(TruncationRecycledEarly) {
         log.borrow_mut().skip_next_checkpoint();
     }
-    Ok(Cut::Done(new_end))
+    Ok(TruncationAttempt::Done(new_end))
 }
 
 /// Returns the base offset of the checksum range that contains `at`, or `at` if no range does.
-async fn run_start(means: &Means<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
+async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     let (dir, segment) = {
         let log = log.borrow();
         let index = log.segments().partition_point(|segment| segment.end_offset <= at);
         (log.dir().to_owned(), log.segments().get(index).copied())
     };
     let Some(segment) = segment else { return Ok(at) };
-    let _permit = means.opened.permit_for(means.io, log).await?;
-    let mut runs = segment::load_index(means.io, &dir, &segment).await?;
-    runs.extend(segment.open_run);
-    let run = runs.iter().find(|run| (run.base_offset..run.end_offset).contains(&at));
-    Ok(run.map_or(at, |run| run.base_offset))
+    let _permit = context.opened.permit_for(context.io, log).await?;
+    let mut ranges = segment::load_index(context.io, &dir, &segment).await?;
+    ranges.extend(segment.open_range);
+    let range = ranges.iter().find(|range| (range.base_offset..range.end_offset).contains(&at));
+    Ok(range.map_or(at, |range| range.base_offset))
 }
 
 /// Reads the complete batches within `offsets`: the part of a checksum range that survives the truncation. Returns
 /// `None` if there are none.
-async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Range<i64>) -> io::Result<Option<Chunk>> {
+async fn read_retained_batches(
+    context: &TruncationContext<'_>,
+    log: &SharedLog,
+    offsets: std::ops::Range<i64>,
+) -> io::Result<Option<Chunk>> {
     let (mut bytes, mut end_offset) = (BytesMut::new(), offsets.start);
     while end_offset < offsets.end {
-        let found = reader::read(means.io, log, means.opened, end_offset, offsets.end, RUN_BYTES, true).await?;
-        let Found::Batches(chunks) = found else { return Err(DamagedAt(end_offset).into()) };
+        let found =
+            reader::read(context.io, log, context.opened, end_offset, offsets.end, CHECKSUM_RANGE_BYTES, true).await?;
+        let ReadOutcome::Batches(chunks) = found else { return Err(CorruptAt(end_offset).into()) };
         let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last()) else { break };
         end_offset = last.last_offset() + 1;
         chunks.iter().for_each(|chunk| bytes.extend_from_slice(chunk));
@@ -242,39 +249,44 @@ async fn rest_of_run(means: &Means<'_>, log: &SharedLog, offsets: std::ops::Rang
 ///
 /// # Errors
 /// On a disk failure.
-async fn below(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<(Below, Option<DamagedAt>)> {
+async fn retained_prefix(
+    io: &Io,
+    opened: &OpenSegments,
+    log: &SharedLog,
+    at: i64,
+) -> io::Result<(RetainedPrefix, Option<CorruptAt>)> {
     let (dir, segments) = {
         let log = log.borrow();
         let count = log.segments().partition_point(|segment| segment.end_offset <= at);
         (log.dir().to_owned(), log.segments()[..log.segments().len().min(count + 1)].to_vec())
     };
     let segment = *segments.last().expect("drained records are in a segment");
-    let (producers, damage) = producers_at(io, opened, &dir, &segments, at).await?;
+    let (producers, corruption) = producers_at(io, opened, &dir, &segments, at).await?;
     let _permit = opened.permit().await;
     let last = if segment.base_offset < at { Some(shortened(io, &dir, &segments, at).await?) } else { None };
-    Ok((Below { at, first_gone: segment.name(), last, producers }, damage))
+    Ok((RetainedPrefix { at, first_removed: segment.name(), last, producers }, corruption))
 }
 
 /// Returns the metadata of the last of `segments`, truncated to offset `at` and sealed.
 async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64) -> io::Result<Segment> {
     let segment = *segments.last().expect("the log has a segment to truncate");
-    let mut runs = match segment::load_index(io, dir, &segment).await {
-        Err(error) if DiskFault::is_of_file(&error) => Vec::new(),
-        runs => runs?,
+    let mut ranges = match segment::load_index(io, dir, &segment).await {
+        Err(error) if DiskFault::is_file_error(&error) => Vec::new(),
+        ranges => ranges?,
     };
-    runs.retain(|run| run.end_offset <= at);
+    ranges.retain(|range| range.end_offset <= at);
     let aborted = match transaction_index::load_or_rebuild(io, dir, segments).await {
-        Err(error) if DiskFault::is_of_file(&error) => Vec::new(),
+        Err(error) if DiskFault::is_file_error(&error) => Vec::new(),
         loaded => loaded?.entries,
     };
     let aborted: Vec<_> = aborted.into_iter().filter(|aborted| aborted.last_offset < at).collect();
     Ok(Segment {
         end_offset: at,
         // Without index entries nothing in the segment is readable, so its size is a placeholder.
-        size: runs.last().map_or(1, |run| run.end_position()),
-        runs: runs.len() as u32,
-        open_run: None,
-        max_timestamp: runs.iter().map(|run| run.max_timestamp).max().unwrap_or(segment.max_timestamp),
+        size: ranges.last().map_or(1, |range| range.end_position()),
+        ranges: ranges.len() as u32,
+        open_range: None,
+        max_timestamp: ranges.iter().map(|range| range.max_timestamp).max().unwrap_or(segment.max_timestamp),
         aborted: aborted.len() as u32,
         aborted_crc: transaction_index::checksum(0, &aborted),
         sealed: true,
@@ -291,20 +303,20 @@ async fn producers_at(
     dir: &std::path::Path,
     segments: &[Segment],
     at: i64,
-) -> io::Result<(ProducerChanges, Option<DamagedAt>)> {
+) -> io::Result<(ProducerChanges, Option<CorruptAt>)> {
     let (mut from, mut known) = (0, ProducerChanges::default());
     for (index, segment) in segments.iter().enumerate().rev() {
-        if let Some(noted) = producer_snapshot::load(io, dir, segment).await? {
-            (from, known) = (index, noted);
+        if let Some(snapshot) = producer_snapshot::load(io, dir, segment).await? {
+            (from, known) = (index, snapshot);
             break;
         }
     }
-    let (mut producers, mut damage) = (ProducerStates::restore(known), None);
+    let (mut producers, mut corruption) = (ProducerStates::restore(known), None);
     for segment in segments[from..].iter().filter(|segment| segment.base_offset < at) {
         let mut offset = segment.base_offset;
         let mut scan = match Scan::open(io, opened, dir, segment).await {
-            Err(error) if DiskFault::is_of_file(&error) => {
-                damage.get_or_insert(DamagedAt(offset));
+            Err(error) if DiskFault::is_file_error(&error) => {
+                corruption.get_or_insert(CorruptAt(offset));
                 continue;
             }
             scan => scan?,
@@ -313,8 +325,8 @@ async fn producers_at(
             let bytes: Bytes = match scan.next(io).await {
                 Ok(Some(bytes)) => bytes,
                 Ok(None) => break,
-                Err(error) if DiskFault::is_of_file(&error) && scan.pass_over() => {
-                    damage.get_or_insert(DamagedAt(offset));
+                Err(error) if DiskFault::is_file_error(&error) && scan.skip_corrupt() => {
+                    corruption.get_or_insert(CorruptAt(offset));
                     continue;
                 }
                 Err(error) => return Err(error),
@@ -322,12 +334,12 @@ async fn producers_at(
             for batch in batches(&bytes).flatten() {
                 offset = batch.last_offset() + 1;
                 if offset <= at {
-                    producers.note(&batch, batch.base_offset());
+                    producers.apply(&batch, batch.base_offset());
                 }
             }
         }
     }
-    Ok((producers.at_log_end(), damage))
+    Ok((producers.at_log_end(), corruption))
 }
 
 /// Truncates the log's segments to `at` as [`truncate`] does. Used by recovery for a truncation that is newer than the
@@ -335,10 +347,10 @@ async fn producers_at(
 ///
 /// # Errors
 /// On a disk failure.
-pub(crate) async fn end_segments(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<()> {
-    directory::check(io, log).await?;
-    let (below, _) = below(io, opened, log, at).await?;
-    log.borrow_mut().end_at(below);
+pub(crate) async fn replay_truncation(io: &Io, opened: &OpenSegments, log: &SharedLog, at: i64) -> io::Result<()> {
+    directory::check_ownership(io, log).await?;
+    let (below, _) = retained_prefix(io, opened, log, at).await?;
+    log.borrow_mut().truncate_segments(below);
     Ok(())
 }
 
@@ -351,10 +363,10 @@ pub(super) async fn remove_excess(io: &Io, log: &SharedLog) -> io::Result<()> {
     loop {
         let next = |log: &Log| log.segments().iter().find(|segment| segment.has_excess).copied();
         let (Some(segment), dir) = (next(&log.borrow()), log.borrow().dir().to_owned()) else { return Ok(()) };
-        match segment::cut_files(io, &dir, &segment).await {
+        match segment::truncate_files(io, &dir, &segment).await {
             // A missing or failed file cannot be shortened any further.
-            Err(error) if DiskFault::is_of_file(&error) => {}
-            cut => cut?,
+            Err(error) if DiskFault::is_file_error(&error) => {}
+            result => result?,
         }
         log.borrow_mut().on_excess_removed(segment.name());
     }

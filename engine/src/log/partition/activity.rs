@@ -113,14 +113,14 @@ mod tests {
     use super::*;
     use crate::log::PartitionId;
     use crate::log::partition::config::LogConfig;
-    use crate::log::recovery::log_checkpoint::LogRecord;
+    use crate::log::recovery::log_checkpoint::LogCheckpoint;
     use crate::protocol::Uuid;
 
     const ALL: [Activity; ACTIVITY_COUNT] = [Write, Close, Prune, Move, Compact, Truncate, Reset];
 
     fn empty_log() -> RefCell<Log> {
         let id = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
-        RefCell::new(Log::restore(LogRecord::new(id), "/t-0".into(), LogConfig::default()))
+        RefCell::new(Log::restore(LogCheckpoint::new(id), "/t-0".into(), LogConfig::default()))
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub(crate) struct LogConfig {
     /// The time and size limits beyond which old segments are deleted.
     pub retention: Retention,
     /// The compaction settings; `None` if the topic is not compacted.
-    pub compaction: Option<Compaction>,
+    pub compaction: Option<CompactionConfig>,
 }
 
 impl Default for LogConfig {
@@ -24,7 +24,7 @@ impl Default for LogConfig {
             segment_ms: 7 * 24 * 3600 * 1000,
             segment_jitter_ms: 0,
             segment_index_bytes: 10 << 20,
-            retention: Retention::ALL,
+            retention: Retention::UNLIMITED,
             compaction: None,
         }
     }
@@ -43,12 +43,12 @@ pub(crate) struct Retention {
 
 impl Retention {
     /// Retention without a time or size limit.
-    pub(crate) const ALL: Retention = Retention { ms: -1, bytes: -1, by_record_time: false };
+    pub(crate) const UNLIMITED: Retention = Retention { ms: -1, bytes: -1, by_record_time: false };
 }
 
 /// A topic's compaction settings. Times are in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Compaction {
+pub(crate) struct CompactionConfig {
     /// The fraction of the log that must be dirty to trigger compaction (`min.cleanable.dirty.ratio`).
     pub min_dirty_ratio: f64,
     /// Records younger than this are not compacted (`min.compaction.lag.ms`).

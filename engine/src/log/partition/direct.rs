@@ -18,18 +18,18 @@
 use std::collections::VecDeque;
 use std::io;
 
-use super::open_files::Places;
+use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog, drain};
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES, EXTENTS_ROOM, SEGMENT_WRITE_BYTES};
+use crate::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES, EXTENTS_JOURNAL_BYTES, SEGMENT_WRITE_BYTES};
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind, crc_of_batches};
 use crate::log::segment::chunk::{Chunk, batches_in};
 use crate::log::segment::extent::Extent;
 
 /// Consecutive batches queued for a direct segment write. They will share one extent.
-struct Waiting {
+struct QueuedBatches {
     base_offset: i64,
     end_offset: i64,
     bytes: Vec<u8>,
@@ -37,18 +37,18 @@ struct Waiting {
 
 /// A log's batches that bypass the journal and are not durable yet.
 #[derive(Default)]
-pub(super) struct Direct {
+pub(super) struct BypassQueue {
     /// True while a bypass writer is running. All appends to the log are then queued here.
     is_open: bool,
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedBatches>,
     waiting_bytes: usize,
     /// Batches of the write that is in progress or will be retried.
     writing: VecDeque<Chunk>,
     /// Batches already in the segment, whose extents are appended to the journal but not durable yet.
-    named: VecDeque<Chunk>,
+    journaled: VecDeque<Chunk>,
 }
 
-impl Direct {
+impl BypassQueue {
     pub(super) fn is_open(&self) -> bool {
         self.is_open
     }
@@ -59,7 +59,7 @@ impl Direct {
         !std::mem::replace(&mut self.is_open, true)
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.waiting_bytes < DIRECT_QUEUE_BYTES
     }
 
@@ -69,7 +69,7 @@ impl Direct {
         let shares = self.waiting.back().is_some_and(|last| last.bytes.len() + batch.len() <= EXTENT_BYTES);
         if !shares {
             let bytes = Vec::with_capacity(batch.len());
-            self.waiting.push_back(Waiting { base_offset, end_offset, bytes });
+            self.waiting.push_back(QueuedBatches { base_offset, end_offset, bytes });
         }
         let last = self.waiting.back_mut().expect("the queue has an entry for this batch");
         let start = last.bytes.len();
@@ -80,7 +80,7 @@ impl Direct {
 
     /// Returns the size of all batches held in memory, in bytes.
     pub(super) fn bytes(&self) -> usize {
-        let chunks = self.writing.iter().chain(&self.named);
+        let chunks = self.writing.iter().chain(&self.journaled);
         self.waiting_bytes + chunks.map(|chunk| chunk.bytes.len()).sum::<usize>()
     }
 
@@ -94,7 +94,7 @@ impl Direct {
     fn take_waiting(&mut self, received_s: u32) {
         let mut bytes: usize = self.writing.iter().map(|chunk| chunk.bytes.len()).sum();
         while bytes < SEGMENT_WRITE_BYTES {
-            let Some(Waiting { base_offset, end_offset, bytes: next }) = self.waiting.pop_front() else { break };
+            let Some(QueuedBatches { base_offset, end_offset, bytes: next }) = self.waiting.pop_front() else { break };
             self.waiting_bytes -= next.len();
             bytes += next.len();
             let bytes = next.into();
@@ -104,21 +104,25 @@ impl Direct {
 
     /// Removes the batches below `end_offset` from `writing`, after they or their extents have been appended to the
     /// journal.
-    fn written(&mut self, end_offset: i64) {
+    fn mark_written(&mut self, end_offset: i64) {
         while self.writing.front().is_some_and(|chunk| chunk.end_offset <= end_offset) {
             self.writing.pop_front();
         }
         // A chunk was split at the end of a segment. The remainder goes to the next segment or to the journal.
-        if let Some(cut) = self.writing.front_mut().filter(|chunk| chunk.base_offset < end_offset) {
-            cut.bytes = batches_in(&cut.bytes, end_offset..i64::MAX);
-            cut.base_offset = end_offset;
+        if let Some(split) = self.writing.front_mut().filter(|chunk| chunk.base_offset < end_offset) {
+            split.bytes = batches_in(&split.bytes, end_offset..i64::MAX);
+            split.base_offset = end_offset;
         }
     }
 
     /// Removes and returns the batches of the extent `entry`, which has become durable in journal file `file_sequence`.
-    pub(super) fn durable(&mut self, entry: &Entry, file_sequence: u64) -> Chunk {
-        let chunk = self.named.pop_front().expect("a newly durable extent was written by this process");
-        assert_eq!((chunk.base_offset, chunk.end_offset), (entry.base_offset, entry.end_offset), "extents must become durable in append order");
+    pub(super) fn take_durable(&mut self, entry: &Entry, file_sequence: u64) -> Chunk {
+        let chunk = self.journaled.pop_front().expect("a newly durable extent was written by this process");
+        assert_eq!(
+            (chunk.base_offset, chunk.end_offset),
+            (entry.base_offset, entry.end_offset),
+            "extents must become durable in append order"
+        );
         Chunk { file_sequence, received_s: entry.received_s, ..chunk }
     }
 }
@@ -127,34 +131,34 @@ impl Direct {
 ///
 /// On an error, or when `should_continue` returns false, the remaining batches go to the journal instead, unless the
 /// error is a failed flush. A log has at most one writer at a time, and none while it is being drained or flushed.
-pub(crate) async fn write_waiting(
+pub(crate) async fn write_queued(
     io: &Io,
     log: &SharedLog,
     journal: &Journal,
-    places: &Places,
-    may_go_on: impl Fn() -> bool,
+    slots: &OpenFileSlots,
+    should_continue: impl Fn() -> bool,
 ) -> io::Result<()> {
     loop {
-        if !may_go_on() {
-            give_to_journal(log, journal).await;
+        if !should_continue() {
+            fall_back_to_journal(log, journal).await;
             return Ok(());
         }
         let first = log.borrow().direct.first_offset().filter(|_| !log.borrow().deleted);
         let Some(first) = first else {
-            end(&mut log.borrow_mut());
+            close_queue(&mut log.borrow_mut());
             return Ok(());
         };
         // Earlier batches are in the journal and must reach the segment first.
-        is_durable(log, journal, first).await;
-        journal.room(EXTENTS_ROOM).await;
-        let guard = drain::begin(log, places).await;
-        let result = write_some(io, log, journal, places).await;
-        drain::end(guard, places);
+        wait_until_durable(log, journal, first).await;
+        journal.wait_for_capacity(EXTENTS_JOURNAL_BYTES).await;
+        let guard = drain::lock(log, slots).await;
+        let result = write_some(io, log, journal, slots).await;
+        drain::unlock(guard, slots);
         if let Err(error) = result {
             // A failed flush is fatal for the log. Falling back could trigger a checkpoint, which would wrongly trust
             // the next flush.
-            if DiskFault::of(&error) != DiskFault::Flush {
-                give_to_journal(log, journal).await;
+            if DiskFault::classify(&error) != DiskFault::Flush {
+                fall_back_to_journal(log, journal).await;
             }
             return Err(error);
         }
@@ -162,50 +166,56 @@ pub(crate) async fn write_waiting(
 }
 
 /// Clears and closes the log's bypass queue.
-fn end(log: &mut Log) {
-    log.direct = Direct::default();
-    log.count_direct();
+fn close_queue(log: &mut Log) {
+    log.direct = BypassQueue::default();
+    log.update_bypass_bytes();
 }
 
 /// Waits until the log is durable up to `offset` or has been deleted.
-async fn is_durable(log: &SharedLog, journal: &Journal, offset: i64) {
+async fn wait_until_durable(log: &SharedLog, journal: &Journal, offset: i64) {
     let reached = || {
         let log = log.borrow();
         log.deleted || log.durable_end_offset() >= offset
     };
-    journal.when_dealt_with(reached).await;
+    journal.wait_until(reached).await;
 }
 
 /// Performs one segment write and appends its extents to the journal.
 ///
 /// If the journal no longer has capacity for the extents, returns without effect so that the caller retries. Waiting
 /// here would block the checkpoint that frees journal space.
-async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, places: &Places) -> io::Result<()> {
-    drain::drain_pieces(io, log, places).await?;
-    drain::open_active(io, log, places).await?;
+async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFileSlots) -> io::Result<()> {
+    drain::drain_locked(io, log, slots).await?;
+    drain::open_active(io, log, slots).await?;
     let piece = {
         log.borrow_mut().direct.take_waiting(io.wall_clock_s());
         let log = log.borrow();
-        drain::next_piece(&log, log.direct.writing.iter(), true)
+        drain::plan_write(&log, log.direct.writing.iter(), true)
     };
     let Some(mut piece) = piece else { return Ok(()) };
     piece.chunks.iter_mut().for_each(|chunk| chunk.received_s = io.wall_clock_s());
-    if let Some(base_offset) = piece.rolls {
+    if let Some(base_offset) = piece.roll_at {
         drain::roll(io, log, base_offset).await?;
     }
     let bytes = piece.bytes();
-    let write = log.borrow().segments.active.as_ref().expect("the active segment is open before a write").prepare_append(&bytes);
+    let write = log
+        .borrow()
+        .segments
+        .active
+        .as_ref()
+        .expect("the active segment is open before a write")
+        .prepare_append(&bytes);
     if planted!(ExtentBeforeSegmentFlush) {
         write.run().await?;
     } else {
         write.run_durable().await?;
     }
     drain::sync_directory(io, log).await?;
-    if !journal.has_room(EXTENTS_ROOM) {
+    if !journal.has_capacity(EXTENTS_JOURNAL_BYTES) {
         return Ok(());
     }
-    name_extents(&mut log.borrow_mut(), journal, &piece.chunks);
-    is_durable(log, journal, piece.end_offset).await;
+    append_extents(&mut log.borrow_mut(), journal, &piece.chunks);
+    wait_until_durable(log, journal, piece.end_offset).await;
     let mut log = log.borrow_mut();
     if !log.deleted {
         log.on_drained(&piece.chunks, write);
@@ -214,7 +224,7 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, places: &Places
 }
 
 /// Appends one extent to the journal for each of `chunks`, which were just written to the active segment.
-fn name_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
+fn append_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
     let segment = log.segments.active.as_ref().expect("the active segment is still open after a write").segment;
     let mut position = segment.size;
     for chunk in chunks {
@@ -224,28 +234,28 @@ fn name_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
         let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, 0);
         journal.append(entry, &extent.encode(), |_| {});
         log.extent_bytes += u64::from(length);
-        log.direct.named.push_back(chunk.clone());
-        log.direct.written(chunk.end_offset);
+        log.direct.journaled.push_back(chunk.clone());
+        log.direct.mark_written(chunk.end_offset);
     }
 }
 
 /// Appends the queued batches to the journal as ordinary entries, in order, and closes the queue.
-async fn give_to_journal(log: &SharedLog, journal: &Journal) {
+async fn fall_back_to_journal(log: &SharedLog, journal: &Journal) {
     loop {
         let chunk = {
             let mut log = log.borrow_mut();
             log.direct.take_waiting(0);
             let next = log.direct.writing.front().cloned().filter(|_| !log.deleted);
             let Some(next) = next else {
-                end(&mut log);
+                close_queue(&mut log);
                 return;
             };
             next
         };
-        journal.room(chunk.bytes.len()).await;
+        journal.wait_for_capacity(chunk.bytes.len()).await;
         let mut log = log.borrow_mut();
-        log.direct.written(chunk.end_offset);
-        log.count_direct();
+        log.direct.mark_written(chunk.end_offset);
+        log.update_bypass_bytes();
         log.copy_forward(journal, &chunk);
     }
 }

@@ -30,18 +30,18 @@ const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 
 /// Whether a log has verified that it owns the directory at its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Claim {
+pub(super) enum DirOwnership {
     /// The log has no segments and needs no directory. An existing directory may belong to something else.
     None,
     /// The log's segments should be in the directory, but ownership has not been checked since startup.
     Unchecked,
     /// The directory exists and belongs to the log.
-    Own,
+    Verified,
 }
 
 /// The parsed `partition.metadata` file of a partition directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Label {
+pub(crate) struct PartitionMetadataFile {
     /// The topic that owns the directory; `None` if the line is missing or invalid.
     pub topic_id: Option<Uuid>,
     /// The partition index; `None` if the line is missing or invalid. Kafka and older builds do not write it.
@@ -51,41 +51,46 @@ pub(crate) struct Label {
     pub moves: u32,
 }
 
-impl Label {
+impl PartitionMetadataFile {
     /// Reads `partition.metadata` in `dir`. A missing file or an unreadable part yields default values.
     ///
     /// # Errors
     /// If the file exists but cannot be opened.
-    pub(crate) async fn of(io: &Io, dir: &Path) -> io::Result<Label> {
+    pub(crate) async fn read(io: &Io, dir: &Path) -> io::Result<PartitionMetadataFile> {
         let file = match io.open(&dir.join(PARTITION_METADATA), OpenMode::Read).await {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Label::default()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(PartitionMetadataFile::default()),
             file => file?,
         };
-        let (text, _) = file.read_around_faults(io, 0, BLOCK).await?;
+        let (text, _) = file.read_skipping_bad_blocks(io, 0, BLOCK).await?;
         // A crash may have happened before the block padding was truncated.
-        Ok(Label::parse(String::from_utf8_lossy(&text).trim_end_matches('\0')))
+        Ok(PartitionMetadataFile::parse(String::from_utf8_lossy(&text).trim_end_matches('\0')))
     }
 
-    fn parse(text: &str) -> Label {
-        let said = |key| text.lines().find_map(|line| line.strip_prefix(key));
-        let topic_id = said("topic_id: ").and_then(|id| id.parse().ok());
-        let partition = topic_id.zip(said(PARTITION)).and_then(|(topic_id, line)| {
+    fn parse(text: &str) -> PartitionMetadataFile {
+        let field = |key| text.lines().find_map(|line| line.strip_prefix(key));
+        let topic_id = field("topic_id: ").and_then(|id| id.parse().ok());
+        let partition = topic_id.zip(field(PARTITION)).and_then(|(topic_id, line)| {
             let partition = line.split(' ').next()?.parse().ok()?;
             (line == partition_line(PartitionId { topic_id, partition })).then_some(partition)
         });
-        Label { topic_id, partition, moves: said(MOVES).and_then(|moves| moves.parse().ok()).unwrap_or(0) }
+        PartitionMetadataFile {
+            topic_id,
+            partition,
+            moves: field(MOVES).and_then(|moves| moves.parse().ok()).unwrap_or(0),
+        }
     }
 
     /// Returns true if the file names a partition other than `id`. A topic id that differs in at most two bytes counts
     /// as the same, because one corrupt character can cause that.
-    pub(crate) fn is_of_another(&self, id: PartitionId) -> bool {
-        let differs = |said: Uuid| said.0.iter().zip(id.topic_id.0).filter(|(said, own)| **said != *own).count() > 2;
-        self.topic_id.is_some_and(differs) || self.partition.is_some_and(|said| said != id.partition)
+    pub(crate) fn belongs_to_other(&self, id: PartitionId) -> bool {
+        let differs =
+            |stored: Uuid| stored.0.iter().zip(id.topic_id.0).filter(|(stored, own)| **stored != *own).count() > 2;
+        self.topic_id.is_some_and(differs) || self.partition.is_some_and(|stored| stored != id.partition)
     }
 
     /// Returns true if the file has the topic id of `id` and does not name a different partition index.
-    pub(crate) fn is_of(&self, id: PartitionId) -> bool {
-        self.topic_id == Some(id.topic_id) && !self.is_of_another(id)
+    pub(crate) fn belongs_to(&self, id: PartitionId) -> bool {
+        self.topic_id == Some(id.topic_id) && !self.belongs_to_other(id)
     }
 }
 
@@ -96,9 +101,9 @@ fn partition_line(id: PartitionId) -> String {
 
 /// A summary of the files in a partition directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Contents {
+pub(crate) struct DirContents {
     /// The directory's `partition.metadata`, which names its owner.
-    pub label: Label,
+    pub metadata: PartitionMetadataFile,
     /// True if the directory holds a segment's `.log` file.
     pub has_records: bool,
     /// True if the directory holds an entry that a log would not have created.
@@ -107,27 +112,32 @@ pub(crate) struct Contents {
     pub is_empty: bool,
 }
 
-impl Contents {
+impl DirContents {
     /// Lists `dir` and summarizes its entries.
     ///
     /// # Errors
     /// If the directory does not exist or cannot be read.
-    pub(crate) async fn of(io: &Io, dir: &Path) -> io::Result<Contents> {
+    pub(crate) async fn read(io: &Io, dir: &Path) -> io::Result<DirContents> {
         let entries = io.read_dir(dir).await?;
-        let says = entries.iter().any(|entry| entry.name == PARTITION_METADATA && !entry.is_dir);
-        Ok(Contents {
-            label: if says { Label::of(io, dir).await? } else { Label::default() },
-            has_records: entries.iter().any(|entry| is_own(entry) && entry.name.ends_with(".log")),
-            has_foreign: !entries.iter().all(is_own),
+        let has_metadata = entries.iter().any(|entry| entry.name == PARTITION_METADATA && !entry.is_dir);
+        Ok(DirContents {
+            metadata: if has_metadata {
+                PartitionMetadataFile::read(io, dir).await?
+            } else {
+                PartitionMetadataFile::default()
+            },
+            has_records: entries.iter().any(|entry| is_log_file(entry) && entry.name.ends_with(".log")),
+            has_foreign: !entries.iter().all(is_log_file),
             is_empty: entries.is_empty(),
         })
     }
 
     /// Returns true if partition `id`, which has no segments yet, may use the directory. Leftovers of its own earlier
     /// attempt are acceptable.
-    fn may_be_taken_by(&self, id: PartitionId, dir: &Path) -> bool {
-        let is_other = dir.file_name().is_some_and(|name| *name == *other_name(id));
-        let is_own = is_other || self.label.is_of(id) || self.label.topic_id.is_none() && !self.has_records;
+    fn is_usable_by(&self, id: PartitionId, dir: &Path) -> bool {
+        let is_fallback = dir.file_name().is_some_and(|name| *name == *fallback_name(id));
+        let is_own =
+            is_fallback || self.metadata.belongs_to(id) || self.metadata.topic_id.is_none() && !self.has_records;
         is_own && !self.has_foreign
     }
 }
@@ -137,22 +147,22 @@ impl Contents {
 ///
 /// # Errors
 /// On resource exhaustion.
-pub(crate) async fn is_logs_own(io: &Io, log: &SharedLog) -> io::Result<bool> {
-    let (claim, dir, id) = (log.borrow().claim, log.borrow().dir.clone(), log.borrow().id);
-    if planted!(DirectoryTakenByName) && claim == Claim::Unchecked {
+pub(crate) async fn is_owned_by_log(io: &Io, log: &SharedLog) -> io::Result<bool> {
+    let (dir_ownership, dir, id) = (log.borrow().dir_ownership, log.borrow().dir.clone(), log.borrow().id);
+    if planted!(DirectoryTakenByName) && dir_ownership == DirOwnership::Unchecked {
         return Ok(true);
     }
-    if claim == Claim::Own {
+    if dir_ownership == DirOwnership::Verified {
         return Ok(true);
     }
-    let label = match Label::of(io, &dir).await {
-        Err(error) if DiskFault::is_of_file(&error) => Label::default(),
-        label => label?,
+    let metadata = match PartitionMetadataFile::read(io, &dir).await {
+        Err(error) if DiskFault::is_file_error(&error) => PartitionMetadataFile::default(),
+        metadata => metadata?,
     };
-    if label.is_of(id) && log.borrow().dir == dir {
-        log.borrow_mut().claim = Claim::Own;
+    if metadata.belongs_to(id) && log.borrow().dir == dir {
+        log.borrow_mut().dir_ownership = DirOwnership::Verified;
     }
-    Ok(label.is_of(id) || claim == Claim::Unchecked && !label.is_of_another(id))
+    Ok(metadata.belongs_to(id) || dir_ownership == DirOwnership::Unchecked && !metadata.belongs_to_other(id))
 }
 
 /// Verifies that the log owns its directory. Call this before opening segments: their file names are the same in all
@@ -162,18 +172,17 @@ pub(crate) async fn is_logs_own(io: &Io, log: &SharedLog) -> io::Result<bool> {
 ///
 /// # Errors
 /// If the directory belongs to another partition, or on resource exhaustion.
-pub(crate) async fn check(io: &Io, log: &SharedLog) -> io::Result<()> {
-    if log.borrow().claim != Claim::Unchecked || is_logs_own(io, log).await? {
+pub(crate) async fn check_ownership(io: &Io, log: &SharedLog) -> io::Result<()> {
+    if log.borrow().dir_ownership != DirOwnership::Unchecked || is_owned_by_log(io, log).await? {
         return Ok(());
     }
-    let what =
-        "belongs to another partition according to its partition.metadata and will not be used; replace it \
+    let message = "belongs to another partition according to its partition.metadata and will not be used; replace it \
          with the correct directory";
-    Err(io::Error::other(format!("{} {what}", log.borrow().dir.display())))
+    Err(io::Error::other(format!("{} {message}", log.borrow().dir.display())))
 }
 
 /// Returns true if `entry` is a file with a name that a log generates.
-fn is_own(entry: &DirEntry) -> bool {
+fn is_log_file(entry: &DirEntry) -> bool {
     !entry.is_dir
         && (entry.name == PARTITION_METADATA || entry.name == LEADER_EPOCHS || segment_of(&entry.name).is_some())
 }
@@ -181,31 +190,31 @@ fn is_own(entry: &DirEntry) -> bool {
 /// Returns the segment that the file `name` belongs to, or `None` for other files, including copies such as
 /// `<segment>.log.bak`.
 pub(in crate::log) fn segment_of(name: &str) -> Option<SegmentName> {
-    SegmentName::of(name).filter(|(_, ending)| SEGMENT_FILES.contains(ending)).map(|(segment, _)| segment)
+    SegmentName::parse(name).filter(|(_, ending)| SEGMENT_FILES.contains(ending)).map(|(segment, _)| segment)
 }
 
 /// Returns `path` with the suffix `.deleted`, which marks an obsolete segment file, as in Kafka.
-pub(super) fn set_aside_name(path: &Path) -> PathBuf {
+pub(super) fn deleted_path(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".deleted");
     name.into()
 }
 
 /// Returns the directory name that a partition uses when its usual name is unavailable. No topic name starts with `@`.
-pub fn other_name(id: PartitionId) -> String {
+pub fn fallback_name(id: PartitionId) -> String {
     format!("@{id}")
 }
 
 /// Parses a fallback directory name into its partition. Returns `None` for any other name.
-pub(crate) fn partition_of_other(name: &str) -> Option<PartitionId> {
+pub(crate) fn parse_fallback_name(name: &str) -> Option<PartitionId> {
     let (topic_id, partition) = name.strip_prefix('@')?.rsplit_once('-')?;
     let id = PartitionId { topic_id: topic_id.parse().ok()?, partition: partition.parse().ok()? };
-    (other_name(id) == name).then_some(id)
+    (fallback_name(id) == name).then_some(id)
 }
 
 /// Returns the partitions that have a fallback directory among the data directory's `entries`.
-pub(crate) fn others(entries: &[DirEntry]) -> BTreeSet<PartitionId> {
-    entries.iter().filter_map(|entry| partition_of_other(&entry.name)).collect()
+pub(crate) fn fallback_partitions(entries: &[DirEntry]) -> BTreeSet<PartitionId> {
+    entries.iter().filter_map(|entry| parse_fallback_name(&entry.name)).collect()
 }
 
 /// Durably creates the directory of a log that has no segments.
@@ -215,13 +224,13 @@ pub(crate) fn others(entries: &[DirEntry]) -> BTreeSet<PartitionId> {
 ///
 /// # Errors
 /// If neither directory can be created.
-pub(crate) async fn make(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::Result<()> {
-    match make_at(io, dir, id).await {
-        Err(error) if DiskFault::is_of_file(&error) => {
+pub(crate) async fn create(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::Result<()> {
+    match create_at(io, dir, id).await {
+        Err(error) if DiskFault::is_file_error(&error) => {
             tracing::warn!(partition = %id, "cannot use {} as the partition directory ({error}); using a directory named after the topic id \
                  instead", dir.display());
-            dir.set_file_name(other_name(id));
-            make_at(io, dir, id).await
+            dir.set_file_name(fallback_name(id));
+            create_at(io, dir, id).await
         }
         made => made,
     }
@@ -231,18 +240,21 @@ pub(crate) async fn make(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::Res
 ///
 /// # Errors
 /// If the directory cannot be created or belongs to something else.
-pub(crate) async fn make_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<()> {
+pub(crate) async fn create_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<()> {
     let moves = match io.create_dir(dir).await {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            let contents = Contents::of(io, dir).await?;
-            if !contents.may_be_taken_by(id, dir) {
-                return Err(io::Error::new(io::ErrorKind::AlreadyExists, "the directory holds files that do not belong to this partition"));
+            let contents = DirContents::read(io, dir).await?;
+            if !contents.is_usable_by(id, dir) {
+                return Err(io::Error::new(
+                    io::ErrorKind::AlreadyExists,
+                    "the directory holds files that do not belong to this partition",
+                ));
             }
-            contents.label.moves
+            contents.metadata.moves
         }
         made => made.map(|()| 0)?,
     };
-    identify(io, dir, id, moves).await?;
+    write_metadata(io, dir, id, moves).await?;
     io.sync_dir(dir.parent().expect("a partition's directory is in the data directory")).await
 }
 
@@ -250,7 +262,7 @@ pub(crate) async fn make_at(io: &Io, dir: &Path, id: PartitionId) -> io::Result<
 ///
 /// # Errors
 /// If the file cannot be written or flushed.
-pub(in crate::log) async fn identify(io: &Io, dir: &Path, id: PartitionId, moves: u32) -> io::Result<()> {
+pub(in crate::log) async fn write_metadata(io: &Io, dir: &Path, id: PartitionId, moves: u32) -> io::Result<()> {
     let mut text = format!("version: 0\ntopic_id: {}\n{PARTITION}{}", id.topic_id, partition_line(id));
     if moves > 0 {
         text.push_str(&format!("\n{MOVES}{moves}"));
@@ -274,7 +286,7 @@ pub(crate) async fn remove(io: &Io, dir: &Path) -> io::Result<()> {
     let mut result = Ok(());
     let mut entries = io.read_dir(dir).await?;
     entries.sort_by_key(|entry| entry.name == PARTITION_METADATA);
-    for entry in entries.iter().filter(|entry| is_own(entry)) {
+    for entry in entries.iter().filter(|entry| is_log_file(entry)) {
         let removed = io.remove_file(&dir.join(&entry.name)).await;
         result = result.and(removed);
     }

@@ -16,28 +16,28 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::activity::{Activity, ActivityGuard};
-use super::directory::{self, Claim};
-use super::open_files::Places;
+use super::directory::{self, DirOwnership};
+use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog};
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::{EARLY_ROLLS, SEGMENT_WRITE_BYTES};
-use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::limits::{MAX_EARLY_ROLLS, SEGMENT_WRITE_BYTES};
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::offset_index::ENTRY_BYTES;
-use crate::log::segment::{ActiveSegment, Indexes, Segment, SegmentSync, producer_snapshot, time_of};
+use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment, SegmentSync, producer_snapshot, roll_timestamp};
 use crate::record::batch::{BatchView, batches};
 
 /// The batches selected for one segment write.
-pub(super) struct Piece {
+pub(super) struct WritePlan {
     /// Complete batches with their offset ranges.
     pub(super) chunks: Vec<Chunk>,
     pub(super) end_offset: i64,
     /// The base offset of the new segment, if the log must roll before this write.
-    pub(super) rolls: Option<i64>,
+    pub(super) roll_at: Option<i64>,
 }
 
-impl Piece {
+impl WritePlan {
     pub(super) fn bytes(&self) -> Vec<Bytes> {
         self.chunks.iter().map(|chunk| chunk.bytes.clone()).collect()
     }
@@ -45,60 +45,66 @@ impl Piece {
 
 /// Writes all of the log's durable, undrained batches to its segments. First waits for a segment close in progress.
 /// Returns immediately if another drain of the log is running.
-pub(crate) async fn drain(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
-    places.finished().until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
+pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
+    slots.finished().wait_until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
-    let result = drain_pieces(io, log, places).await;
-    end(guard, places);
+    let result = drain_locked(io, log, slots).await;
+    unlock(guard, slots);
     result
 }
 
 /// Waits for the log's drain lock and acquires it.
-pub(in crate::log) async fn begin<'a>(log: &'a SharedLog, places: &Places) -> ActivityGuard<'a> {
-    places.finished().until(|| Log::try_begin(log, Activity::Write)).await
+pub(in crate::log) async fn lock<'a>(log: &'a SharedLog, slots: &OpenFileSlots) -> ActivityGuard<'a> {
+    slots.finished().wait_until(|| Log::try_begin(log, Activity::Write)).await
 }
 
 /// Ends an activity and wakes the tasks that are waiting to begin one.
-pub(in crate::log) fn end(guard: ActivityGuard<'_>, places: &Places) {
+pub(in crate::log) fn unlock(guard: ActivityGuard<'_>, slots: &OpenFileSlots) {
     drop(guard);
-    places.finished().ring();
+    slots.finished().notify();
 }
 
 /// Writes all durable, undrained batches to segments. The caller must hold the log's drain lock.
-pub(super) async fn drain_pieces(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
-    let (mut was_left, mut rolls) = (false, 0);
+pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
+    let (mut has_abandoned, mut rolls) = (false, 0);
     loop {
-        log.borrow_mut().pass_to_start();
+        log.borrow_mut().skip_draining_deleted();
         if !log.borrow().has_undrained() {
             return Ok(());
         }
-        open_active(io, log, places).await?;
-        let piece = {
+        open_active(io, log, slots).await?;
+        let plan = {
             let log = log.borrow();
-            next_piece(&log, log.tail.from(log.drained_end_offset), rolls < EARLY_ROLLS)
+            plan_write(&log, log.tail.from(log.drained_end_offset), rolls < MAX_EARLY_ROLLS)
         };
-        let Some(piece) = piece else { return Ok(()) };
-        if let Some(base_offset) = piece.rolls {
+        let Some(plan) = plan else { return Ok(()) };
+        if let Some(base_offset) = plan.roll_at {
             roll(io, log, base_offset).await?;
             rolls += 1;
         }
-        let bytes = piece.bytes();
-        let write = log.borrow().segments.active.as_ref().expect("the active segment is open before a write").prepare_append(&bytes);
+        let bytes = plan.bytes();
+        let write = log
+            .borrow()
+            .segments
+            .active
+            .as_ref()
+            .expect("the active segment is open before a write")
+            .prepare_append(&bytes);
         if let Err(error) = write.run().await {
-            let may_go_on = DiskFault::is_of_file(&error) && !std::mem::replace(&mut was_left, true);
-            if !may_go_on {
+            let can_retry = DiskFault::is_file_error(&error) && !std::mem::replace(&mut has_abandoned, true);
+            if !can_retry {
                 return Err(error);
             }
-            leave_active(io, log, &error).await?;
+            abandon_active(io, log, &error).await?;
             continue;
         }
-        count(io, &bytes);
-        log.borrow_mut().on_drained(&piece.chunks, write);
+        record_drain_stats(io, &bytes);
+        log.borrow_mut().on_drained(&plan.chunks, write);
     }
 }
 
 /// Abandons the active segment after a write error. Its contents are kept, and the log continues in a new segment.
-async fn leave_active(io: &Io, log: &SharedLog, why: &io::Error) -> io::Result<()> {
+async fn abandon_active(io: &Io, log: &SharedLog, reason: &io::Error) -> io::Result<()> {
     let last = log.borrow().segments.active.as_ref().map(|active| (active.file().clone(), active.prepare_last_block()));
     let Some((file, last_block)) = last else { return Ok(()) };
     // The failed write may have made the last block unreadable, and the journal no longer has that block's data.
@@ -116,16 +122,16 @@ async fn leave_active(io: &Io, log: &SharedLog, why: &io::Error) -> io::Result<(
     };
     if let Some(path) = empty {
         // The next segment will have the same file name and must not reuse the bad blocks.
-        let aside = directory::set_aside_name(&path);
+        let aside = directory::deleted_path(&path);
         if let Err(error) = io.rename(&path, &aside).await {
             tracing::warn!(path = %path.display(), "cannot rename an unwritable segment file to .deleted: {error}");
         }
     }
-    log.borrow_mut().leave_segment(why);
+    log.borrow_mut().abandon_segment(reason);
     Ok(())
 }
 
-fn count(io: &Io, bytes: &[Bytes]) {
+fn record_drain_stats(io: &Io, bytes: &[Bytes]) {
     let stats = &io.stats().housekeeping;
     stats.drains.add(1);
     stats.drained_bytes.add(bytes.iter().map(Bytes::len).sum::<usize>() as u64);
@@ -133,16 +139,17 @@ fn count(io: &Io, bytes: &[Bytes]) {
 
 /// Acquires an open-file slot for the log. Reopens its unsealed segment if that was closed to free a slot or has not
 /// been opened since startup.
-pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io::Result<()> {
+pub(super) async fn open_active(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     if log.borrow().deleted {
         return Ok(());
     }
-    places.take(io, log).await?;
-    directory::check(io, log).await?;
+    slots.acquire(io, log).await?;
+    directory::check_ownership(io, log).await?;
     // Writes to an unlinked file still succeed, but the data would vanish when the process exits.
-    let is_removed = log.borrow().segments.active.as_ref().is_some_and(|active| !active.file().has_name());
+    let is_removed = log.borrow().segments.active.as_ref().is_some_and(|active| !active.file().is_linked());
     if is_removed {
-        log.borrow_mut().leave_segment(&io::Error::new(io::ErrorKind::NotFound, "the segment file was deleted while open"));
+        log.borrow_mut()
+            .abandon_segment(&io::Error::new(io::ErrorKind::NotFound, "the segment file was deleted while open"));
     }
     let (dir, segments) = {
         let log = log.borrow();
@@ -159,8 +166,8 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io
         return Err(error);
     }
     let active = match reopened {
-        Err(error) if DiskFault::is_of_file(&error) => {
-            log.borrow_mut().leave_segment(&error);
+        Err(error) if DiskFault::is_file_error(&error) => {
+            log.borrow_mut().abandon_segment(&error);
             return Ok(());
         }
         active => active?,
@@ -175,16 +182,16 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, places: &Places) -> io
 
 /// Selects the batches from `chunks` for the next segment write, up to the maximum write size or until the segment must
 /// roll. Returns `None` if there is nothing to write.
-pub(super) fn next_piece<'a>(
+pub(super) fn plan_write<'a>(
     log: &Log,
     chunks: impl Iterator<Item = &'a Chunk>,
     may_roll_early: bool,
-) -> Option<Piece> {
+) -> Option<WritePlan> {
     if log.deleted {
         return None;
     }
     let segment = log.segments.active.as_ref().map(|active| active.segment);
-    let mut piece = Piece { chunks: Vec::new(), end_offset: 0, rolls: None };
+    let mut plan = WritePlan { chunks: Vec::new(), end_offset: 0, roll_at: None };
     let (mut taken, mut size) = (0, segment.map_or(0, |segment| segment.size));
     for chunk in chunks {
         if taken > 0 && taken + chunk.bytes.len() > SEGMENT_WRITE_BYTES {
@@ -199,14 +206,15 @@ pub(super) fn next_piece<'a>(
             if batch.base_offset() < log.drained_end_offset {
                 continue;
             }
-            let full = match segment.filter(|_| piece.rolls.is_none()) {
-                None => piece.rolls.is_none(),
+            let full = match segment.filter(|_| plan.roll_at.is_none()) {
+                None => plan.roll_at.is_none(),
                 // Records deleted before they were drained leave an offset gap. Roll, so that the producer state is
                 // snapshotted at the start of the next segment.
                 Some(segment) if taken == 0 && batch.base_offset() != segment.end_offset => true,
                 Some(segment) => {
-                    let is_old = size > 0 && is_old(log, &segment, time_of(&batch, chunk.received_s));
-                    is_full(log, &segment, size, &batch) || may_roll_early && (is_old || has_full_index(log, &segment))
+                    let is_expired = size > 0 && is_expired(log, &segment, roll_timestamp(&batch, chunk.received_s));
+                    is_full(log, &segment, size, &batch)
+                        || may_roll_early && (is_expired || has_full_index(log, &segment))
                 }
             };
             if full && taken > 0 {
@@ -214,22 +222,22 @@ pub(super) fn next_piece<'a>(
                 break;
             }
             if full {
-                piece.rolls = Some(batch.base_offset());
+                plan.roll_at = Some(batch.base_offset());
                 size = 0;
             }
             size += batch.total_size() as u64;
             taken += batch.total_size();
-            piece.end_offset = batch.last_offset() + 1;
+            plan.end_offset = batch.last_offset() + 1;
             let (bytes, offsets) = part.get_or_insert((start..start, batch.base_offset()..batch.base_offset()));
-            (bytes.end, offsets.end) = (position, piece.end_offset);
-            if piece.rolls.is_some() {
+            (bytes.end, offsets.end) = (position, plan.end_offset);
+            if plan.roll_at.is_some() {
                 // Stop here: the remaining batches must be checked against the new segment's first timestamp, which
                 // this batch sets.
                 ends = true;
                 break;
             }
         }
-        piece.chunks.extend(part.map(|(bytes, offsets)| Chunk {
+        plan.chunks.extend(part.map(|(bytes, offsets)| Chunk {
             base_offset: offsets.start,
             end_offset: offsets.end,
             bytes: chunk.bytes.slice(bytes),
@@ -239,12 +247,12 @@ pub(super) fn next_piece<'a>(
             break;
         }
     }
-    (taken > 0).then_some(piece)
+    (taken > 0).then_some(plan)
 }
 
 /// Returns true if the segment must roll because of `segment.ms`, as in Kafka's `LogSegment.shouldRoll`. `now_ms` is a
 /// record timestamp.
-fn is_old(log: &Log, segment: &Segment, now_ms: i64) -> bool {
+fn is_expired(log: &Log, segment: &Segment, now_ms: i64) -> bool {
     let known = segment.first_timestamp >= 0 && now_ms >= 0;
     known
         && now_ms.saturating_sub(segment.first_timestamp) > log.config.segment_ms - jitter_ms(log, segment.base_offset)
@@ -252,7 +260,7 @@ fn is_old(log: &Log, segment: &Segment, now_ms: i64) -> bool {
 
 /// Returns true if another index entry would exceed `segment.index.bytes`.
 fn has_full_index(log: &Log, segment: &Segment) -> bool {
-    segment.size > 0 && (segment.runs as usize + 1) * ENTRY_BYTES > log.config.segment_index_bytes
+    segment.size > 0 && (segment.ranges as usize + 1) * ENTRY_BYTES > log.config.segment_index_bytes
 }
 
 /// Returns true if `batch` would exceed `segment.bytes` or overflow a 32-bit relative offset. `size` includes the
@@ -266,10 +274,10 @@ fn is_full(log: &Log, segment: &Segment, size: u64, batch: &BatchView<'_>) -> bo
 /// Returns the jitter subtracted from `segment.ms`, so that a topic's partitions do not all roll at once. It is
 /// deterministic for a given partition and segment.
 fn jitter_ms(log: &Log, base_offset: i64) -> i64 {
-    let most = log.config.segment_jitter_ms.min(log.config.segment_ms);
-    let place = crc32c::crc32c_append(log.id.partition as u32, &log.id.topic_id.0);
-    let share = u64::from(crc32c::crc32c_append(place, &base_offset.to_le_bytes()));
-    ((u128::from(share) * most as u128) >> 32) as i64
+    let max_jitter = log.config.segment_jitter_ms.min(log.config.segment_ms);
+    let partition_hash = crc32c::crc32c_append(log.id.partition as u32, &log.id.topic_id.0);
+    let share = u64::from(crc32c::crc32c_append(partition_hash, &base_offset.to_le_bytes()));
+    ((u128::from(share) * max_jitter as u128) >> 32) as i64
 }
 
 /// Seals the active segment, if any, and creates a new one at `base_offset`.
@@ -277,26 +285,26 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
     let (seal, mut dir, id, has_dir) = {
         let mut log = log.borrow_mut();
         let seal = log.segments.active.as_deref_mut().map(ActiveSegment::prepare_seal);
-        (seal, log.dir.clone(), log.id, log.claim != Claim::None)
+        (seal, log.dir.clone(), log.id, log.dir_ownership != DirOwnership::None)
     };
     if let Some(seal) = seal {
         match seal.run().await? {
-            Indexes::Lost(error) => log.borrow_mut().leave_segment(&error),
-            Indexes::Written | Indexes::Later => log.borrow_mut().segments.seal_active(),
+            IndexWriteOutcome::Failed(error) => log.borrow_mut().abandon_segment(&error),
+            IndexWriteOutcome::Written | IndexWriteOutcome::Deferred => log.borrow_mut().segments.seal_active(),
         }
     }
     if !has_dir {
-        let mut place = dir.to_path_buf();
-        let made = directory::make(io, &mut place, id).await;
-        dir = place.into();
+        let mut path = dir.to_path_buf();
+        let made = directory::create(io, &mut path, id).await;
+        dir = path.into();
         log.borrow_mut().dir = dir.clone();
         made?;
-        log.borrow_mut().claim = Claim::Own;
+        log.borrow_mut().dir_ownership = DirOwnership::Verified;
     }
     let mut active = match ActiveSegment::create(io, &dir, Segment::new(base_offset)).await {
         // The partition directory has been removed. Recreate it for the records that are still in the journal.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            directory::make_at(io, &dir, id).await?;
+            directory::create_at(io, &dir, id).await?;
             ActiveSegment::create(io, &dir, Segment::new(base_offset)).await?
         }
         active => active?,
@@ -304,7 +312,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
     let known = log.borrow_mut().producers().at_drained_end();
     active.segment.producers = producer_snapshot::store(io, id, known, &dir, &active.segment).await?;
     let mut log = log.borrow_mut();
-    log.segments.begin(active);
+    log.segments.push_active(active);
     log.directory_dirty = true;
     log.dirty = true;
     Ok(())
@@ -314,7 +322,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
 pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
     let directory = log.borrow().directory_dirty.then(|| log.borrow().dir.clone());
     if let Some(directory) = directory {
-        sync_names(io, &directory).await?;
+        sync_dir_if_exists(io, &directory).await?;
         log.borrow_mut().directory_dirty = false;
     }
     Ok(())
@@ -325,15 +333,15 @@ pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
 ///
 /// The state includes all producers if `all_producers` is set, otherwise only those changed since the last call. Call
 /// [`Log::on_checkpoint`] once the checkpoint is durable.
-pub(crate) async fn flush(io: &Io, log: &SharedLog, whole: bool) -> io::Result<Option<LogRecord>> {
+pub(crate) async fn flush(io: &Io, log: &SharedLog, all_producers: bool) -> io::Result<Option<LogCheckpoint>> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(None) };
-    let (record, has_news) = {
+    let (record, needs_flush) = {
         let mut log = log.borrow_mut();
         // A deleted topic's directory name may already belong to another topic.
-        let has_news = has_unflushed(&log) && !log.deleted;
-        (say(&mut log, whole), has_news)
+        let needs_flush = has_unflushed(&log) && !log.deleted;
+        (capture_state(&mut log, all_producers), needs_flush)
     };
-    let result = if has_news { flush_drained(io, log).await } else { Ok(()) };
+    let result = if needs_flush { flush_drained(io, log).await } else { Ok(()) };
     drop(guard);
     log.borrow_mut().dirty |= result.is_err();
     result?;
@@ -342,17 +350,17 @@ pub(crate) async fn flush(io: &Io, log: &SharedLog, whole: bool) -> io::Result<O
 
 /// Synchronous variant of [`flush`] for a log with no open segment, no new files and no running drain, which needs no
 /// I/O. Returns `None` for any other log.
-pub(crate) fn flushed(log: &SharedLog, whole: bool) -> Option<LogRecord> {
+pub(crate) fn state_if_flushed(log: &SharedLog, all_producers: bool) -> Option<LogCheckpoint> {
     let mut log = log.borrow_mut();
-    let may_have_news = log.is_draining() || log.segments.active.is_some() || log.directory_dirty;
-    (!may_have_news).then(|| say(&mut log, whole))
+    let may_need_flush = log.is_draining() || log.segments.active.is_some() || log.directory_dirty;
+    (!may_need_flush).then(|| capture_state(&mut log, all_producers))
 }
 
 /// Captures the log's state for a checkpoint and clears its dirty flag. Later changes go into the following checkpoint.
-fn say(log: &mut Log, whole: bool) -> LogRecord {
+fn capture_state(log: &mut Log, all_producers: bool) -> LogCheckpoint {
     log.dirty = false;
     log.flushed_extent_bytes = log.extent_bytes;
-    log.record(whole)
+    log.record(all_producers)
 }
 
 /// Flushes and closes the active segment, and releases the log's open-file slot. No drain may be in progress.
@@ -364,10 +372,10 @@ pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
 }
 
 /// Releases the active segment's preallocated disk space, unless a drain is in progress.
-pub(crate) async fn trim(log: &SharedLog, places: &Places) -> io::Result<()> {
+pub(crate) async fn trim(log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
     let result = trim_active(log).await;
-    end(guard, places);
+    unlock(guard, slots);
     result
 }
 
@@ -401,7 +409,7 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
 
 /// Returns true if the log's files may need a flush. Producer expiry by itself does not require one.
 fn has_unflushed(log: &Log) -> bool {
-    let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::makes_transaction_index);
+    let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
     log.dirty || log.directory_dirty || makes_file || log.extent_bytes > 0
 }
 
@@ -409,7 +417,7 @@ fn has_unflushed(log: &Log) -> bool {
 async fn flush_drained(io: &Io, log: &SharedLog) -> io::Result<()> {
     let (sync, directory) = {
         let mut log = log.borrow_mut();
-        let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::makes_transaction_index);
+        let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
         let directory = (log.directory_dirty || makes_file).then(|| log.dir.clone());
         if planted!(DirectoryForgottenAfterFullDisk) {
             log.directory_dirty = false;
@@ -421,31 +429,31 @@ async fn flush_drained(io: &Io, log: &SharedLog) -> io::Result<()> {
     log.directory_dirty &= directory.is_none();
     match (indexes, log.segments.active.as_mut(), &sync) {
         // The batches are durable, and the index will be rebuilt from them.
-        (Indexes::Lost(error), ..) => log.leave_segment(&error),
+        (IndexWriteOutcome::Failed(error), ..) => log.abandon_segment(&error),
         // The next checkpoint retries the index write.
-        (Indexes::Later, ..) => log.dirty = true,
-        (Indexes::Written, Some(active), Some(sync)) => active.synced(sync),
+        (IndexWriteOutcome::Deferred, ..) => log.dirty = true,
+        (IndexWriteOutcome::Written, Some(active), Some(sync)) => active.synced(sync),
         _ => {}
     }
     Ok(())
 }
 
-async fn flush_files(io: &Io, sync: Option<&SegmentSync>, directory: Option<&Path>) -> io::Result<Indexes> {
+async fn flush_files(io: &Io, sync: Option<&SegmentSync>, directory: Option<&Path>) -> io::Result<IndexWriteOutcome> {
     if planted!(CheckpointAheadOfFlush) {
-        return Ok(Indexes::Written);
+        return Ok(IndexWriteOutcome::Written);
     }
     let indexes = match sync {
         Some(sync) => sync.run().await?,
-        None => Indexes::Written,
+        None => IndexWriteOutcome::Written,
     };
     match directory {
-        Some(dir) => sync_names(io, dir).await.map(|()| indexes),
+        Some(dir) => sync_dir_if_exists(io, dir).await.map(|()| indexes),
         None => Ok(indexes),
     }
 }
 
 /// Syncs a partition directory. A missing directory is logged but is not an error.
-async fn sync_names(io: &Io, dir: &Path) -> io::Result<()> {
+async fn sync_dir_if_exists(io: &Io, dir: &Path) -> io::Result<()> {
     match io.sync_dir(dir).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             tracing::error!(dir = %dir.display(), "the partition directory no longer exists; its segments are lost");

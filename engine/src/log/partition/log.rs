@@ -23,8 +23,8 @@ use bytes::Bytes;
 
 use super::activity::{Activities, Activity};
 use super::config::LogConfig;
-use super::direct::Direct;
-use super::directory::Claim;
+use super::direct::BypassQueue;
+use super::directory::DirOwnership;
 use super::segments::Segments;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
@@ -34,10 +34,10 @@ use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::producers::changes::ProducerChanges;
-use crate::log::producers::state::{Ended, ProducerStates};
+use crate::log::producers::state::{CompletedTransaction, ProducerStates};
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
-use crate::log::recovery::log_checkpoint::{Committed, LogRecord};
+use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
 use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
@@ -53,20 +53,20 @@ pub struct Log {
     /// clone is dropped.
     pub(super) dir: Rc<Path>,
     pub(super) config: LogConfig,
-    ownership: u64,
+    owner_epoch: u64,
     log_start_offset: i64,
     /// The highest log start offset appended to the journal, which may not be durable yet.
-    start_to_be: i64,
+    pending_start_offset: i64,
     log_end_offset: i64,
     durable_end_offset: i64,
     /// Offsets below this are committed once they are durable locally. `i64::MAX` for an unreplicated log.
     high_watermark: i64,
     /// The high watermark to store in the next checkpoint. Until replication sets it, this is the value from the last
     /// checkpoint.
-    committed: Committed,
+    committed: StoredWatermark,
     /// Transaction markers below this offset are not tracked in `ending`. The last stable offset is unknown until the
     /// committed end reaches it.
-    unnoted_end: i64,
+    untracked_markers_end: i64,
     /// Copies of the batches that are not durable yet, for sending to followers. `None` if no copies are kept.
     pub(super) unflushed: Option<Tail>,
     pub(super) drained_end_offset: i64,
@@ -75,15 +75,15 @@ pub struct Log {
     undrained: Undrained,
     received_bytes: u64,
     /// The number of chunks copied forward in the journal since the log last received or drained data.
-    copies: u32,
+    forward_copies: u32,
     pub(super) segments: Segments,
     producers: ProducerStates,
     /// Transactions whose marker has been appended but is not committed yet, in marker order.
-    ending: VecDeque<Ended>,
+    ending: VecDeque<CompletedTransaction>,
     /// Aborted transactions whose marker has not been drained yet, in marker order.
     pub(super) aborted: VecDeque<AbortedTransaction>,
     epochs: LeaderEpochs,
-    damaged: Vec<(i64, i64)>,
+    corrupt_ranges: Vec<(i64, i64)>,
     suspended: bool,
     /// True if the segments cannot be written. See [`Log::is_broken`].
     broken: bool,
@@ -94,16 +94,16 @@ pub struct Log {
     /// How far the log has been compacted.
     pub(super) bounds: Bounds,
     /// The number of truncations started, and the number that are durable.
-    cuts: (u32, u32),
+    truncations: (u32, u32),
     /// The number of checksum ranges repaired since startup.
     repairs: u32,
     /// True if files were created or renamed since the directory was last synced.
     pub(super) directory_dirty: bool,
     /// Whether the log has verified that it owns `dir`.
-    pub(super) claim: Claim,
+    pub(super) dir_ownership: DirOwnership,
     /// Membership in housekeeping's two sets of dirty logs: those visited every round, and those visited for a
     /// checkpoint.
-    watched: [bool; 2],
+    in_dirty_sets: [bool; 2],
     /// This log's current contribution to the core's disk usage total, in bytes.
     counted_bytes: u64,
     /// Size of the segments dropped from the log whose files may not have been removed yet, in bytes.
@@ -111,7 +111,7 @@ pub struct Log {
     /// True once the topic has been deleted. Nothing more is written for the log.
     pub(super) deleted: bool,
     /// The batches that are bypassing the journal.
-    pub(super) direct: Direct,
+    pub(super) direct: BypassQueue,
     /// Bytes that bypassed the journal since the last checkpoint. Recovery would have to read them back.
     pub(super) extent_bytes: u64,
     /// The part of `extent_bytes` covered by the checkpoint being written.
@@ -128,7 +128,7 @@ pub(crate) enum DirtyList {
 }
 
 /// Maximum number of tail chunks that `received_before` sums, for a consumer held back by an open transaction.
-const CHUNKS_COUNTED: usize = 1000;
+const MAX_COUNTED_CHUNKS: usize = 1000;
 
 /// The offsets assigned to an appended batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,11 +140,11 @@ pub(crate) struct Appended {
 }
 
 /// The segment and producer state that remains when a log's segments are truncated to an offset.
-pub(in crate::log) struct Below {
+pub(in crate::log) struct RetainedPrefix {
     /// The new end offset of the segments.
     pub at: i64,
     /// The first affected segment. It and all later segments are removed from the list.
-    pub first_gone: SegmentName,
+    pub first_removed: SegmentName,
     /// The shortened replacement for `first_removed`; `None` if none of its records remain.
     pub last: Option<Segment>,
     /// The producer state as of offset `at`.
@@ -154,9 +154,9 @@ pub(in crate::log) struct Below {
 impl Log {
     /// Restores a log from its checkpointed state, with its files in `dir`. Recovered journal entries are then applied
     /// with [`Log::replay`].
-    pub(crate) fn restore(record: LogRecord, dir: PathBuf, config: LogConfig) -> Log {
-        let end = record.drained_end_offset.max(record.damaged.last().map_or(0, |range| range.1));
-        let claim = if record.segments.is_empty() { Claim::None } else { Claim::Unchecked };
+    pub(crate) fn restore(record: LogCheckpoint, dir: PathBuf, config: LogConfig) -> Log {
+        let end = record.drained_end_offset.max(record.corrupt_ranges.last().map_or(0, |range| range.1));
+        let dir_ownership = if record.segments.is_empty() { DirOwnership::None } else { DirOwnership::Unchecked };
         let mut producers = ProducerStates::restore(record.producers);
         if planted!(ForgetProducerState) {
             producers = ProducerStates::default();
@@ -165,40 +165,40 @@ impl Log {
             id: record.id,
             dir: dir.into(),
             config,
-            ownership: record.ownership,
+            owner_epoch: record.owner_epoch,
             log_start_offset: record.log_start_offset,
-            start_to_be: record.log_start_offset,
+            pending_start_offset: record.log_start_offset,
             log_end_offset: end,
             durable_end_offset: end,
             high_watermark: i64::MAX,
             committed: record.committed,
-            unnoted_end: end,
+            untracked_markers_end: end,
             unflushed: None,
             drained_end_offset: record.drained_end_offset,
             tail: Tail::default(),
             undrained: Undrained::default(),
             received_bytes: 0,
-            copies: 0,
+            forward_copies: 0,
             segments: Segments::restore(record.segments),
             producers,
             ending: VecDeque::new(),
             aborted: VecDeque::new(),
             epochs: record.epochs,
-            damaged: record.damaged,
+            corrupt_ranges: record.corrupt_ranges,
             suspended: record.suspended,
             broken: false,
             dirty: false,
             activities: Activities::default(),
-            bounds: record.bounds.at_start(),
-            cuts: (record.cut, record.cut),
+            bounds: record.bounds.after_restart(),
+            truncations: (record.truncations, record.truncations),
             repairs: 0,
             directory_dirty: false,
-            claim,
-            watched: [false; 2],
+            dir_ownership,
+            in_dirty_sets: [false; 2],
             counted_bytes: 0,
             unremoved_bytes: 0,
             deleted: false,
-            direct: Direct::default(),
+            direct: BypassQueue::default(),
             extent_bytes: 0,
             flushed_extent_bytes: 0,
         }
@@ -220,8 +220,8 @@ impl Log {
     }
 
     /// Returns the log start offset, including an advance whose journal entry is not durable yet.
-    pub(crate) fn start_to_be(&self) -> i64 {
-        self.start_to_be.max(self.log_start_offset)
+    pub(crate) fn pending_start_offset(&self) -> i64 {
+        self.pending_start_offset.max(self.log_start_offset)
     }
 
     /// Returns the offset that the next appended record will get.
@@ -240,22 +240,22 @@ impl Log {
     }
 
     /// Updates the high watermark from replication.
-    pub(crate) fn set_committed(&mut self, committed: Committed) {
+    pub(crate) fn set_committed(&mut self, committed: StoredWatermark) {
         self.committed = committed;
         if std::mem::replace(&mut self.high_watermark, committed.high_watermark) == i64::MAX {
             // Until now the log treated all recovered records as committed, so their markers were not tracked.
-            self.unnoted_end = self.log_end_offset;
+            self.untracked_markers_end = self.log_end_offset;
         }
-        self.forget_ended();
+        self.prune_ended_transactions();
     }
 
     /// Returns the stored high watermark from which a replica resumes after a restart. Returns `NONE` for a log that
     /// has lost data, because it will be truncated regardless of the watermark.
-    pub(crate) fn committed_before(&self) -> Committed {
-        if self.suspended || !self.damaged.is_empty() { Committed::NOTHING } else { self.committed }
+    pub(crate) fn stored_watermark(&self) -> StoredWatermark {
+        if self.suspended || !self.corrupt_ranges.is_empty() { StoredWatermark::NONE } else { self.committed }
     }
 
-    fn forget_ended(&mut self) {
+    fn prune_ended_transactions(&mut self) {
         while self.ending.front().is_some_and(|ended| ended.marker_offset < self.committed_end()) {
             self.ending.pop_front();
         }
@@ -272,7 +272,7 @@ impl Log {
         if planted!(TransactionsStayOpen) {
             decided = 0;
         }
-        if committed_end < self.unnoted_end.max(holes) {
+        if committed_end < self.untracked_markers_end.max(holes) {
             return self.log_start_offset;
         }
         let ending = self.ending.iter().map(|ended| ended.first_offset);
@@ -294,8 +294,8 @@ impl Log {
     }
 
     /// Updates producer and transaction state for a batch appended at `base_offset`.
-    fn note_producer(&mut self, batch: &BatchView<'_>, base_offset: i64) {
-        if let Some(ended) = self.producers.note(batch, base_offset) {
+    fn update_producer_state(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+        if let Some(ended) = self.producers.apply(batch, base_offset) {
             self.ending.push_back(ended);
             self.aborted.extend(ended.aborted);
         }
@@ -303,7 +303,7 @@ impl Log {
 
     /// Records that batches ending at `end_offset` were lost, which makes the outcome of open transactions unknown.
     /// Their markers may be among the lost batches, and a producer's next marker must not be mistaken for them.
-    fn note_lost(&mut self, end_offset: i64) {
+    fn record_lost_batches(&mut self, end_offset: i64) {
         if planted!(LostMarkerForgotten) {
             return;
         }
@@ -348,14 +348,14 @@ impl Log {
 
     /// Returns one past the last tombstone or abort marker that compaction removed. Below it, aborted records and their
     /// transaction index entries may have been removed.
-    pub(crate) fn gone_to(&self) -> i64 {
-        self.bounds.gone
+    pub(crate) fn tombstones_removed_below(&self) -> i64 {
+        self.bounds.tombstones_removed
     }
 
     /// Returns true if the durable checkpoint lists no segment that the log has since dropped, or if the log is
     /// deleted.
-    pub(crate) fn is_as_checkpointed(&self) -> bool {
-        self.segments.are_as_checkpointed() || self.deleted
+    pub(crate) fn are_removals_checkpointed(&self) -> bool {
+        self.segments.are_removals_checkpointed() || self.deleted
     }
 
     /// Returns true if segment `name` is still part of the log.
@@ -364,7 +364,7 @@ impl Log {
     }
 
     /// Returns true if the files of segment `name` must exist, so that their absence means data loss.
-    pub(in crate::log) fn misses(&self, name: SegmentName) -> bool {
+    pub(in crate::log) fn requires_segment(&self, name: SegmentName) -> bool {
         self.has_segment(name) && !self.deleted
     }
 
@@ -376,17 +376,17 @@ impl Log {
     /// Whether the log's directory may exist. The directory is created with the first segment.
     pub(in crate::log) fn may_have_dir(&self) -> bool {
         // A log that has no segments now but had some earlier may still have a directory.
-        self.claim != Claim::None || self.drained_end_offset > 0
+        self.dir_ownership != DirOwnership::None || self.drained_end_offset > 0
     }
 
     /// Switches the log to `dir`, which must already hold all its files durably.
-    pub(in crate::log) fn moved_to(&mut self, dir: Rc<Path>) {
+    pub(in crate::log) fn set_dir(&mut self, dir: Rc<Path>) {
         assert!(
             self.is_running(Activity::Move) && !self.has_open_segment(),
             "{}: a log must be locked and have no open segment when its directory changes",
             self.id
         );
-        (self.dir, self.claim, self.directory_dirty) = (dir, Claim::Own, false);
+        (self.dir, self.dir_ownership, self.directory_dirty) = (dir, DirOwnership::Verified, false);
     }
 
     /// Returns true if the log's segments cannot be written. Undrained batches stay in the journal, and new appends are
@@ -412,7 +412,7 @@ impl Log {
     /// Returns the truncation count and the repair count. If either has changed, an earlier copy of the segments may be
     /// stale.
     pub(in crate::log) fn rewrites(&self) -> (u32, u32) {
-        (self.cut_number(), self.repairs)
+        (self.truncation_count(), self.repairs)
     }
 
     /// Records that a repair has rewritten part of a segment, so that a move in progress copies the segments again.
@@ -421,13 +421,13 @@ impl Log {
     }
 
     /// Returns the corrupt offset range `(start, end)` that contains `offset`, if any.
-    pub(crate) fn damage_at(&self, offset: i64) -> Option<(i64, i64)> {
-        self.damaged.iter().copied().find(|(from, to)| (*from..*to).contains(&offset))
+    pub(crate) fn corrupt_range_at(&self, offset: i64) -> Option<(i64, i64)> {
+        self.corrupt_ranges.iter().copied().find(|(from, to)| (*from..*to).contains(&offset))
     }
 
     /// Returns the start of the first corrupt range after `offset`, or `i64::MAX` if there is none.
-    pub(crate) fn damage_above(&self, offset: i64) -> i64 {
-        self.damaged.iter().map(|range| range.0).filter(|from| *from > offset).min().unwrap_or(i64::MAX)
+    pub(crate) fn next_corrupt_offset(&self, offset: i64) -> i64 {
+        self.corrupt_ranges.iter().map(|range| range.0).filter(|from| *from > offset).min().unwrap_or(i64::MAX)
     }
 
     /// The effective topic configuration.
@@ -446,14 +446,14 @@ impl Log {
     }
 
     /// Returns true if the log has changes that recovery needs and that no checkpoint has captured yet.
-    pub(crate) fn is_changed(&self) -> bool {
+    pub(crate) fn needs_checkpoint(&self) -> bool {
         self.dirty
     }
 
     /// Returns true if the log has any change not captured by a checkpoint, including expired producers. Expiry can
     /// wait for the next checkpoint, because after a restart those producers would just expire again.
     pub(crate) fn is_dirty(&self) -> bool {
-        self.dirty || self.producers.has_forgotten()
+        self.dirty || self.producers.has_removals()
     }
 
     /// Returns true if the active segment's files are open for writing.
@@ -474,7 +474,11 @@ impl Log {
     /// Frees up to `chunks` tail chunks of a deleted log, and returns true if more remain. After the last one, releases
     /// the log's memory accounting and open files, even if the log is still referenced.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
-        assert!(self.deleted && !self.is_draining(), "{}: chunks may be dropped only from a deleted log that is not draining", self.id);
+        assert!(
+            self.deleted && !self.is_draining(),
+            "{}: chunks may be dropped only from a deleted log that is not draining",
+            self.id
+        );
         let has_more = self.tail.drop_first(chunks);
         if !has_more {
             self.undrained.sub(self.undrained.bytes());
@@ -501,8 +505,8 @@ impl Log {
 
     /// Returns true if some producers cannot be evicted only because their transaction markers have not been drained
     /// yet.
-    pub(crate) fn holds_producers(&self) -> bool {
-        self.producers.holds_ended()
+    pub(crate) fn has_undrained_markers(&self) -> bool {
+        self.producers.has_undrained_markers()
     }
 
     /// Returns the size of the durable batches that are only in the journal, in bytes.
@@ -517,9 +521,9 @@ impl Log {
 
     /// Returns the size of the segments that are not awaiting deletion, in bytes; 0 if the topic is deleted.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        let start = self.start_to_be();
-        let stays = |segment: &&Segment| !self.deleted && segment.end_offset > start;
-        self.segments.iter().filter(stays).map(|segment| segment.size).sum()
+        let start = self.pending_start_offset();
+        let is_retained = |segment: &&Segment| !self.deleted && segment.end_offset > start;
+        self.segments.iter().filter(is_retained).map(|segment| segment.size).sum()
     }
 
     /// Returns the core's `total` of stored bytes, with this log's previous share replaced by its current share.
@@ -529,14 +533,14 @@ impl Log {
     }
 
     /// Returns the size of the segments that await deletion but are still listed by the log, in bytes.
-    pub(crate) fn given_up_bytes(&self) -> u64 {
+    pub(crate) fn deletable_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
     }
 
     /// Returns how many record bytes below `offset` have become durable since the log was opened. Returns `None` if
     /// `offset` is no longer in the tail or is more than `MAX_COUNTED_CHUNKS` chunks from its end.
     pub(crate) fn received_before(&self, offset: i64) -> Option<u64> {
-        let above = self.tail.bytes_from(offset, CHUNKS_COUNTED)? as u64;
+        let above = self.tail.bytes_from(offset, MAX_COUNTED_CHUNKS)? as u64;
         Some(self.received_bytes.saturating_sub(above))
     }
 
@@ -553,13 +557,13 @@ impl Log {
     ///
     /// Has no effect until the log has a durable record. Otherwise a crash could leave a directory unknown to both
     /// journal and checkpoint, and startup would conclude that they had been lost.
-    pub(crate) fn open_direct(&mut self) -> bool {
+    pub(crate) fn start_bypass(&mut self) -> bool {
         self.durable_end_offset > 0 && self.direct.open()
     }
 
     /// Returns true if the journal bypass queue can accept another append. An empty queue always can.
-    pub(crate) fn has_direct_room(&self) -> bool {
-        self.direct.has_room()
+    pub(crate) fn has_bypass_capacity(&self) -> bool {
+        self.direct.has_capacity()
     }
 
     /// Returns the bytes that have bypassed the journal since the last checkpoint.
@@ -582,7 +586,7 @@ impl Log {
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
         assert!(end_offset > base_offset, "a batch must span at least one offset");
         self.epochs.assign(leader_epoch, base_offset);
-        self.note_producer(batch, base_offset);
+        self.update_producer_state(batch, base_offset);
         let complete = |bytes: &mut [u8]| {
             set_base_offset(bytes, base_offset);
             set_leader_epoch(bytes, leader_epoch);
@@ -594,7 +598,7 @@ impl Log {
         }
         if self.direct.is_open() {
             self.direct.push(base_offset, end_offset, batch.bytes(), complete);
-            self.count_direct();
+            self.update_bypass_bytes();
         } else {
             let entry = self.entry(EntryKind::Append, base_offset, end_offset, 0);
             journal.append(entry, batch.bytes(), complete);
@@ -611,34 +615,34 @@ impl Log {
     /// If `log_start_offset` is above the committed end.
     pub(crate) fn advance_start(&mut self, journal: &Journal, log_start_offset: i64) {
         assert!(log_start_offset <= self.committed_end(), "the log start offset must not pass the committed end");
-        self.start_to_be = self.start_to_be.max(log_start_offset);
+        self.pending_start_offset = self.pending_start_offset.max(log_start_offset);
         journal.append(self.entry(EntryKind::LogStart, log_start_offset, log_start_offset, 0), &[], |_| {});
         if planted!(StartAheadOfJournal) {
-            self.start_at(log_start_offset);
+            self.apply_start_offset(log_start_offset);
         }
     }
 
     /// Raises the in-memory log start offset to `log_start_offset`, unless it is already higher.
-    pub(in crate::log) fn start_at(&mut self, log_start_offset: i64) {
+    pub(in crate::log) fn apply_start_offset(&mut self, log_start_offset: i64) {
         self.log_start_offset = self.log_start_offset.max(log_start_offset);
         assert!(self.log_start_offset <= self.durable_end_offset, "the log start offset must not pass the durable end");
-        self.epochs.begin_at(self.log_start_offset);
+        self.epochs.truncate_from_start(self.log_start_offset);
         // Keep corrupt ranges above the drained end, because they record which offsets have been assigned.
         let (start, drained) = (self.log_start_offset, self.drained_end_offset);
-        self.damaged.retain(|range| range.1 > start || range.1 > drained);
+        self.corrupt_ranges.retain(|range| range.1 > start || range.1 > drained);
         self.dirty = true;
     }
 
     /// Drops the segments that lie entirely below the log start offset. Returns their total size in bytes, or `None` if
     /// there were none.
-    pub(crate) fn forget_old_segments(&mut self) -> Option<u64> {
+    pub(crate) fn drop_old_segments(&mut self) -> Option<u64> {
         if !self.is_draining() {
-            self.pass_to_start();
+            self.skip_draining_deleted();
         }
-        let given_up = self.segments.give_up(self.old_segments());
-        self.dirty |= given_up.is_some();
-        self.unremoved_bytes += given_up.unwrap_or(0);
-        given_up
+        let removed_bytes = self.segments.remove_first(self.old_segments());
+        self.dirty |= removed_bytes.is_some();
+        self.unremoved_bytes += removed_bytes.unwrap_or(0);
+        removed_bytes
     }
 
     /// Bytes of segments that the log no longer lists but whose files may still use disk space.
@@ -654,13 +658,13 @@ impl Log {
 
     /// Applies `change` to the receive time, in seconds, of every segment and every chunk of the tail.
     pub(in crate::log) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
-        self.dirty |= self.segments.change_ages(&change);
-        self.tail.change_ages(change);
+        self.dirty |= self.segments.map_receive_times(&change);
+        self.tail.map_receive_times(change);
     }
 
     /// Sets the receive time of a segment whose checkpoint did not record one.
     pub(in crate::log) fn note_age(&mut self, base_offset: i64, received_s: u32) {
-        self.segments.note_age(base_offset, received_s);
+        self.segments.set_receive_time(base_offset, received_s);
         self.dirty = true;
     }
 
@@ -680,7 +684,7 @@ impl Log {
     ///
     /// The log must not be truncated below `end` afterwards: truncation would remove a key's latest record while the
     /// pass removes its earlier ones.
-    pub(in crate::log) fn expect_holes(&mut self, end: i64) {
+    pub(in crate::log) fn raise_compaction_bounds(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: compaction must not go beyond the last stable offset", self.id);
         let mut holes = self.committed_end();
         if planted!(HolesAtTheBound) {
@@ -698,19 +702,19 @@ impl Log {
 
     /// Records that compaction has removed tombstones or abort markers, the last one just before `end_offset`.
     pub(in crate::log) fn on_tombstones_removed(&mut self, end_offset: i64) {
-        self.bounds.gone = self.bounds.gone.max(end_offset);
+        self.bounds.tombstones_removed = self.bounds.tombstones_removed.max(end_offset);
         self.dirty = true;
     }
 
     /// Returns true if `segments` are still part of the log and the log is not deleted.
     pub(in crate::log) fn has_segments(&self, segments: &[Segment]) -> bool {
-        !self.deleted && self.segments.place_of(segments).is_some()
+        !self.deleted && self.segments.index_of(segments).is_some()
     }
 
     /// Replaces the segments `old` with their compacted form `new`, which is `None` if no records remain. Returns false
     /// if `old` is no longer part of the log.
     pub(in crate::log) fn replace_segments(&mut self, old: &[Segment], new: Option<Segment>) -> bool {
-        let Some(at) = self.segments.place_of(old).filter(|_| !self.deleted) else { return false };
+        let Some(at) = self.segments.index_of(old).filter(|_| !self.deleted) else { return false };
         self.segments.replace(at, old, new);
         self.dirty = true;
         true
@@ -718,7 +722,7 @@ impl Log {
 
     /// Returns the number of segments that lie entirely below the log start offset.
     fn old_segments(&self) -> usize {
-        self.segments.old(self.log_start_offset, self.drained_end_offset, self.is_draining())
+        self.segments.count_below_start(self.log_start_offset, self.drained_end_offset, self.is_draining())
     }
 
     /// If all of the log's records are deleted, advances the drained end past the undrained ones without writing them.
@@ -726,7 +730,7 @@ impl Log {
     ///
     /// If any record remains, everything is drained normally: as in Kafka, a deleted record can still determine the
     /// largest timestamp.
-    pub(super) fn pass_to_start(&mut self) {
+    pub(super) fn skip_draining_deleted(&mut self) {
         if self.log_start_offset < self.durable_end_offset {
             return;
         }
@@ -735,7 +739,7 @@ impl Log {
             for batch in batches(&chunk.bytes) {
                 let batch = batch.expect("a journal entry holds whole batches");
                 if batch.base_offset() >= from {
-                    self.producers.note_drained(&batch, batch.base_offset());
+                    self.producers.apply_drained(&batch, batch.base_offset());
                     bytes += batch.total_size();
                 }
             }
@@ -745,7 +749,7 @@ impl Log {
             return;
         }
         self.undrained.sub(bytes);
-        self.copies = 0;
+        self.forward_copies = 0;
         self.aborted.retain(|aborted| aborted.last_offset >= end);
         self.drained_end_offset = end;
         self.dirty = true;
@@ -756,18 +760,18 @@ impl Log {
     /// compacted, truncated or written with journal bypass.
     pub(crate) fn needs_housekeeping(&self) -> bool {
         let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
-        let is_changing = self.is_running(Activity::Compact) || self.is_being_cut() || self.direct.is_open();
+        let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.direct.is_open();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
     }
 
     /// Whether the log is marked as a member of `list`.
     pub(crate) fn is_listed(&self, list: DirtyList) -> bool {
-        self.watched[list as usize]
+        self.in_dirty_sets[list as usize]
     }
 
     /// Marks the log as a member of `list`. Returns true if it was not a member, so the caller must add it.
     pub(crate) fn join_list(&mut self, list: DirtyList) -> bool {
-        !std::mem::replace(&mut self.watched[list as usize], true)
+        !std::mem::replace(&mut self.in_dirty_sets[list as usize], true)
     }
 
     /// Ends the log's membership of `list` unless work is left. Returns true if the caller must keep the log listed.
@@ -776,18 +780,18 @@ impl Log {
             DirtyList::Housekeeping => self.needs_housekeeping(),
             DirtyList::Checkpoint => !self.deleted && (self.is_dirty() || self.needs_housekeeping()),
         };
-        self.watched[list as usize] = has_work;
+        self.in_dirty_sets[list as usize] = has_work;
         has_work
     }
 
     pub(super) fn entry(&self, kind: EntryKind, base_offset: i64, end_offset: i64, received_s: u32) -> Entry {
-        let (id, ownership, cut) = (self.id, self.ownership, self.cuts.0);
-        Entry { kind, id, ownership, base_offset, end_offset, received_s, cut, length: 0, crc: 0 }
+        let (id, owner_epoch, truncations) = (self.id, self.owner_epoch, self.truncations.0);
+        Entry { kind, id, owner_epoch, base_offset, end_offset, received_s, truncations, length: 0, crc: 0 }
     }
 
     /// Appends an undrained chunk to the journal again, so that the older journal file that holds it can be released.
     pub(crate) fn copy_forward(&mut self, journal: &Journal, chunk: &Chunk) {
-        self.copies += 1;
+        self.forward_copies += 1;
         let entry = self.entry(EntryKind::Append, chunk.base_offset, chunk.end_offset, chunk.received_s);
         match self.broken {
             true => journal.append_copy(entry, &chunk.bytes),
@@ -796,8 +800,8 @@ impl Log {
     }
 
     /// Returns the number of chunks copied forward in the journal since the log last received or drained data.
-    pub(crate) fn copies(&self) -> u32 {
-        self.copies
+    pub(crate) fn forward_copies(&self) -> u32 {
+        self.forward_copies
     }
 
     /// Includes this log's undrained bytes in the core's `total` until the log is dropped.
@@ -816,42 +820,46 @@ impl Log {
     pub(crate) fn on_durable(&mut self, entry: &Entry, bytes: Bytes, file_sequence: u64) -> Bytes {
         match entry.kind {
             // The log has been reset since this entry was appended.
-            EntryKind::LogStart if entry.ownership < self.ownership => return Bytes::new(),
+            EntryKind::LogStart if entry.owner_epoch < self.owner_epoch => return Bytes::new(),
             EntryKind::LogStart => {
-                self.start_at(entry.base_offset);
+                self.apply_start_offset(entry.base_offset);
                 return Bytes::new();
             }
-            EntryKind::Cut => {
-                assert!(entry.cut > self.cuts.1, "{}: truncation counts must increase", self.id);
-                self.cuts.1 = entry.cut;
+            EntryKind::Truncate => {
+                assert!(entry.truncations > self.truncations.1, "{}: truncation counts must increase", self.id);
+                self.truncations.1 = entry.truncations;
                 return Bytes::new();
             }
             // A copy-forward that was in flight during a truncation. The log already has whatever part of it survived.
-            EntryKind::Append | EntryKind::Extent if entry.cut < self.cuts.0 => return Bytes::new(),
+            EntryKind::Append | EntryKind::Extent if entry.truncations < self.truncations.0 => return Bytes::new(),
             EntryKind::Append | EntryKind::Extent => {}
         }
         let chunk = match entry.kind {
-            EntryKind::Extent => self.direct.durable(entry, file_sequence),
+            EntryKind::Extent => self.direct.take_durable(entry, file_sequence),
             _ => {
                 let Entry { base_offset, end_offset, received_s, .. } = *entry;
                 Chunk { base_offset, end_offset, bytes, file_sequence, received_s }
             }
         };
         if entry.kind == EntryKind::Extent {
-            self.count_direct();
+            self.update_bypass_bytes();
         }
         let bytes = chunk.bytes.clone();
         if entry.base_offset < self.durable_end_offset {
-            self.tail.moved(chunk);
+            self.tail.replace_with_copy(chunk);
         } else {
-            assert_eq!(entry.base_offset, self.durable_end_offset, "{}: durable entries must have contiguous offsets", self.id);
+            assert_eq!(
+                entry.base_offset, self.durable_end_offset,
+                "{}: durable entries must have contiguous offsets",
+                self.id
+            );
             self.undrained.add(bytes.len());
             self.received_bytes += bytes.len() as u64;
-            self.copies = 0;
+            self.forward_copies = 0;
             self.tail.push(chunk);
             self.durable_end_offset = entry.end_offset;
             self.check_ends();
-            self.forget_ended();
+            self.prune_ended_transactions();
             self.unflushed.iter_mut().for_each(|unflushed| unflushed.evict_before(entry.end_offset));
         }
         bytes
@@ -865,42 +873,45 @@ impl Log {
     }
 
     /// Returns true if the log is deleted, or if all appends are durable and no bypass writer is running.
-    pub(in crate::log) fn is_settled(&self) -> bool {
+    pub(in crate::log) fn is_quiescent(&self) -> bool {
         self.deleted || (self.durable_end_offset == self.log_end_offset && !self.direct.is_open())
     }
 
     /// Returns the number of times the log has been truncated.
-    pub(crate) fn cut_number(&self) -> u32 {
-        self.cuts.0
+    pub(crate) fn truncation_count(&self) -> u32 {
+        self.truncations.0
     }
 
     /// Returns true while a truncation is in progress, during which appends are not accepted.
-    pub(crate) fn is_being_cut(&self) -> bool {
+    pub(crate) fn is_truncating(&self) -> bool {
         self.is_running(Activity::Truncate)
     }
 
     /// Returns true if no truncation entry is waiting to become durable.
-    pub(in crate::log) fn is_cut_durable(&self) -> bool {
-        self.deleted || self.cuts.0 == self.cuts.1
+    pub(in crate::log) fn is_truncation_durable(&self) -> bool {
+        self.deleted || self.truncations.0 == self.truncations.1
     }
 
     /// Fails with `InvalidInput` if `at` is below the log start offset or in the compacted part of the log.
-    pub(in crate::log) fn check_cut(&self, at: i64) -> io::Result<()> {
-        if at < self.start_to_be().max(self.bounds.holes) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot truncate below the log start offset or into the compacted part of the log; the log must \
-                 be reset instead"));
+    pub(in crate::log) fn check_truncation_offset(&self, at: i64) -> io::Result<()> {
+        if at < self.pending_start_offset().max(self.bounds.holes) {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "cannot truncate below the log start offset or into the compacted part of the log; the log must \
+                 be reset instead",
+            ));
         }
         Ok(())
     }
 
     /// Rounds `offset` down to the start of its batch, if that batch is in the tail.
     pub(in crate::log) fn batch_boundary(&self, offset: i64) -> i64 {
-        self.tail.boundary(offset)
+        self.tail.batch_boundary(offset)
     }
 
     /// Records that the files of a truncated segment have been shortened to the segment's size.
     pub(in crate::log) fn on_excess_removed(&mut self, name: SegmentName) {
-        self.segments.lost_excess(name);
+        self.segments.clear_excess(name);
         self.dirty = true;
     }
 
@@ -914,37 +925,45 @@ impl Log {
     ///
     /// `below` is required if drained data is removed. It holds the segments' new end, which is a checksum range
     /// boundary, and the batches between that boundary and `at`, which are appended to the journal again.
-    pub(in crate::log) fn cut_off(&mut self, journal: &Journal, at: i64, below: Option<(Below, Option<Chunk>)>) -> i64 {
+    pub(in crate::log) fn truncate_to(
+        &mut self,
+        journal: &Journal,
+        at: i64,
+        below: Option<(RetainedPrefix, Option<Chunk>)>,
+    ) -> i64 {
         assert!(
-            self.is_being_cut() && self.is_settled() && self.is_draining(),
+            self.is_truncating() && self.is_quiescent() && self.is_draining(),
             "{}: a log must be locked and fully durable when it is truncated",
             self.id
         );
-        self.cuts.0 += 1;
+        self.truncations.0 += 1;
         match below {
             None => {
-                self.tail.cut(at);
-                journal.append(self.entry(EntryKind::Cut, at, at, 0), &[], |_| {});
+                self.tail.truncate(at);
+                journal.append(self.entry(EntryKind::Truncate, at, at, 0), &[], |_| {});
                 let producers = self.producers.at_drained_end();
-                self.producers.go_back(producers);
-                self.end_at_offset(at);
+                self.producers.reset_to(producers);
+                self.rebuild_state_to(at);
             }
             Some((below, rest)) => {
                 let from = below.at;
                 let end = rest.as_ref().map_or(from, |rest| rest.end_offset);
-                assert!(from <= end && end <= at, "the re-appended batches must lie between the segments' new end and the truncation offset");
-                journal.append(self.entry(EntryKind::Cut, from, end, 0), &[], |_| {});
-                self.end_at(below);
+                assert!(
+                    from <= end && end <= at,
+                    "the re-appended batches must lie between the segments' new end and the truncation offset"
+                );
+                journal.append(self.entry(EntryKind::Truncate, from, end, 0), &[], |_| {});
+                self.truncate_segments(below);
                 if let Some(rest) = rest {
                     if planted!(RestApart) {
                         journal.write_group();
                     }
-                    if !planted!(CutForgetsRestOfRun) {
+                    if !planted!(TruncationDropsWholeRange) {
                         let entry = self.entry(EntryKind::Append, rest.base_offset, end, rest.received_s);
                         journal.append(entry, &rest.bytes, |_| {});
                     }
                     self.tail.push(Chunk { file_sequence: journal.current_file_sequence(), ..rest });
-                    self.end_at_offset(end);
+                    self.rebuild_state_to(end);
                 }
             }
         }
@@ -952,69 +971,69 @@ impl Log {
     }
 
     /// Truncates the segment list and all in-memory state to the point that `below` describes.
-    pub(in crate::log) fn end_at(&mut self, below: Below) {
-        let Below { at, first_gone, last, producers } = below;
-        self.segments.end_before(first_gone, last);
+    pub(in crate::log) fn truncate_segments(&mut self, below: RetainedPrefix) {
+        let RetainedPrefix { at, first_removed, last, producers } = below;
+        self.segments.truncate_from(first_removed, last);
         self.drained_end_offset = at;
         self.tail = Tail::default();
-        self.producers.go_back(producers);
-        self.end_at_offset(at);
+        self.producers.reset_to(producers);
+        self.rebuild_state_to(at);
     }
 
     /// Sets the log end to `end` and rebuilds the epoch, producer and transaction state above the drained end from the
     /// tail.
-    fn end_at_offset(&mut self, end: i64) {
+    fn rebuild_state_to(&mut self, end: i64) {
         (self.log_end_offset, self.durable_end_offset) = (end, end);
         self.epochs = self.epochs.before(end.max(self.log_start_offset + 1));
-        self.damaged.retain(|range| range.0 < end);
-        self.damaged.last_mut().into_iter().for_each(|last| last.1 = last.1.min(end));
+        self.corrupt_ranges.retain(|range| range.0 < end);
+        self.corrupt_ranges.last_mut().into_iter().for_each(|last| last.1 = last.1.min(end));
         self.aborted.clear();
         let (drained_end, mut undrained) = (self.drained_end_offset, 0);
         let chunks: Vec<Chunk> = self.tail.from(drained_end).cloned().collect();
         for batch in chunks.iter().flat_map(|chunk| batches(&chunk.bytes)) {
             let batch = batch.expect("a journal entry holds whole batches");
             if batch.base_offset() >= drained_end {
-                if self.damage_at(batch.base_offset() - 1).is_some() && batch.base_offset() > drained_end {
-                    self.note_lost(batch.base_offset());
+                if self.corrupt_range_at(batch.base_offset() - 1).is_some() && batch.base_offset() > drained_end {
+                    self.record_lost_batches(batch.base_offset());
                 }
                 self.epochs.assign(batch.partition_leader_epoch(), batch.base_offset());
-                self.note_producer(&batch, batch.base_offset());
+                self.update_producer_state(&batch, batch.base_offset());
                 undrained += batch.total_size();
             }
         }
-        if self.damage_at(end - 1).is_some() && end > drained_end {
-            self.note_lost(end);
+        if self.corrupt_range_at(end - 1).is_some() && end > drained_end {
+            self.record_lost_batches(end);
         }
         self.ending.clear();
-        self.unnoted_end = end;
+        self.untracked_markers_end = end;
         self.undrained.sub(self.undrained.bytes());
         self.undrained.add(undrained);
-        (self.dirty, self.copies) = (true, 0);
+        (self.dirty, self.forward_copies) = (true, 0);
         self.check_ends();
     }
 
     /// Empties the log and restarts it at offset `start`. Increments the owner epoch, which invalidates the log's
     /// existing journal entries once a checkpoint records it.
-    pub(in crate::log) fn begin_anew(&mut self, start: i64) {
+    pub(in crate::log) fn reset(&mut self, start: i64) {
         assert!(
-            self.is_being_cut() && self.is_settled() && self.is_draining(),
+            self.is_truncating() && self.is_quiescent() && self.is_draining(),
             "{}: a log must be locked and fully durable when it is reset",
             self.id
         );
-        self.ownership += 1;
+        self.owner_epoch += 1;
         // The new truncation count marks copy-forwards that are still in flight as obsolete.
-        self.cuts = (self.cuts.0 + 1, self.cuts.0 + 1);
-        self.segments.give_up(self.segments.len());
-        (self.log_start_offset, self.start_to_be, self.drained_end_offset) = (start, start, start);
-        (self.tail, self.epochs, self.damaged, self.bounds) = Default::default();
-        self.producers.go_back(ProducerChanges::default());
+        self.truncations = (self.truncations.0 + 1, self.truncations.0 + 1);
+        self.segments.remove_first(self.segments.len());
+        (self.log_start_offset, self.pending_start_offset, self.drained_end_offset) = (start, start, start);
+        (self.tail, self.epochs, self.corrupt_ranges, self.bounds) = Default::default();
+        self.producers.reset_to(ProducerChanges::default());
         self.suspended = false;
-        self.end_at_offset(start);
+        self.rebuild_state_to(start);
     }
 
     /// Applies batches that recovery found above the drained end. They are appended to the new journal under the
     /// current owner epoch, and count as durable once that write completes.
-    pub(crate) fn adopt(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
+    pub(crate) fn replay(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
         for batch in batches(bytes) {
             let batch = batch.expect("recovery returns only complete batches");
             self.forget_empty_epochs(batch.base_offset());
@@ -1022,26 +1041,30 @@ impl Log {
             if planted!(ForgetProducerState) {
                 continue;
             }
-            self.note_producer(&batch, batch.base_offset());
+            self.update_producer_state(&batch, batch.base_offset());
         }
         let entry = self.entry(EntryKind::Append, entry.base_offset, entry.end_offset, entry.received_s);
-        assert_eq!(entry.base_offset, self.log_end_offset, "{}: recovered entries must have contiguous offsets", self.id);
+        assert_eq!(
+            entry.base_offset, self.log_end_offset,
+            "{}: recovered entries must have contiguous offsets",
+            self.id
+        );
         self.log_end_offset = entry.end_offset;
         journal.append(entry, bytes, |_| {});
     }
 
     /// Sets the owner epoch for this run of the broker. It must exceed the previous epoch.
-    pub(crate) fn set_ownership(&mut self, ownership: u64) {
-        assert!(ownership > self.ownership, "the owner epoch must increase");
-        self.ownership = ownership;
+    pub(crate) fn set_owner_epoch(&mut self, owner_epoch: u64) {
+        assert!(owner_epoch > self.owner_epoch, "the owner epoch must increase");
+        self.owner_epoch = owner_epoch;
         self.dirty = true;
     }
 
     /// Marks the offsets from the log end up to `end` as lost to corruption, and advances the log end past them.
-    pub(crate) fn mark_damaged(&mut self, end: i64) {
+    pub(crate) fn mark_corrupt(&mut self, end: i64) {
         if end > self.log_end_offset {
-            self.damaged.push((self.log_end_offset, end));
-            self.note_lost(end);
+            self.corrupt_ranges.push((self.log_end_offset, end));
+            self.record_lost_batches(end);
             self.log_end_offset = end;
             self.durable_end_offset = end;
             self.dirty = true;
@@ -1067,13 +1090,13 @@ impl Log {
         for chunk in chunks {
             for batch in batches(&chunk.bytes) {
                 let batch = batch.expect("a journal entry holds whole batches");
-                self.producers.note_drained(&batch, batch.base_offset());
+                self.producers.apply_drained(&batch, batch.base_offset());
             }
         }
         let count = self.aborted.iter().take_while(|entry| entry.last_offset < end_offset).count();
         let aborted: Vec<AbortedTransaction> = self.aborted.drain(..count).collect();
         self.undrained.sub(chunks.iter().map(|chunk| chunk.bytes.len()).sum());
-        self.copies = 0;
+        self.forward_copies = 0;
         let active = self.segments.active.as_mut().expect("the active segment is still open after a write");
         active.appended(chunks, write);
         if !aborted.is_empty() {
@@ -1081,7 +1104,7 @@ impl Log {
             self.directory_dirty = true;
         }
         let (segment, index_bytes) = (active.segment, active.index_bytes());
-        self.segments.place.iter_mut().for_each(|place| place.hold(index_bytes));
+        self.segments.slot.iter_mut().for_each(|slot| slot.set_index_bytes(index_bytes));
         assert!(end_offset > self.drained_end_offset, "a drain must advance the drained end");
         self.drained_end_offset = end_offset;
         self.check_ends();
@@ -1090,40 +1113,40 @@ impl Log {
     }
 
     /// Stops appending to the last segment because its file has failed.
-    pub(super) fn leave_segment(&mut self, why: &io::Error) {
-        self.segments.leave_last(self.id, why);
+    pub(super) fn abandon_segment(&mut self, reason: &io::Error) {
+        self.segments.abandon_last(self.id, reason);
         self.dirty = true;
     }
 
     /// Returns the log's state for a checkpoint. Unless `all_producers` is set, includes only the producers changed
     /// since the last call.
-    pub(super) fn record(&mut self, whole: bool) -> LogRecord {
-        let mut record = LogRecord {
+    pub(super) fn record(&mut self, all_producers: bool) -> LogCheckpoint {
+        let mut record = LogCheckpoint {
             id: self.id,
-            ownership: self.ownership,
+            owner_epoch: self.owner_epoch,
             log_start_offset: self.log_start_offset,
             drained_end_offset: self.drained_end_offset,
             segments: self.segments.record(),
-            producers: self.producers.changes(whole),
+            producers: self.producers.changes(all_producers),
             // Keep the epoch that covers the log start offset, even if all its records are deleted.
             epochs: self.epochs.before(self.drained_end_offset.max(self.log_start_offset + 1)),
-            damaged: self.damaged.clone(),
+            corrupt_ranges: self.corrupt_ranges.clone(),
             suspended: self.suspended,
-            committed: Committed {
+            committed: StoredWatermark {
                 high_watermark: self.committed.high_watermark.min(self.durable_end_offset),
                 ..self.committed
             },
             bounds: self.bounds,
-            cut: self.cuts.0,
+            truncations: self.truncations.0,
         };
-        if planted!(GoneNotDurable) {
-            record.bounds.gone = 0;
+        if planted!(TombstoneRemovalNotDurable) {
+            record.bounds.tombstones_removed = 0;
         }
-        if planted!(NoCutInCheckpoint) {
-            record.cut = 0;
+        if planted!(NoTruncationInCheckpoint) {
+            record.truncations = 0;
         }
-        if planted!(CheckpointBeforeCut) {
-            record.cut += 1;
+        if planted!(CheckpointBeforeTruncation) {
+            record.truncations += 1;
         }
         record
     }
@@ -1140,7 +1163,7 @@ impl Log {
     }
 
     /// Updates the undrained total after the size of the bypass queue has changed.
-    pub(super) fn count_direct(&mut self) {
+    pub(super) fn update_bypass_bytes(&mut self) {
         self.undrained.set_direct(self.direct.bytes());
     }
 

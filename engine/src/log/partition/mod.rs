@@ -21,6 +21,6 @@ pub(crate) mod tail;
 pub(crate) mod tail_cache;
 pub(crate) mod undrained;
 
-pub(super) use log::Below;
 pub use log::Log;
+pub(super) use log::RetainedPrefix;
 pub(crate) use log::{DirtyList, SharedLog};

@@ -15,84 +15,95 @@ use std::time::Duration;
 
 use super::activity::Activity;
 use super::{Log, SharedLog, drain};
-use crate::accounts::{Accounts, Class, Reservation};
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::io::{Instant, Io};
+use crate::memory::{Class, MemoryBudget, Reservation};
 
 /// One core's LRU pool of slots for open active segments. Clones refer to the same pool.
 #[derive(Clone)]
-pub(crate) struct Places(Rc<Inner>);
+pub(crate) struct OpenFileSlots(Rc<Inner>);
 
 struct Inner {
-    most: usize,
-    accounts: Accounts,
+    max_slots: usize,
+    memory: MemoryBudget,
     /// The memory reserved for the indexes of the open segments.
-    held: RefCell<Reservation>,
+    reserved: RefCell<Reservation>,
     /// Notified when a drain or flush ends.
-    finished: Bell,
-    next_turn: Cell<u64>,
+    finished: Notify,
+    next_sequence: Cell<u64>,
     /// The occupied slots, least recently written first.
-    taken: RefCell<BTreeMap<u64, Taken>>,
+    occupied: RefCell<BTreeMap<u64, SlotHolder>>,
 }
 
 /// The log that occupies a slot, and when it was last written.
-struct Taken {
+struct SlotHolder {
     log: Weak<RefCell<Log>>,
-    used: Instant,
+    last_used: Instant,
 }
 
 /// A segment written more recently than this would soon be reopened, so it is closed only under higher memory pressure.
 const IDLE: Duration = Duration::from_secs(10);
 
 /// A log's permit to keep its active segment open. Dropping it frees the slot.
-pub(crate) struct Place {
-    places: Rc<Inner>,
-    turn: u64,
+pub(crate) struct OpenFileSlot {
+    slots: Rc<Inner>,
+    sequence: u64,
     index_bytes: usize,
 }
 
-impl Place {
+impl OpenFileSlot {
     /// Sets the memory charged for this segment's index to `index_bytes`.
-    pub(super) fn hold(&mut self, index_bytes: usize) {
-        let mut held = self.places.held.borrow_mut();
-        let others = held.bytes().checked_sub(self.index_bytes).expect("a slot's index bytes are included in the pool's reservation");
-        held.hold(others + index_bytes);
+    pub(super) fn set_index_bytes(&mut self, index_bytes: usize) {
+        let mut reserved = self.slots.reserved.borrow_mut();
+        let others = reserved
+            .bytes()
+            .checked_sub(self.index_bytes)
+            .expect("a slot's index bytes are included in the pool's reservation");
+        reserved.force_resize(others + index_bytes);
         self.index_bytes = index_bytes;
     }
 }
 
-impl Drop for Place {
+impl Drop for OpenFileSlot {
     fn drop(&mut self) {
-        self.hold(0);
-        self.places.taken.borrow_mut().remove(&self.turn);
+        self.set_index_bytes(0);
+        self.slots.occupied.borrow_mut().remove(&self.sequence);
     }
 }
 
-impl Places {
+impl OpenFileSlots {
     /// Creates a pool of `max_slots` slots, at least one. `finished` is notified whenever a log's drain or flush ends.
-    pub(crate) fn new(most: usize, accounts: &Accounts, finished: Bell) -> Places {
-        let (next_turn, taken) = (Cell::new(0), RefCell::default());
-        let (accounts, held) = (accounts.clone(), RefCell::new(accounts.nothing(Class::OpenSegments)));
-        Places(Rc::new(Inner { most: most.max(1), accounts, held, finished, next_turn, taken }))
+    pub(crate) fn new(max_slots: usize, memory: &MemoryBudget, finished: Notify) -> OpenFileSlots {
+        let (next_sequence, occupied) = (Cell::new(0), RefCell::default());
+        let (memory, reserved) = (memory.clone(), RefCell::new(memory.empty_reservation(Class::OpenSegments)));
+        OpenFileSlots(Rc::new(Inner {
+            max_slots: max_slots.max(1),
+            memory,
+            reserved,
+            finished,
+            next_sequence,
+            occupied,
+        }))
     }
 
     /// Returns true if the open indexes are within their memory limit: half of what the tail cache can spare, or three
     /// quarters if no open log is idle. The limit is never below that for readers' indexes.
     fn has_memory(&self, now: Instant) -> bool {
-        let accounts = &self.0.accounts;
-        let (held, least) = (self.0.held.borrow().bytes(), accounts.limit(Class::Indexes));
-        let most = accounts.limit(Class::OpenSegments);
-        let is_idle = || self.0.taken.borrow().values().next().is_some_and(|taken| now.since(taken.used) >= IDLE);
-        held <= (most / 2).max(least) || held <= (most / 4 * 3).max(least) && !is_idle()
+        let memory = &self.0.memory;
+        let (reserved, min_limit) = (self.0.reserved.borrow().bytes(), memory.limit(Class::Indexes));
+        let limit = memory.limit(Class::OpenSegments);
+        let is_idle =
+            || self.0.occupied.borrow().values().next().is_some_and(|occupied| now.since(occupied.last_used) >= IDLE);
+        reserved <= (limit / 2).max(min_limit) || reserved <= (limit / 4 * 3).max(min_limit) && !is_idle()
     }
 
     /// Returns the number of occupied slots.
-    pub(crate) fn taken(&self) -> usize {
-        self.0.taken.borrow().len()
+    pub(crate) fn occupied(&self) -> usize {
+        self.0.occupied.borrow().len()
     }
 
     /// Returns the notification that fires when a drain or flush ends.
-    pub(in crate::log) fn finished(&self) -> &Bell {
+    pub(in crate::log) fn finished(&self) -> &Notify {
         &self.0.finished
     }
 
@@ -103,41 +114,44 @@ impl Places {
     ///
     /// # Errors
     /// If flushing an evicted segment fails. Such an error is not confined to one file.
-    pub(super) async fn take(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
+    pub(super) async fn acquire(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
         assert!(log.borrow().is_draining(), "a log must hold its drain lock to acquire an open-file slot");
-        drop(log.borrow_mut().segments.place.take());
+        drop(log.borrow_mut().segments.slot.take());
         loop {
-            if self.taken() < self.0.most && self.has_memory(io.now()) {
-                let place = self.newest(log, io.now());
-                log.borrow_mut().segments.place = Some(place);
+            if self.occupied() < self.0.max_slots && self.has_memory(io.now()) {
+                let slot = self.insert_newest(log, io.now());
+                log.borrow_mut().segments.slot = Some(slot);
                 return Ok(());
             }
             // A slot holder that is draining or flushing notifies when it finishes.
-            let seen = self.0.finished.rings();
+            let seen = self.0.finished.generation();
             match self.oldest() {
                 Some(oldest) => {
                     let closed = drain::close(io, &oldest).await;
-                    self.0.finished.ring();
+                    self.0.finished.notify();
                     closed?;
                 }
-                None => self.0.finished.rung_since(seen).await,
+                None => self.0.finished.notified_since(seen).await,
             }
         }
     }
 
-    fn newest(&self, log: &SharedLog, now: Instant) -> Place {
-        let turn = self.0.next_turn.get();
-        self.0.next_turn.set(turn + 1);
-        self.0.taken.borrow_mut().insert(turn, Taken { log: Rc::downgrade(log), used: now });
-        let mut place = Place { places: self.0.clone(), turn, index_bytes: 0 };
-        place.hold(log.borrow().segments.active.as_ref().map_or(0, |active| active.index_bytes()));
-        place
+    fn insert_newest(&self, log: &SharedLog, now: Instant) -> OpenFileSlot {
+        let sequence = self.0.next_sequence.get();
+        self.0.next_sequence.set(sequence + 1);
+        self.0.occupied.borrow_mut().insert(sequence, SlotHolder { log: Rc::downgrade(log), last_used: now });
+        let mut slot = OpenFileSlot { slots: self.0.clone(), sequence, index_bytes: 0 };
+        slot.set_index_bytes(log.borrow().segments.active.as_ref().map_or(0, |active| active.index_bytes()));
+        slot
     }
 
     /// Returns the least recently written log whose segment can be closed now.
     fn oldest(&self) -> Option<SharedLog> {
-        let taken = self.0.taken.borrow();
-        taken.values().filter_map(|taken| taken.log.upgrade()).find(|log| log.borrow().may_begin(Activity::Close))
+        let occupied = self.0.occupied.borrow();
+        occupied
+            .values()
+            .filter_map(|occupied| occupied.log.upgrade())
+            .find(|log| log.borrow().may_begin(Activity::Close))
     }
 }
 

@@ -12,37 +12,37 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::tail::Taken;
+use super::tail::BatchCollector;
 use super::{Log, SharedLog, directory};
-use crate::accounts::{Accounts, Class, Reservation};
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::fault::DiskFault;
-use crate::io::local::{Bell, Line};
-use crate::io::{BYTES_PER_COST, File, Io, OpenMode, Pace};
-use crate::limits::{DISK_READ_BYTES, RUN_BYTES, SegmentDescriptors};
+use crate::io::local::{FifoLock, Notify};
+use crate::io::{BYTES_PER_COST, File, Io, OpenMode, YieldBudget};
+use crate::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, SegmentDescriptors};
 use crate::log::PartitionId;
 use crate::log::producers::aborted::AbortedTransaction;
-use crate::log::segment::offset_index::{self, Run};
+use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, Segment, SegmentName, transaction_index};
+use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
 
 /// The result of reading a log.
 #[derive(Debug)]
-pub(crate) enum Found {
+pub(crate) enum ReadOutcome {
     /// Complete batches; empty if there are none below the requested end offset.
     Batches(Vec<Bytes>),
     /// Records exist, but the first batch exceeds `max_bytes`.
     TooLarge,
     /// The record at the requested offset is corrupt.
-    Damaged,
+    Corrupt,
 }
 
-impl Found {
+impl ReadOutcome {
     /// Wraps the batches selected from existing records. An empty selection means `TooLarge`, unless `at_least_one` is
     /// set.
-    fn of(chunks: Vec<Bytes>, at_least_one: bool) -> Found {
-        if chunks.is_empty() && !at_least_one { Found::TooLarge } else { Found::Batches(chunks) }
+    fn from_chunks(chunks: Vec<Bytes>, at_least_one: bool) -> ReadOutcome {
+        if chunks.is_empty() && !at_least_one { ReadOutcome::TooLarge } else { ReadOutcome::Batches(chunks) }
     }
 }
 
@@ -51,10 +51,10 @@ impl Found {
 type Key = (PartitionId, SegmentName, u64);
 
 /// A cache entry: a sealed segment's open file and its index.
-struct Opened {
+struct CachedSegment {
     key: Key,
     file: File,
-    runs: Rc<Vec<Run>>,
+    ranges: Rc<Vec<ChecksumRange>>,
     /// The segment's aborted transactions, loaded on first use.
     aborted: OnceCell<Rc<Vec<AbortedTransaction>>>,
     /// The memory reserved for `ranges` while the entry exists.
@@ -67,17 +67,17 @@ struct Opened {
 pub(crate) struct OpenSegments(Rc<Cache>);
 
 struct Cache {
-    most: usize,
-    accounts: Accounts,
-    opened: RefCell<VecDeque<Rc<Opened>>>,
+    max_cached: usize,
+    memory: MemoryBudget,
+    opened: RefCell<VecDeque<Rc<CachedSegment>>>,
     reads_left: Cell<usize>,
     /// Notified when a read releases its permit.
-    ended: Bell,
+    ended: Notify,
     /// Serializes reads of batches larger than twice [`DISK_READ_BYTES`], for which the reader could not reserve memory
     /// in advance.
-    large_reads: Line,
+    large_reads: FifoLock,
     /// Serializes timestamp lookups. Each holds a batch and a decompression window whose size the producer chose.
-    searches: Line,
+    searches: FifoLock,
 }
 
 /// A permit for one disk read to open a segment's files. Released on drop.
@@ -87,35 +87,35 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let cache = &self.0.0;
         cache.reads_left.set(cache.reads_left.get() + 1);
-        cache.ended.ring();
+        cache.ended.notify();
     }
 }
 
 impl OpenSegments {
     /// Creates an empty cache. `descriptors` limits the cached segments and the concurrent reads.
-    pub(crate) fn new(descriptors: &SegmentDescriptors, accounts: &Accounts) -> OpenSegments {
+    pub(crate) fn new(descriptors: &SegmentDescriptors, memory: &MemoryBudget) -> OpenSegments {
         // A read loads a whole checksum range, however little the reader requested and reserved.
-        let reads = descriptors.reads.min(2 * accounts.limit(Class::Answers) / DISK_READ_BYTES);
+        let reads = descriptors.reads.min(2 * memory.limit(Class::Responses) / DISK_READ_BYTES);
         OpenSegments(Rc::new(Cache {
-            most: descriptors.cached,
-            accounts: accounts.clone(),
+            max_cached: descriptors.cached,
+            memory: memory.clone(),
             opened: RefCell::default(),
             reads_left: Cell::new(reads),
-            ended: Bell::default(),
-            large_reads: Line::default(),
-            searches: Line::default(),
+            ended: Notify::default(),
+            large_reads: FifoLock::default(),
+            searches: FifoLock::default(),
         }))
     }
 
     /// Evicts all cached segments of a partition, after its topic was deleted or its indexes changed.
-    pub(crate) fn forget(&self, id: PartitionId) {
+    pub(crate) fn invalidate(&self, id: PartitionId) {
         self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
     }
 
     /// Waits for a permit to read from disk.
     pub(in crate::log) async fn permit(&self) -> Permit {
         let left = || self.0.reads_left.get().checked_sub(1);
-        self.0.reads_left.set(self.0.ended.until(left).await);
+        self.0.reads_left.set(self.0.ended.wait_until(left).await);
         Permit(self.clone())
     }
 
@@ -125,10 +125,10 @@ impl OpenSegments {
     /// See [`directory::check_ownership`].
     pub(in crate::log) async fn permit_for(&self, io: &Io, log: &SharedLog) -> io::Result<Permit> {
         let permit = self.permit().await;
-        directory::check(io, log).await.map(|()| permit)
+        directory::check_ownership(io, log).await.map(|()| permit)
     }
 
-    fn get(&self, id: PartitionId, segment: &Segment) -> Option<Rc<Opened>> {
+    fn get(&self, id: PartitionId, segment: &Segment) -> Option<Rc<CachedSegment>> {
         let mut cache = self.0.opened.borrow_mut();
         let at = cache.iter().rposition(|opened| opened.key == (id, segment.name(), segment.size))?;
         let opened = cache.remove(at)?;
@@ -138,25 +138,25 @@ impl OpenSegments {
 
     /// Caches a sealed segment, evicting others as necessary. The segment is not cached if its index does not fit even
     /// then.
-    fn put(&self, key: Key, file: File, runs: Rc<Vec<Run>>) {
+    fn put(&self, key: Key, file: File, ranges: Rc<Vec<ChecksumRange>>) {
         let mut cache = self.0.opened.borrow_mut();
-        if cache.len() >= self.0.most {
+        if cache.len() >= self.0.max_cached {
             cache.pop_front();
         }
-        let mut held = self.0.accounts.nothing(Class::Indexes);
-        while !held.try_grow(runs.capacity() * size_of::<Run>()) {
+        let mut held = self.0.memory.empty_reservation(Class::Indexes);
+        while !held.try_grow(ranges.capacity() * size_of::<ChecksumRange>()) {
             if cache.pop_front().is_none() {
                 return;
             }
         }
         let aborted = OnceCell::new();
-        cache.push_back(Rc::new(Opened { key, file, runs, aborted, _held: held }));
+        cache.push_back(Rc::new(CachedSegment { key, file, ranges, aborted, _held: held }));
     }
 }
 
 /// The result of reading one segment.
-enum Read {
-    Found(Found),
+enum SegmentRead {
+    Found(ReadOutcome),
     /// Compaction removed all records from the requested offset up to this one.
     Gap(i64),
 }
@@ -166,7 +166,7 @@ pub(in crate::log) struct DiskRead {
     id: PartitionId,
     dir: Rc<Path>,
     pub(in crate::log) segment: Segment,
-    active: Option<(File, Rc<Vec<Run>>)>,
+    active: Option<(File, Rc<Vec<ChecksumRange>>)>,
 }
 
 /// Reads complete batches, starting with the one that contains `offset` and ending at or before `end_offset`, up to
@@ -179,28 +179,28 @@ pub(crate) async fn read(
     end_offset: i64,
     max_bytes: usize,
     at_least_one: bool,
-) -> io::Result<Found> {
+) -> io::Result<ReadOutcome> {
     if offset >= end_offset {
-        return Ok(Found::Batches(Vec::new()));
+        return Ok(ReadOutcome::Batches(Vec::new()));
     }
     if max_bytes == 0 && !at_least_one {
-        return Ok(Found::TooLarge);
+        return Ok(ReadOutcome::TooLarge);
     }
     let mut offset = offset;
     while offset < end_offset {
         let visible_end = {
             let log = log.borrow();
-            if log.damage_at(offset).is_some() {
-                return Ok(Found::Damaged);
+            if log.corrupt_range_at(offset).is_some() {
+                return Ok(ReadOutcome::Corrupt);
             }
             // Stop before a corrupt range, so that the next read reports it. A gap in the response would look like
             // compaction.
-            let visible_end = end_offset.min(log.damage_above(offset));
+            let visible_end = end_offset.min(log.next_corrupt_offset(offset));
             // The tail may still hold records that compaction removed: deleted values, or aborted ones that no index
             // lists any more.
             let tail = Some(&log.tail).filter(|_| offset >= log.compacted_end());
             if let Some(chunks) = tail.and_then(|tail| tail.read(offset, visible_end, max_bytes, at_least_one)) {
-                return Ok(Found::of(chunks, at_least_one));
+                return Ok(ReadOutcome::from_chunks(chunks, at_least_one));
             }
             visible_end
         };
@@ -226,12 +226,12 @@ pub(crate) async fn read(
                     return Err(error);
                 }
             }
-            Ok(Read::Gap(end)) => offset = end,
-            Ok(Read::Found(found)) => return Ok(found),
+            Ok(SegmentRead::Gap(end)) => offset = end,
+            Ok(SegmentRead::Found(found)) => return Ok(found),
             Err(error) => return Err(error),
         }
     }
-    Ok(Found::Batches(Vec::new()))
+    Ok(ReadOutcome::Batches(Vec::new()))
 }
 
 /// Returns the aborted transactions that may have records in `offset..end_offset`, in marker order. The range must lie
@@ -264,7 +264,11 @@ pub(crate) async fn aborted_transactions(
                 transaction_index::collect(rest, (offset, from), end_offset, &mut found);
                 return reject_unknown(found);
             }
-            (log.dir.clone(), log.id, log.segments[..=with_aborted.expect("a segment with aborted transactions was found")].to_vec())
+            (
+                log.dir.clone(),
+                log.id,
+                log.segments[..=with_aborted.expect("a segment with aborted transactions was found")].to_vec(),
+            )
         };
         let segment = segments.last().expect("the selected segments are not empty");
         let cached = opened.get(id, segment);
@@ -274,10 +278,10 @@ pub(crate) async fn aborted_transactions(
             None => {
                 let _permit = opened.permit_for(io, log).await?;
                 let loaded = transaction_index::load_or_rebuild(io, &dir, &segments).await;
-                let is_whole = loaded.as_ref().is_ok_and(|loaded| loaded.in_file);
+                let is_intact = loaded.as_ref().is_ok_and(|loaded| loaded.in_file);
                 // Compaction may have replaced the segments during the load. Retry, because a result from deleted files
                 // is unreliable.
-                if !is_whole && !log.borrow().is_deleted() && log.borrow().segments.place_of(&segments).is_none() {
+                if !is_intact && !log.borrow().is_deleted() && log.borrow().segments.index_of(&segments).is_none() {
                     continue;
                 }
                 Rc::new(loaded?.entries)
@@ -298,9 +302,11 @@ fn reject_unknown(found: Vec<AbortedTransaction>) -> io::Result<Vec<AbortedTrans
     match found.iter().find(|entry| entry.is_unknown()) {
         Some(lost) => {
             let (from, to) = (lost.first_offset, lost.last_offset);
-            let why = format!("cannot determine the aborted transactions between offsets {from} and {to} because of data \
-                 corruption");
-            Err(io::Error::new(io::ErrorKind::InvalidData, why))
+            let reason = format!(
+                "cannot determine the aborted transactions between offsets {from} and {to} because of data \
+                 corruption"
+            );
+            Err(io::Error::new(io::ErrorKind::InvalidData, reason))
         }
         None => Ok(found),
     }
@@ -314,37 +320,37 @@ pub(in crate::log) fn plan(log: &Log, offset: i64) -> Option<DiskRead> {
     // If the open active segment is unavailable, the read uses the log's segment list instead.
     let active = log.segments.active.as_ref().filter(|active| active.segment.base_offset == segment.base_offset);
     let active = active.map(|active| {
-        let runs: Vec<Run> = active.runs.iter().copied().chain(active.segment.open_run).collect();
-        (active.file().clone(), Rc::new(runs))
+        let ranges: Vec<ChecksumRange> = active.ranges.iter().copied().chain(active.segment.open_range).collect();
+        (active.file().clone(), Rc::new(ranges))
     });
     Some(DiskRead { id: log.id, dir: log.dir.clone(), segment, active })
 }
 
 impl DiskRead {
-    async fn open(&self, io: &Io, opened: &OpenSegments) -> io::Result<(File, Rc<Vec<Run>>)> {
-        if let Some((file, runs)) = &self.active {
-            return Ok((file.clone(), runs.clone()));
+    async fn open(&self, io: &Io, opened: &OpenSegments) -> io::Result<(File, Rc<Vec<ChecksumRange>>)> {
+        if let Some((file, ranges)) = &self.active {
+            return Ok((file.clone(), ranges.clone()));
         }
         if let Some(opened) = opened.get(self.id, &self.segment) {
-            return Ok((opened.file.clone(), opened.runs.clone()));
+            return Ok((opened.file.clone(), opened.ranges.clone()));
         }
-        let (file, runs) = self.files(io).await?;
-        let runs = Rc::new(runs);
+        let (file, ranges) = self.files(io).await?;
+        let ranges = Rc::new(ranges);
         if self.segment.sealed {
-            opened.put((self.id, self.segment.name(), self.segment.size), file.clone(), runs.clone());
+            opened.put((self.id, self.segment.name(), self.segment.size), file.clone(), ranges.clone());
         }
-        Ok((file, runs))
+        Ok((file, ranges))
     }
 
     /// Returns the segment's file and checksum ranges without using or filling the cache.
-    pub(in crate::log) async fn files(&self, io: &Io) -> io::Result<(File, Vec<Run>)> {
-        if let Some((file, runs)) = &self.active {
-            return Ok((file.clone(), runs.to_vec()));
+    pub(in crate::log) async fn files(&self, io: &Io) -> io::Result<(File, Vec<ChecksumRange>)> {
+        if let Some((file, ranges)) = &self.active {
+            return Ok((file.clone(), ranges.to_vec()));
         }
         let file = io.open(&self.segment.log_path(&self.dir), OpenMode::Read).await?;
-        let mut runs = segment::load_index(io, &self.dir, &self.segment).await?;
-        runs.extend(self.segment.open_run);
-        Ok((file, runs))
+        let mut ranges = segment::load_index(io, &self.dir, &self.segment).await?;
+        ranges.extend(self.segment.open_range);
+        Ok((file, ranges))
     }
 
     async fn run(
@@ -355,88 +361,94 @@ impl DiskRead {
         end_offset: i64,
         max_bytes: usize,
         at_least_one: bool,
-    ) -> io::Result<Read> {
-        let (file, runs) = self.open(io, opened).await?;
+    ) -> io::Result<SegmentRead> {
+        let (file, ranges) = self.open(io, opened).await?;
         let offset = offset.max(self.segment.base_offset);
-        let first = offset_index::find(&runs, offset);
+        let first = offset_index::find(&ranges, offset);
         // No range covers the offset: an index rebuild skipped these batches because they are corrupt.
-        let Some(first_run) = runs.get(first).copied().filter(|run| run.base_offset <= offset) else {
-            return Ok(Read::Found(Found::Damaged));
+        let Some(first_range) = ranges.get(first).copied().filter(|run| run.base_offset <= offset) else {
+            return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
         };
         let wanted = max_bytes.min(DISK_READ_BYTES) as u64;
         let mut last = first;
-        while runs
+        while ranges
             .get(last + 1)
-            .filter(|run| run.base_offset == runs[last].end_offset)
-            .is_some_and(|run| run.end_position() - first_run.position <= wanted && run.base_offset < end_offset)
+            .filter(|run| run.base_offset == ranges[last].end_offset)
+            .is_some_and(|run| run.end_position() - first_range.position <= wanted && run.base_offset < end_offset)
         {
             last += 1;
         }
-        let start = first_run.position - first_run.position % BLOCK as u64;
-        let end = runs[last].end_position();
-        let is_large = first_run.length as usize > 2 * DISK_READ_BYTES;
-        let _turn = if is_large { Some(opened.0.large_reads.turn().await) } else { None };
+        let start = first_range.position - first_range.position % BLOCK as u64;
+        let end = ranges[last].end_position();
+        let is_large = first_range.length as usize > 2 * DISK_READ_BYTES;
+        let _guard = if is_large { Some(opened.0.large_reads.lock().await) } else { None };
         // An unreadable block fails its range's checksum, like any other corruption.
-        let (bytes, _) = file.read_around_faults(io, start, round_up((end - start) as usize)).await?;
+        let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up((end - start) as usize)).await?;
         let bytes = bytes.freeze();
-        let mut taken = Taken::new(max_bytes, at_least_one);
+        let mut taken = BatchCollector::new(max_bytes, at_least_one);
         let is_before = |bytes: &Bytes| batches(bytes).flatten().all(|batch| batch.last_offset() < offset);
         let mut gap = None;
-        for run in &runs[first..=last] {
+        for run in &ranges[first..=last] {
             let from = (run.position - start) as usize;
             let to = (from + run.length as usize).min(bytes.len());
-            let run_bytes = bytes.slice(from.min(to)..to);
-            let is_complete = run_bytes.len() == run.length as usize;
-            let mut is_intact = is_complete && crc32c::crc32c(&run_bytes) == run.crc;
+            let range_bytes = bytes.slice(from.min(to)..to);
+            let is_complete = range_bytes.len() == run.length as usize;
+            let mut is_intact = is_complete && crc32c::crc32c(&range_bytes) == run.crc;
             if planted!(NoCrcAtRecovery) {
                 is_intact = is_complete;
             }
             if is_intact {
-                if self.segment.generation > 0 && taken.is_empty() && is_before(&run_bytes) {
+                if self.segment.generation > 0 && taken.is_empty() && is_before(&range_bytes) {
                     gap = Some(run.end_offset);
                     continue;
                 }
                 gap = None;
-                if !take_bounded(&mut taken, &run_bytes, run, offset, end_offset) {
+                if !take_bounded(&mut taken, &range_bytes, run, offset, end_offset) {
                     break;
                 }
                 continue;
             }
-            if planted!(ReaderPassesOverDamage) {
+            if planted!(ReaderSkipsCorruption) {
                 continue;
             }
             tracing::error!(partition = %self.id, base_offset = run.base_offset, "checksum mismatch in a segment file; the records in the affected range are corrupt and will not \
                  be served");
             // Return no batch of this range: even one with a valid CRC may come from a misdirected write.
             if taken.is_empty() {
-                return Ok(Read::Found(Found::Damaged));
+                return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
             }
             break;
         }
         Ok(match gap {
-            Some(end) => Read::Gap(end),
-            None => Read::Found(Found::of(taken.into_chunks(), at_least_one)),
+            Some(end) => SegmentRead::Gap(end),
+            None => SegmentRead::Found(ReadOutcome::from_chunks(taken.into_chunks(), at_least_one)),
         })
     }
 }
 
 /// Reads consecutive checksum ranges and returns, for each, whether it matches its checksum.
-pub(crate) async fn check_runs(io: &Io, file: &File, runs: &[Run]) -> io::Result<Vec<bool>> {
-    let (Some(first), Some(last)) = (runs.first(), runs.last()) else { return Ok(Vec::new()) };
+pub(crate) async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]) -> io::Result<Vec<bool>> {
+    let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(Vec::new()) };
     let start = first.position - first.position % BLOCK as u64;
-    let (bytes, _) = file.read_around_faults(io, start, round_up((last.end_position() - start) as usize)).await?;
-    let is_whole = |run: &Run| {
-        let from = (run.position - start) as usize;
-        bytes.get(from..from + run.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == run.crc)
+    let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up((last.end_position() - start) as usize)).await?;
+    let is_intact = |range: &ChecksumRange| {
+        let from = (range.position - start) as usize;
+        bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == range.crc)
     };
-    Ok(runs.iter().map(is_whole).collect())
+    Ok(ranges.iter().map(is_intact).collect())
 }
 
 /// Collects the batches of a verified range that end at or before `end_offset`. Returns true if the read should
 /// continue with the next range.
-fn take_bounded(taken: &mut Taken, bytes: &Bytes, run: &Run, offset: i64, end_offset: i64) -> bool {
-    if run.end_offset <= end_offset {
-        return taken.take(bytes, run.base_offset, offset);
+fn take_bounded(
+    taken: &mut BatchCollector,
+    bytes: &Bytes,
+    range: &ChecksumRange,
+    offset: i64,
+    end_offset: i64,
+) -> bool {
+    if range.end_offset <= end_offset {
+        return taken.take(bytes, range.base_offset, offset);
     }
     let mut to = 0;
     for batch in batches(bytes) {
@@ -445,7 +457,7 @@ fn take_bounded(taken: &mut Taken, bytes: &Bytes, run: &Run, offset: i64, end_of
             _ => break,
         }
     }
-    taken.take(&bytes.slice(..to), run.base_offset, offset);
+    taken.take(&bytes.slice(..to), range.base_offset, offset);
     false
 }
 
@@ -462,11 +474,11 @@ pub(crate) struct TimedOffset {
 
 /// The kind of timestamp lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum TimestampQuery {
     /// The first record with this timestamp or a later one.
     AtOrAfter(i64),
     /// The first record with the greatest timestamp of all.
-    Greatest,
+    Max,
 }
 
 /// Finds a record below `end_offset` by timestamp, using the indexes to skip segments and ranges that cannot match.
@@ -477,37 +489,38 @@ pub(crate) async fn find_by_time(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
-    wanted: Wanted,
+    wanted: TimestampQuery,
     end_offset: i64,
 ) -> io::Result<Option<TimedOffset>> {
-    let _turn = opened.0.searches.turn().await;
+    let _guard = opened.0.searches.lock().await;
     let mut scratch = Scratch::new();
     let (target, start) = {
         let log = log.borrow();
         match wanted {
-            Wanted::AtOrAfter(timestamp) => (timestamp, log.log_start_offset()),
+            TimestampQuery::AtOrAfter(timestamp) => (timestamp, log.log_start_offset()),
             // As in Kafka, this includes deleted records whose segment still exists.
-            Wanted::Greatest => match greatest_timestamp(&log, end_offset) {
+            TimestampQuery::Max => match greatest_timestamp(&log, end_offset) {
                 Some(timestamp) => (timestamp, log.segments.first().map_or(0, |first| first.base_offset)),
                 None => return Ok(None),
             },
         }
     };
     let mut offset = start;
-    let pace = Pace::new(io);
+    let yield_budget = YieldBudget::new(io);
     loop {
         let Some(from) = next_candidate(io, log, opened, offset, target).await? else {
             return Ok(None);
         };
         // A checksum range is always read in full, so request that much.
-        let Found::Batches(chunks) = read(io, log, opened, from, end_offset, RUN_BYTES, true).await? else {
+        let ReadOutcome::Batches(chunks) = read(io, log, opened, from, end_offset, CHECKSUM_RANGE_BYTES, true).await?
+        else {
             return Ok(Some(TimedOffset { timestamp: target, offset: from, leader_epoch: -1 }));
         };
         if chunks.is_empty() {
             return Ok(None);
         }
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)).flatten() {
-            if let Some(found) = first_in_batch(&batch, target, start, &mut scratch, &pace).await {
+            if let Some(found) = first_in_batch(&batch, target, start, &mut scratch, &yield_budget).await {
                 return Ok(Some(found));
             }
             offset = batch.last_offset() + 1;
@@ -519,22 +532,23 @@ pub(crate) async fn find_by_time(
 ///
 /// # Errors
 /// On resource exhaustion or a disk failure.
-pub(crate) async fn end_of_damage(io: &Io, log: &SharedLog, opened: &OpenSegments, offset: i64) -> io::Result<i64> {
-    if let Some((_, end)) = log.borrow().damage_at(offset) {
+pub(crate) async fn end_of_corruption(io: &Io, log: &SharedLog, opened: &OpenSegments, offset: i64) -> io::Result<i64> {
+    if let Some((_, end)) = log.borrow().corrupt_range_at(offset) {
         return Ok(end);
     }
     let _permit = opened.permit_for(io, log).await?;
     let disk = plan(&log.borrow(), offset);
     let Some(disk) = disk else { return Ok(offset + 1) };
-    let runs = match disk.open(io, opened).await {
+    let ranges = match disk.open(io, opened).await {
         // The whole segment is lost.
-        Err(error) if DiskFault::is_of_file(&error) => return Ok(disk.segment.end_offset),
+        Err(error) if DiskFault::is_file_error(&error) => return Ok(disk.segment.end_offset),
         opened => opened?.1,
     };
-    let run = runs.iter().find(|run| run.end_offset > offset);
+    let range = ranges.iter().find(|range| range.end_offset > offset);
     // Offsets that no range covers are unreadable.
-    Ok(run
-        .map_or(disk.segment.end_offset, |run| if run.base_offset > offset { run.base_offset } else { run.end_offset }))
+    Ok(range.map_or(disk.segment.end_offset, |range| {
+        if range.base_offset > offset { range.base_offset } else { range.end_offset }
+    }))
 }
 
 fn greatest_timestamp(log: &Log, end_offset: i64) -> Option<i64> {
@@ -577,16 +591,16 @@ async fn next_candidate(
             continue;
         };
         let end = disk.segment.end_offset;
-        let (_, runs) = match disk.open(io, opened).await {
+        let (_, ranges) = match disk.open(io, opened).await {
             // Compaction or retention has removed the segment in the meantime.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(disk.segment.name()) => {
                 continue;
             }
             opened => opened?,
         };
-        let run = runs.iter().find(|run| run.end_offset > offset && run.max_timestamp >= target);
-        match run {
-            Some(run) => return Ok(Some(offset.max(run.base_offset))),
+        let range = ranges.iter().find(|range| range.end_offset > offset && range.max_timestamp >= target);
+        match range {
+            Some(range) => return Ok(Some(offset.max(range.base_offset))),
             None => offset = end,
         }
     }
@@ -597,7 +611,7 @@ async fn first_in_batch(
     target: i64,
     start: i64,
     scratch: &mut Scratch,
-    pace: &Pace,
+    yield_budget: &YieldBudget,
 ) -> Option<TimedOffset> {
     if batch.max_timestamp() < target {
         return None;
@@ -611,7 +625,7 @@ async fn first_in_batch(
         });
     }
     let wanted = |timestamp, offset| timestamp >= target && offset >= start;
-    let work = async |bytes: usize| pace.spend(bytes.div_ceil(BYTES_PER_COST)).await;
+    let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
     let (timestamp, offset) = batch.first_record(scratch, wanted, &work).await?;
     Some(TimedOffset { timestamp, offset, leader_epoch })
 }

@@ -22,25 +22,27 @@ const LAST_OFFSET_DELTA: Range<usize> = 23..27;
 impl Log {
     /// Sets whether future appends are kept readable in memory before they are durable (replication R1: a leader may
     /// send records before flushing them).
-    pub(crate) fn keep_unflushed(&mut self, keeps: bool) {
-        self.unflushed = keeps.then(|| self.unflushed.take().unwrap_or_default());
+    pub(crate) fn keep_unflushed(&mut self, enabled: bool) {
+        self.unflushed = enabled.then(|| self.unflushed.take().unwrap_or_default());
     }
 
     /// Returns batches from `offsets.start`: at least one, otherwise up to `max_bytes`. Returns `None` if they are not
     /// in memory.
-    pub(crate) fn copy_from_memory(&self, offsets: Range<i64>, max_bytes: usize) -> Option<Vec<Bytes>> {
+    pub(crate) fn read_for_follower(&self, offsets: Range<i64>, max_bytes: usize) -> Option<Vec<Bytes>> {
         let Range { start, end } = offsets;
         let source = match start < self.durable_end_offset() {
-            true => Some(&self.tail).filter(|_| start >= self.compacted_end() && self.damage_at(start).is_none()),
+            true => {
+                Some(&self.tail).filter(|_| start >= self.compacted_end() && self.corrupt_range_at(start).is_none())
+            }
             false => self.unflushed.as_ref(),
         };
-        let read = |source: &Tail| source.read(start, end.min(self.damage_above(start)), max_bytes, true);
+        let read = |source: &Tail| source.read(start, end.min(self.next_corrupt_offset(start)), max_bytes, true);
         source.and_then(read).filter(|chunks| !chunks.is_empty())
     }
 
     /// Returns the offset up to which `chunks`, read for `offsets`, represent the log. Returns `None` if they have a
     /// gap that compaction cannot explain.
-    pub(crate) fn end_of_copy(&self, offsets: Range<i64>, chunks: &[Bytes]) -> Option<i64> {
+    pub(crate) fn covered_end_offset(&self, offsets: Range<i64>, chunks: &[Bytes]) -> Option<i64> {
         let mut end = offsets.start;
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)) {
             let batch = batch.ok().filter(|batch| batch.base_offset() <= end.max(self.bounds.holes))?;
@@ -51,11 +53,15 @@ impl Log {
 
     /// Appends a batch from the leader. The batch must start at the log end offset, and the journal must have capacity
     /// for it.
-    pub(crate) fn append_copy(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32) {
+    pub(crate) fn append_as_follower(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32) {
         let end = self.log_end_offset();
         self.forget_empty_epochs(end);
         assert!(self.leader_epochs().latest() <= Some(epoch), "{}: leader epochs must not decrease", self.id);
-        assert!(batch.base_offset() == end || batch.record_count() == 0, "{}: a replicated batch must start at the log end offset", self.id);
+        assert!(
+            batch.base_offset() == end || batch.record_count() == 0,
+            "{}: a replicated batch must start at the log end offset",
+            self.id
+        );
         self.append(journal, batch, epoch);
     }
 
@@ -78,9 +84,11 @@ impl Log {
     }
 
     /// Returns the first offset, at or above the log start offset, whose record was lost to journal corruption.
-    pub(crate) fn first_damage(&self) -> Option<i64> {
+    pub(crate) fn first_corrupt_offset(&self) -> Option<i64> {
         let start = self.log_start_offset();
-        self.damage_at(start).map(|_| start).or(Some(self.damage_above(start)).filter(|at| *at < i64::MAX))
+        self.corrupt_range_at(start)
+            .map(|_| start)
+            .or(Some(self.next_corrupt_offset(start)).filter(|at| *at < i64::MAX))
     }
 }
 
@@ -100,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_filler_is_a_whole_batch_of_nobody() {
+    fn filler_is_a_valid_batch_without_producer() {
         let bytes = filler(7);
         let batch = BatchView::parse(&bytes).expect("the filler is a valid batch");
         assert!(batch.crc_ok());

@@ -6,7 +6,7 @@
 use std::io;
 use std::ops::Deref;
 
-use super::open_files::Place;
+use super::open_files::OpenFileSlot;
 use crate::log::PartitionId;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 
@@ -16,7 +16,7 @@ use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 enum Outdated {
     No,
     /// The checkpoint is outdated, but the one being written will be current.
-    Until,
+    UntilCheckpoint,
     Yes,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct Segments {
     /// The unsealed segment's open files and indexes. Boxed because idle logs have none.
     pub(super) active: Option<Box<ActiveSegment>>,
     /// The open-file slot that permits keeping `active` open.
-    pub(super) place: Option<Place>,
+    pub(super) slot: Option<OpenFileSlot>,
     outdated: Outdated,
 }
 
@@ -42,30 +42,30 @@ impl Deref for Segments {
 impl Segments {
     /// Creates the list from checkpointed metadata, with no files open.
     pub(super) fn restore(list: Vec<Segment>) -> Segments {
-        Segments { list, active: None, place: None, outdated: Outdated::No }
+        Segments { list, active: None, slot: None, outdated: Outdated::No }
     }
 
     /// Closes the active segment's files without flushing, and releases the open-file slot.
     pub(super) fn close(&mut self) {
-        (self.active, self.place) = (None, None);
+        (self.active, self.slot) = (None, None);
     }
 
     /// Returns true if no durable checkpoint lists a segment that the log has dropped.
-    pub(super) fn are_as_checkpointed(&self) -> bool {
+    pub(super) fn are_removals_checkpointed(&self) -> bool {
         self.outdated == Outdated::No
     }
 
     /// Returns the segment list for a checkpoint that is about to be written.
     pub(super) fn record(&mut self) -> Vec<Segment> {
         if self.outdated == Outdated::Yes {
-            self.outdated = Outdated::Until;
+            self.outdated = Outdated::UntilCheckpoint;
         }
         self.list.clone()
     }
 
     /// Called when the checkpoint with the list from the last `record` call has become durable.
     pub(super) fn on_checkpoint(&mut self) {
-        if self.outdated == Outdated::Until {
+        if self.outdated == Outdated::UntilCheckpoint {
             self.outdated = Outdated::No;
         }
     }
@@ -77,13 +77,13 @@ impl Segments {
 
     /// Returns the index at which `segments` appear consecutively in the list, or `None` if any was removed or has a
     /// different end offset.
-    pub(super) fn place_of(&self, segments: &[Segment]) -> Option<usize> {
+    pub(super) fn index_of(&self, segments: &[Segment]) -> Option<usize> {
         let at = self.list.iter().position(|segment| segment.name() == segments[0].name())?;
         // Truncation shortens a segment without changing its name.
         let is_same =
             |(now, then): (&Segment, &Segment)| now.name() == then.name() && now.end_offset == then.end_offset;
-        let are_there = at + segments.len() <= self.list.len() && self.list[at..].iter().zip(segments).all(is_same);
-        are_there.then_some(at)
+        let are_present = at + segments.len() <= self.list.len() && self.list[at..].iter().zip(segments).all(is_same);
+        are_present.then_some(at)
     }
 
     /// Replaces the segments `old`, which start at index `at`, with `new`. If `new` is `None`, removes them.
@@ -97,7 +97,7 @@ impl Segments {
 
     /// Counts the leading segments that lie entirely below `log_start_offset`. An unsealed segment counts only if no
     /// drain is running and the drained end is not above the start offset.
-    pub(super) fn old(&self, log_start_offset: i64, drained_end_offset: i64, is_draining: bool) -> usize {
+    pub(super) fn count_below_start(&self, log_start_offset: i64, drained_end_offset: i64, is_draining: bool) -> usize {
         let ends = !is_draining && drained_end_offset <= log_start_offset;
         // Keep an empty last segment, because the log continues there.
         let is_next = |segment: &Segment| segment.size == 0 && segment.base_offset == drained_end_offset;
@@ -108,20 +108,20 @@ impl Segments {
     }
 
     /// Removes the first `count` segments from the list. Returns their total size in bytes, or `None` if `count` is 0.
-    pub(super) fn give_up(&mut self, old: usize) -> Option<u64> {
-        if old == self.list.len() {
+    pub(super) fn remove_first(&mut self, count: usize) -> Option<u64> {
+        if count == self.list.len() {
             self.close();
         }
-        if old == 0 {
+        if count == 0 {
             return None;
         }
         self.outdated = Outdated::Yes;
-        Some(self.list.drain(..old).map(|segment| segment.size).sum())
+        Some(self.list.drain(..count).map(|segment| segment.size).sum())
     }
 
     /// Removes segment `first_removed` and all later ones, then appends `last` if given.
-    pub(super) fn end_before(&mut self, first_gone: SegmentName, last: Option<Segment>) {
-        let count = self.list.iter().position(|segment| segment.name() == first_gone);
+    pub(super) fn truncate_from(&mut self, first_removed: SegmentName, last: Option<Segment>) {
+        let count = self.list.iter().position(|segment| segment.name() == first_removed);
         self.list.truncate(count.expect("segments above the truncation offset are not removed concurrently"));
         self.list.extend(last);
         self.close();
@@ -129,13 +129,13 @@ impl Segments {
     }
 
     /// Records that the files of segment `name` have been truncated to the lengths in its metadata.
-    pub(super) fn lost_excess(&mut self, name: SegmentName) {
+    pub(super) fn clear_excess(&mut self, name: SegmentName) {
         let same = self.list.iter_mut().find(|known| known.name() == name);
         same.into_iter().for_each(|known| known.has_excess = false);
     }
 
     /// Applies `change` to every segment's receive time. Returns true if any value changed.
-    pub(super) fn change_ages(&mut self, change: impl Fn(u32) -> u32) -> bool {
+    pub(super) fn map_receive_times(&mut self, change: impl Fn(u32) -> u32) -> bool {
         let mut is_changed = false;
         for segment in &mut self.list {
             let received_s = change(segment.received_s);
@@ -149,7 +149,7 @@ impl Segments {
     }
 
     /// Raises the receive time of the segment at `base_offset` to at least `received_s`.
-    pub(super) fn note_age(&mut self, base_offset: i64, received_s: u32) {
+    pub(super) fn set_receive_time(&mut self, base_offset: i64, received_s: u32) {
         let active = self.active.iter_mut().map(|active| &mut active.segment);
         let same = self.list.iter_mut().chain(active).filter(|segment| segment.base_offset == base_offset);
         same.for_each(|segment| segment.received_s = segment.received_s.max(received_s));
@@ -161,7 +161,7 @@ impl Segments {
     }
 
     /// Appends a newly created segment and makes it the active one.
-    pub(super) fn begin(&mut self, active: ActiveSegment) {
+    pub(super) fn push_active(&mut self, active: ActiveSegment) {
         self.list.push(active.segment);
         self.active = Some(Box::new(active));
     }
@@ -180,10 +180,10 @@ impl Segments {
 
     /// Marks the last segment as sealed after a file error, without truncating it or completing its index. Readable
     /// parts are still served, and the rest is reported as corrupt.
-    pub(super) fn leave_last(&mut self, id: PartitionId, why: &io::Error) {
+    pub(super) fn abandon_last(&mut self, id: PartitionId, reason: &io::Error) {
         self.active = None;
         let Some(last) = self.list.last().copied() else { return };
-        tracing::error!(partition = %id, segment = last.base_offset, "cannot append to the active segment; continuing in a new segment: {why}");
+        tracing::error!(partition = %id, segment = last.base_offset, "cannot append to the active segment; continuing in a new segment: {reason}");
         match last.size {
             // The next segment will reuse the empty one's name.
             0 => drop(self.list.pop()),
@@ -202,7 +202,10 @@ impl Segments {
                 *last = segment;
             }
             last => {
-                assert!(last.is_none_or(|last| last.base_offset < segment.base_offset), "segment base offsets must increase");
+                assert!(
+                    last.is_none_or(|last| last.base_offset < segment.base_offset),
+                    "segment base offsets must increase"
+                );
                 self.list.push(segment);
             }
         }

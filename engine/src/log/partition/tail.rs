@@ -19,17 +19,23 @@ pub(crate) struct Tail(VecDeque<Chunk>);
 impl Tail {
     /// Appends a chunk, which must not start before the end of the last one.
     pub(crate) fn push(&mut self, chunk: Chunk) {
-        assert!(self.0.back().is_none_or(|last| last.end_offset <= chunk.base_offset), "tail chunks must be added in offset order");
+        assert!(
+            self.0.back().is_none_or(|last| last.end_offset <= chunk.base_offset),
+            "tail chunks must be added in offset order"
+        );
         self.0.push_back(chunk);
     }
 
     /// Replaces a chunk with its `copy` in a newer journal file, so that it no longer depends on the older file.
-    pub(crate) fn moved(&mut self, copy: Chunk) {
+    pub(crate) fn replace_with_copy(&mut self, copy: Chunk) {
         let at = self.0.partition_point(|chunk| chunk.base_offset < copy.base_offset);
         if let Some(chunk) = self.0.get_mut(at)
             && chunk.base_offset == copy.base_offset
         {
-            assert_eq!(chunk.end_offset, copy.end_offset, "a copied-forward chunk must cover the same offsets as its original");
+            assert_eq!(
+                chunk.end_offset, copy.end_offset,
+                "a copied-forward chunk must cover the same offsets as its original"
+            );
             *chunk = copy;
         }
     }
@@ -37,14 +43,18 @@ impl Tail {
     /// Returns the length of the chunk that ends at `end_offset`, if its bytes lie within the address range `memory`.
     pub(crate) fn len_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         let chunk = self.0.get(self.0.partition_point(|chunk| chunk.end_offset < end_offset))?;
-        let is_there = chunk.end_offset == end_offset && memory.contains(&(chunk.bytes.as_ptr() as usize));
-        is_there.then_some(chunk.bytes.len())
+        let is_match = chunk.end_offset == end_offset && memory.contains(&(chunk.bytes.as_ptr() as usize));
+        is_match.then_some(chunk.bytes.len())
     }
 
     /// Copies the chunk that ends at `end_offset`, which must exist, into its own allocation. Returns the new address.
     pub(crate) fn copy_out(&mut self, end_offset: i64) -> usize {
         let at = self.0.partition_point(|chunk| chunk.end_offset < end_offset);
-        let chunk = self.0.get_mut(at).filter(|chunk| chunk.end_offset == end_offset).expect("the chunk to copy out is in the tail");
+        let chunk = self
+            .0
+            .get_mut(at)
+            .filter(|chunk| chunk.end_offset == end_offset)
+            .expect("the chunk to copy out is in the tail");
         chunk.bytes = Bytes::copy_from_slice(&chunk.bytes);
         chunk.bytes.as_ptr() as usize
     }
@@ -63,13 +73,13 @@ impl Tail {
     }
 
     /// Applies `change` to every chunk's receive time, to correct for a wrong clock.
-    pub(super) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
+    pub(super) fn map_receive_times(&mut self, change: impl Fn(u32) -> u32) {
         self.0.iter_mut().for_each(|chunk| chunk.received_s = change(chunk.received_s));
     }
 
     /// Rounds `offset` down to the base offset of the batch that contains it. Returns `offset` if no batch in the tail
     /// does.
-    pub(super) fn boundary(&self, offset: i64) -> i64 {
+    pub(super) fn batch_boundary(&self, offset: i64) -> i64 {
         let chunk = self.from(offset).next().filter(|chunk| chunk.base_offset < offset);
         let across =
             chunk.and_then(|chunk| batches(&chunk.bytes).flatten().find(|batch| batch.last_offset() >= offset));
@@ -77,7 +87,7 @@ impl Tail {
     }
 
     /// Removes all batches at or above `offset`, which must be a batch boundary.
-    pub(super) fn cut(&mut self, offset: i64) {
+    pub(super) fn truncate(&mut self, offset: i64) {
         self.0.truncate(self.0.partition_point(|chunk| chunk.base_offset < offset));
         let Some(last) = self.0.pop_back_if(|last| last.end_offset > offset) else { return };
         let size = size_before(&last, offset);
@@ -99,9 +109,9 @@ impl Tail {
 
     /// Returns the size in bytes of the batches from `offset` onwards. Returns `None` if some have been evicted or they
     /// span more than `max_chunks` chunks.
-    pub(crate) fn bytes_from(&self, offset: i64, most_chunks: usize) -> Option<usize> {
+    pub(crate) fn bytes_from(&self, offset: i64, max_chunks: usize) -> Option<usize> {
         let (mut bytes, mut chunks) = (0, self.from(offset));
-        for chunk in chunks.by_ref().take(most_chunks) {
+        for chunk in chunks.by_ref().take(max_chunks) {
             let before = if chunk.base_offset < offset { size_before(chunk, offset) } else { 0 };
             bytes += chunk.bytes.len() - before;
         }
@@ -122,7 +132,7 @@ impl Tail {
         if self.start_offset()? > offset {
             return None;
         }
-        let mut taken = Taken::new(max_bytes, at_least_one);
+        let mut taken = BatchCollector::new(max_bytes, at_least_one);
         for chunk in self.from(offset) {
             // `end_offset` can fall inside a chunk of several batches.
             let size = if chunk.end_offset > end_offset { size_before(chunk, end_offset) } else { chunk.bytes.len() };
@@ -142,7 +152,7 @@ fn size_before(chunk: &Chunk, offset: i64) -> usize {
 
 /// Collects batches for a read, up to a size limit. Small slices are copied, because each would otherwise keep its
 /// whole buffer alive until the response is sent.
-pub(super) struct Taken {
+pub(super) struct BatchCollector {
     chunks: Vec<Bytes>,
     /// Copies of small slices. They follow everything in `chunks`.
     copied: BytesMut,
@@ -151,11 +161,11 @@ pub(super) struct Taken {
     at_least_one: bool,
 }
 
-impl Taken {
+impl BatchCollector {
     /// Creates a collector for up to `max_bytes`. With `at_least_one`, the first batch is accepted even if it is
     /// larger.
-    pub(super) fn new(max_bytes: usize, at_least_one: bool) -> Taken {
-        Taken { chunks: Vec::new(), copied: BytesMut::new(), bytes: 0, max_bytes, at_least_one }
+    pub(super) fn new(max_bytes: usize, at_least_one: bool) -> BatchCollector {
+        BatchCollector { chunks: Vec::new(), copied: BytesMut::new(), bytes: 0, max_bytes, at_least_one }
     }
 
     /// Returns true if no batch has been collected.
@@ -165,15 +175,15 @@ impl Taken {
 
     /// Returns the collected batches, in order.
     pub(super) fn into_chunks(mut self) -> Vec<Bytes> {
-        self.end_copies();
+        self.flush_copies();
         self.chunks
     }
 
     /// Collects as many batches of `bytes` as fit, skipping those entirely below `offset`. Returns false once the limit
     /// is reached.
     pub(super) fn take(&mut self, bytes: &Bytes, base_offset: i64, offset: i64) -> bool {
-        let whole = base_offset >= offset && self.bytes + bytes.len() <= self.max_bytes;
-        if whole {
+        let fits_entirely = base_offset >= offset && self.bytes + bytes.len() <= self.max_bytes;
+        if fits_entirely {
             self.add(bytes.clone());
             return true;
         }
@@ -207,11 +217,11 @@ impl Taken {
         if bytes.len() <= COPIED_SLICE_BYTES {
             return self.copied.extend_from_slice(&bytes);
         }
-        self.end_copies();
+        self.flush_copies();
         self.chunks.push(bytes);
     }
 
-    fn end_copies(&mut self) {
+    fn flush_copies(&mut self) {
         if !self.copied.is_empty() {
             self.chunks.push(self.copied.split().freeze());
         }

@@ -20,14 +20,14 @@ use crate::log::PartitionId;
 
 /// Identifies a tail chunk by partition and end offset.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct ChunkRef {
     id: PartitionId,
     end_offset: i64,
     /// The address of the chunk's own allocation, if it was copied out of a shared buffer.
     copy: Option<usize>,
 }
 
-impl Place {
+impl ChunkRef {
     /// Returns the chunk's length if it is undrained and still stored in its own copy or, without one, in the address
     /// range `memory`.
     fn pinned(&self, log: &Log, memory: &Range<usize>) -> Option<usize> {
@@ -38,45 +38,45 @@ impl Place {
 
 /// A cache entry: a shared buffer's address range and the chunks that may be in it. With an empty range, a set of
 /// separately allocated copies.
-struct Held {
+struct CachedBuffer {
     /// The entry's sequence number, which increases from the front of the queue to the back.
     number: u64,
     memory: Range<usize>,
     /// The bytes charged to the cache's budget.
     bytes: usize,
-    chunks: Vec<Place>,
+    chunks: Vec<ChunkRef>,
     /// The largest pinned chunk at the last examination. The buffer is skipped while that chunk stays pinned.
-    largest: Option<Place>,
+    largest: Option<ChunkRef>,
     /// The number of skips since the last examination. Limited by `max_skips`, which doubles with each examination.
-    passed: u32,
-    most_passed: u32,
+    skips: u32,
+    max_skips: u32,
 }
 
 /// Maximum consecutive skips of a buffer, because its largest chunk may belong to an idle partition.
-const MOST_PASSED: u32 = 64;
+const MAX_SKIPS: u32 = 64;
 
-impl Held {
-    fn new(memory: Range<usize>, bytes: usize, chunks: Vec<Place>) -> Held {
-        Held { number: 0, memory, bytes, chunks, largest: None, passed: 0, most_passed: 0 }
+impl CachedBuffer {
+    fn new(memory: Range<usize>, bytes: usize, chunks: Vec<ChunkRef>) -> CachedBuffer {
+        CachedBuffer { number: 0, memory, bytes, chunks, largest: None, skips: 0, max_skips: 0 }
     }
 
     /// Returns true if examining this buffer is not worthwhile yet, and counts the skip.
-    fn is_passed_over(&mut self, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) -> bool {
-        let Some(largest) = self.largest.filter(|_| self.passed < self.most_passed) else { return false };
-        self.passed += 1;
+    fn should_skip(&mut self, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) -> bool {
+        let Some(largest) = self.largest.filter(|_| self.skips < self.max_skips) else { return false };
+        self.skips += 1;
         log_of(largest.id).is_some_and(|log| largest.pinned(&log.borrow(), &self.memory).is_some())
     }
 
     /// Records the `largest` pinned chunk of a buffer that is kept, and doubles its skip limit.
-    fn stay(&mut self, largest: Option<Place>) {
-        (self.largest, self.passed) = (largest, 0);
-        self.most_passed = (2 * self.most_passed).clamp(1, MOST_PASSED);
+    fn back_off(&mut self, largest: Option<ChunkRef>) {
+        (self.largest, self.skips) = (largest, 0);
+        self.max_skips = (2 * self.max_skips).clamp(1, MAX_SKIPS);
     }
 }
 
 /// Tracks the buffers that back one core's log tails, and evicts the oldest to stay within a memory budget.
 pub(crate) struct TailCache {
-    held: VecDeque<Held>,
+    held: VecDeque<CachedBuffer>,
     last_number: u64,
     bytes: usize,
     budget: usize,
@@ -99,37 +99,37 @@ impl TailCache {
     }
 
     /// Registers a buffer whose `chunks`, given as partition and end offset, have been added to their logs' tails.
-    pub(crate) fn note(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
+    pub(crate) fn insert(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
         if chunks.is_empty() {
             return;
         }
-        let place = |(id, end_offset)| Place { id, end_offset, copy: None };
-        let chunks = chunks.into_iter().map(place).collect();
+        let chunk_ref = |(id, end_offset)| ChunkRef { id, end_offset, copy: None };
+        let chunks = chunks.into_iter().map(chunk_ref).collect();
         let start = buffer.as_ptr() as usize;
-        self.hold(Held::new(start..start + buffer.len(), capacity_for(buffer.len()), chunks));
+        self.enqueue(CachedBuffer::new(start..start + buffer.len(), capacity_for(buffer.len()), chunks));
     }
 
-    fn hold(&mut self, held: Held) {
+    fn enqueue(&mut self, held: CachedBuffer) {
         self.bytes += held.bytes;
         self.last_number += 1;
-        self.held.push_back(Held { number: self.last_number, ..held });
+        self.held.push_back(CachedBuffer { number: self.last_number, ..held });
     }
 
     /// Evicts the oldest buffers while the cache is over budget, visiting at most `max_buffers`. Returns the bytes
     /// freed.
-    pub(crate) fn evict(&mut self, most: usize, log_of: impl Fn(PartitionId) -> Option<SharedLog>) -> usize {
+    pub(crate) fn evict(&mut self, max_buffers: usize, log_of: impl Fn(PartitionId) -> Option<SharedLog>) -> usize {
         let before = self.bytes;
-        for _ in 0..most.min(self.held.len()) {
+        for _ in 0..max_buffers.min(self.held.len()) {
             if self.bytes <= self.budget {
                 break;
             }
             let held = self.held.pop_front().expect("the loop is limited by the number of cached buffers");
             self.bytes -= held.bytes;
             let left = self.held.len();
-            self.let_go(held, &log_of);
+            self.try_release(held, &log_of);
             if planted!(EvictionStopsAtPinned) && self.held.len() > left {
                 let pinned = self.held.pop_back().expect("the pinned buffer was requeued");
-                self.held.push_front(Held { number: 0, ..pinned });
+                self.held.push_front(CachedBuffer { number: 0, ..pinned });
                 break;
             }
         }
@@ -139,20 +139,20 @@ impl TailCache {
     /// Removes the chunks of deleted partitions, starting at buffer number `from` and stopping after about `chunks`
     /// chunks. Returns the number at which to resume, or `None` when finished. Buffers requeued between calls have
     /// already been checked.
-    pub(crate) fn forget_gone(
+    pub(crate) fn purge_deleted(
         &mut self,
         from: u64,
         chunks: usize,
-        is_gone: impl Fn(PartitionId) -> bool,
+        is_deleted: impl Fn(PartitionId) -> bool,
     ) -> Option<u64> {
         let first = self.held.partition_point(|held| held.number < from);
-        let mut looked_at = 0;
+        let mut visited = 0;
         for held in self.held.range_mut(first..) {
-            if looked_at >= chunks {
+            if visited >= chunks {
                 return Some(held.number);
             }
-            looked_at += 1 + held.chunks.len();
-            held.chunks.retain(|place| !is_gone(place.id));
+            visited += 1 + held.chunks.len();
+            held.chunks.retain(|chunk_ref| !is_deleted(chunk_ref.id));
             if held.chunks.is_empty() {
                 self.bytes -= std::mem::take(&mut held.bytes);
             }
@@ -171,39 +171,39 @@ impl TailCache {
         self.held.len()
     }
 
-    fn let_go(&mut self, mut held: Held, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) {
-        if held.is_passed_over(log_of) {
-            return self.hold(held);
+    fn try_release(&mut self, mut held: CachedBuffer, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) {
+        if held.should_skip(log_of) {
+            return self.enqueue(held);
         }
         let (mut pinned_bytes, mut largest) = (0, (0, None));
-        held.chunks.retain(|place| {
-            let Some(log) = log_of(place.id) else { return false };
+        held.chunks.retain(|chunk_ref| {
+            let Some(log) = log_of(chunk_ref.id) else { return false };
             let mut log = log.borrow_mut();
-            log.evict_before(place.end_offset);
-            let pinned = place.pinned(&log, &held.memory);
+            log.evict_before(chunk_ref.end_offset);
+            let pinned = chunk_ref.pinned(&log, &held.memory);
             pinned_bytes += pinned.unwrap_or(0);
             if pinned.is_some_and(|bytes| bytes > largest.0) {
-                largest = (pinned.unwrap_or(0), Some(*place));
+                largest = (pinned.unwrap_or(0), Some(*chunk_ref));
             }
             pinned.is_some()
         });
         if held.chunks.is_empty() {
             return;
         }
-        held.stay(largest.1);
+        held.back_off(largest.1);
         if held.memory.is_empty() {
             // Each copy is a separate allocation, so only the remaining ones are charged.
             held.bytes = pinned_bytes;
-            return self.hold(held);
+            return self.enqueue(held);
         }
         if 2 * pinned_bytes > held.bytes {
-            return self.hold(held);
+            return self.enqueue(held);
         }
-        for place in &mut held.chunks {
-            let log = log_of(place.id).expect("a pinned chunk's log still exists");
-            place.copy = Some(log.borrow_mut().copy_out(place.end_offset));
+        for chunk_ref in &mut held.chunks {
+            let log = log_of(chunk_ref.id).expect("a pinned chunk's log still exists");
+            chunk_ref.copy = Some(log.borrow_mut().copy_out(chunk_ref.end_offset));
         }
-        self.hold(Held { memory: 0..0, bytes: pinned_bytes, largest: None, ..held });
+        self.enqueue(CachedBuffer { memory: 0..0, bytes: pinned_bytes, largest: None, ..held });
     }
 }
 
@@ -217,14 +217,14 @@ mod tests {
     use super::*;
     use crate::io::buffer::Buffer;
     use crate::log::journal::commit_group::{Entry, EntryKind};
-    use crate::log::recovery::log_checkpoint::LogRecord;
+    use crate::log::recovery::log_checkpoint::LogCheckpoint;
     use crate::log::segment::chunk::Chunk;
     use crate::protocol::Uuid;
 
     const GROUP: usize = 64 << 10;
 
     /// A cache with logs whose chunks share buffers, as they do in commit groups.
-    struct Bench {
+    struct Fixture {
         cache: TailCache,
         logs: BTreeMap<PartitionId, SharedLog>,
         /// One weak reference per commit group, alive while its buffer is in memory.
@@ -232,12 +232,12 @@ mod tests {
     }
 
     /// A buffer whose lifetime can be observed.
-    struct Watched {
+    struct TrackedBuffer {
         buffer: Buffer,
         _alive: Arc<()>,
     }
 
-    impl AsRef<[u8]> for Watched {
+    impl AsRef<[u8]> for TrackedBuffer {
         fn as_ref(&self) -> &[u8] {
             &self.buffer
         }
@@ -247,31 +247,31 @@ mod tests {
         PartitionId { topic_id: Uuid([7; 16]), partition }
     }
 
-    impl Bench {
-        fn new(budget: usize) -> Bench {
-            Bench { cache: TailCache::new(budget), logs: BTreeMap::new(), groups: Vec::new() }
+    impl Fixture {
+        fn new(budget: usize) -> Fixture {
+            Fixture { cache: TailCache::new(budget), logs: BTreeMap::new(), groups: Vec::new() }
         }
 
         /// Simulates a durable commit group with one chunk for each `(partition, length)` in `parts`.
         fn group(&mut self, parts: &[(i32, usize)]) {
             let alive = Arc::new(());
             self.groups.push(Arc::downgrade(&alive));
-            let buffer = Bytes::from_owner(Watched { buffer: Buffer::zeroed(GROUP), _alive: alive });
+            let buffer = Bytes::from_owner(TrackedBuffer { buffer: Buffer::zeroed(GROUP), _alive: alive });
             let (mut chunks, mut at) = (Vec::new(), 0);
             for (partition, len) in parts {
                 let id = id(*partition);
                 let log = self.logs.entry(id).or_insert_with(|| {
-                    Rc::new(RefCell::new(Log::restore(LogRecord::new(id), "/t".into(), Default::default())))
+                    Rc::new(RefCell::new(Log::restore(LogCheckpoint::new(id), "/t".into(), Default::default())))
                 });
                 let base_offset = log.borrow().durable_end_offset();
                 let entry = Entry {
                     kind: EntryKind::Append,
                     id,
-                    ownership: 0,
+                    owner_epoch: 0,
                     base_offset,
                     end_offset: base_offset + 1,
                     received_s: 0,
-                    cut: 0,
+                    truncations: 0,
                     length: *len as u32,
                     crc: 0,
                 };
@@ -279,7 +279,7 @@ mod tests {
                 chunks.push((id, base_offset + 1));
                 at += len;
             }
-            self.cache.note(&buffer, chunks);
+            self.cache.insert(&buffer, chunks);
         }
 
         fn drained(&self, partition: i32) {
@@ -287,9 +287,9 @@ mod tests {
             log.drained_end_offset = log.durable_end_offset();
         }
 
-        fn evict(&mut self, most: usize) {
+        fn evict(&mut self, max_buffers: usize) {
             let logs = &self.logs;
-            self.cache.evict(most, |id| logs.get(&id).cloned());
+            self.cache.evict(max_buffers, |id| logs.get(&id).cloned());
         }
 
         fn groups_in_memory(&self) -> usize {
@@ -299,126 +299,135 @@ mod tests {
 
     #[test]
     fn an_idle_partition_keeps_nothing_but_its_own_few_bytes() {
-        let mut bench = Bench::new(4 * GROUP);
-        bench.group(&[(0, 100), (1, 60_000)]);
+        let mut fixture = Fixture::new(4 * GROUP);
+        fixture.group(&[(0, 100), (1, 60_000)]);
         for _ in 0..100 {
-            bench.group(&[(1, 60_000)]);
-            bench.drained(1);
-            bench.evict(8);
-            assert!(bench.cache.bytes() <= 4 * GROUP);
+            fixture.group(&[(1, 60_000)]);
+            fixture.drained(1);
+            fixture.evict(8);
+            assert!(fixture.cache.bytes() <= 4 * GROUP);
         }
-        assert!(bench.groups_in_memory() <= 4);
-        let idle = bench.logs[&id(0)].borrow();
+        assert!(fixture.groups_in_memory() <= 4);
+        let idle = fixture.logs[&id(0)].borrow();
         assert_eq!(idle.undrained_bytes(), 100);
         assert_eq!(idle.pinned_in(&(0..usize::MAX), 1), Some(100), "the idle partition's record is still in its tail");
     }
 
     /// A partition with an unwritable segment is copied forward like this at every checkpoint.
     #[test]
-    fn what_is_written_to_a_newer_journal_file_is_counted_once() {
-        let mut bench = Bench::new(0);
-        bench.group(&[(0, 100), (1, 60_000)]);
+    fn copied_forward_chunk_is_counted_once() {
+        let mut fixture = Fixture::new(0);
+        fixture.group(&[(0, 100), (1, 60_000)]);
         for _ in 0..10 {
-            bench.drained(1);
-            bench.evict(usize::MAX);
+            fixture.drained(1);
+            fixture.evict(usize::MAX);
             let copy = Bytes::from(vec![0; 100]);
             let chunk = Chunk { base_offset: 0, end_offset: 1, bytes: copy.clone(), file_sequence: 0, received_s: 0 };
-            bench.logs[&id(0)].borrow_mut().tail.moved(chunk);
-            bench.cache.note(&copy, vec![(id(0), 1)]);
+            fixture.logs[&id(0)].borrow_mut().tail.replace_with_copy(chunk);
+            fixture.cache.insert(&copy, vec![(id(0), 1)]);
         }
-        bench.evict(usize::MAX);
-        assert_eq!((bench.cache.bytes(), bench.cache.len()), (100, 1));
+        fixture.evict(usize::MAX);
+        assert_eq!((fixture.cache.bytes(), fixture.cache.len()), (100, 1));
     }
 
     #[test]
     fn a_reader_of_small_slices_keeps_no_buffer() {
-        let mut bench = Bench::new(0);
+        let mut fixture = Fixture::new(0);
         for _ in 0..3 {
-            bench.group(&[(0, 100), (1, 60_000)]);
+            fixture.group(&[(0, 100), (1, 60_000)]);
         }
-        let read =
-            |partition| bench.logs[&id(partition)].borrow().tail.read(0, 3, usize::MAX, false).expect("the records are in the tail");
+        let read = |partition| {
+            fixture.logs[&id(partition)]
+                .borrow()
+                .tail
+                .read(0, 3, usize::MAX, false)
+                .expect("the records are in the tail")
+        };
         let (small, large) = (read(0), read(1));
         assert_eq!((small.len(), small[0].len(), large.len()), (1, 300, 3));
-        bench.drained(0);
-        bench.drained(1);
-        bench.evict(usize::MAX);
-        assert_eq!(bench.groups_in_memory(), 3);
+        fixture.drained(0);
+        fixture.drained(1);
+        fixture.evict(usize::MAX);
+        assert_eq!(fixture.groups_in_memory(), 3);
         drop(large);
-        assert_eq!(bench.groups_in_memory(), 0);
+        assert_eq!(fixture.groups_in_memory(), 0);
         drop(small);
     }
 
     #[test]
-    fn with_a_smaller_budget_the_oldest_go() {
-        let mut bench = Bench::new(6 * GROUP);
+    fn smaller_budget_evicts_oldest() {
+        let mut fixture = Fixture::new(6 * GROUP);
         for _ in 0..6 {
-            bench.group(&[(0, 60_000)]);
-            bench.drained(0);
-            bench.evict(8);
+            fixture.group(&[(0, 60_000)]);
+            fixture.drained(0);
+            fixture.evict(8);
         }
-        assert_eq!(bench.groups_in_memory(), 6);
-        bench.cache.set_budget(2 * GROUP);
-        bench.evict(8);
-        assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (2, 2 * GROUP));
-        assert!(bench.groups[5].strong_count() > 0, "the newest buffer is kept");
+        assert_eq!(fixture.groups_in_memory(), 6);
+        fixture.cache.set_budget(2 * GROUP);
+        fixture.evict(8);
+        assert_eq!((fixture.groups_in_memory(), fixture.cache.bytes()), (2, 2 * GROUP));
+        assert!(fixture.groups[5].strong_count() > 0, "the newest buffer is kept");
     }
 
     #[test]
-    fn pinned_buffers_stay_and_go_when_they_are_drained() {
-        let mut bench = Bench::new(2 * GROUP);
+    fn pinned_buffers_are_evicted_once_drained() {
+        let mut fixture = Fixture::new(2 * GROUP);
         for _ in 0..10 {
-            bench.group(&[(0, 60_000)]);
-            bench.evict(64);
+            fixture.group(&[(0, 60_000)]);
+            fixture.evict(64);
         }
-        assert_eq!(bench.groups_in_memory(), 10, "undrained buffers are kept");
-        bench.drained(0);
-        bench.evict(64);
-        assert_eq!(bench.groups_in_memory(), 2);
-        assert!(bench.cache.bytes() <= 2 * GROUP);
+        assert_eq!(fixture.groups_in_memory(), 10, "undrained buffers are kept");
+        fixture.drained(0);
+        fixture.evict(64);
+        assert_eq!(fixture.groups_in_memory(), 2);
+        assert!(fixture.cache.bytes() <= 2 * GROUP);
     }
 
     #[test]
-    fn what_stays_is_not_looked_at_each_time() {
+    fn pinned_buffers_are_not_examined_every_time() {
         const PARTS: i32 = 200;
-        let mut bench = Bench::new(0);
+        let mut fixture = Fixture::new(0);
         for _ in 0..20 {
-            bench.group(&(0..PARTS).map(|partition| (partition, 300)).collect::<Vec<_>>());
+            fixture.group(&(0..PARTS).map(|partition| (partition, 300)).collect::<Vec<_>>());
         }
-        let (logs, looks) = (&bench.logs, std::cell::Cell::new(0));
+        let (logs, lookups) = (&fixture.logs, std::cell::Cell::new(0));
         for _ in 0..1000 {
-            bench.cache.evict(64, |id| {
-                looks.set(looks.get() + 1);
+            fixture.cache.evict(64, |id| {
+                lookups.set(lookups.get() + 1);
                 logs.get(&id).cloned()
             });
         }
         let all = 1000 * 20 * PARTS;
-        assert!(looks.get() < all / 20, "{} of {all} chunks were examined", looks.get());
-        (0..PARTS).for_each(|partition| bench.drained(partition));
-        bench.evict(64);
-        assert_eq!((bench.groups_in_memory(), bench.cache.bytes()), (0, 0), "skipped buffers are evicted once drained");
+        assert!(lookups.get() < all / 20, "{} of {all} chunks were examined", lookups.get());
+        (0..PARTS).for_each(|partition| fixture.drained(partition));
+        fixture.evict(64);
+        assert_eq!(
+            (fixture.groups_in_memory(), fixture.cache.bytes()),
+            (0, 0),
+            "skipped buffers are evicted once drained"
+        );
     }
 
     #[test]
-    fn what_many_idle_partitions_share_is_counted_until_it_is_drained_or_gone() {
-        let mut bench = Bench::new(GROUP);
+    fn copied_out_chunks_count_until_partition_is_deleted() {
+        let mut fixture = Fixture::new(GROUP);
         for partition in 0..50 {
-            bench.group(&[(partition, 200), (1_000, 60_000)]);
-            bench.drained(1_000);
-            bench.evict(usize::MAX);
+            fixture.group(&[(partition, 200), (1_000, 60_000)]);
+            fixture.drained(1_000);
+            fixture.evict(usize::MAX);
         }
-        assert_eq!(bench.groups_in_memory(), 0, "the idle partitions' records were copied out");
-        assert_eq!(bench.cache.bytes(), 50 * 200);
-        let gone = |id: PartitionId| id.partition < 30;
-        bench.logs.retain(|id, _| !gone(*id));
+        assert_eq!(fixture.groups_in_memory(), 0, "the idle partitions' records were copied out");
+        assert_eq!(fixture.cache.bytes(), 50 * 200);
+        let is_deleted = |id: PartitionId| id.partition < 30;
+        fixture.logs.retain(|id, _| !is_deleted(*id));
         let (mut from, mut slices) = (0, 0);
-        while let Some(next) = bench.cache.forget_gone(from, 10, gone) {
+        while let Some(next) = fixture.cache.purge_deleted(from, 10, is_deleted) {
             assert!(next > from, "each call makes progress");
             (from, slices) = (next, slices + 1);
         }
         assert!(slices > 5, "the work is split over several calls: {slices}");
-        assert_eq!(bench.cache.bytes(), 20 * 200);
-        assert_eq!(bench.cache.forget_gone(0, usize::MAX, |_| true), None);
-        assert_eq!((bench.cache.bytes(), bench.cache.len()), (0, 0));
+        assert_eq!(fixture.cache.bytes(), 20 * 200);
+        assert_eq!(fixture.cache.purge_deleted(0, usize::MAX, |_| true), None);
+        assert_eq!((fixture.cache.bytes(), fixture.cache.len()), (0, 0));
     }
 }

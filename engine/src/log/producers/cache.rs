@@ -11,9 +11,9 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use crate::accounts::{Accounts, Class, Reservation};
 use crate::io::{Instant, Io};
 use crate::limits::PRODUCER_BYTES;
+use crate::memory::{Class, MemoryBudget, Reservation};
 
 /// Tracks the memory and LRU order of a core's producer state. Clones share the state. The default value has no limit
 /// and is for a standalone log.
@@ -22,123 +22,128 @@ pub(crate) struct ProducerMemory(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
-    core: Option<OfCore>,
-    order: RefCell<Order>,
+    core: Option<CoreBudget>,
+    order: RefCell<LruList>,
     /// The number of producers that must not be evicted.
     pinned: Cell<usize>,
 }
 
-struct OfCore {
+struct CoreBudget {
     io: Io,
     limit: usize,
-    held: RefCell<Reservation>,
+    reservation: RefCell<Reservation>,
 }
 
 /// A handle to a producer's entry in the LRU list.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Place(u32);
+pub(crate) struct LruHandle(u32);
 
 /// A holder of per-producer state from which `ProducerMemory` can evict producers.
-pub(crate) trait Remembers {
+pub(crate) trait ProducerStore {
     /// Removes a producer's state and returns its LRU handle and size in bytes. Must not report the removal to
     /// `ProducerMemory`, which is the caller.
-    fn forget(&self, producer_id: i64) -> (Place, usize);
+    fn evict(&self, producer_id: i64) -> (LruHandle, usize);
 }
 
 impl ProducerMemory {
     /// Creates a core's tracker, limited by the `Producers` class of its memory budget.
-    pub(crate) fn new(io: Io, accounts: &Accounts) -> ProducerMemory {
-        let limit = accounts.limit(Class::Producers);
-        let core = OfCore { io, limit, held: RefCell::new(accounts.nothing(Class::Producers)) };
+    pub(crate) fn new(io: Io, memory: &MemoryBudget) -> ProducerMemory {
+        let limit = memory.limit(Class::Producers);
+        let core = CoreBudget { io, limit, reservation: RefCell::new(memory.empty_reservation(Class::Producers)) };
         ProducerMemory(Rc::new(Inner { core: Some(core), ..Inner::default() }))
     }
 
     /// Registers a producer whose state takes `bytes` in `owner`. A `pinned` producer is not evicted.
-    pub(crate) fn enter<R: Remembers + 'static>(
+    pub(crate) fn register<R: ProducerStore + 'static>(
         &self,
-        of: &Rc<R>,
+        owner: &Rc<R>,
         producer_id: i64,
         pinned: bool,
         bytes: usize,
-    ) -> Place {
-        let of: Weak<R> = Rc::downgrade(of);
+    ) -> LruHandle {
+        let owner: Weak<R> = Rc::downgrade(owner);
         self.resize(0, bytes);
-        let place = self.0.order.borrow_mut().add(of, producer_id);
-        self.put(place, pinned);
-        place
+        let handle = self.0.order.borrow_mut().add(owner, producer_id);
+        self.attach(handle, pinned);
+        handle
     }
 
     /// Marks a producer as most recently used, and changes its size from `before` to `after` bytes.
-    pub(crate) fn used(&self, place: Place, pinned: bool, before: usize, after: usize) {
+    pub(crate) fn touch(&self, handle: LruHandle, pinned: bool, before: usize, after: usize) {
         self.resize(before, after);
-        self.take(place);
-        self.put(place, pinned);
+        self.detach(handle);
+        self.attach(handle, pinned);
     }
 
     /// Unregisters a producer and releases its `bytes`.
-    pub(crate) fn leave(&self, place: Place, bytes: usize) {
+    pub(crate) fn unregister(&self, handle: LruHandle, bytes: usize) {
         self.resize(bytes, 0);
-        self.take(place);
-        self.0.order.borrow_mut().remove(place);
+        self.detach(handle);
+        self.0.order.borrow_mut().remove(handle);
     }
 
     /// Evicts least recently used producers while memory use exceeds the limit.
     ///
     /// A follower cannot reject the producers that its leaders have pinned. It keeps a quarter of the limit for
     /// unpinned producers on top of those, because otherwise it could not recognize any retried batch as a duplicate.
-    pub(crate) fn keep_to_bound(&self) {
+    pub(crate) fn evict_to_limit(&self) {
         let Some(core) = &self.0.core else { return };
         if planted!(ProducersWithoutBound) {
             return;
         }
-        let (room, pinned) = (core.limit / PRODUCER_BYTES, self.0.pinned.get());
-        let least = if pinned > room / 2 { pinned + room / 4 } else { 0 };
-        while core.held.borrow().bytes() > core.limit && self.0.order.borrow().len() > least && self.forget_oldest() {}
+        let (capacity, pinned) = (core.limit / PRODUCER_BYTES, self.0.pinned.get());
+        let min_count = if pinned > capacity / 2 { pinned + capacity / 4 } else { 0 };
+        while core.reservation.borrow().bytes() > core.limit
+            && self.0.order.borrow().len() > min_count
+            && self.evict_oldest()
+        {}
     }
 
     /// Removes up to `max_count` producers that have been idle for `expiration`. Returns true if more may be due.
-    pub(crate) fn forget_silent(&self, expiration: Duration, most: usize) -> bool {
+    pub(crate) fn expire_idle(&self, expiration: Duration, max_count: usize) -> bool {
         let is_due = || {
-            let used = self.0.order.borrow().oldest().map(|oldest| oldest.used);
-            used.is_some_and(|used| self.now().since(used) >= expiration)
+            let last_used = self.0.order.borrow().oldest().map(|oldest| oldest.last_used);
+            last_used.is_some_and(|last_used| self.now().since(last_used) >= expiration)
         };
-        (0..most).all(|_| is_due() && self.forget_oldest())
+        (0..max_count).all(|_| is_due() && self.evict_oldest())
     }
 
     /// Returns true if pinning another producer would exceed the share for pinned producers, which is half of the
     /// limit.
-    pub(crate) fn is_full_of_pinned(&self) -> bool {
+    pub(crate) fn is_pinned_limit_reached(&self) -> bool {
         self.0.core.as_ref().is_some_and(|core| (self.0.pinned.get() + 1) * PRODUCER_BYTES > core.limit / 2)
     }
 
-    fn forget_oldest(&self) -> bool {
-        let oldest = self.0.order.borrow().oldest().map(|oldest| (oldest.of.clone(), oldest.producer_id));
-        let Some((of, producer_id)) = oldest else { return false };
-        let of = of.and_then(|of| of.upgrade()).expect("a log unregisters its producers when it is dropped");
-        let (place, bytes) = of.forget(producer_id);
-        self.leave(place, bytes);
+    fn evict_oldest(&self) -> bool {
+        let oldest = self.0.order.borrow().oldest().map(|oldest| (oldest.owner.clone(), oldest.producer_id));
+        let Some((owner, producer_id)) = oldest else { return false };
+        let owner =
+            owner.and_then(|owner| owner.upgrade()).expect("a log unregisters its producers when it is dropped");
+        let (handle, bytes) = owner.evict(producer_id);
+        self.unregister(handle, bytes);
         true
     }
 
     /// Removes a producer from the LRU list or, if it is pinned, from the pinned count.
-    fn take(&self, place: Place) {
-        if !self.0.order.borrow_mut().unlink(place) {
+    fn detach(&self, handle: LruHandle) {
+        if !self.0.order.borrow_mut().unlink(handle) {
             self.0.pinned.set(self.0.pinned.get() - 1);
         }
     }
 
-    fn put(&self, place: Place, pinned: bool) {
+    fn attach(&self, handle: LruHandle, pinned: bool) {
         match pinned {
             true => self.0.pinned.set(self.0.pinned.get() + 1),
-            false => self.0.order.borrow_mut().link(place, self.now()),
+            false => self.0.order.borrow_mut().link(handle, self.now()),
         }
     }
 
     fn resize(&self, before: usize, after: usize) {
         if let Some(core) = self.0.core.as_ref().filter(|_| before != after) {
-            let mut held = core.held.borrow_mut();
-            let bytes = held.bytes().checked_sub(before).expect("released producer memory was reserved earlier") + after;
-            held.hold(bytes);
+            let mut reservation = core.reservation.borrow_mut();
+            let bytes =
+                reservation.bytes().checked_sub(before).expect("released producer memory was reserved earlier") + after;
+            reservation.force_resize(bytes);
         }
     }
 
@@ -148,35 +153,35 @@ impl ProducerMemory {
 }
 
 /// A doubly linked list in order of last use, stored in a vector.
-struct Order {
+struct LruList {
     entries: Vec<Entry>,
-    free: Vec<Place>,
-    oldest: Place,
-    newest: Place,
+    free: Vec<LruHandle>,
+    oldest: LruHandle,
+    newest: LruHandle,
 }
 
 struct Entry {
     /// The holder of the producer's state; `None` for a free entry.
-    of: Option<Weak<dyn Remembers>>,
+    owner: Option<Weak<dyn ProducerStore>>,
     producer_id: i64,
-    used: Instant,
-    older: Place,
-    newer: Place,
+    last_used: Instant,
+    older: LruHandle,
+    newer: LruHandle,
     is_linked: bool,
 }
 
 /// The null link at both ends of the list.
-const NOWHERE: Place = Place(u32::MAX);
+const NIL: LruHandle = LruHandle(u32::MAX);
 
-impl Default for Order {
-    fn default() -> Order {
-        Order { entries: Vec::new(), free: Vec::new(), oldest: NOWHERE, newest: NOWHERE }
+impl Default for LruList {
+    fn default() -> LruList {
+        LruList { entries: Vec::new(), free: Vec::new(), oldest: NIL, newest: NIL }
     }
 }
 
-impl Order {
-    fn at(&mut self, place: Place) -> &mut Entry {
-        &mut self.entries[place.0 as usize]
+impl LruList {
+    fn at(&mut self, handle: LruHandle) -> &mut Entry {
+        &mut self.entries[handle.0 as usize]
     }
 
     /// Returns the number of registered producers, including pinned ones.
@@ -188,46 +193,46 @@ impl Order {
         self.entries.get(self.oldest.0 as usize)
     }
 
-    fn add(&mut self, of: Weak<dyn Remembers>, producer_id: i64) -> Place {
-        let (older, newer, used) = (NOWHERE, NOWHERE, Instant::default());
-        let entry = Entry { of: Some(of), producer_id, used, older, newer, is_linked: false };
-        if let Some(place) = self.free.pop() {
-            *self.at(place) = entry;
-            return place;
+    fn add(&mut self, owner: Weak<dyn ProducerStore>, producer_id: i64) -> LruHandle {
+        let (older, newer, last_used) = (NIL, NIL, Instant::default());
+        let entry = Entry { owner: Some(owner), producer_id, last_used, older, newer, is_linked: false };
+        if let Some(handle) = self.free.pop() {
+            *self.at(handle) = entry;
+            return handle;
         }
         self.entries.push(entry);
-        Place(self.entries.len() as u32 - 1)
+        LruHandle(self.entries.len() as u32 - 1)
     }
 
-    fn remove(&mut self, place: Place) {
-        self.at(place).of = None;
-        self.free.push(place);
+    fn remove(&mut self, handle: LruHandle) {
+        self.at(handle).owner = None;
+        self.free.push(handle);
         if self.free.len() == self.entries.len() {
-            *self = Order::default();
+            *self = LruList::default();
         }
     }
 
-    fn link(&mut self, place: Place, used: Instant) {
-        let older = std::mem::replace(&mut self.newest, place);
+    fn link(&mut self, handle: LruHandle, last_used: Instant) {
+        let older = std::mem::replace(&mut self.newest, handle);
         match older {
-            NOWHERE => self.oldest = place,
-            older => self.at(older).newer = place,
+            NIL => self.oldest = handle,
+            older => self.at(older).newer = handle,
         }
-        let entry = self.at(place);
-        (entry.used, entry.older, entry.newer, entry.is_linked) = (used, older, NOWHERE, true);
+        let entry = self.at(handle);
+        (entry.last_used, entry.older, entry.newer, entry.is_linked) = (last_used, older, NIL, true);
     }
 
     /// Unlinks an entry. Returns false if it was not linked.
-    fn unlink(&mut self, place: Place) -> bool {
-        let entry = self.at(place);
+    fn unlink(&mut self, handle: LruHandle) -> bool {
+        let entry = self.at(handle);
         let (older, newer, was_linked) = (entry.older, entry.newer, std::mem::take(&mut entry.is_linked));
         if was_linked {
             match older {
-                NOWHERE => self.oldest = newer,
+                NIL => self.oldest = newer,
                 older => self.at(older).newer = newer,
             }
             match newer {
-                NOWHERE => self.newest = older,
+                NIL => self.newest = older,
                 newer => self.at(newer).older = older,
             }
         }

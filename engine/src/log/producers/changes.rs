@@ -47,21 +47,21 @@ pub(super) struct Producer {
 /// A producer's latest batches, oldest first. Stored inline so that a producer needs only one allocation.
 #[derive(Debug, Default, Clone)]
 struct LastBatches {
-    held: [ProducerBatch; BATCHES_PER_PRODUCER],
+    entries: [ProducerBatch; BATCHES_PER_PRODUCER],
     count: u8,
 }
 
 impl LastBatches {
     fn all(&self) -> &[ProducerBatch] {
-        &self.held[..usize::from(self.count)]
+        &self.entries[..usize::from(self.count)]
     }
 
     fn push(&mut self, batch: ProducerBatch) {
         if usize::from(self.count) == BATCHES_PER_PRODUCER {
-            self.held.rotate_left(1);
+            self.entries.rotate_left(1);
             self.count -= 1;
         }
-        self.held[usize::from(self.count)] = batch;
+        self.entries[usize::from(self.count)] = batch;
         self.count += 1;
     }
 }
@@ -91,7 +91,7 @@ impl Producer {
         self.batches.all()
     }
 
-    pub(super) fn note_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+    pub(super) fn apply_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         self.enter_epoch(batch.producer_epoch());
         self.last_offset = base_offset + i64::from(batch.last_offset_delta());
         self.last_timestamp = batch.max_timestamp();
@@ -108,7 +108,7 @@ impl Producer {
     }
 
     /// Applies a transaction marker. Returns the first offset of the transaction that it ends, if one was open.
-    pub(super) fn note_marker(&mut self, marker: &EndTransactionMarker, offset: i64, timestamp: i64) -> Option<i64> {
+    pub(super) fn apply_marker(&mut self, marker: &EndTransactionMarker, offset: i64, timestamp: i64) -> Option<i64> {
         self.enter_epoch(marker.producer_epoch);
         self.coordinator_epoch = marker.coordinator_epoch;
         self.last_offset = offset;
@@ -117,7 +117,7 @@ impl Producer {
     }
 
     /// Returns the producer's state as reported by DescribeProducers.
-    pub(super) fn told(&self, producer_id: i64) -> ActiveProducer {
+    pub(super) fn describe(&self, producer_id: i64) -> ActiveProducer {
         ActiveProducer {
             producer_id,
             epoch: self.epoch,
@@ -175,9 +175,9 @@ impl Producer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProducerChanges {
     /// True if `known` is a full snapshot instead of a set of changes.
-    whole: bool,
+    is_snapshot: bool,
     /// The ids of producers removed since the previous frame. An id that is also in `known` was added again.
-    forgotten: Vec<i64>,
+    removed: Vec<i64>,
     known: BTreeMap<i64, Arc<Producer>>,
 }
 
@@ -189,8 +189,8 @@ impl Default for ProducerChanges {
 }
 
 impl ProducerChanges {
-    pub(in crate::log) fn new(whole: bool, forgotten: Vec<i64>) -> ProducerChanges {
-        ProducerChanges { whole, forgotten, known: BTreeMap::new() }
+    pub(in crate::log) fn new(is_snapshot: bool, removed: Vec<i64>) -> ProducerChanges {
+        ProducerChanges { is_snapshot, removed, known: BTreeMap::new() }
     }
 
     pub(super) fn add(&mut self, producer_id: i64, producer: Arc<Producer>) {
@@ -198,8 +198,8 @@ impl ProducerChanges {
     }
 
     /// Iterates over the producers as reported by DescribeProducers.
-    pub(crate) fn told(&self) -> impl Iterator<Item = ActiveProducer> {
-        self.known.iter().map(|(id, producer)| producer.told(*id))
+    pub(crate) fn describe(&self) -> impl Iterator<Item = ActiveProducer> {
+        self.known.iter().map(|(id, producer)| producer.describe(*id))
     }
 
     pub(in crate::log) fn is_empty(&self) -> bool {
@@ -212,18 +212,18 @@ impl ProducerChanges {
 
     /// Applies the snapshot or changes from a `later` checkpoint frame.
     pub(in crate::log) fn update(&mut self, later: ProducerChanges) {
-        if later.whole {
+        if later.is_snapshot {
             *self = later;
             return;
         }
-        later.forgotten.iter().for_each(|id| drop(self.known.remove(id)));
+        later.removed.iter().for_each(|id| drop(self.known.remove(id)));
         self.known.extend(later.known);
     }
 
     pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
-        out.put_u8(u8::from(self.whole));
-        out.put_u32_le(self.forgotten.len() as u32);
-        self.forgotten.iter().for_each(|id| out.put_i64_le(*id));
+        out.put_u8(u8::from(self.is_snapshot));
+        out.put_u32_le(self.removed.len() as u32);
+        self.removed.iter().for_each(|id| out.put_i64_le(*id));
         out.put_u32_le(self.known.len() as u32);
         for (id, producer) in &self.known {
             out.put_i64_le(*id);
@@ -232,10 +232,10 @@ impl ProducerChanges {
     }
 
     pub(crate) fn decode(bytes: &mut &[u8]) -> Option<ProducerChanges> {
-        let whole = bytes.try_get_u8().ok()? != 0;
-        let forgotten = bytes.try_get_u32_le().ok()?;
-        let forgotten = (0..forgotten).map(|_| bytes.try_get_i64_le().ok()).collect::<Option<_>>()?;
-        ProducerChanges { forgotten, ..ProducerChanges::new(whole, Vec::new()) }.with_known(bytes)
+        let is_snapshot = bytes.try_get_u8().ok()? != 0;
+        let removed = bytes.try_get_u32_le().ok()?;
+        let removed = (0..removed).map(|_| bytes.try_get_i64_le().ok()).collect::<Option<_>>()?;
+        ProducerChanges { removed, ..ProducerChanges::new(is_snapshot, Vec::new()) }.with_known(bytes)
     }
 
     /// Decodes the format of checkpoint versions up to 3, which is always a full snapshot.
@@ -259,32 +259,36 @@ mod tests {
         Arc::new(Producer::new(epoch))
     }
 
-    fn changes(whole: bool, forgotten: &[i64], known: &[(i64, i16)]) -> ProducerChanges {
-        let mut changes = ProducerChanges::new(whole, forgotten.to_vec());
+    fn changes(is_snapshot: bool, removed: &[i64], known: &[(i64, i16)]) -> ProducerChanges {
+        let mut changes = ProducerChanges::new(is_snapshot, removed.to_vec());
         known.iter().for_each(|(id, epoch)| changes.add(*id, producer(*epoch)));
         changes
     }
 
     #[test]
-    fn later_frames_add_to_what_is_known() {
-        let mut said = changes(true, &[], &[(1, 0), (2, 0), (3, 0)]);
-        said.update(changes(false, &[2, 3], &[(1, 5), (3, 1)]));
-        assert_eq!(said, changes(true, &[], &[(1, 5), (3, 1)]), "a producer that was removed and added again is present");
-        said.update(changes(true, &[], &[(9, 0)]));
-        assert_eq!(said, changes(true, &[], &[(9, 0)]));
+    fn later_frames_update_state() {
+        let mut state = changes(true, &[], &[(1, 0), (2, 0), (3, 0)]);
+        state.update(changes(false, &[2, 3], &[(1, 5), (3, 1)]));
+        assert_eq!(
+            state,
+            changes(true, &[], &[(1, 5), (3, 1)]),
+            "a producer that was removed and added again is present"
+        );
+        state.update(changes(true, &[], &[(9, 0)]));
+        assert_eq!(state, changes(true, &[], &[(9, 0)]));
     }
 
     #[test]
-    fn they_are_read_as_they_were_written_and_not_when_cut() {
-        let said = changes(false, &[4, 5], &[(1, 2), (7, 1)]);
+    fn round_trips_and_rejects_truncated_input() {
+        let state = changes(false, &[4, 5], &[(1, 2), (7, 1)]);
         let mut bytes = Vec::new();
-        said.encode(&mut bytes);
-        assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(said));
-        assert!((0..bytes.len()).all(|cut| ProducerChanges::decode(&mut &bytes[..cut]).is_none()));
+        state.encode(&mut bytes);
+        assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(state));
+        assert!((0..bytes.len()).all(|len| ProducerChanges::decode(&mut &bytes[..len]).is_none()));
     }
 
     #[test]
-    fn frames_of_version_3_hold_all() {
+    fn version_3_frames_are_snapshots() {
         let mut bytes = Vec::new();
         bytes.put_u32_le(1);
         bytes.put_i64_le(8);

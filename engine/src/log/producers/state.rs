@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::aborted::AbortedTransaction;
-use super::cache::{Place, ProducerMemory, Remembers};
+use super::cache::{LruHandle, ProducerMemory, ProducerStore};
 pub(crate) use super::changes::ProducerBatch;
 use super::changes::{Producer, ProducerChanges};
 use crate::limits::{PRODUCER_BYTES, PRODUCER_COPY_BYTES};
@@ -30,7 +30,7 @@ use crate::record::control::{EndTransactionMarker, parse_marker};
 
 /// The producer fields of an idempotent or transactional batch that is about to be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingBatch {
     /// The producer id; never negative.
     pub producer_id: i64,
     /// The producer epoch.
@@ -56,7 +56,7 @@ pub(crate) enum SequenceCheck {
 
 /// A transaction that has been ended by a commit or abort marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct CompletedTransaction {
     /// The offset of the transaction's first record.
     pub first_offset: i64,
     /// The offset of the commit or abort marker.
@@ -85,23 +85,23 @@ pub struct ActiveProducer {
 /// The idempotence and transaction state of all producers of one partition.
 #[derive(Default)]
 pub(crate) struct ProducerStates {
-    states: Rc<RefCell<States>>,
+    states: Rc<RefCell<ProducerTable>>,
     memory: ProducerMemory,
 }
 
 /// A partition's producer table, shared with `ProducerMemory` for eviction.
 #[derive(Default)]
-struct States {
+struct ProducerTable {
     slots: BTreeMap<i64, Slot>,
     /// Maps the first offset of each open transaction to its producer id. Derived from `slots`.
     open: BTreeMap<i64, i64>,
     /// The ids of removed producers that the checkpoint still contains.
-    forgotten: Vec<i64>,
+    removed: Vec<i64>,
 }
 
-impl Remembers for RefCell<States> {
-    fn forget(&self, producer_id: i64) -> (Place, usize) {
-        self.borrow_mut().forget(producer_id)
+impl ProducerStore for RefCell<ProducerTable> {
+    fn evict(&self, producer_id: i64) -> (LruHandle, usize) {
+        self.borrow_mut().evict(producer_id)
     }
 }
 
@@ -113,13 +113,13 @@ struct Slot {
     drained: Option<Arc<Producer>>,
     /// The offset of the producer's latest abort marker, until that marker is drained.
     aborted_at: Option<i64>,
-    saved: Saved,
-    place: Place,
+    saved: CheckpointStatus,
+    lru_handle: LruHandle,
 }
 
 /// Whether the checkpoint holds a producer's state as of the drained end.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Saved {
+enum CheckpointStatus {
     Never,
     Outdated,
     Current,
@@ -136,39 +136,44 @@ impl Slot {
     }
 
     fn bytes(&self) -> usize {
-        let is_apart = self.drained.as_ref().is_some_and(|drained| !Arc::ptr_eq(drained, &self.newest));
-        PRODUCER_BYTES + if is_apart { PRODUCER_COPY_BYTES } else { 0 }
+        let has_separate_copy = self.drained.as_ref().is_some_and(|drained| !Arc::ptr_eq(drained, &self.newest));
+        PRODUCER_BYTES + if has_separate_copy { PRODUCER_COPY_BYTES } else { 0 }
     }
 }
 
-impl States {
+impl ProducerTable {
     /// Removes an unpinned producer. Returns its LRU handle and its size in bytes.
-    fn forget(&mut self, producer_id: i64) -> (Place, usize) {
+    fn evict(&mut self, producer_id: i64) -> (LruHandle, usize) {
         let slot = self.slots.remove(&producer_id).expect("an evicted producer is in the producer table");
         assert!(!slot.is_pinned(), "a producer with an open transaction must not be evicted");
-        if slot.saved != Saved::Never {
-            self.forgotten.push(producer_id);
+        if slot.saved != CheckpointStatus::Never {
+            self.removed.push(producer_id);
         }
-        (slot.place, slot.bytes())
+        (slot.lru_handle, slot.bytes())
     }
 
     fn newest(&self, producer_id: i64) -> Option<&Producer> {
         self.slots.get(&producer_id).map(|slot| &*slot.newest)
     }
 
-    fn note_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+    fn apply_batch(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let slot = self.slots.get_mut(&batch.producer_id()).expect("the batch's producer is registered");
         let producer = Arc::make_mut(&mut slot.newest);
         let was_open = producer.open_since.is_some();
-        producer.note_batch(batch, base_offset);
+        producer.apply_batch(batch, base_offset);
         if !was_open && let Some(offset) = producer.open_since {
             self.open.insert(offset, batch.producer_id());
         }
     }
 
-    fn note_marker(&mut self, marker: &EndTransactionMarker, offset: i64, timestamp: i64) -> Option<Ended> {
+    fn apply_marker(
+        &mut self,
+        marker: &EndTransactionMarker,
+        offset: i64,
+        timestamp: i64,
+    ) -> Option<CompletedTransaction> {
         let slot = self.slots.get_mut(&marker.producer_id).expect("the marker's producer is registered");
-        let first_offset = Arc::make_mut(&mut slot.newest).note_marker(marker, offset, timestamp)?;
+        let first_offset = Arc::make_mut(&mut slot.newest).apply_marker(marker, offset, timestamp)?;
         self.open.remove(&first_offset);
         let last_stable_offset = self.first_open_offset().unwrap_or(offset + 1);
         let producer_id = marker.producer_id;
@@ -176,7 +181,11 @@ impl States {
             self.slots.get_mut(&producer_id).expect("the marker's producer is registered").aborted_at = Some(offset);
         }
         let entry = AbortedTransaction { producer_id, first_offset, last_offset: offset, last_stable_offset };
-        Some(Ended { first_offset, marker_offset: offset, aborted: (!marker.committed).then_some(entry) })
+        Some(CompletedTransaction {
+            first_offset,
+            marker_offset: offset,
+            aborted: (!marker.committed).then_some(entry),
+        })
     }
 
     fn first_open_offset(&self) -> Option<i64> {
@@ -193,28 +202,28 @@ impl ProducerStates {
     pub(in crate::log) fn restore(saved: ProducerChanges) -> ProducerStates {
         let states = ProducerStates::default();
         for (id, producer) in saved.into_known() {
-            states.enter(id, &producer, Some(producer.clone()));
+            states.insert(id, &producer, Some(producer.clone()));
         }
         states
     }
 
     /// Replaces all producer state with `known`, the state at an earlier log end. Used by truncation.
-    pub(in crate::log) fn go_back(&mut self, known: ProducerChanges) {
-        if planted!(CutKeepsProducers) {
+    pub(in crate::log) fn reset_to(&mut self, known: ProducerChanges) {
+        if planted!(TruncationKeepsProducers) {
             return;
         }
         let slots = std::mem::take(&mut self.states.borrow_mut().slots);
         for (id, slot) in slots {
-            self.memory.leave(slot.place, slot.bytes());
-            if slot.saved != Saved::Never {
-                self.states.borrow_mut().forgotten.push(id);
+            self.memory.unregister(slot.lru_handle, slot.bytes());
+            if slot.saved != CheckpointStatus::Never {
+                self.states.borrow_mut().removed.push(id);
             }
         }
         self.states.borrow_mut().open.clear();
         for (id, producer) in known.into_known() {
-            self.enter(id, &producer, Some(producer.clone()));
+            self.insert(id, &producer, Some(producer.clone()));
         }
-        self.memory.keep_to_bound();
+        self.memory.evict_to_limit();
     }
 
     /// Returns a full snapshot of the producer state as of the drained end.
@@ -236,13 +245,13 @@ impl ProducerStates {
     /// Moves the accounting of all producers to `memory`, evicting producers if it is over its limit.
     pub(in crate::log) fn count_in(&mut self, memory: &ProducerMemory) {
         for slot in self.states.borrow().slots.values() {
-            self.memory.leave(slot.place, slot.bytes());
+            self.memory.unregister(slot.lru_handle, slot.bytes());
         }
         self.memory = memory.clone();
         for (id, slot) in &mut self.states.borrow_mut().slots {
-            slot.place = memory.enter(&self.states, *id, slot.is_pinned(), slot.bytes());
+            slot.lru_handle = memory.register(&self.states, *id, slot.is_pinned(), slot.bytes());
         }
-        memory.keep_to_bound();
+        memory.evict_to_limit();
     }
 
     /// Returns the memory that this state is charged to. The partition's other per-producer state uses it too.
@@ -250,19 +259,20 @@ impl ProducerStates {
         &self.memory
     }
 
-    fn enter(&self, id: i64, newest: &Arc<Producer>, drained: Option<Arc<Producer>>) {
+    fn insert(&self, id: i64, newest: &Arc<Producer>, drained: Option<Arc<Producer>>) {
         let mut states = self.states.borrow_mut();
         if let Some(offset) = newest.open_since {
             states.open.insert(offset, id);
         }
-        let saved = if drained.is_some() { Saved::Outdated } else { Saved::Never };
-        let mut slot = Slot { newest: newest.clone(), drained, aborted_at: None, saved, place: Place::default() };
-        slot.place = self.memory.enter(&self.states, id, slot.is_pinned(), slot.bytes());
+        let saved = if drained.is_some() { CheckpointStatus::Outdated } else { CheckpointStatus::Never };
+        let mut slot =
+            Slot { newest: newest.clone(), drained, aborted_at: None, saved, lru_handle: LruHandle::default() };
+        slot.lru_handle = self.memory.register(&self.states, id, slot.is_pinned(), slot.bytes());
         states.slots.insert(id, slot);
     }
 
     /// Validates a batch's epoch, sequence numbers and transaction state before it is appended.
-    pub(crate) fn check(&self, batch: &Incoming) -> SequenceCheck {
+    pub(crate) fn check(&self, batch: &IncomingBatch) -> SequenceCheck {
         let states = self.states.borrow();
         let Some(producer) = states.newest(batch.producer_id) else { return SequenceCheck::Append };
         if batch.epoch < producer.epoch {
@@ -306,8 +316,8 @@ impl ProducerStates {
     pub(crate) fn check_marker(&self, marker: &EndTransactionMarker, bumped: bool) -> Result<(), ErrorCode> {
         let states = self.states.borrow();
         let Some(producer) = states.newest(marker.producer_id) else { return Ok(()) };
-        let late = bumped && producer.open_since.is_some() && marker.producer_epoch == producer.epoch;
-        let mut is_fenced = marker.producer_epoch < producer.epoch || late;
+        let is_stale = bumped && producer.open_since.is_some() && marker.producer_epoch == producer.epoch;
+        let mut is_fenced = marker.producer_epoch < producer.epoch || is_stale;
         if planted!(MarkerOfPreviousEpochAccepted) {
             is_fenced = false;
         }
@@ -327,18 +337,18 @@ impl ProducerStates {
     }
 
     /// Returns true if some producer is pinned only because its transaction marker has not been drained yet.
-    pub(in crate::log) fn holds_ended(&self) -> bool {
+    pub(in crate::log) fn has_undrained_markers(&self) -> bool {
         self.states.borrow().slots.values().any(|slot| slot.is_pinned() && slot.newest.open_since.is_none())
     }
 
     /// Returns true if the partition has state for `producer_id`.
-    pub(crate) fn knows(&self, producer_id: i64) -> bool {
+    pub(crate) fn contains(&self, producer_id: i64) -> bool {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
     /// Returns true if the core has so many pinned producers that no new producer may open a transaction here.
-    pub(crate) fn is_full_of_transactions(&self) -> bool {
-        self.memory.is_full_of_pinned()
+    pub(crate) fn is_transaction_limit_reached(&self) -> bool {
+        self.memory.is_pinned_limit_reached()
     }
 
     /// Returns the first offset of the oldest open transaction, if any.
@@ -355,93 +365,95 @@ impl ProducerStates {
 
     /// Updates the state for a batch appended at `base_offset`. Batches without a producer id are ignored. If the batch
     /// is a marker that ends an open transaction, returns that transaction.
-    pub(crate) fn note(&mut self, batch: &BatchView<'_>, base_offset: i64) -> Option<Ended> {
-        let Said { producer_id, epoch, marker } = Said::by(batch)?;
-        if !self.knows(producer_id) {
-            self.enter(producer_id, &Arc::new(Producer::new(epoch)), None);
+    pub(crate) fn apply(&mut self, batch: &BatchView<'_>, base_offset: i64) -> Option<CompletedTransaction> {
+        let BatchProducer { producer_id, epoch, marker } = BatchProducer::from_batch(batch)?;
+        if !self.contains(producer_id) {
+            self.insert(producer_id, &Arc::new(Producer::new(epoch)), None);
         }
         let ended = self.with_slot(producer_id, |states| match marker {
-            Some(marker) => states.note_marker(&marker, base_offset, batch.max_timestamp()),
+            Some(marker) => states.apply_marker(&marker, base_offset, batch.max_timestamp()),
             None => {
-                states.note_batch(batch, base_offset);
+                states.apply_batch(batch, base_offset);
                 None
             }
         });
-        self.memory.keep_to_bound();
+        self.memory.evict_to_limit();
         ended
     }
 
     /// Updates the state as of the drained end for a batch that has been written to a segment. Ignores producers that
     /// were evicted since the append.
-    pub(in crate::log) fn note_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
-        let Some(Said { producer_id, epoch, marker }) = Said::by(batch) else { return };
-        if !self.knows(producer_id) {
+    pub(in crate::log) fn apply_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
+        let Some(BatchProducer { producer_id, epoch, marker }) = BatchProducer::from_batch(batch) else { return };
+        if !self.contains(producer_id) {
             return;
         }
         self.with_slot(producer_id, |states| {
             let slot = states.slots.get_mut(&producer_id).expect("the drained batch's producer is registered");
             slot.aborted_at = slot.aborted_at.filter(|marker| *marker > base_offset);
-            if slot.saved == Saved::Current {
-                slot.saved = Saved::Outdated;
+            if slot.saved == CheckpointStatus::Current {
+                slot.saved = CheckpointStatus::Outdated;
             }
             let drained = slot.drained.get_or_insert_with(|| Arc::new(Producer::new(epoch)));
             let producer = Arc::make_mut(drained);
             match marker {
-                Some(marker) => drop(producer.note_marker(&marker, base_offset, batch.max_timestamp())),
-                None => producer.note_batch(batch, base_offset),
+                Some(marker) => drop(producer.apply_marker(&marker, base_offset, batch.max_timestamp())),
+                None => producer.apply_batch(batch, base_offset),
             }
             if producer.last_offset == slot.newest.last_offset {
                 slot.drained = Some(slot.newest.clone());
             }
         });
-        self.memory.keep_to_bound();
+        self.memory.evict_to_limit();
     }
 
     /// Runs `act`, then updates the producer's LRU position, pinning and memory charge.
-    fn with_slot<T>(&self, producer_id: i64, act: impl FnOnce(&mut States) -> T) -> T {
+    fn with_slot<T>(&self, producer_id: i64, act: impl FnOnce(&mut ProducerTable) -> T) -> T {
         let mut states = self.states.borrow_mut();
         let before = states.slots.get(&producer_id).map_or(0, Slot::bytes);
         let result = act(&mut states);
         let slot = &states.slots[&producer_id];
-        self.memory.used(slot.place, slot.is_pinned(), before, slot.bytes());
+        self.memory.touch(slot.lru_handle, slot.is_pinned(), before, slot.bytes());
         result
     }
 
     /// Removes the producer's state unless a transaction pins it.
-    pub(in crate::log) fn forget_unless_open(&mut self, producer_id: i64) {
+    pub(in crate::log) fn evict_unless_pinned(&mut self, producer_id: i64) {
         let mut states = self.states.borrow_mut();
         if states.slots.get(&producer_id).is_some_and(|slot| !slot.is_pinned()) {
-            let (place, bytes) = states.forget(producer_id);
-            self.memory.leave(place, bytes);
+            let (lru_handle, bytes) = states.evict(producer_id);
+            self.memory.unregister(lru_handle, bytes);
         }
     }
 
     /// Returns the producer state as of the drained end: everything if `all_producers` is set, otherwise the changes
     /// since the last call. If the result does not reach a checkpoint, the next call must request everything.
-    pub(in crate::log) fn changes(&mut self, whole: bool) -> ProducerChanges {
+    pub(in crate::log) fn changes(&mut self, all_producers: bool) -> ProducerChanges {
         let states = &mut *self.states.borrow_mut();
-        let forgotten = std::mem::take(&mut states.forgotten);
-        let mut changes = ProducerChanges::new(whole, if whole { Vec::new() } else { forgotten });
+        let removed = std::mem::take(&mut states.removed);
+        let mut changes = ProducerChanges::new(all_producers, if all_producers { Vec::new() } else { removed });
         for (id, slot) in &mut states.slots {
-            if let Some(drained) = slot.drained.as_ref().filter(|_| whole || slot.saved != Saved::Current) {
-                if planted!(CheckpointLeavesOutProducer) && !whole && slot.saved == Saved::Outdated {
-                    slot.saved = Saved::Current;
+            if let Some(drained) =
+                slot.drained.as_ref().filter(|_| all_producers || slot.saved != CheckpointStatus::Current)
+            {
+                if planted!(CheckpointLeavesOutProducer) && !all_producers && slot.saved == CheckpointStatus::Outdated {
+                    slot.saved = CheckpointStatus::Current;
                     continue;
                 }
-                let mut said = drained;
-                if planted!(SnapshotHoldsCutOffBatch) {
-                    said = &slot.newest;
+                let mut state = drained;
+                if planted!(SnapshotHoldsBatchPastEnd) {
+                    state = &slot.newest;
                 }
-                changes.add(*id, said.clone());
-                slot.saved = Saved::Current;
+                changes.add(*id, state.clone());
+                slot.saved = CheckpointStatus::Current;
             }
         }
         changes
     }
 
     /// Returns true if the checkpoint still contains a producer that has since been removed.
-    pub(in crate::log) fn has_forgotten(&self) -> bool {
-        !self.states.borrow().forgotten.is_empty()
+    pub(in crate::log) fn has_removals(&self) -> bool {
+        !self.states.borrow().removed.is_empty()
     }
 
     /// Returns the number of tracked producers.
@@ -452,7 +464,7 @@ impl ProducerStates {
 
     /// Returns true if `batch` is the latest batch of a tracked producer. Replicas need that batch to learn the
     /// producer's sequence and epoch.
-    pub(in crate::log) fn is_last(&self, batch: &BatchView<'_>) -> bool {
+    pub(in crate::log) fn is_last_batch(&self, batch: &BatchView<'_>) -> bool {
         let states = self.states.borrow();
         let Some(producer) = states.newest(batch.producer_id()) else { return false };
         match producer.batches().last() {
@@ -463,32 +475,32 @@ impl ProducerStates {
 
     /// Returns all tracked producers, sorted by producer id.
     pub(crate) fn active(&self) -> Vec<ActiveProducer> {
-        self.states.borrow().slots.iter().map(|(id, slot)| slot.newest.told(*id)).collect()
+        self.states.borrow().slots.iter().map(|(id, slot)| slot.newest.describe(*id)).collect()
     }
 }
 
 impl Drop for ProducerStates {
     fn drop(&mut self) {
-        self.states.borrow().slots.values().for_each(|slot| self.memory.leave(slot.place, slot.bytes()));
+        self.states.borrow().slots.values().for_each(|slot| self.memory.unregister(slot.lru_handle, slot.bytes()));
     }
 }
 
 /// The producer that a batch belongs to, and the transaction marker if the batch is one.
-struct Said {
+struct BatchProducer {
     producer_id: i64,
     epoch: i16,
     marker: Option<EndTransactionMarker>,
 }
 
-impl Said {
+impl BatchProducer {
     /// Returns `None` for a batch without a producer id, and for control batches other than transaction markers.
-    fn by(batch: &BatchView<'_>) -> Option<Said> {
+    fn from_batch(batch: &BatchView<'_>) -> Option<BatchProducer> {
         let (producer_id, epoch) = (batch.producer_id(), batch.producer_epoch());
         let is_control = batch.attributes().is_control();
         match is_control.then(|| parse_marker(batch).ok().flatten()) {
             _ if producer_id < 0 => None,
-            None => Some(Said { producer_id, epoch, marker: None }),
-            Some(marker) => marker.map(|marker| Said {
+            None => Some(BatchProducer { producer_id, epoch, marker: None }),
+            Some(marker) => marker.map(|marker| BatchProducer {
                 producer_id: marker.producer_id,
                 epoch: marker.producer_epoch,
                 marker: Some(marker),

@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::log_checkpoint::LogRecord;
+use super::log_checkpoint::LogCheckpoint;
 use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::io::fault::{DiskFault, Lack};
-use crate::io::{BYTES_COPIED_PER_COST, File, Io, OpenMode, Pace};
-use crate::limits::is_reachable;
+use crate::io::fault::{DiskFault, Exhausted};
+use crate::io::{BYTES_COPIED_PER_COST, File, Io, OpenMode, YieldBudget};
+use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::protocol::Uuid;
 
@@ -36,7 +36,7 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// - 7: a replica's high watermark.
 const VERSION: u16 = 7;
 /// The version of a frame that holds no high watermark, so that a single-node broker keeps writing the older format.
-const LONE_VERSION: u16 = 6;
+const SINGLE_NODE_VERSION: u16 = 6;
 /// The oldest version that is still read.
 const OLDEST_VERSION: u16 = 3;
 /// Frame header flag that encodes [`ReplayStart::is_end`].
@@ -76,17 +76,17 @@ impl ReplayStart {
 
 /// The decoded state of one checkpoint generation, with all its frames applied.
 #[derive(Debug, Clone)]
-pub(crate) struct Contents {
+pub(crate) struct CheckpointContents {
     /// The generation number, as it appears in the file names.
     pub generation: u64,
     /// Where journal replay starts.
     pub start: ReplayStart,
     /// The checkpointed state of every partition.
-    pub logs: BTreeMap<PartitionId, LogRecord>,
+    pub logs: BTreeMap<PartitionId, LogCheckpoint>,
 }
 
 /// File name suffix that marks a generation as obsolete while it is being removed.
-const GONE: &str = "gone";
+const OBSOLETE_SUFFIX: &str = "gone";
 
 /// The checkpoint files of one journal, open for writing.
 pub(crate) struct Checkpoint {
@@ -132,18 +132,18 @@ impl Checkpoint {
     pub(crate) async fn write_first(&mut self, file_sequence: u64) -> io::Result<()> {
         let start = ReplayStart { journal: NO_JOURNAL, file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
         self.write_snapshot(start, std::iter::empty()).await?;
-        self.begin_anew();
+        self.close_generation();
         Ok(())
     }
 
     /// Returns true if the next frame must be a snapshot of every partition.
-    pub(crate) fn wants_snapshot(&self) -> bool {
+    pub(crate) fn needs_snapshot(&self) -> bool {
         self.files.is_none() || self.position > self.snapshot_bytes * 3 + SLACK_BYTES
     }
 
     /// Closes the current generation, so that the next write is a snapshot. Required after a failed write, because the
     /// bytes after the last complete frame can be neither trusted nor appended to.
-    pub(crate) fn begin_anew(&mut self) {
+    pub(crate) fn close_generation(&mut self) {
         if self.files.take().is_some() {
             self.superseded.push(self.generation);
         }
@@ -154,14 +154,14 @@ impl Checkpoint {
     pub(crate) async fn write_snapshot<'a>(
         &mut self,
         start: ReplayStart,
-        logs: impl Iterator<Item = &'a LogRecord>,
+        logs: impl Iterator<Item = &'a LogCheckpoint>,
     ) -> io::Result<()> {
-        self.begin_anew();
+        self.close_generation();
         self.generation += 1;
         // Listed as superseded until it is durable, so that the next snapshot cleans up after a failure.
         self.superseded.push(self.generation);
         (self.position, self.index, self.last_crc) = (0, 0, 0);
-        if let Err(error) = self.begin_files(start, logs).await {
+        if let Err(error) = self.create_files(start, logs).await {
             // On a full disk, the partial files would occupy space that the next attempt needs.
             self.files = None;
             for mirror in 0..2 {
@@ -186,10 +186,10 @@ impl Checkpoint {
         Ok(())
     }
 
-    async fn begin_files<'a>(
+    async fn create_files<'a>(
         &mut self,
         start: ReplayStart,
-        logs: impl Iterator<Item = &'a LogRecord>,
+        logs: impl Iterator<Item = &'a LogCheckpoint>,
     ) -> io::Result<()> {
         let mode = OpenMode::Create;
         let first = self.io.open(&new_path(&self.dir, self.generation, 0), mode).await?;
@@ -202,7 +202,7 @@ impl Checkpoint {
     pub(crate) async fn write_changes<'a>(
         &mut self,
         start: ReplayStart,
-        logs: impl Iterator<Item = &'a LogRecord>,
+        logs: impl Iterator<Item = &'a LogCheckpoint>,
         removed: &[PartitionId],
     ) -> io::Result<()> {
         self.write(start, logs, removed).await
@@ -211,7 +211,7 @@ impl Checkpoint {
     async fn write<'a>(
         &mut self,
         start: ReplayStart,
-        logs: impl Iterator<Item = &'a LogRecord>,
+        logs: impl Iterator<Item = &'a LogCheckpoint>,
         removed: &[PartitionId],
     ) -> io::Result<()> {
         let frame = self.encode(start, logs, removed).await;
@@ -228,7 +228,7 @@ impl Checkpoint {
     async fn encode<'a>(
         &mut self,
         start: ReplayStart,
-        logs: impl Iterator<Item = &'a LogRecord>,
+        logs: impl Iterator<Item = &'a LogCheckpoint>,
         removed: &[PartitionId],
     ) -> Bytes {
         let mut frame = vec![0; HEADER_BYTES];
@@ -238,14 +238,14 @@ impl Checkpoint {
         body.put_u64_le(start.last_sequence);
         let count_at = body.len();
         body.put_u32_le(0);
-        let (mut count, pace) = (0u32, Pace::new(&self.io));
-        let mut version = LONE_VERSION;
+        let (mut count, yield_budget) = (0u32, YieldBudget::new(&self.io));
+        let mut version = SINGLE_NODE_VERSION;
         for log in logs {
-            version = if log.is_of_replica() { VERSION } else { version };
+            version = if log.has_watermark() { VERSION } else { version };
             let before = body.len();
             log.encode(body);
             count += 1;
-            pace.spend(1 + (body.len() - before) / BYTES_COPIED_PER_COST).await;
+            yield_budget.spend(1 + (body.len() - before) / BYTES_COPIED_PER_COST).await;
         }
         body[count_at..count_at + 4].copy_from_slice(&count.to_le_bytes());
         body.put_u32_le(removed.len() as u32);
@@ -273,8 +273,8 @@ impl Checkpoint {
     }
 
     /// See [`crate::log::journal::Journal::is_there`].
-    pub(crate) fn is_there(&self) -> bool {
-        self.files.iter().flatten().all(File::has_name)
+    pub(crate) fn files_exist(&self) -> bool {
+        self.files.iter().flatten().all(File::is_linked)
     }
 
     /// Returns the size of the current generation's snapshot frame in one mirror, in bytes.
@@ -289,8 +289,8 @@ impl Checkpoint {
 }
 
 /// Returns the path that mirrors are renamed to during removal, which marks their generation as obsolete.
-fn gone_path(dir: &Path, generation: u64) -> PathBuf {
-    dir.join(format!("checkpoint-{generation:016}-{GONE}"))
+fn obsolete_path(dir: &Path, generation: u64) -> PathBuf {
+    dir.join(format!("checkpoint-{generation:016}-{OBSOLETE_SUFFIX}"))
 }
 
 /// Removes a generation's files, keeping an obsolete marker for as long as either mirror exists.
@@ -298,21 +298,21 @@ fn gone_path(dir: &Path, generation: u64) -> PathBuf {
 /// Without the marker, a crash could leave a single mirror. If its newest frame were corrupt, recovery would trust an
 /// older frame that refers to journal files already released.
 async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
-    let gone = gone_path(dir, generation);
+    let obsolete = obsolete_path(dir, generation);
     for mirror in 0..2 {
-        unless_not_found(io.remove_file(&new_path(dir, generation, mirror)).await)?;
+        ignore_not_found(io.remove_file(&new_path(dir, generation, mirror)).await)?;
         let copy = path(dir, generation, mirror);
-        match io.rename(&copy, &gone).await {
+        match io.rename(&copy, &obsolete).await {
             // A full disk may have no space for another directory entry.
-            Err(error) if DiskFault::lack(&error) == Some(Lack::Space) => io.remove_file(&copy).await?,
-            renamed => unless_not_found(renamed)?,
+            Err(error) if DiskFault::exhausted(&error) == Some(Exhausted::Space) => io.remove_file(&copy).await?,
+            renamed => ignore_not_found(renamed)?,
         }
         io.sync_dir(dir).await?;
     }
-    unless_not_found(io.remove_file(&gone).await)
+    ignore_not_found(io.remove_file(&obsolete).await)
 }
 
-fn unless_not_found(result: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
@@ -337,7 +337,7 @@ async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
         if let Some((generation, copy)) = name
             && let Ok(generation) = generation.parse()
         {
-            *found.entry(generation).or_insert(true) &= copy != GONE;
+            *found.entry(generation).or_insert(true) &= copy != OBSOLETE_SUFFIX;
         }
     }
     Ok(found)
@@ -350,11 +350,11 @@ async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
 ///
 /// # Errors
 /// `InvalidData` if generations exist under their final names but none is readable.
-pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<Contents>, u64)> {
+pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointContents>, u64)> {
     let mut found = Vec::new();
     let numbers = generations(io, dir).await?;
     let mut is_any_named = false;
-    for generation in counting(&numbers) {
+    for generation in live_generations(&numbers) {
         let named = [read(io, &path(dir, generation, 0)).await?, read(io, &path(dir, generation, 1)).await?];
         if named.iter().all(Option::is_none) {
             continue;
@@ -366,19 +366,19 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<Contents>, u64)
         found.extend(parse(dir, &mirrors, generation));
     }
     if found.is_empty() && is_any_named {
-        let what = format!(
+        let message = format!(
             "no checkpoint in {} is readable: both copies are corrupt. Restore the whole data directory from \
              one point in time; restoring only an older checkpoint would discard newer data",
             dir.display()
         );
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok((found, numbers.keys().last().copied().unwrap_or(0)))
 }
 
 /// Returns the generations that are not marked obsolete, newest first.
-fn counting(generations: &BTreeMap<u64, bool>) -> impl Iterator<Item = u64> {
-    generations.iter().rev().filter(|(_, counts)| **counts).map(|(generation, _)| *generation)
+fn live_generations(generations: &BTreeMap<u64, bool>) -> impl Iterator<Item = u64> {
+    generations.iter().rev().filter(|(_, is_live)| **is_live).map(|(generation, _)| *generation)
 }
 
 /// Reads a whole mirror, or returns `None` if it does not exist. Unreadable blocks are returned as zeros, since the
@@ -387,7 +387,7 @@ async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
     match io.open(path, OpenMode::Read).await {
         Ok(file) => {
             let len = file.len().await?;
-            let (bytes, unreadable) = file.read_around_faults(io, 0, round_up(len as usize)).await?;
+            let (bytes, unreadable) = file.read_skipping_bad_blocks(io, 0, round_up(len as usize)).await?;
             if !unreadable.is_empty() {
                 if planted!(MirrorFaultEndsStart) {
                     return Err(io::Error::from_raw_os_error(libc::EIO));
@@ -406,8 +406,8 @@ fn checksum(dir: &Path, header: &[u8], body: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(name), header), body)
 }
 
-fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<Contents> {
-    let mut contents: Option<Contents> = None;
+fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<CheckpointContents> {
+    let mut contents: Option<CheckpointContents> = None;
     for Frame { head, body, .. } in frames(dir, mirrors, generation) {
         contents = Some(apply(contents, head, body, generation)?);
     }
@@ -432,8 +432,8 @@ fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterato
 ///
 /// # Errors
 /// If the directory cannot be listed or a mirror cannot be opened.
-pub(crate) async fn damaged_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
-    for generation in counting(&generations(io, dir).await?) {
+pub(crate) async fn corrupt_mirrors(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
+    for generation in live_generations(&generations(io, dir).await?) {
         let paths = [0, 1].map(|mirror| path(dir, generation, mirror));
         let mut copies = [read(io, &paths[0]).await?, read(io, &paths[1]).await?];
         if copies.iter().all(Option::is_none) {
@@ -443,16 +443,16 @@ pub(crate) async fn damaged_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBu
             *copy = read(io, &new_path(dir, generation, mirror)).await?;
         }
         let all: Vec<Bytes> = copies.iter().flatten().cloned().collect();
-        let whole = frames(dir, &all, generation).count();
-        let is_damaged = |(mirror, copy): (usize, &Option<Bytes>)| {
-            let held = frames(dir, copy.as_slice(), generation).count();
-            held + mirror.min(held) < whole
+        let total_frames = frames(dir, &all, generation).count();
+        let is_corrupt = |(mirror, copy): (usize, &Option<Bytes>)| {
+            let valid_frames = frames(dir, copy.as_slice(), generation).count();
+            valid_frames + mirror.min(valid_frames) < total_frames
         };
-        let damaged = copies.iter().enumerate().map(is_damaged);
+        let corrupt = copies.iter().enumerate().map(is_corrupt);
         return Ok(paths
             .into_iter()
-            .zip(damaged)
-            .filter(|(_, is_damaged)| *is_damaged)
+            .zip(corrupt)
+            .filter(|(_, is_corrupt)| *is_corrupt)
             .map(|(path, _)| path)
             .collect());
     }
@@ -461,12 +461,12 @@ pub(crate) async fn damaged_copies(io: &Io, dir: &Path) -> io::Result<Vec<PathBu
 
 /// A checkpoint frame whose checksum has been verified.
 struct Frame<'a> {
-    head: Head,
+    head: FrameHeader,
     body: &'a [u8],
     crc: u32,
 }
 
-struct Head {
+struct FrameHeader {
     version: u16,
     flags: u16,
 }
@@ -479,31 +479,36 @@ fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc:
     if header.get_u32_le() != MAGIC {
         return None;
     }
-    let head = Head { version: header.get_u16_le(), flags: header.get_u16_le() };
+    let head = FrameHeader { version: header.get_u16_le(), flags: header.get_u16_le() };
     if !(OLDEST_VERSION..=VERSION).contains(&head.version) {
         return None;
     }
-    let place = (header.get_u64_le(), header.get_u32_le(), header.get_u32_le());
+    let identity = (header.get_u64_le(), header.get_u32_le(), header.get_u32_le());
     let length = usize::try_from(header.get_u64_le()).ok()?;
     let crc = header.get_u32_le();
     let body = bytes.get(HEADER_BYTES..HEADER_BYTES.checked_add(length)?)?;
-    let whole = checksum(dir, checked, body) == crc;
-    (whole && place == (generation, index, last_crc)).then_some(Frame { head, body, crc })
+    let is_intact = checksum(dir, checked, body) == crc;
+    (is_intact && identity == (generation, index, last_crc)).then_some(Frame { head, body, crc })
 }
 
-fn apply(contents: Option<Contents>, head: Head, mut body: &[u8], generation: u64) -> Option<Contents> {
+fn apply(
+    contents: Option<CheckpointContents>,
+    head: FrameHeader,
+    mut body: &[u8],
+    generation: u64,
+) -> Option<CheckpointContents> {
     let body = &mut body;
     let mut journal = [0; 16];
     body.try_copy_to_slice(&mut journal).ok()?;
     let (file_sequence, last_sequence) = (body.try_get_u64_le().ok()?, body.try_get_u64_le().ok()?);
-    if !is_reachable(file_sequence) || !is_reachable(last_sequence) {
+    if !is_plausible_count(file_sequence) || !is_plausible_count(last_sequence) {
         return None;
     }
     let start = ReplayStart { journal, file_sequence, last_sequence, is_end: head.flags & IS_END != 0, clock_s: 0 };
-    let mut contents = contents.unwrap_or(Contents { generation, start, logs: BTreeMap::new() });
+    let mut contents = contents.unwrap_or(CheckpointContents { generation, start, logs: BTreeMap::new() });
     contents.start = start;
     for _ in 0..body.try_get_u32_le().ok()? {
-        let log = LogRecord::decode(body, head.version)?;
+        let log = LogCheckpoint::decode(body, head.version)?;
         match contents.logs.get_mut(&log.id) {
             Some(known) => known.update(log),
             None => drop(contents.logs.insert(log.id, log)),
@@ -534,7 +539,11 @@ mod tests {
 
     /// Simulates a power loss `after` starting to write the first generation, then corrupts `mirror` if it has its
     /// final name. Returns whether it had that name, and the result of loading the checkpoint.
-    fn cut_off(seed: u64, after: Duration, mirror: usize) -> (bool, io::Result<(Vec<Contents>, u64)>) {
+    fn interrupt_first_snapshot(
+        seed: u64,
+        after: Duration,
+        mirror: usize,
+    ) -> (bool, io::Result<(Vec<CheckpointContents>, u64)>) {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
         world.start(node, 1, |io| async move {
@@ -547,12 +556,15 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_is_damaged_is_named() {
+    fn corrupt_mirror_is_reported() {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
-        let look =
-            || world.block_on(node, |io| async move { damaged_copies(&io, Path::new("/")).await }).expect("the directory is readable");
-        assert!(look().is_empty(), "no checkpoint files exist yet");
+        let find_corrupt = || {
+            world
+                .block_on(node, |io| async move { corrupt_mirrors(&io, Path::new("/")).await })
+                .expect("the directory is readable")
+        };
+        assert!(find_corrupt().is_empty(), "no checkpoint files exist yet");
         let written = world.block_on(node, |io| async move {
             let mut checkpoint = Checkpoint::after(io, "/".into(), 0);
             checkpoint.write_snapshot(START, std::iter::empty()).await?;
@@ -560,23 +572,23 @@ mod tests {
             checkpoint.write_changes(START, std::iter::empty(), &[]).await
         });
         written.expect("no faults");
-        assert!(look().is_empty());
+        assert!(find_corrupt().is_empty());
         let second = path(Path::new("/"), 1, 1);
         let lose = |block: u64| {
             let block = block * BLOCK as u64;
             assert!(world.make_unreadable(node, &second, block..block + BLOCK as u64, false));
         };
         lose(2);
-        assert!(look().is_empty(), "a crash can leave the second mirror one frame short");
+        assert!(find_corrupt().is_empty(), "a crash can leave the second mirror one frame short");
         lose(1);
-        assert_eq!(look(), std::slice::from_ref(&second));
+        assert_eq!(find_corrupt(), std::slice::from_ref(&second));
     }
 
     /// Regression test: a crash left one mirror of a generation that was being removed, and its newest frame was
     /// corrupt. The older frame referred to journal files that had been reused, so partitions were suspended.
     #[test]
-    fn of_a_generation_that_is_being_removed_no_older_state_comes_back() {
-        let mut cut_off = 0;
+    fn partly_removed_generation_does_not_restore_older_state() {
+        let mut interrupted = 0;
         for seed in 0..1_000 {
             let world = World::new(seed, Faults::none());
             let node = world.add_node();
@@ -599,28 +611,29 @@ mod tests {
             world.crash(node, CrashKind::PowerLoss);
             let mirror = path(Path::new("/"), 1, (seed % 2) as usize);
             world.make_unreadable(node, &mirror, BLOCK as u64..2 * BLOCK as u64, false);
-            let is_alone =
+            let is_only_mirror =
                 world.files(node).iter().filter(|(path, _)| path.to_string_lossy().contains("001-")).count() == 1;
-            cut_off += u64::from(is_alone);
+            interrupted += u64::from(is_only_mirror);
             let (contents, _) =
                 world.block_on(node, |io| async move { load(&io, Path::new("/")).await }).expect("readable");
             let starts: Vec<_> = contents.iter().map(|contents| contents.start.file_sequence).collect();
             assert!([&[3][..], &[4, 3], &[4]].contains(&&starts[..]), "seed {seed}: {starts:?}");
         }
-        assert!(cut_off > 10, "{cut_off}");
+        assert!(interrupted > 10, "{interrupted}");
     }
 
     /// Regression test: a crash left only one of the first generation's two files.
     #[test]
-    fn as_soon_as_one_copy_has_its_name_the_other_can_be_read() {
-        let (mut damaged, mut found) = (0, 0);
+    fn both_mirrors_are_readable_once_one_is_renamed() {
+        let (mut corrupt, mut found) = (0, 0);
         for seed in 0..2_000 {
-            let (is_named, loaded) = cut_off(seed, Duration::from_micros(seed % 200 * 5), (seed % 2) as usize);
+            let (is_named, loaded) =
+                interrupt_first_snapshot(seed, Duration::from_micros(seed % 200 * 5), (seed % 2) as usize);
             let (contents, _) = loaded.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
             assert!(!is_named || contents.len() == 1, "seed {seed}");
-            damaged += usize::from(is_named);
+            corrupt += usize::from(is_named);
             found += contents.len();
         }
-        assert!(damaged > 100 && found > damaged && found < 2_000, "{damaged} corrupt, {found} found");
+        assert!(corrupt > 100 && found > corrupt && found < 2_000, "{corrupt} corrupt, {found} found");
     }
 }

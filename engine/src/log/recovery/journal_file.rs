@@ -14,30 +14,30 @@ use bytes::Bytes;
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::JOURNAL_READ_BYTES;
-use crate::log::journal::commit_group::{FILE_GROUPS_START, FileHeader, Group, Lineage};
+use crate::log::journal::commit_group::{CommitGroup, FILE_GROUPS_START, FileHeader, Lineage};
 
 /// Pads `bytes` with zeros to a block boundary. In a shortened file, a commit group can be intact without its padding.
-fn whole_blocks(bytes: Bytes) -> Bytes {
+fn pad_to_blocks(bytes: Bytes) -> Bytes {
     if bytes.len().is_multiple_of(BLOCK) {
         return bytes;
     }
-    let mut whole = bytes.to_vec();
-    whole.resize(round_up(whole.len()), 0);
-    whole.into()
+    let mut padded = bytes.to_vec();
+    padded.resize(round_up(padded.len()), 0);
+    padded.into()
 }
 
 /// A journal file that must be replayed, with its header.
 pub(super) struct JournalFile {
     pub(super) name: String,
     pub(super) header: FileHeader,
-    pub(super) pieces: Pieces,
+    pub(super) reader: WindowedReader,
     /// The highest sequence number that this file shows to have been synced; see [`proven_synced`]. Computed on first
     /// use, because it requires a full scan.
-    evidence: Cell<Option<u64>>,
+    proven_synced: Cell<Option<u64>>,
 }
 
 /// A buffered reader for one journal file that tolerates unreadable blocks.
-pub(super) struct Pieces {
+pub(super) struct WindowedReader {
     io: Io,
     path: PathBuf,
     /// The file's length, in bytes.
@@ -45,21 +45,21 @@ pub(super) struct Pieces {
     /// The open file; `None` until the first read and after `release`.
     file: RefCell<Option<File>>,
     /// The file position and contents of the cached window.
-    newest: RefCell<(usize, Bytes)>,
+    window: RefCell<(usize, Bytes)>,
     /// Positions of the blocks that failed to read. Reads return zeros for them.
     unreadable: RefCell<BTreeSet<usize>>,
     bytes_read: Cell<u64>,
 }
 
-impl Pieces {
+impl WindowedReader {
     /// Creates a reader for the file at `path`, which is `len` bytes long.
-    pub(super) fn new(io: &Io, path: PathBuf, len: u64) -> Pieces {
-        Pieces {
+    pub(super) fn new(io: &Io, path: PathBuf, len: u64) -> WindowedReader {
+        WindowedReader {
             io: io.clone(),
             path,
             bytes: usize::try_from(len).expect("a file is no larger than the address space"),
             file: RefCell::default(),
-            newest: RefCell::default(),
+            window: RefCell::default(),
             unreadable: RefCell::default(),
             bytes_read: Cell::new(0),
         }
@@ -83,31 +83,31 @@ impl Pieces {
 
     /// Returns at least `min_len` bytes from `position`, or fewer if the file ends first. May return more if they are
     /// buffered.
-    pub(super) async fn at(&self, position: usize, least: usize) -> io::Result<Bytes> {
+    pub(super) async fn read_at(&self, position: usize, min_len: usize) -> io::Result<Bytes> {
         if position >= self.len() {
             return Ok(Bytes::new());
         }
-        let end = position.saturating_add(least).min(self.len());
-        if let Some(held) = self.held(position, end) {
-            return Ok(held);
+        let end = position.saturating_add(min_len).min(self.len());
+        if let Some(cached) = self.cached(position, end) {
+            return Ok(cached);
         }
         let file = self.open().await?;
         let wanted = round_up((end - position).max(JOURNAL_READ_BYTES)).min(self.len() - position);
         // Free the previous window before allocating the next.
-        *self.newest.borrow_mut() = Default::default();
-        let (bytes, unreadable) = file.read_around_faults(&self.io, position as u64, wanted).await?;
+        *self.window.borrow_mut() = Default::default();
+        let (bytes, unreadable) = file.read_skipping_bad_blocks(&self.io, position as u64, wanted).await?;
         self.unreadable.borrow_mut().extend(unreadable.into_iter().map(|block| block as usize));
         self.bytes_read.set(self.bytes_read.get() + bytes.len() as u64);
-        let bytes = self.without_unreadable(position, whole_blocks(bytes.freeze()));
-        *self.newest.borrow_mut() = (position, bytes.clone());
+        let bytes = self.zero_unreadable(position, pad_to_blocks(bytes.freeze()));
+        *self.window.borrow_mut() = (position, bytes.clone());
         Ok(bytes)
     }
 
-    fn held(&self, position: usize, end: usize) -> Option<Bytes> {
-        let newest = self.newest.borrow();
-        let (start, bytes) = &*newest;
-        let is_held = position >= *start && end <= start + bytes.len() && !bytes.is_empty();
-        is_held.then(|| bytes.slice(position - start..))
+    fn cached(&self, position: usize, end: usize) -> Option<Bytes> {
+        let window = self.window.borrow();
+        let (start, bytes) = &*window;
+        let is_cached = position >= *start && end <= start + bytes.len() && !bytes.is_empty();
+        is_cached.then(|| bytes.slice(position - start..))
     }
 
     async fn open(&self) -> io::Result<File> {
@@ -120,7 +120,7 @@ impl Pieces {
     }
 
     /// Zeroes the blocks that failed to read earlier, so that a successful retry cannot change recovery's conclusions.
-    fn without_unreadable(&self, position: usize, bytes: Bytes) -> Bytes {
+    fn zero_unreadable(&self, position: usize, bytes: Bytes) -> Bytes {
         let unreadable = self.unreadable.borrow();
         let mut blocks = unreadable.range(position..position + bytes.len()).peekable();
         if blocks.peek().is_none() {
@@ -137,11 +137,11 @@ impl Pieces {
     }
 
     /// Returns the valid commit group at `position`, if any. It must match `lineage` if one is given.
-    pub(super) async fn group(&self, position: usize, lineage: Option<Lineage>) -> io::Result<Option<Group>> {
-        let here = self.at(position, BLOCK).await?;
-        let Some(total) = Group::announced(&here, lineage) else { return Ok(None) };
-        let here = if total > here.len() { self.at(position, total).await? } else { here };
-        Ok(Group::parse_any(&here).ok())
+    pub(super) async fn group(&self, position: usize, lineage: Option<Lineage>) -> io::Result<Option<CommitGroup>> {
+        let here = self.read_at(position, BLOCK).await?;
+        let Some(total) = CommitGroup::declared_size(&here, lineage) else { return Ok(None) };
+        let here = if total > here.len() { self.read_at(position, total).await? } else { here };
+        Ok(CommitGroup::parse_any(&here).ok())
     }
 
     /// Calls `visit` for each valid commit group at or after `position`, passing the group's position.
@@ -149,88 +149,90 @@ impl Pieces {
         &self,
         position: usize,
         lineage: Option<Lineage>,
-        mut see: impl FnMut(usize, Group),
+        mut visit: impl FnMut(usize, CommitGroup),
     ) -> io::Result<()> {
         for at in (position..self.len()).step_by(BLOCK) {
             if let Some(group) = self.group(at, lineage).await? {
-                see(at, group);
+                visit(at, group);
             }
         }
         Ok(())
     }
 
     /// Closes the file and frees the cached window.
-    pub(super) fn rest(&self) {
+    pub(super) fn release(&self) {
         self.file.take();
-        self.newest.take();
+        self.window.take();
     }
 }
 
 impl JournalFile {
-    pub(super) fn new(name: String, header: FileHeader, pieces: Pieces) -> JournalFile {
-        JournalFile { name, header, pieces, evidence: Cell::new(None) }
+    pub(super) fn new(name: String, header: FileHeader, reader: WindowedReader) -> JournalFile {
+        JournalFile { name, header, reader, proven_synced: Cell::new(None) }
     }
 
     /// Returns the valid commit group at `position`, if it belongs to the current use of the file.
-    pub(super) async fn group(&self, position: usize) -> io::Result<Option<Group>> {
+    pub(super) async fn group(&self, position: usize) -> io::Result<Option<CommitGroup>> {
         let mut lineage = Some(self.header.lineage);
         if planted!(NoIncarnationGuard) {
             lineage = None;
         }
-        self.pieces.group(position, lineage).await
+        self.reader.group(position, lineage).await
     }
 
     /// Returns true if the file has been shortened and originally had bytes in `range`. Every file originally had space
     /// for at least one commit group, whatever its header records.
-    pub(super) fn is_cut_off_in(&self, range: Range<usize>) -> bool {
+    pub(super) fn is_truncated_in(&self, range: Range<usize>) -> bool {
         if planted!(ShortFileIsTornEnd) {
             return false;
         }
-        let made = self.header.span.bytes.max(FILE_GROUPS_START + BLOCK as u64);
-        let end = usize::try_from(made).map_or(range.end, |made| made.min(range.end));
-        range.start.max(self.pieces.bytes) < end
+        let original_len = self.header.span.bytes.max(FILE_GROUPS_START + BLOCK as u64);
+        let end = usize::try_from(original_len).map_or(range.end, |original_len| original_len.min(range.end));
+        range.start.max(self.reader.bytes) < end
     }
 
     /// Counts the valid commit groups that belong to the current use of the file.
     pub(super) async fn count_groups(&self) -> io::Result<usize> {
         let mut groups = 0;
-        self.pieces.each_group(FILE_GROUPS_START as usize, Some(self.header.lineage), |_, _| groups += 1).await?;
-        self.pieces.rest();
+        self.reader.each_group(FILE_GROUPS_START as usize, Some(self.header.lineage), |_, _| groups += 1).await?;
+        self.reader.release();
         Ok(groups)
     }
 
     /// Scans the valid commit groups at or after `position`. Returns the lowest-numbered one above `sequence`, and the
     /// highest sequence that they report as synced.
-    pub(super) async fn after(&self, position: usize, sequence: u64) -> io::Result<After> {
-        let mut after = After::default();
-        let see = |at, group: Group| {
-            after.synced_up_to = after.synced_up_to.max(group.place.synced_up_to);
-            let is_next = after.next.as_ref().is_none_or(|(_, next)| group.place.sequence < next.place.sequence);
-            if group.place.sequence > sequence && is_next {
-                after.next = Some((at, group));
+    pub(super) async fn lookahead(&self, position: usize, sequence: u64) -> io::Result<Lookahead> {
+        let mut lookahead = Lookahead::default();
+        let visit = |at, group: CommitGroup| {
+            lookahead.synced_up_to = lookahead.synced_up_to.max(group.position.synced_up_to);
+            let is_next =
+                lookahead.next.as_ref().is_none_or(|(_, next)| group.position.sequence < next.position.sequence);
+            if group.position.sequence > sequence && is_next {
+                lookahead.next = Some((at, group));
             }
         };
-        self.pieces.each_group(position, Some(self.header.lineage), see).await?;
-        Ok(after)
+        self.reader.each_group(position, Some(self.header.lineage), visit).await?;
+        Ok(lookahead)
     }
 
-    async fn evidence(&self) -> io::Result<u64> {
-        if let Some(known) = self.evidence.get() {
+    async fn proven_synced(&self) -> io::Result<u64> {
+        if let Some(known) = self.proven_synced.get() {
             return Ok(known);
         }
-        let found = self.after(FILE_GROUPS_START as usize, u64::MAX).await?.synced_up_to.max(self.header.synced_up_to);
-        self.pieces.rest();
-        self.evidence.set(Some(found));
+        let found =
+            self.lookahead(FILE_GROUPS_START as usize, u64::MAX).await?.synced_up_to.max(self.header.synced_up_to);
+        self.reader.release();
+        self.proven_synced.set(Some(found));
         Ok(found)
     }
 }
 
 /// The result of scanning the rest of a journal file for valid commit groups.
 #[derive(Default)]
-pub(super) struct After {
+pub(super) struct Lookahead {
     /// The commit group with the lowest sequence above the given one, and its position. It need not be first in the
     /// file, because a misdirected write can put a later group before it.
-    pub(super) next: Option<(usize, Group)>,
+    pub(super) next: Option<(usize, CommitGroup)>,
     /// The highest sequence number that any scanned commit group reports as synced.
     pub(super) synced_up_to: u64,
 }
@@ -239,11 +241,11 @@ pub(super) struct After {
 ///
 /// A file that continues from an earlier group than its predecessors was written after a restart that recovered only
 /// that far. Its higher sequence numbers refer to different groups and prove nothing.
-pub(super) async fn evidence(files: &[JournalFile]) -> io::Result<u64> {
-    let (mut branch, mut most) = (u64::MAX, 0);
+pub(super) async fn proven_synced(files: &[JournalFile]) -> io::Result<u64> {
+    let (mut branch, mut highest) = (u64::MAX, 0);
     for file in files {
         branch = branch.min(file.header.last_sequence);
-        most = most.max(file.evidence().await?.min(branch));
+        highest = highest.max(file.proven_synced().await?.min(branch));
     }
-    Ok(most)
+    Ok(highest)
 }

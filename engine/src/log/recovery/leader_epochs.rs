@@ -42,7 +42,11 @@ impl LeaderEpochs {
             Some(latest) if epoch > latest || epoch < 0 => (-1, -1),
             Some(latest) if epoch == latest => (epoch, log_end_offset),
             Some(_) => {
-                let next = self.0.iter().position(|(known, _)| *known > epoch).expect("the latest epoch is greater than the requested one");
+                let next = self
+                    .0
+                    .iter()
+                    .position(|(known, _)| *known > epoch)
+                    .expect("the latest epoch is greater than the requested one");
                 let found = if next == 0 { epoch } else { self.0[next - 1].0 };
                 (found, self.0[next].1)
             }
@@ -53,8 +57,8 @@ impl LeaderEpochs {
     /// epoch. Relies on each epoch having a single leader.
     pub(crate) fn common_end(&self, end: i64, other: &LeaderEpochs, other_end: i64) -> i64 {
         let in_both = |&(epoch, start): &(i32, i64)| {
-            let (found, its_end) = other.end_of(epoch, other_end);
-            let common_end = self.end_of(epoch, end).1.min(its_end);
+            let (found, other_epoch_end) = other.end_of(epoch, other_end);
+            let common_end = self.end_of(epoch, end).1.min(other_epoch_end);
             (found == epoch && other.epoch_of(common_end - 1) == Some(epoch) && common_end > start)
                 .then_some(common_end)
         };
@@ -73,7 +77,7 @@ impl LeaderEpochs {
 
     /// Applies a new log start offset: drops the epochs that end at or before `offset`, and moves the start of the
     /// epoch that contains it up to `offset`.
-    pub(in crate::log) fn begin_at(&mut self, offset: i64) {
+    pub(in crate::log) fn truncate_from_start(&mut self, offset: i64) {
         let before = self.0.partition_point(|(_, start)| *start <= offset);
         self.0.drain(..before.saturating_sub(1));
         if let Some(first) = self.0.first_mut().filter(|first| first.1 < offset) {
@@ -126,16 +130,16 @@ mod tests {
     #[test]
     fn epochs_before_the_logs_start_are_forgotten() {
         let mut epochs = LeaderEpochs(vec![(0, 0), (1, 10), (3, 20)]);
-        epochs.begin_at(5);
+        epochs.truncate_from_start(5);
         assert_eq!(epochs.0, [(0, 5), (1, 10), (3, 20)]);
-        epochs.begin_at(10);
+        epochs.truncate_from_start(10);
         assert_eq!(epochs.0, [(1, 10), (3, 20)]);
-        epochs.begin_at(25);
+        epochs.truncate_from_start(25);
         assert_eq!(epochs.0, [(3, 25)]);
     }
 
     #[test]
-    fn an_epoch_without_records_leaves_no_trace() {
+    fn empty_epoch_is_dropped() {
         let mut epochs = LeaderEpochs::default();
         epochs.assign(0, 0);
         epochs.assign(1, 7);

@@ -3,78 +3,89 @@
 use super::*;
 use crate::io::buffer::BLOCK;
 use crate::io::sim::{Faults, World};
-use crate::log::journal::commit_group::GroupBuilder;
+use crate::log::journal::commit_group::CommitGroupBuilder;
 use crate::protocol::Uuid;
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 
-fn entry(ownership: u64, from: i64, to: i64) -> Entry {
+fn entry(owner_epoch: u64, from: i64, to: i64) -> Entry {
     let kind = EntryKind::Append;
-    Entry { kind, id: ID, ownership, base_offset: from, end_offset: to, received_s: 0, cut: 0, length: 0, crc: 0 }
+    Entry {
+        kind,
+        id: ID,
+        owner_epoch,
+        base_offset: from,
+        end_offset: to,
+        received_s: 0,
+        truncations: 0,
+        length: 0,
+        crc: 0,
+    }
 }
 
 /// Builds a journal file in the same format as the real journal.
 struct Writer {
     header: FileHeader,
-    groups: Vec<Group>,
+    groups: Vec<CommitGroup>,
 }
 
 impl Writer {
     /// Starts file `file_sequence`, continuing from the commit group `after`.
-    fn new(file_sequence: u64, after: Option<&Group>) -> Writer {
+    fn new(file_sequence: u64, after: Option<&CommitGroup>) -> Writer {
         let lineage = Lineage { journal: [1; 16], file_sequence, incarnation: 100 + file_sequence };
-        let (last_sequence, last_crc) = after.map_or((0, 0), |group| (group.place.sequence, group.crc));
+        let (last_sequence, last_crc) = after.map_or((0, 0), |group| (group.position.sequence, group.crc));
         let header = FileHeader { lineage, last_sequence, last_crc, synced_up_to: 0, span: FileSpan::default() };
         Writer { header, groups: Vec::new() }
     }
 
     /// Adds a commit group with `entries`, built when the groups up to `synced_up_to` were durable.
-    fn group(&mut self, synced_up_to: u64, entries: &[Entry]) -> Group {
-        let last = self.groups.last().map(|group| (group.place.sequence, group.crc, group.entries.clone()));
+    fn group(&mut self, synced_up_to: u64, entries: &[Entry]) -> CommitGroup {
+        let last = self.groups.last().map(|group| (group.position.sequence, group.crc, group.entries.clone()));
         let (last, previous_crc, previous) =
             last.unwrap_or((self.header.last_sequence, self.header.last_crc, Vec::new()));
-        let mut builder = GroupBuilder::new(0);
+        let mut builder = CommitGroupBuilder::new(0);
         entries.iter().for_each(|entry| builder.push(*entry, &[entry.base_offset as u8; 100], |_| {}));
-        let place = GroupPlace { lineage: self.header.lineage, sequence: last + 1, synced_up_to, previous_crc };
-        let group = builder.finish(place, &previous);
+        let position =
+            CommitGroupPosition { lineage: self.header.lineage, sequence: last + 1, synced_up_to, previous_crc };
+        let group = builder.finish(position, &previous);
         self.groups.push(group.clone());
         group
     }
 
     /// Returns the file's contents, with the commit groups whose sequence is in `lost` zeroed.
-    fn file(&self, lost: &[u64]) -> Written {
+    fn file(&self, lost: &[u64]) -> FileImage {
         let mut bytes = self.header.encode().to_vec();
         for group in &self.groups {
-            let is_lost = lost.contains(&group.place.sequence);
+            let is_lost = lost.contains(&group.position.sequence);
             bytes.extend(group.bytes.iter().map(|byte| if is_lost { 0 } else { *byte }));
         }
         bytes.extend([0; BLOCK]);
-        Written { header: self.header, bytes }
+        FileImage { header: self.header, bytes }
     }
 }
 
 /// The header and raw bytes of a test journal file.
-struct Written {
+struct FileImage {
     header: FileHeader,
     bytes: Vec<u8>,
 }
 
-impl Written {
+impl FileImage {
     /// Writes the file to the simulated disk as `name`.
     async fn store(self, io: &Io, name: &str) -> JournalFile {
         let path = PathBuf::from(format!("/{name}"));
         let file = io.open(&path, OpenMode::CreateNew).await.expect("a new file");
         let mut bytes = Buffer::copy_of(&self.bytes);
         bytes.pad_to_block();
-        let pieces = Pieces::new(io, path, bytes.len() as u64);
+        let reader = WindowedReader::new(io, path, bytes.len() as u64);
         file.write_at(0, bytes.freeze()).await.expect("a disk without faults");
-        JournalFile::new(name.to_owned(), self.header, pieces)
+        JournalFile::new(name.to_owned(), self.header, reader)
     }
 }
 
 /// Runs `act` on a simulated node that has these journal files, and returns its result.
 fn with_files<T: 'static, F: Future<Output = T> + 'static>(
-    files: Vec<Written>,
+    files: Vec<FileImage>,
     act: impl FnOnce(Io, Vec<JournalFile>) -> F + 'static,
 ) -> T {
     let world = World::new(1, Faults::none());
@@ -89,36 +100,36 @@ fn with_files<T: 'static, F: Future<Output = T> + 'static>(
 }
 
 /// Walks `files` as recovery would with the checkpoint `contents`.
-fn walked_after(files: Vec<Written>, contents: Vec<Contents>) -> Walk {
+fn walked_after(files: Vec<FileImage>, contents: Vec<CheckpointContents>) -> WalkResult {
     with_files(files, async move |io, files| {
         io.create_dir(Path::new("/quarantine")).await.expect("a new directory");
-        let drained = Drained::new(&contents);
+        let drained = DrainedEnds::new(&contents);
         walk::walk(&io, &files, &drained, Some(Path::new("/quarantine"))).await.expect("a disk without faults")
     })
 }
 
-fn walked(files: Vec<Written>) -> Walk {
+fn walked(files: Vec<FileImage>) -> WalkResult {
     walked_after(files, Vec::new())
 }
 
 /// Returns the end offsets of the accepted entries, in order.
-fn ends(walk: &Walk) -> Vec<i64> {
+fn ends(walk: &WalkResult) -> Vec<i64> {
     walk.groups.iter().flat_map(|group| &group.entries).map(|(entry, _)| entry.end_offset).collect()
 }
 
 /// Replays the entries. Returns each step's end offset and whether it has records, and the recovered log.
-fn replayed(record: LogRecord, said: Vec<Said>, gaps: &[Gap]) -> (Vec<(i64, bool)>, RecoveredLog) {
-    let log = replay(record, said, gaps);
-    let short = log.pieces.iter().map(|piece| match piece {
-        Piece::Bytes(entry, _) | Piece::Extent(entry, _) => (entry.end_offset, true),
-        Piece::Damaged(end) | Piece::Cut(end) => (*end, false),
+fn replayed(record: LogCheckpoint, entries: Vec<RecoveredEntry>, gaps: &[Gap]) -> (Vec<(i64, bool)>, RecoveredLog) {
+    let log = replay(record, entries, gaps);
+    let short = log.steps.iter().map(|piece| match piece {
+        ReplayStep::Bytes(entry, _) | ReplayStep::Extent(entry, _) => (entry.end_offset, true),
+        ReplayStep::Corrupt(end) | ReplayStep::Truncate(end) => (*end, false),
     });
     (short.collect(), log)
 }
 
-fn said(ownership: u64, offsets: std::ops::Range<i64>, is_whole: bool) -> Said {
-    let payload = if is_whole { Payload::Whole(Bytes::from_static(b"batches")) } else { Payload::Destroyed };
-    Said { journal: 0, sequence: 1, entry: entry(ownership, offsets.start, offsets.end), payload }
+fn recovered_entry(owner_epoch: u64, offsets: std::ops::Range<i64>, is_intact: bool) -> RecoveredEntry {
+    let payload = if is_intact { Payload::Intact(Bytes::from_static(b"batches")) } else { Payload::Corrupt };
+    RecoveredEntry { journal: 0, sequence: 1, entry: entry(owner_epoch, offsets.start, offsets.end), payload }
 }
 
 #[test]
@@ -147,12 +158,12 @@ fn a_group_that_a_later_one_saw_synced_is_corrupt() {
     file.group(2, &[entry(1, 20, 30)]);
     let walk = walked(vec![file.file(&[2])]);
     assert_eq!((walk.corrupt_groups, walk.unknown.len()), (1, 0));
-    let (pieces, _) = {
-        let mut said = BTreeMap::new();
-        collect_entries(0, walk, &mut said);
-        replayed(LogRecord::new(ID), said.remove(&ID).expect("entries of the partition"), &[])
+    let (steps, _) = {
+        let mut entries = BTreeMap::new();
+        collect_entries(0, walk, &mut entries);
+        replayed(LogCheckpoint::new(ID), entries.remove(&ID).expect("entries of the partition"), &[])
     };
-    assert_eq!(pieces, [(10, true), (20, false), (30, true)]);
+    assert_eq!(steps, [(10, true), (20, false), (30, true)]);
     // Without a later group that reports it as synced, the group is only torn.
     let mut file = Writer::new(1, None);
     file.group(0, &[entry(1, 0, 10)]);
@@ -163,39 +174,47 @@ fn a_group_that_a_later_one_saw_synced_is_corrupt() {
 }
 
 #[test]
-fn damage_that_a_checkpoint_knows_hides_nothing_before_it() {
-    let record = LogRecord { damaged: vec![(11, 15)], ownership: 2, ..LogRecord::new(ID) };
-    let entries = vec![said(2, 0..11, true), said(2, 15..20, true)];
-    let (pieces, log) = replayed(record, entries, &[]);
-    assert_eq!(pieces, [(11, true), (15, false), (20, true)]);
-    assert!(log.record.damaged.is_empty(), "the range is marked corrupt again when the steps are applied");
+fn checkpointed_corruption_does_not_hide_earlier_entries() {
+    let record = LogCheckpoint { corrupt_ranges: vec![(11, 15)], owner_epoch: 2, ..LogCheckpoint::new(ID) };
+    let entries = vec![recovered_entry(2, 0..11, true), recovered_entry(2, 15..20, true)];
+    let (steps, log) = replayed(record, entries, &[]);
+    assert_eq!(steps, [(11, true), (15, false), (20, true)]);
+    assert!(log.record.corrupt_ranges.is_empty(), "the range is marked corrupt again when the steps are applied");
     // A corrupt range after the last record is kept too, so that its offsets are not reused.
-    let record = LogRecord { damaged: vec![(2, 3), (11, 15)], drained_end_offset: 11, ..LogRecord::new(ID) };
-    let (pieces, log) = replayed(record, Vec::new(), &[]);
-    assert_eq!((pieces, log.record.damaged), (vec![(15, false)], vec![(2, 3)]));
+    let record =
+        LogCheckpoint { corrupt_ranges: vec![(2, 3), (11, 15)], drained_end_offset: 11, ..LogCheckpoint::new(ID) };
+    let (steps, log) = replayed(record, Vec::new(), &[]);
+    assert_eq!((steps, log.record.corrupt_ranges), (vec![(15, false)], vec![(2, 3)]));
 }
 
 #[test]
-fn any_whole_copy_will_do() {
+fn any_intact_copy_is_used() {
     // The startup that wrote the newer copies was interrupted before its checkpoint, and an older copy has since been
     // corrupted.
-    let entries = vec![said(1, 0..10, false), said(1, 10..20, true), said(2, 0..10, true)];
-    assert_eq!(replayed(LogRecord::new(ID), entries, &[]).0, [(10, true), (20, true)]);
+    let entries =
+        vec![recovered_entry(1, 0..10, false), recovered_entry(1, 10..20, true), recovered_entry(2, 0..10, true)];
+    assert_eq!(replayed(LogCheckpoint::new(ID), entries, &[]).0, [(10, true), (20, true)]);
     // A copy from an owner epoch before the checkpoint's is never used.
-    let record = LogRecord { ownership: 2, ..LogRecord::new(ID) };
-    let entries = vec![said(1, 0..10, true), said(2, 0..10, false)];
+    let record = LogCheckpoint { owner_epoch: 2, ..LogCheckpoint::new(ID) };
+    let entries = vec![recovered_entry(1, 0..10, true), recovered_entry(2, 0..10, false)];
     assert_eq!(replayed(record, entries, &[]).0, [(10, false)]);
 }
 
 #[test]
-fn an_end_that_lost_groups_may_have_moved_is_not_proved() {
-    let gap = |journal| Gap { journal, last_unknown: 5, ownership: 1 };
-    let said = |journal, sequence| Said { journal, sequence, ..said(1, 0..10, true) };
-    let is_suspended = |entries, gaps: &[Gap]| replayed(LogRecord::new(ID), entries, gaps).1.record.suspended;
-    assert!(is_suspended(vec![said(0, 4)], &[gap(0)]));
-    assert!(!is_suspended(vec![said(0, 4), said(0, 6)], &[gap(0)]), "the partition's next entry was found");
-    assert!(is_suspended(vec![said(0, 4), said(1, 6)], &[gap(0)]), "an entry in another journal proves nothing");
-    let moved = LogRecord { ownership: 2, ..LogRecord::new(ID) };
+fn unknown_lost_groups_suspend_partition() {
+    let gap = |journal| Gap { journal, last_unknown: 5, owner_epoch: 1 };
+    let recovered_entry = |journal, sequence| RecoveredEntry { journal, sequence, ..recovered_entry(1, 0..10, true) };
+    let is_suspended = |entries, gaps: &[Gap]| replayed(LogCheckpoint::new(ID), entries, gaps).1.record.suspended;
+    assert!(is_suspended(vec![recovered_entry(0, 4)], &[gap(0)]));
+    assert!(
+        !is_suspended(vec![recovered_entry(0, 4), recovered_entry(0, 6)], &[gap(0)]),
+        "the partition's next entry was found"
+    );
+    assert!(
+        is_suspended(vec![recovered_entry(0, 4), recovered_entry(1, 6)], &[gap(0)]),
+        "an entry in another journal proves nothing"
+    );
+    let moved = LogCheckpoint { owner_epoch: 2, ..LogCheckpoint::new(ID) };
     assert!(!replayed(moved, Vec::new(), &[gap(0)]).1.record.suspended, "the partition had already left that journal");
 }
 
@@ -212,23 +231,24 @@ fn a_file_whose_header_and_first_group_are_lost_is_found_by_its_other_groups() {
     };
     assert_eq!(header_of(&lost().bytes.into(), |_| true), None);
     let found = with_files(vec![lost()], async |_, files| {
-        let sought = async |sequence| any_group(&files[0].pieces, |lineage| lineage.file_sequence == sequence).await;
+        let sought =
+            async |sequence| scan_for_header(&files[0].reader, |lineage| lineage.file_sequence == sequence).await;
         (sought(4).await.expect("readable"), sought(5).await.expect("readable"))
     });
     let (Some(header), None) = found else { panic!("the file must match sequence 4 only") };
     assert_eq!((header.lineage, header.last_sequence), (first.header.lineage, 1), "two commit groups are intact");
     // The groups after the lost one survive, and the first of them lists the lost group's entries.
-    let walk = walked(vec![Written { header, ..lost() }]);
+    let walk = walked(vec![FileImage { header, ..lost() }]);
     assert_eq!((walk.groups.len(), walk.last_sequence), (2, 3));
 }
 
 #[test]
-fn a_file_that_must_be_there_and_is_not_is_missed() {
+fn missing_files_are_detected() {
     let contents = |file_sequence, is_end| {
         let start = checkpoint::ReplayStart { journal: [1; 16], file_sequence, last_sequence: 9, is_end, clock_s: 0 };
-        Contents { generation: 1, start, logs: BTreeMap::new() }
+        CheckpointContents { generation: 1, start, logs: BTreeMap::new() }
     };
-    let missing = |files: &[u64], contents: &[Contents]| {
+    let missing = |files: &[u64], contents: &[CheckpointContents]| {
         let files = files.iter().map(|sequence| Writer::new(*sequence, None).file(&[])).collect();
         let contents = contents.to_vec();
         with_files(files, async move |_, files| missing(&files, &contents).into_iter().collect::<Vec<_>>())
@@ -241,7 +261,7 @@ fn a_file_that_must_be_there_and_is_not_is_missed() {
 }
 
 #[test]
-fn a_group_in_the_first_place_of_another_file_does_not_make_that_file_its_own() {
+fn misdirected_first_group_does_not_displace_real_file() {
     let mut real = Writer::new(5, None);
     let first = real.group(0, &[entry(1, 0, 10)]);
     let stray = real.group(1, &[entry(1, 10, 20)]);
@@ -253,16 +273,16 @@ fn a_group_in_the_first_place_of_another_file_does_not_make_that_file_its_own() 
     let bytes = Bytes::from(bytes);
     let header = header_of(&bytes, |_| true).expect("a header");
     assert_eq!(header.lineage.file_sequence, 5, "the free file appears to have the real file's sequence");
-    let files = vec![Written { header, bytes: bytes.to_vec() }, real.file(&[2])];
-    let (kept, doubles) = with_files(files, async |_, files| {
-        let (kept, doubles) = without_doubles(files).await.expect("readable");
-        (kept.iter().map(|file| file.header.last_sequence).collect::<Vec<_>>(), doubles.len())
+    let files = vec![FileImage { header, bytes: bytes.to_vec() }, real.file(&[2])];
+    let (kept, duplicates) = with_files(files, async |_, files| {
+        let (kept, duplicates) = remove_duplicates(files).await.expect("readable");
+        (kept.iter().map(|file| file.header.last_sequence).collect::<Vec<_>>(), duplicates.len())
     });
-    assert_eq!((kept, doubles), (vec![0], 1), "the file with more intact groups is kept");
+    assert_eq!((kept, duplicates), (vec![0], 1), "the file with more intact groups is kept");
 }
 
 #[test]
-fn a_later_group_in_the_midst_of_a_corrupt_one_hides_none_between() {
+fn misdirected_later_group_does_not_hide_earlier_groups() {
     let mut file = Writer::new(1, None);
     file.group(0, &[entry(1, 0, 10)]);
     // A commit group large enough for another to fit inside it.
@@ -272,35 +292,38 @@ fn a_later_group_in_the_midst_of_a_corrupt_one_hides_none_between() {
     file.group(3, &[entry(1, 170, 180)]);
     let stray = file.group(4, &[entry(1, 180, 190)]);
     file.group(5, &[]);
-    let Written { header, mut bytes } = file.file(&[5]);
+    let FileImage { header, mut bytes } = file.file(&[5]);
     let into = FILE_GROUPS_START as usize + file.groups[0].bytes.len() + BLOCK;
     bytes[into..into + stray.bytes.len()].copy_from_slice(&stray.bytes);
-    let walk = walked(vec![Written { header, bytes }]);
+    let walk = walked(vec![FileImage { header, bytes }]);
     let found: Vec<_> = walk.groups.iter().map(|group| group.sequence).collect();
     assert_eq!((found, walk.last_sequence, walk.corrupt_groups), (vec![1, 3, 4], 6, 2));
 }
 
 #[test]
-fn of_what_is_in_a_segment_nothing_is_kept_but_that_it_was() {
+fn payloads_of_drained_entries_are_not_kept() {
     let mut file = Writer::new(1, None);
     file.group(0, &[entry(1, 0, 10)]);
     file.group(1, &[entry(2, 0, 10)]);
     file.group(2, &[entry(2, 10, 20)]);
     file.group(3, &[entry(2, 20, 30)]);
-    let record = LogRecord { ownership: 2, drained_end_offset: 20, ..LogRecord::new(ID) };
+    let record = LogCheckpoint { owner_epoch: 2, drained_end_offset: 20, ..LogCheckpoint::new(ID) };
     let start =
         checkpoint::ReplayStart { journal: [1; 16], file_sequence: 1, last_sequence: 0, is_end: false, clock_s: 0 };
-    let contents = Contents { generation: 1, start, logs: BTreeMap::from([(ID, record.clone())]) };
+    let contents = CheckpointContents { generation: 1, start, logs: BTreeMap::from([(ID, record.clone())]) };
     let walk = walked_after(vec![file.file(&[])], vec![contents]);
     assert_eq!(ends(&walk), [30]);
-    assert_eq!(walk.in_segments[&ID].0, 3, "the newest drained entry is kept, to verify the log end after earlier losses");
-    let mut said = BTreeMap::new();
-    collect_entries(0, walk, &mut said);
-    assert_eq!(replayed(record, said.remove(&ID).expect("entries of the partition"), &[]).0, [(30, true)]);
+    assert_eq!(
+        walk.in_segments[&ID].0, 3,
+        "the newest drained entry is kept, to verify the log end after earlier losses"
+    );
+    let mut entries = BTreeMap::new();
+    collect_entries(0, walk, &mut entries);
+    assert_eq!(replayed(record, entries.remove(&ID).expect("entries of the partition"), &[]).0, [(30, true)]);
 }
 
 #[test]
-fn a_file_is_read_in_pieces_and_a_group_across_two_of_them_is_whole() {
+fn group_spanning_read_windows_is_recovered() {
     let mut file = Writer::new(1, None);
     let wide: Vec<Entry> = (0..3000).map(|index| entry(1, index, index + 1)).collect();
     for synced in 0..16 {

@@ -10,74 +10,82 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::checkpoint::Contents;
-use super::journal_file::{JournalFile, evidence};
-use super::keep_aside;
+use super::checkpoint::CheckpointContents;
+use super::journal_file::{JournalFile, proven_synced};
+use super::quarantine_tail;
 use crate::io::Io;
 use crate::io::buffer::BLOCK;
 use crate::io::fault::DiskFault;
-use crate::limits::GROUP_BYTES;
+use crate::limits::COMMIT_GROUP_BYTES;
 use crate::log::PartitionId;
-use crate::log::journal::commit_group::{Entry, EntryKind, FILE_GROUPS_START, Group};
+use crate::log::journal::commit_group::{CommitGroup, Entry, EntryKind, FILE_GROUPS_START};
 
 /// Size allowance for a commit group beyond its payload: its own entry directory and the copy of the previous one.
 pub(super) const DIRECTORY_BYTES: usize = 64 << 10;
 
 /// Each partition's drained end according to the journal's own checkpoint.
-pub(super) struct Drained(BTreeMap<PartitionId, End>);
+pub(super) struct DrainedEnds(BTreeMap<PartitionId, DrainedEnd>);
 
 /// A log's checkpointed drained end offset, with its owner epoch and truncation count.
 #[derive(Clone, Copy)]
-struct End {
-    ownership: u64,
+struct DrainedEnd {
+    owner_epoch: u64,
     offset: i64,
-    cut: u32,
+    truncations: u32,
 }
 
-impl Drained {
+impl DrainedEnds {
     /// Collects the drained ends from a journal's checkpoint generations, given newest first.
-    pub(super) fn new(contents: &[Contents]) -> Drained {
-        let mut ends: BTreeMap<PartitionId, End> = BTreeMap::new();
+    pub(super) fn new(contents: &[CheckpointContents]) -> DrainedEnds {
+        let mut ends: BTreeMap<PartitionId, DrainedEnd> = BTreeMap::new();
         for record in contents.iter().flat_map(|contents| contents.logs.values()) {
-            let said = End { ownership: record.ownership, offset: record.drained_end_offset, cut: record.cut };
-            let end = ends.entry(record.id).or_insert(said);
-            if said.ownership > end.ownership {
-                *end = said;
+            let candidate = DrainedEnd {
+                owner_epoch: record.owner_epoch,
+                offset: record.drained_end_offset,
+                truncations: record.truncations,
+            };
+            let end = ends.entry(record.id).or_insert(candidate);
+            if candidate.owner_epoch > end.owner_epoch {
+                *end = candidate;
             }
         }
-        Drained(ends)
+        DrainedEnds(ends)
     }
 
-    fn state(&self, entry: &Entry) -> State {
+    fn status(&self, entry: &Entry) -> EntryStatus {
         match self.0.get(&entry.id) {
-            Some(end) if entry.ownership < end.ownership => State::Void,
+            Some(end) if entry.owner_epoch < end.owner_epoch => EntryStatus::Obsolete,
             // An entry written after a later truncation is not in any checkpointed segment.
-            Some(end) if entry.ownership == end.ownership && entry.end_offset <= end.offset && entry.cut <= end.cut => {
+            Some(end)
+                if entry.owner_epoch == end.owner_epoch
+                    && entry.end_offset <= end.offset
+                    && entry.truncations <= end.truncations =>
+            {
                 match entry.kind {
-                    EntryKind::LogStart | EntryKind::Cut => State::Needed,
-                    EntryKind::Append | EntryKind::Extent => State::InSegment,
+                    EntryKind::LogStart | EntryKind::Truncate => EntryStatus::Needed,
+                    EntryKind::Append | EntryKind::Extent => EntryStatus::InSegment,
                 }
             }
-            _ => State::Needed,
+            _ => EntryStatus::Needed,
         }
     }
 }
 
-enum State {
+enum EntryStatus {
     /// The entry is from an earlier owner epoch: the partition has since moved to another journal.
-    Void,
+    Obsolete,
     InSegment,
     Needed,
 }
 
 /// The accepted and lost commit groups found by walking one journal.
 #[derive(Default)]
-pub(super) struct Walk {
+pub(super) struct WalkResult {
     /// The accepted commit groups that have entries to replay.
-    pub(super) groups: Vec<Accepted>,
+    pub(super) groups: Vec<AcceptedGroup>,
     /// Each partition's newest already drained entry, with its commit group's sequence number.
     pub(super) in_segments: BTreeMap<PartitionId, (u64, Entry)>,
-    pub(super) lost: Vec<Lost>,
+    pub(super) lost: Vec<LostEntry>,
     /// Sequence numbers of corrupt commit groups with unknown contents. Of a consecutive series, only the last ones are
     /// listed.
     pub(super) unknown: Vec<u64>,
@@ -86,22 +94,22 @@ pub(super) struct Walk {
     pub(super) last_crc: u32,
 }
 
-impl Walk {
+impl WalkResult {
     /// Records that commit groups with unknown contents may have followed the last accepted one.
-    pub(super) fn lose_end(&mut self) {
+    pub(super) fn mark_end_lost(&mut self) {
         self.unknown.push(self.last_sequence + 1);
         self.corrupt_groups += 1;
     }
 }
 
 /// A valid commit group, reduced to the entries that must be replayed.
-pub(super) struct Accepted {
+pub(super) struct AcceptedGroup {
     pub(super) sequence: u64,
     pub(super) entries: Vec<(Entry, Bytes)>,
 }
 
 /// An entry of a corrupt commit group, known from the next group's copy of the entry directory.
-pub(super) struct Lost {
+pub(super) struct LostEntry {
     pub(super) sequence: u64,
     pub(super) entry: Entry,
     /// The payload, if it is intact because the corruption is elsewhere in the commit group.
@@ -117,8 +125,8 @@ struct FileEnd<'a> {
 
 /// The state of a walk through a journal's files.
 struct Walker<'a> {
-    drained: &'a Drained,
-    found: Walk,
+    drained: &'a DrainedEnds,
+    found: WalkResult,
     /// The end of the accepted groups in the last file that was read. Later files may have been skipped.
     end: Option<FileEnd<'a>>,
 }
@@ -127,14 +135,14 @@ struct Walker<'a> {
 pub(super) async fn walk(
     io: &Io,
     files: &[JournalFile],
-    drained: &Drained,
+    drained: &DrainedEnds,
     quarantine: Option<&Path>,
-) -> io::Result<Walk> {
-    let mut walker = Walker { drained, found: Walk::default(), end: None };
+) -> io::Result<WalkResult> {
+    let mut walker = Walker { drained, found: WalkResult::default(), end: None };
     for (index, file) in files.iter().enumerate() {
         if index == 0 {
             (walker.found.last_sequence, walker.found.last_crc) = (file.header.last_sequence, file.header.last_crc);
-        } else if !walker.enters(&files[index..]).await? {
+        } else if !walker.enter_file(&files[index..]).await? {
             // This file follows groups that were lost in a power failure. A later run may have written further files.
             tracing::debug!(name = file.name, header = ?file.header, "skipping a journal file that follows an incomplete write");
             continue;
@@ -143,16 +151,19 @@ pub(super) async fn walk(
         let (name, header, last_sequence) = (&file.name, file.header, walker.found.last_sequence);
         tracing::debug!(name, ?header, last_sequence, torn, "read journal file");
         if let (Some(position), Some(quarantine)) = (torn, quarantine) {
-            match keep_aside(io, file, position, quarantine).await {
-                Err(error) if DiskFault::lack(&error).is_some() => {
+            match quarantine_tail(io, file, position, quarantine).await {
+                Err(error) if DiskFault::exhausted(&error).is_some() => {
                     // The data was never acknowledged, so a full disk must not prevent startup here.
-                    tracing::warn!(name = file.name, "cannot save an incomplete journal write to the quarantine directory; continuing without \
-                         the copy: {error}");
+                    tracing::warn!(
+                        name = file.name,
+                        "cannot save an incomplete journal write to the quarantine directory; continuing without \
+                         the copy: {error}"
+                    );
                 }
                 result => result?,
             }
         }
-        file.pieces.rest();
+        file.reader.release();
     }
     if let Some(end) = walker.end
         && walker.may_have_lost(end).await?
@@ -161,16 +172,16 @@ pub(super) async fn walk(
             name = end.file.name,
             "the end of the journal is unreadable or truncated; acknowledged records may be lost"
         );
-        walker.found.lose_end();
+        walker.found.mark_end_lost();
     }
-    files.iter().for_each(|file| file.pieces.rest());
+    files.iter().for_each(|file| file.reader.release());
     Ok(walker.found)
 }
 
 impl<'a> Walker<'a> {
     /// Continues the walk into the first of `files`. Returns false if that file follows a torn commit group, so that
     /// nothing in it was acknowledged.
-    async fn enters(&mut self, files: &[JournalFile]) -> io::Result<bool> {
+    async fn enter_file(&mut self, files: &[JournalFile]) -> io::Result<bool> {
         let header = &files[0].header;
         if header.last_sequence < self.found.last_sequence {
             // An earlier recovery stopped at this group, so discard the later ones.
@@ -178,14 +189,14 @@ impl<'a> Walker<'a> {
             self.found.in_segments.retain(|_, (sequence, _)| *sequence <= header.last_sequence);
             self.found.lost.retain(|lost| lost.sequence <= header.last_sequence);
         } else if header.last_sequence > self.found.last_sequence {
-            if evidence(files).await?.max(header.synced_up_to) <= self.found.last_sequence {
+            if proven_synced(files).await?.max(header.synced_up_to) <= self.found.last_sequence {
                 return Ok(false);
             }
             // The previous file's last groups are corrupt. This file's first group may list the entries of the very
             // last one.
-            let first = files[0].after(FILE_GROUPS_START as usize, header.last_sequence).await?.next;
+            let first = files[0].lookahead(FILE_GROUPS_START as usize, header.last_sequence).await?.next;
             let witness = first.map(|(_, group)| group);
-            self.lose(self.end, witness.as_ref(), header.last_sequence + 1).await?;
+            self.record_corrupt_groups(self.end, witness.as_ref(), header.last_sequence + 1).await?;
         }
         (self.found.last_sequence, self.found.last_crc) = (header.last_sequence, header.last_crc);
         Ok(true)
@@ -195,7 +206,7 @@ impl<'a> Walker<'a> {
     /// is not known to have been synced.
     async fn read_file(&mut self, file: &'a JournalFile, later: &[JournalFile]) -> io::Result<Option<usize>> {
         let mut position = FILE_GROUPS_START as usize;
-        while position < file.pieces.len() {
+        while position < file.reader.len() {
             self.end = Some(FileEnd { file, position });
             if let Some(group) = file.group(position).await?.filter(|group| self.follows(group)) {
                 position += group.bytes.len();
@@ -206,24 +217,24 @@ impl<'a> Walker<'a> {
                 // The next file continues exactly from the last accepted group, so this file is finished.
                 return Ok(None);
             }
-            let after = file.after(position + BLOCK, self.found.last_sequence).await?;
+            let after = file.lookahead(position + BLOCK, self.found.last_sequence).await?;
             if let Some((at, group)) = after.next.as_ref().filter(|(_, group)| self.follows(group)) {
                 // The sequence numbers are consecutive, so no group is missing in between.
                 position = at + group.bytes.len();
                 self.accept(group);
                 continue;
             }
-            let proof = after.synced_up_to.max(evidence(later).await?);
+            let proof = after.synced_up_to.max(proven_synced(later).await?);
             let mut is_corrupt = proof > self.found.last_sequence;
             if planted!(TruncateAtCorruptMiddle) {
                 is_corrupt = false;
             }
             let Some((at, group)) = after.next.filter(|_| is_corrupt) else {
-                let here = file.pieces.at(position, BLOCK).await?;
-                let is_begun = Group::begun(&here, file.header.lineage).is_some();
+                let here = file.reader.read_at(position, BLOCK).await?;
+                let is_begun = CommitGroup::declared_size_unchecked(&here, file.header.lineage).is_some();
                 return Ok((is_begun && !is_corrupt).then_some(position));
             };
-            self.lose(self.end, Some(&group), group.place.sequence).await?;
+            self.record_corrupt_groups(self.end, Some(&group), group.position.sequence).await?;
             position = at + group.bytes.len();
             self.accept(&group);
         }
@@ -234,46 +245,55 @@ impl<'a> Walker<'a> {
     /// Returns true if unreadable or truncated blocks at `end` may have held a commit group. A torn group, by contrast,
     /// is readable and can be recognized.
     async fn may_have_lost(&self, end: FileEnd<'_>) -> io::Result<bool> {
-        let here = end.file.pieces.at(end.position, BLOCK).await?;
-        let begun = Group::begun(&here, end.file.header.lineage);
-        let most = begun.map_or(BLOCK, |bytes| bytes.max(GROUP_BYTES + DIRECTORY_BYTES));
-        let range = end.position..end.position + most;
-        Ok(end.file.pieces.has_unreadable(range.clone()) || end.file.is_cut_off_in(range))
+        let here = end.file.reader.read_at(end.position, BLOCK).await?;
+        let begun = CommitGroup::declared_size_unchecked(&here, end.file.header.lineage);
+        let max_bytes = begun.map_or(BLOCK, |bytes| bytes.max(COMMIT_GROUP_BYTES + DIRECTORY_BYTES));
+        let range = end.position..end.position + max_bytes;
+        Ok(end.file.reader.has_unreadable(range.clone()) || end.file.is_truncated_in(range))
     }
 
-    fn follows(&self, group: &Group) -> bool {
+    fn follows(&self, group: &CommitGroup) -> bool {
         if planted!(NoIncarnationGuard) {
             return true;
         }
-        let is_next = group.place.sequence == self.found.last_sequence + 1;
-        is_next && group.place.previous_crc == self.found.last_crc
+        let is_next = group.position.sequence == self.found.last_sequence + 1;
+        is_next && group.position.previous_crc == self.found.last_crc
     }
 
-    fn accept(&mut self, group: &Group) {
-        let sequence = group.place.sequence;
+    fn accept(&mut self, group: &CommitGroup) {
+        let sequence = group.position.sequence;
         (self.found.last_sequence, self.found.last_crc) = (sequence, group.crc);
         let mut needed = Vec::new();
         for (entry, bytes) in group.payloads() {
-            match self.drained.state(entry) {
-                State::Void => {}
-                State::InSegment => drop(self.found.in_segments.insert(entry.id, (sequence, *entry))),
-                State::Needed => needed.push((*entry, bytes)),
+            match self.drained.status(entry) {
+                EntryStatus::Obsolete => {}
+                EntryStatus::InSegment => drop(self.found.in_segments.insert(entry.id, (sequence, *entry))),
+                EntryStatus::Needed => needed.push((*entry, bytes)),
             }
         }
         if !needed.is_empty() {
             // Copy each payload, so that its memory is freed when its partition is recovered, independently of the read
             // buffer.
             let entries = needed.into_iter().map(|(entry, bytes)| (entry, Bytes::copy_from_slice(&bytes))).collect();
-            self.found.groups.push(Accepted { sequence, entries });
+            self.found.groups.push(AcceptedGroup { sequence, entries });
         }
     }
 
     /// Records the commit groups between the last accepted one and `next` as corrupt. `witness` is the first valid
     /// group after them, and `location` is where the first corrupt one should start.
-    async fn lose(&mut self, place: Option<FileEnd<'_>>, witness: Option<&Group>, next: u64) -> io::Result<()> {
+    async fn record_corrupt_groups(
+        &mut self,
+        location: Option<FileEnd<'_>>,
+        witness: Option<&CommitGroup>,
+        next: u64,
+    ) -> io::Result<()> {
         let from = self.found.last_sequence + 1;
-        let witness = witness.filter(|group| group.place.sequence == next);
-        tracing::error!(from, next, "journal data that had been flushed to disk is corrupt; acknowledged records may be lost");
+        let witness = witness.filter(|group| group.position.sequence == next);
+        tracing::error!(
+            from,
+            next,
+            "journal data that had been flushed to disk is corrupt; acknowledged records may be lost"
+        );
         // There can be any number of unknown groups, and only the last one matters.
         for sequence in from.max(next.saturating_sub(2))..next {
             let witness = witness.filter(|_| sequence + 1 == next);
@@ -282,15 +302,15 @@ impl<'a> Walker<'a> {
             }
             match witness {
                 Some(group) => {
-                    let place = match place.filter(|_| sequence == from) {
+                    let location = match location.filter(|_| sequence == from) {
                         Some(FileEnd { file, position }) => {
-                            file.pieces.at(position, Group::bytes_before_directory(&group.previous)).await?
+                            file.reader.read_at(position, CommitGroup::bytes_before_directory(&group.previous)).await?
                         }
                         None => Bytes::new(),
                     };
-                    let salvaged = Group::salvage(&place, &group.previous);
+                    let salvaged = CommitGroup::salvage(&location, &group.previous);
                     let own = |bytes: Option<Bytes>| bytes.map(|bytes| Bytes::copy_from_slice(&bytes));
-                    let lost = |(entry, bytes): (&Entry, _)| Lost { sequence, entry: *entry, bytes: own(bytes) };
+                    let lost = |(entry, bytes): (&Entry, _)| LostEntry { sequence, entry: *entry, bytes: own(bytes) };
                     self.found.lost.extend(group.previous.iter().zip(salvaged).map(lost));
                 }
                 None => self.found.unknown.push(sequence),

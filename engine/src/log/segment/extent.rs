@@ -40,8 +40,8 @@ impl Extent {
     }
 
     pub(in crate::log) fn decode(mut bytes: &[u8]) -> Option<Extent> {
-        let whole = bytes.len() == EXTENT_ENTRY_BYTES;
-        whole.then(|| Extent {
+        let has_expected_len = bytes.len() == EXTENT_ENTRY_BYTES;
+        has_expected_len.then(|| Extent {
             segment: bytes.get_i64_le(),
             position: bytes.get_u64_le(),
             length: bytes.get_u32_le(),
@@ -53,7 +53,7 @@ impl Extent {
     pub(crate) async fn read(&self, io: &Io, dir: &Path, id: PartitionId) -> io::Result<Option<Bytes>> {
         let path = Segment::new(self.segment).log_path(dir);
         let file = match io.open(&path, OpenMode::Read).await {
-            Err(error) if DiskFault::is_of_file(&error) => {
+            Err(error) if DiskFault::is_file_error(&error) => {
                 tracing::error!(partition = %id, extent = ?self, "cannot open the segment that holds batches written with journal bypass; these batches are \
                      lost: {error}");
                 return Ok(None);
@@ -64,16 +64,16 @@ impl Extent {
         let from = (self.position - start) as usize;
         let to = from + self.length as usize;
         // Unreadable blocks are returned as zeros and fail the CRC check.
-        let bytes = file.read_around_faults(io, start, round_up(to)).await?.0.freeze();
+        let bytes = file.read_skipping_bad_blocks(io, start, round_up(to)).await?.0.freeze();
         let found = (bytes.len() >= to).then(|| bytes.slice(from..to));
         if planted!(NoCrcAtRecovery) && found.is_some() {
             return Ok(found);
         }
-        let whole = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
-        if whole.is_none() {
+        let verified = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
+        if verified.is_none() {
             tracing::error!(partition = %id, extent = ?self, "batches written with journal bypass are corrupt in their segment and cannot be recovered from \
                  this disk");
         }
-        Ok(whole)
+        Ok(verified)
     }
 }

@@ -21,25 +21,28 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::io::buffer::{BLOCK, Buffer, round_down, round_up};
-use crate::io::fault::{DiskFault, Lack};
+use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::{DiskSpace, File, Io, OpenMode};
-use crate::limits::{DISK_READ_BYTES, RUN_BYTES, SEGMENT_STEP, SMALLEST_SEGMENT, full_below, is_reachable};
+use crate::limits::{
+    CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, MIN_SEGMENT_ALLOCATION, SEGMENT_STEP, disk_full_threshold,
+    is_plausible_count,
+};
 use crate::log::journal;
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::record::batch::{BatchError, BatchView, batches};
 use chunk::Chunk;
-use offset_index::{ENTRY_BYTES, Run};
-use transaction_index::{IndexWrite, Loaded};
+use offset_index::{ChecksumRange, ENTRY_BYTES};
+use transaction_index::{IndexWrite, LoadedTransactions};
 
 /// A segment preallocates at most the disk's free space divided by this number.
-const AHEAD_PART_OF_FREE: u64 = 16;
+const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// Upper limit on any segment's size: `segment.bytes` and a batch's length each fit in 31 bits.
-const IMPOSSIBLE_BYTES: u64 = 1 << 33;
+const MAX_PLAUSIBLE_BYTES: u64 = 1 << 33;
 
 /// Flag bits of a segment's checkpoint encoding.
 const IS_SEALED: u8 = 1;
-const HAS_OPEN_RUN: u8 = 2;
+const HAS_OPEN_RANGE: u8 = 2;
 const NO_PRODUCERS: u8 = 4;
 const HAS_PRODUCERS: u8 = 8;
 const HAS_EXCESS: u8 = 16;
@@ -65,9 +68,9 @@ pub(crate) struct Segment {
     /// `i64::MAX` if compaction has set none.
     pub horizon_ms: i64,
     /// The number of closed checksum ranges, which are the entries of the index file.
-    pub runs: u32,
+    pub ranges: u32,
     /// The last checksum range, which is still growing and not in the index file. Sealing the segment closes it.
-    pub open_run: Option<Run>,
+    pub open_range: Option<ChecksumRange>,
     /// The number of entries in the segment's transaction index.
     pub aborted: u32,
     /// CRC-32C of all entries in the transaction index.
@@ -85,7 +88,7 @@ pub(crate) struct Segment {
 pub(crate) enum SavedProducers {
     /// No snapshot was saved. The state must be rebuilt from earlier segments.
     #[default]
-    Unsaid,
+    NotSaved,
     /// The log had no producer state, so no file is needed.
     None,
     /// The snapshot is in the segment's `.producers` file, which has this CRC-32C.
@@ -109,11 +112,11 @@ impl Segment {
             max_timestamp: -1,
             received_s: 0,
             horizon_ms: i64::MAX,
-            runs: 0,
-            open_run: None,
+            ranges: 0,
+            open_range: None,
             aborted: 0,
             aborted_crc: 0,
-            producers: SavedProducers::Unsaid,
+            producers: SavedProducers::NotSaved,
             sealed: false,
             has_excess: false,
         }
@@ -144,8 +147,8 @@ impl Segment {
         dir.join(self.name().file("producers"))
     }
 
-    fn end_of_closed_runs(&self) -> u64 {
-        self.open_run.map_or(self.size, |run| run.position)
+    fn end_of_closed_ranges(&self) -> u64 {
+        self.open_range.map_or(self.size, |range| range.position)
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -157,19 +160,19 @@ impl Segment {
         out.put_u32_le(self.generation);
         out.put_u32_le(self.received_s);
         out.put_i64_le(self.horizon_ms);
-        out.put_u32_le(self.runs);
+        out.put_u32_le(self.ranges);
         out.put_u32_le(self.aborted);
         out.put_u32_le(self.aborted_crc);
         let producers = match self.producers {
-            SavedProducers::Unsaid => 0,
+            SavedProducers::NotSaved => 0,
             SavedProducers::None => NO_PRODUCERS,
             SavedProducers::InFile(_) => HAS_PRODUCERS,
         };
-        let is = |holds: bool, flag: u8| if holds { flag } else { 0 };
-        let own = is(self.sealed, IS_SEALED) | is(self.open_run.is_some(), HAS_OPEN_RUN);
-        out.put_u8(own | is(self.has_excess, HAS_EXCESS) | producers);
-        if let Some(run) = &self.open_run {
-            run.encode(out);
+        let flag_if = |holds: bool, flag: u8| if holds { flag } else { 0 };
+        let own = flag_if(self.sealed, IS_SEALED) | flag_if(self.open_range.is_some(), HAS_OPEN_RANGE);
+        out.put_u8(own | flag_if(self.has_excess, HAS_EXCESS) | producers);
+        if let Some(range) = &self.open_range {
+            range.encode(out);
         }
         if let SavedProducers::InFile(crc) = self.producers {
             out.put_u32_le(crc);
@@ -178,42 +181,42 @@ impl Segment {
 
     /// Decodes a segment from a checkpoint frame. `has_v5_fields` is true if the format includes the generation,
     /// receive time and delete horizon.
-    pub(super) fn decode(bytes: &mut &[u8], has_life: bool) -> Option<Segment> {
+    pub(super) fn decode(bytes: &mut &[u8], has_v5_fields: bool) -> Option<Segment> {
         let mut segment = Segment::new(bytes.try_get_i64_le().ok()?);
         segment.end_offset = bytes.try_get_i64_le().ok()?;
         segment.size = bytes.try_get_u64_le().ok()?;
         segment.first_timestamp = bytes.try_get_i64_le().ok()?;
         segment.max_timestamp = bytes.try_get_i64_le().ok()?;
-        if has_life {
+        if has_v5_fields {
             segment.generation = bytes.try_get_u32_le().ok()?;
             segment.received_s = bytes.try_get_u32_le().ok()?;
             segment.horizon_ms = bytes.try_get_i64_le().ok()?;
         }
-        segment.runs = bytes.try_get_u32_le().ok()?;
+        segment.ranges = bytes.try_get_u32_le().ok()?;
         segment.aborted = bytes.try_get_u32_le().ok()?;
         segment.aborted_crc = bytes.try_get_u32_le().ok()?;
         let flags = bytes.try_get_u8().ok()?;
         (segment.sealed, segment.has_excess) = (flags & IS_SEALED != 0, flags & HAS_EXCESS != 0);
-        if flags & HAS_OPEN_RUN != 0 {
-            segment.open_run = Some(Run::decode(bytes)?);
+        if flags & HAS_OPEN_RANGE != 0 {
+            segment.open_range = Some(ChecksumRange::decode(bytes)?);
             bytes.advance(ENTRY_BYTES);
         }
         segment.producers = match flags & (NO_PRODUCERS | HAS_PRODUCERS) {
-            0 => SavedProducers::Unsaid,
+            0 => SavedProducers::NotSaved,
             NO_PRODUCERS => SavedProducers::None,
             _ => SavedProducers::InFile(bytes.try_get_u32_le().ok()?),
         };
-        segment.is_possible().then_some(segment)
+        segment.is_plausible().then_some(segment)
     }
 
     /// Returns true if all values are within the ranges that a broker can write. Later arithmetic on offsets and sizes
     /// relies on this check.
-    fn is_possible(&self) -> bool {
-        let is_within = |run: Run| run.end_position() <= self.size && run.end_offset <= self.end_offset;
-        is_reachable(self.base_offset)
-            && is_reachable(self.end_offset)
-            && self.size <= IMPOSSIBLE_BYTES
-            && self.open_run.is_none_or(is_within)
+    fn is_plausible(&self) -> bool {
+        let is_within = |range: ChecksumRange| range.end_position() <= self.size && range.end_offset <= self.end_offset;
+        is_plausible_count(self.base_offset)
+            && is_plausible_count(self.end_offset)
+            && self.size <= MAX_PLAUSIBLE_BYTES
+            && self.open_range.is_none_or(is_within)
     }
 }
 
@@ -232,20 +235,21 @@ const NAME_DIGITS: usize = 20;
 impl SegmentName {
     /// Returns the segment's file name with `extension`. Follows Kafka's naming; a non-zero generation goes after the
     /// offset, so that Kafka's tools can still read the file.
-    fn file(self, ending: &str) -> String {
+    fn file(self, extension: &str) -> String {
         match self.generation {
-            0 => format!("{:020}.{ending}", self.base_offset),
-            generation => format!("{:020}.{generation}.{ending}", self.base_offset),
+            0 => format!("{:020}.{extension}", self.base_offset),
+            generation => format!("{:020}.{generation}.{extension}", self.base_offset),
         }
     }
 
     /// Parses a file name into its segment and extension. Returns `None` if it is not a segment file name.
-    pub(crate) fn of(file: &str) -> Option<(SegmentName, &str)> {
+    pub(crate) fn parse(file: &str) -> Option<(SegmentName, &str)> {
         let (digits, rest) = file.split_once('.').filter(|(digits, _)| digits.len() == NAME_DIGITS)?;
         let base_offset = digits.parse().ok()?;
-        let of_generation = rest.split_once('.').and_then(|(number, ending)| Some((number.parse().ok()?, ending)));
-        let (generation, ending) = of_generation.unwrap_or((0, rest));
-        Some((SegmentName { base_offset, generation }, ending))
+        let of_generation =
+            rest.split_once('.').and_then(|(number, extension)| Some((number.parse().ok()?, extension)));
+        let (generation, extension) = of_generation.unwrap_or((0, rest));
+        Some((SegmentName { base_offset, generation }, extension))
     }
 }
 
@@ -254,7 +258,7 @@ pub(crate) struct ActiveSegment {
     /// The segment's current metadata, as the next checkpoint will store it.
     pub segment: Segment,
     /// The closed checksum ranges, oldest first.
-    pub runs: Vec<Run>,
+    pub ranges: Vec<ChecksumRange>,
     /// The transactions whose abort markers are in this segment, in marker order.
     pub aborted: Vec<AbortedTransaction>,
     io: Io,
@@ -276,7 +280,7 @@ impl ActiveSegment {
         let (file, index) = open_files(io, dir, &segment, OpenMode::Create).await?;
         Ok(ActiveSegment {
             segment,
-            runs: Vec::new(),
+            ranges: Vec::new(),
             aborted: Vec::new(),
             io: io.clone(),
             dir: dir.to_owned(),
@@ -294,16 +298,17 @@ impl ActiveSegment {
     pub(crate) async fn reopen(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<ActiveSegment> {
         let mut segment = *segments.last().expect("the log has a segment to reopen");
         let (file, index) = open_files(io, dir, &segment, OpenMode::ReadWrite).await?;
-        let (runs, is_index_whole) = load_or_rebuild_index(io, dir, &segment).await?;
-        let Loaded { entries: aborted, in_file } = transaction_index::load_or_rebuild(io, dir, segments).await?;
+        let (ranges, is_index_intact) = load_or_rebuild_index(io, dir, &segment).await?;
+        let LoadedTransactions { entries: aborted, in_file } =
+            transaction_index::load_or_rebuild(io, dir, segments).await?;
         // A rebuilt index is rewritten in full, and the next checkpoint records its checksum.
         let aborted_written = if in_file { aborted.len() } else { 0 };
         (segment.aborted, segment.aborted_crc) = (aborted.len() as u32, transaction_index::checksum(0, &aborted));
         let (partial, intact) = load_last_block(&file, &segment).await?;
-        let indexed = if is_index_whole { runs.len() } else { 0 };
+        let indexed = if is_index_intact { ranges.len() } else { 0 };
         let mut active = ActiveSegment {
             segment,
-            runs,
+            ranges,
             aborted,
             aborted_written,
             io: io.clone(),
@@ -316,7 +321,7 @@ impl ActiveSegment {
         };
         if !intact {
             // Confine the corruption to its checksum range: new batches start another one.
-            active.close_run();
+            active.close_range();
         }
         Ok(active)
     }
@@ -339,14 +344,14 @@ impl ActiveSegment {
         (!self.partial.is_empty()).then(|| self.prepare_append(&[]))
     }
 
-    fn growth(&self, end: u64) -> Option<Growth> {
+    fn growth(&self, end: u64) -> Option<Preallocation> {
         // The preallocation step grows with the segment, so that large files are not fragmented and thousands of nearly
         // empty partitions do not fill the disk.
         let step = match end {
-            ..SEGMENT_STEP => end.next_power_of_two().max(SMALLEST_SEGMENT),
+            ..SEGMENT_STEP => end.next_power_of_two().max(MIN_SEGMENT_ALLOCATION),
             _ => SEGMENT_STEP.max((self.segment.size / 4).next_multiple_of(SEGMENT_STEP)).min(64 * SEGMENT_STEP),
         };
-        (end > self.allocated).then(|| Growth {
+        (end > self.allocated).then(|| Preallocation {
             io: self.io.clone(),
             dir: self.dir.clone(),
             from: self.allocated,
@@ -365,25 +370,27 @@ impl ActiveSegment {
         for chunk in chunks {
             self.segment.received_s = self.segment.received_s.max(chunk.received_s);
             for batch in batches(&chunk.bytes) {
-                self.count(&batch.expect("a journal entry holds whole batches"), chunk.received_s);
+                self.index_batch(&batch.expect("a journal entry holds whole batches"), chunk.received_s);
             }
         }
     }
 
-    fn count(&mut self, batch: &BatchView<'_>, received_s: u32) {
+    fn index_batch(&mut self, batch: &BatchView<'_>, received_s: u32) {
         let segment = &mut self.segment;
         if segment.size == 0 {
-            segment.first_timestamp = time_of(batch, received_s);
+            segment.first_timestamp = roll_timestamp(batch, received_s);
         }
         let (end_offset, max_timestamp) = (batch.last_offset() + 1, batch.max_timestamp());
         // A range also covers any compaction gap before its batches, because an uncovered offset means corruption.
         let base_offset = if segment.generation > 0 { segment.end_offset } else { batch.base_offset() };
-        let contiguous = segment.open_run.is_some_and(|run| run.end_offset == base_offset);
-        if !contiguous || segment.open_run.is_some_and(|run| run.length as usize + batch.total_size() > RUN_BYTES) {
-            self.close_run();
+        let contiguous = segment.open_range.is_some_and(|range| range.end_offset == base_offset);
+        if !contiguous
+            || segment.open_range.is_some_and(|range| range.length as usize + batch.total_size() > CHECKSUM_RANGE_BYTES)
+        {
+            self.close_range();
         }
         let segment = &mut self.segment;
-        let run = segment.open_run.unwrap_or(Run {
+        let range = segment.open_range.unwrap_or(ChecksumRange {
             base_offset,
             end_offset: base_offset,
             position: segment.size,
@@ -391,7 +398,7 @@ impl ActiveSegment {
             crc: 0,
             max_timestamp,
         });
-        segment.open_run = Some(run.extended(batch));
+        segment.open_range = Some(range.extended(batch));
         segment.size += batch.total_size() as u64;
         segment.end_offset = end_offset;
         segment.max_timestamp = segment.max_timestamp.max(max_timestamp);
@@ -406,21 +413,24 @@ impl ActiveSegment {
     }
 
     /// Replaces the closed ranges after a repair filled a gap between them. The next sync rewrites the index file.
-    pub(super) fn on_hole_filled(&mut self, runs: Vec<Run>) {
-        (self.segment.runs, self.runs, self.indexed) = (runs.len() as u32, runs, 0);
+    pub(super) fn on_hole_filled(&mut self, ranges: Vec<ChecksumRange>) {
+        (self.segment.ranges, self.ranges, self.indexed) = (ranges.len() as u32, ranges, 0);
     }
 
     /// Extends the segment and its last checksum range to `end_offset`, to cover trailing offsets that compaction
     /// removed.
-    pub(super) fn cover_to(&mut self, end_offset: i64) {
-        let last = self.segment.open_run.as_mut().expect("a non-empty active segment has an open checksum range");
-        assert!(last.end_offset <= end_offset && self.segment.end_offset <= end_offset, "a segment's end offset must not move back");
+    pub(super) fn extend_to(&mut self, end_offset: i64) {
+        let last = self.segment.open_range.as_mut().expect("a non-empty active segment has an open checksum range");
+        assert!(
+            last.end_offset <= end_offset && self.segment.end_offset <= end_offset,
+            "a segment's end offset must not move back"
+        );
         (last.end_offset, self.segment.end_offset) = (end_offset, end_offset);
     }
 
-    fn close_run(&mut self) {
-        self.runs.extend(self.segment.open_run.take());
-        self.segment.runs = self.runs.len() as u32;
+    fn close_range(&mut self) {
+        self.ranges.extend(self.segment.open_range.take());
+        self.segment.ranges = self.ranges.len() as u32;
     }
 
     /// Records the transactions ended by newly appended abort markers.
@@ -432,7 +442,7 @@ impl ActiveSegment {
 
     /// Returns the memory used by the checksum ranges and aborted transactions, in bytes.
     pub(super) fn index_bytes(&self) -> usize {
-        self.runs.capacity() * size_of::<Run>() + self.aborted.capacity() * size_of::<AbortedTransaction>()
+        self.ranges.capacity() * size_of::<ChecksumRange>() + self.aborted.capacity() * size_of::<AbortedTransaction>()
     }
 
     /// Returns true if some aborted transactions have not been written to the transaction index file.
@@ -446,10 +456,10 @@ impl ActiveSegment {
             file: self.file.clone(),
             index: self.index.clone(),
             entries: self.index_write(),
-            runs: self.runs.len(),
+            ranges: self.ranges.len(),
             transactions: self.transactions_write(false),
             aborted: self.aborted.len(),
-            cut: None,
+            truncate_to: None,
         }
     }
 
@@ -462,42 +472,42 @@ impl ActiveSegment {
     }
 
     fn index_write(&self) -> Option<(u64, Bytes)> {
-        if self.indexed == self.runs.len() {
+        if self.indexed == self.ranges.len() {
             return None;
         }
         let position = round_down(self.indexed * ENTRY_BYTES);
         let first = position / ENTRY_BYTES;
-        let mut entries = Vec::with_capacity((self.runs.len() - first) * ENTRY_BYTES);
-        self.runs[first..].iter().for_each(|run| run.encode(&mut entries));
+        let mut entries = Vec::with_capacity((self.ranges.len() - first) * ENTRY_BYTES);
+        self.ranges[first..].iter().for_each(|range| range.encode(&mut entries));
         let mut buffer = Buffer::copy_of(&entries[position - first * ENTRY_BYTES..]);
         buffer.pad_to_block();
         Some((position as u64, buffer.freeze()))
     }
 
     /// Returns true if the next sync creates the transaction index file, so that the directory must be synced too.
-    pub(crate) fn makes_transaction_index(&self) -> bool {
+    pub(crate) fn creates_transaction_index(&self) -> bool {
         self.aborted_written == 0 && !self.aborted.is_empty()
     }
 
     /// Records that `sync` has completed.
     pub(crate) fn synced(&mut self, sync: &SegmentSync) {
-        self.indexed = sync.runs;
+        self.indexed = sync.ranges;
         self.aborted_written = sync.aborted;
     }
 
     /// Prepares the final flush, which also truncates the files to their exact lengths. No batch may be appended
     /// afterwards. The seal becomes permanent when a checkpoint records it.
     pub(crate) fn prepare_seal(&mut self) -> SegmentSync {
-        self.close_run();
-        let cut = Some((self.segment.size, (self.runs.len() * ENTRY_BYTES) as u64));
-        SegmentSync { cut, transactions: self.transactions_write(true), ..self.prepare_sync() }
+        self.close_range();
+        let truncate_to = Some((self.segment.size, (self.ranges.len() * ENTRY_BYTES) as u64));
+        SegmentSync { truncate_to, transactions: self.transactions_write(true), ..self.prepare_sync() }
     }
 
     /// Returns the file and the length to truncate it to in order to release preallocated space, or `None` if there is
     /// no such space. Kafka's tools can read the trimmed file.
     pub(super) fn prepare_trim(&mut self) -> Option<(File, u64)> {
-        let has_room = std::mem::replace(&mut self.allocated, self.segment.size) > self.segment.size;
-        has_room.then(|| (self.file.clone(), self.segment.size))
+        let has_spare = std::mem::replace(&mut self.allocated, self.segment.size) > self.segment.size;
+        has_spare.then(|| (self.file.clone(), self.segment.size))
     }
 
     /// Returns the segment's open `.log` file.
@@ -508,12 +518,12 @@ impl ActiveSegment {
 
 /// Returns the time used for `segment.ms`, in milliseconds: the batch's largest timestamp, or its receive time if it
 /// has none.
-pub(super) fn time_of(batch: &BatchView<'_>, received_s: u32) -> i64 {
+pub(super) fn roll_timestamp(batch: &BatchView<'_>, received_s: u32) -> i64 {
     if batch.max_timestamp() >= 0 { batch.max_timestamp() } else { i64::from(received_s) * 1000 }
 }
 
 /// The disk space to allocate for a segment file before a write.
-struct Growth {
+struct Preallocation {
     io: Io,
     dir: PathBuf,
     from: u64,
@@ -525,19 +535,19 @@ struct Growth {
     allocated: Cell<u64>,
 }
 
-impl Growth {
+impl Preallocation {
     /// Allocates the space that the write needs. Allocates ahead only if the disk has plenty of free space.
-    async fn take(&self, file: &File) -> io::Result<()> {
+    async fn allocate(&self, file: &File) -> io::Result<()> {
         let ahead = self.wanted - self.needed;
         let has_plenty = |space: DiskSpace| {
-            let free = space.bytes_available.saturating_sub(full_below(space.bytes));
-            ahead <= free / AHEAD_PART_OF_FREE
+            let free = space.bytes_available.saturating_sub(disk_full_threshold(space.bytes));
+            ahead <= free / PREALLOCATION_DIVISOR
         };
         let has_plenty = self.io.disk_space(&self.dir).await.is_ok_and(has_plenty);
         let end = if has_plenty { self.wanted } else { self.needed };
         let end = match file.allocate(self.from, end - self.from).await {
             // The free space may have been used since the check.
-            Err(error) if end > self.needed && DiskFault::lack(&error) == Some(Lack::Space) => {
+            Err(error) if end > self.needed && DiskFault::exhausted(&error) == Some(Exhausted::Space) => {
                 file.allocate(self.from, self.needed - self.from).await?;
                 self.needed
             }
@@ -551,7 +561,7 @@ impl Growth {
 /// A prepared segment write. It does not borrow the segment, so reads can continue while it runs.
 pub(crate) struct SegmentWrite {
     file: File,
-    growth: Option<Growth>,
+    growth: Option<Preallocation>,
     position: u64,
     bytes: Bytes,
     partial: Vec<u8>,
@@ -560,7 +570,7 @@ pub(crate) struct SegmentWrite {
 impl SegmentWrite {
     /// Allocates space and writes the batches, without flushing.
     pub(crate) async fn run(&self) -> io::Result<()> {
-        self.make_room().await?;
+        self.allocate_space().await?;
         self.file.write_at(self.position, self.bytes.clone()).await
     }
 
@@ -569,33 +579,33 @@ impl SegmentWrite {
     /// On failure, a plain write is tried to tell bad blocks in this file from a failed flush. An error is returned
     /// even if that write succeeds.
     pub(crate) async fn run_durable(&self) -> io::Result<()> {
-        self.make_room().await?;
+        self.allocate_space().await?;
         let Err(error) = self.file.write_durable_at(self.position, self.bytes.clone()).await else { return Ok(()) };
-        if DiskFault::of(&error) != DiskFault::Flush {
+        if DiskFault::classify(&error) != DiskFault::Flush {
             return Err(error);
         }
         match self.file.write_at(self.position, self.bytes.clone()).await {
-            Err(of_write) if DiskFault::is_of_file(&of_write) => Err(of_write),
+            Err(write_error) if DiskFault::is_file_error(&write_error) => Err(write_error),
             _ => Err(error),
         }
     }
 
-    async fn make_room(&self) -> io::Result<()> {
+    async fn allocate_space(&self) -> io::Result<()> {
         match &self.growth {
-            Some(growth) => growth.take(&self.file).await,
+            Some(growth) => growth.allocate(&self.file).await,
             None => Ok(()),
         }
     }
 }
 
 /// The outcome of writing a segment's indexes during a flush. Indexes can be rebuilt from the batches.
-pub(crate) enum Indexes {
+pub(crate) enum IndexWriteOutcome {
     /// The indexes are up to date on disk.
     Written,
     /// The disk is full, so the indexes are left for the next flush.
-    Later,
+    Deferred,
     /// The index files cannot be written because of this error.
-    Lost(io::Error),
+    Failed(io::Error),
 }
 
 /// A prepared segment flush. It does not borrow the segment, so reads can continue while it runs.
@@ -603,10 +613,10 @@ pub(crate) struct SegmentSync {
     file: File,
     index: File,
     entries: Option<(u64, Bytes)>,
-    runs: usize,
+    ranges: usize,
     transactions: Option<IndexWrite>,
     aborted: usize,
-    cut: Option<(u64, u64)>,
+    truncate_to: Option<(u64, u64)>,
 }
 
 impl SegmentSync {
@@ -615,14 +625,16 @@ impl SegmentSync {
     ///
     /// # Errors
     /// On an I/O error, or if the disk has no space for the indexes of a segment that is being sealed.
-    pub(crate) async fn run(&self) -> io::Result<Indexes> {
+    pub(crate) async fn run(&self) -> io::Result<IndexWriteOutcome> {
         let indexes = match self.write_indexes().await {
-            Err(error) if DiskFault::is_of_file(&error) => Indexes::Lost(error),
-            Err(error) if self.cut.is_none() && DiskFault::lack(&error) == Some(Lack::Space) => Indexes::Later,
-            result => result.map(|()| Indexes::Written)?,
+            Err(error) if DiskFault::is_file_error(&error) => IndexWriteOutcome::Failed(error),
+            Err(error) if self.truncate_to.is_none() && DiskFault::exhausted(&error) == Some(Exhausted::Space) => {
+                IndexWriteOutcome::Deferred
+            }
+            result => result.map(|()| IndexWriteOutcome::Written)?,
         };
         self.file.sync().await?;
-        if matches!(indexes, Indexes::Written) && (self.entries.is_some() || self.cut.is_some()) {
+        if matches!(indexes, IndexWriteOutcome::Written) && (self.entries.is_some() || self.truncate_to.is_some()) {
             self.index.sync().await?;
         }
         Ok(indexes)
@@ -632,7 +644,7 @@ impl SegmentSync {
         if let Some((position, entries)) = &self.entries {
             self.index.write_at(*position, entries.clone()).await?;
         }
-        if let Some((log_bytes, index_bytes)) = self.cut {
+        if let Some((log_bytes, index_bytes)) = self.truncate_to {
             self.file.truncate(log_bytes).await?;
             self.index.truncate(index_bytes).await?;
         }
@@ -644,22 +656,22 @@ impl SegmentSync {
 }
 
 /// Durably truncates a sealed segment's `.log` and `.index` files to the lengths in its metadata.
-pub(super) async fn cut_files(io: &Io, dir: &Path, segment: &Segment) -> io::Result<()> {
+pub(super) async fn truncate_files(io: &Io, dir: &Path, segment: &Segment) -> io::Result<()> {
     let (file, index) = open_files(io, dir, segment, OpenMode::ReadWrite).await?;
     file.truncate(segment.size).await?;
-    index.truncate(u64::from(segment.runs) * ENTRY_BYTES as u64).await?;
+    index.truncate(u64::from(segment.ranges) * ENTRY_BYTES as u64).await?;
     file.sync().await?;
     index.sync().await
 }
 
 async fn open_files(io: &Io, dir: &Path, segment: &Segment, mode: OpenMode) -> io::Result<(File, File)> {
-    let file = open_alone(io, &segment.log_path(dir), mode).await?;
-    Ok((file, open_alone(io, &segment.index_path(dir), OpenMode::Create).await?))
+    let file = open_exclusive(io, &segment.log_path(dir), mode).await?;
+    Ok((file, open_exclusive(io, &segment.index_path(dir), OpenMode::Create).await?))
 }
 
 /// Opens a file for writing and waits for its lock. A killed process may still have a write in flight, whose zero
 /// padding would overwrite new data.
-pub(super) async fn open_alone(io: &Io, path: &Path, mode: OpenMode) -> io::Result<File> {
+pub(super) async fn open_exclusive(io: &Io, path: &Path, mode: OpenMode) -> io::Result<File> {
     let file = io.open(path, mode).await?;
     journal::lock(io, &file).await?;
     Ok(file)
@@ -668,19 +680,20 @@ pub(super) async fn open_alone(io: &Io, path: &Path, mode: OpenMode) -> io::Resu
 /// Reads the segment's last, partial block. Also returns whether the open checksum range is intact.
 async fn load_last_block(file: &File, segment: &Segment) -> io::Result<(Vec<u8>, bool)> {
     let block_start = segment.size - segment.size % BLOCK as u64;
-    let from = segment.open_run.map_or(block_start, |run| run.position.min(block_start));
+    let from = segment.open_range.map_or(block_start, |range| range.position.min(block_start));
     let aligned = from - from % BLOCK as u64;
     let bytes = file.read_at(aligned, round_up((segment.size - aligned) as usize)).await?;
     if (bytes.len() as u64) < segment.size - aligned {
-        return Err(lacking(segment));
+        return Err(too_short_error(segment));
     }
     let used = &bytes[..(segment.size - aligned) as usize];
-    let intact =
-        segment.open_run.is_none_or(|run| crc32c::crc32c(&used[(run.position - aligned) as usize..]) == run.crc);
+    let intact = segment
+        .open_range
+        .is_none_or(|range| crc32c::crc32c(&used[(range.position - aligned) as usize..]) == range.crc);
     Ok((used[(block_start - aligned) as usize..].to_vec(), intact))
 }
 
-fn lacking(segment: &Segment) -> io::Error {
+fn too_short_error(segment: &Segment) -> io::Error {
     io::Error::new(
         io::ErrorKind::InvalidData,
         format!(
@@ -694,63 +707,64 @@ fn lacking(segment: &Segment) -> io::Error {
 ///
 /// # Errors
 /// On resource exhaustion.
-pub(crate) async fn is_index_whole(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
-    Ok(is_whole(segment, &read_index(io, dir, segment).await?))
+pub(crate) async fn is_index_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
+    Ok(is_intact(segment, &read_index(io, dir, segment).await?))
 }
 
 /// Returns true if `entries` are valid and cover the closed part of the segment without gaps. An index written with a
 /// gap is not intact, because its batches may have been repaired since.
-fn is_whole(segment: &Segment, entries: &[Option<Run>]) -> bool {
-    let follow =
-        |position, entry: &Option<Run>| entry.filter(|run| run.position == position).map(|run| run.end_position());
-    entries.iter().try_fold(0, follow) == Some(segment.end_of_closed_runs())
+fn is_intact(segment: &Segment, entries: &[Option<ChecksumRange>]) -> bool {
+    let follow = |position, entry: &Option<ChecksumRange>| {
+        entry.filter(|range| range.position == position).map(|range| range.end_position())
+    };
+    entries.iter().try_fold(0, follow) == Some(segment.end_of_closed_ranges())
 }
 
 /// Loads a segment's closed checksum ranges from its index file. Missing, corrupt or unreadable entries are rebuilt
 /// from the batches that pass their own CRC and are in offset order.
-pub(crate) async fn load_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Run>> {
-    load_or_rebuild_index(io, dir, segment).await.map(|(runs, _)| runs)
+pub(crate) async fn load_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<ChecksumRange>> {
+    load_or_rebuild_index(io, dir, segment).await.map(|(ranges, _)| ranges)
 }
 
 /// Like [`load_index`], and also returns whether the index file was intact.
-async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<(Vec<Run>, bool)> {
-    let runs = read_index(io, dir, segment).await?;
-    if is_whole(segment, &runs) {
-        return Ok((runs.into_iter().flatten().collect(), true));
+async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<(Vec<ChecksumRange>, bool)> {
+    let ranges = read_index(io, dir, segment).await?;
+    if is_intact(segment, &ranges) {
+        return Ok((ranges.into_iter().flatten().collect(), true));
     }
     tracing::warn!(segment = segment.base_offset, dir = %dir.display(), "the offset index is missing or corrupt; rebuilding it from the segment's batches");
-    let mut runs = rebuild_index(io, dir, segment, &runs).await?;
-    let end = segment.end_of_closed_runs();
-    if let Some(last) = runs.last_mut().filter(|last| segment.generation > 0 && last.end_position() == end) {
+    let mut ranges = rebuild_index(io, dir, segment, &ranges).await?;
+    let end = segment.end_of_closed_ranges();
+    if let Some(last) = ranges.last_mut().filter(|last| segment.generation > 0 && last.end_position() == end) {
         last.end_offset = segment.end_offset;
     }
-    Ok((runs, false))
+    Ok((ranges, false))
 }
 
 /// Reads the entries of a segment's index file, with `None` for each corrupt entry.
-pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Option<Run>>> {
-    if segment.runs == 0 {
+pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<Option<ChecksumRange>>> {
+    if segment.ranges == 0 {
         return Ok(Vec::new());
     }
-    let wanted = segment.runs as usize * ENTRY_BYTES;
+    let wanted = segment.ranges as usize * ENTRY_BYTES;
     let read = match io.open(&segment.index_path(dir), OpenMode::Read).await {
-        Ok(file) => file.read_around_faults(io, 0, round_up(wanted)).await?.0.to_vec(),
-        Err(error) if DiskFault::is_of_file(&error) => Vec::new(),
+        Ok(file) => file.read_skipping_bad_blocks(io, 0, round_up(wanted)).await?.0.to_vec(),
+        Err(error) if DiskFault::is_file_error(&error) => Vec::new(),
         Err(error) => return Err(error),
     };
     // A single `None` represents all entries beyond the end of the file.
-    let entries = (segment.runs as usize).min(read.len() / ENTRY_BYTES + 1);
-    let mut runs = Vec::with_capacity(entries);
+    let entries = (segment.ranges as usize).min(read.len() / ENTRY_BYTES + 1);
+    let mut ranges = Vec::with_capacity(entries);
     let (mut position, mut offset) = (0, segment.base_offset);
     for index in 0..entries {
-        let entry = read.get(index * ENTRY_BYTES..).and_then(Run::decode);
+        let entry = read.get(index * ENTRY_BYTES..).and_then(ChecksumRange::decode);
         // Entries from a misdirected write can have valid checksums, so check that they fit this segment.
-        let entry = entry.filter(|run| run.position >= position && run.end_position() <= segment.size);
-        let entry = entry.filter(|run| run.base_offset >= offset && run.end_offset <= segment.end_offset);
-        (position, offset) = entry.map_or((position, offset), |run| (run.end_position(), run.end_offset));
-        runs.push(entry);
+        let entry = entry.filter(|range| range.position >= position && range.end_position() <= segment.size);
+        let entry = entry.filter(|range| range.base_offset >= offset && range.end_offset <= segment.end_offset);
+        (position, offset) = entry.map_or((position, offset), |range| (range.end_position(), range.end_offset));
+        ranges.push(entry);
     }
-    Ok(runs)
+    Ok(ranges)
 }
 
 /// Rebuilds the missing parts of an index by scanning the batches between the valid entries in `known`.
@@ -758,27 +772,27 @@ pub(super) async fn rebuild_index(
     io: &Io,
     dir: &Path,
     segment: &Segment,
-    known: &[Option<Run>],
-) -> io::Result<Vec<Run>> {
+    known: &[Option<ChecksumRange>],
+) -> io::Result<Vec<ChecksumRange>> {
     let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
-    let end = segment.end_of_closed_runs();
-    let mut runs: Vec<Run> = Vec::new();
+    let end = segment.end_of_closed_ranges();
+    let mut ranges: Vec<ChecksumRange> = Vec::new();
     let (mut position, mut offset) = (0, segment.base_offset);
     let mut known = known.iter().flatten().copied().peekable();
     while position < end {
-        while known.peek().is_some_and(|run| run.position < position) {
+        while known.peek().is_some_and(|range| range.position < position) {
             known.next();
         }
-        if let Some(run) = known.next_if(|run| run.position == position) {
-            (position, offset) = (run.end_position(), run.end_offset);
-            runs.push(run);
+        if let Some(range) = known.next_if(|range| range.position == position) {
+            (position, offset) = (range.end_position(), range.end_offset);
+            ranges.push(range);
             continue;
         }
-        let hole_end = known.peek().map_or(end, |run| run.position);
-        walk_hole(io, &file, position..hole_end, offset, segment.generation > 0, &mut runs).await?;
-        (position, offset) = (hole_end, known.peek().map_or(segment.end_offset, |run| run.base_offset));
+        let hole_end = known.peek().map_or(end, |range| range.position);
+        walk_hole(io, &file, position..hole_end, offset, segment.generation > 0, &mut ranges).await?;
+        (position, offset) = (hole_end, known.peek().map_or(segment.end_offset, |range| range.base_offset));
     }
-    Ok(runs)
+    Ok(ranges)
 }
 
 /// Scans the byte range `hole` and appends checksum ranges for its batches, stopping at the first that is corrupt or
@@ -792,13 +806,13 @@ async fn walk_hole(
     hole: Range<u64>,
     mut offset: i64,
     has_gaps: bool,
-    runs: &mut Vec<Run>,
+    ranges: &mut Vec<ChecksumRange>,
 ) -> io::Result<()> {
-    let (mut position, mut part, known) = (hole.start, DISK_READ_BYTES as u64, runs.len());
+    let (mut position, mut part, known) = (hole.start, DISK_READ_BYTES as u64, ranges.len());
     while position < hole.end {
         let aligned = position - position % BLOCK as u64;
         let end = hole.end.min(position + part);
-        let (bytes, _) = file.read_around_faults(io, aligned, round_up((end - aligned) as usize)).await?;
+        let (bytes, _) = file.read_skipping_bad_blocks(io, aligned, round_up((end - aligned) as usize)).await?;
         let bytes =
             &bytes[((position - aligned) as usize).min(bytes.len())..((end - aligned) as usize).min(bytes.len())];
         let (mut taken, mut wanted) = (0, 0);
@@ -813,12 +827,12 @@ async fn walk_hole(
             };
             let base_offset = if has_gaps { offset } else { batch.base_offset() };
             offset = batch.last_offset() + 1;
-            add_to_runs(runs, known, position + taken, base_offset, &batch);
+            add_to_ranges(ranges, known, position + taken, base_offset, &batch);
             taken += batch.total_size() as u64;
         }
         // A batch that extends beyond the file or the hole ends the scan.
-        let is_whole = (bytes.len() as u64) == end - position;
-        if !is_whole || (taken == 0 && (wanted <= part || wanted > hole.end - position)) {
+        let is_intact = (bytes.len() as u64) == end - position;
+        if !is_intact || (taken == 0 && (wanted <= part || wanted > hole.end - position)) {
             return Ok(());
         }
         position += taken;
@@ -829,14 +843,23 @@ async fn walk_hole(
 
 /// Adds the batch at `position` to the last range if it fits, or else starts a new range. The first `known` ranges are
 /// never extended.
-fn add_to_runs(runs: &mut Vec<Run>, known: usize, position: u64, base_offset: i64, batch: &BatchView<'_>) {
-    let last = runs[known..].last_mut();
-    let grows = |run: &&mut Run| run.length as usize + batch.total_size() <= RUN_BYTES && run.end_offset == base_offset;
+fn add_to_ranges(
+    ranges: &mut Vec<ChecksumRange>,
+    known: usize,
+    position: u64,
+    base_offset: i64,
+    batch: &BatchView<'_>,
+) {
+    let last = ranges[known..].last_mut();
+    let grows = |range: &&mut ChecksumRange| {
+        range.length as usize + batch.total_size() <= CHECKSUM_RANGE_BYTES && range.end_offset == base_offset
+    };
     match last.filter(grows) {
-        Some(run) => *run = run.extended(batch),
+        Some(range) => *range = range.extended(batch),
         None => {
-            let empty = Run { base_offset, end_offset: base_offset, position, length: 0, crc: 0, max_timestamp: -1 };
-            runs.push(empty.extended(batch));
+            let empty =
+                ChecksumRange { base_offset, end_offset: base_offset, position, length: 0, crc: 0, max_timestamp: -1 };
+            ranges.push(empty.extended(batch));
         }
     }
 }
@@ -852,14 +875,14 @@ mod tests {
     const DIR: &str = "/t-0";
 
     #[test]
-    fn a_files_name_says_which_segment_it_belongs_to() {
+    fn segment_file_names_round_trip() {
         let name = |base_offset, generation| SegmentName { base_offset, generation };
         for (name, file) in [(name(42, 0), "00000000000000000042.log"), (name(42, 7), "00000000000000000042.7.log")] {
-            assert_eq!((name.file("log").as_str(), SegmentName::of(file)), (file, Some((name, "log"))));
+            assert_eq!((name.file("log").as_str(), SegmentName::parse(file)), (file, Some((name, "log"))));
         }
-        assert_eq!(SegmentName::of("00000000000000000042.log.deleted"), Some((name(42, 0), "log.deleted")));
+        assert_eq!(SegmentName::parse("00000000000000000042.log.deleted"), Some((name(42, 0), "log.deleted")));
         for other in ["partition.metadata", "42.log", "0000000000000000004x.log", ""] {
-            assert_eq!(SegmentName::of(other), None);
+            assert_eq!(SegmentName::parse(other), None);
         }
     }
 
@@ -884,7 +907,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_killed_process_still_writes_is_waited_for() {
+    fn open_waits_for_writes_of_killed_process() {
         let mut in_flight = 0;
         for seed in 0..60 {
             let world = World::new(seed, Faults { stall: 0.3, ..Faults::none() });
@@ -898,8 +921,8 @@ mod tests {
             world.run_for(Duration::from_secs(20));
             let path = Segment::new(0).log_path(Path::new(DIR));
             let content = world.file_content(node, &path).expect("the segment file exists");
-            let whole: usize = (0..16).map(|number| chunk(number).bytes.len()).sum();
-            let found = batches(&content[..whole]).filter(|batch| batch.as_ref().is_ok_and(BatchView::crc_ok)).count();
+            let total: usize = (0..16).map(|number| chunk(number).bytes.len()).sum();
+            let found = batches(&content[..total]).filter(|batch| batch.as_ref().is_ok_and(BatchView::crc_ok)).count();
             assert_eq!(found, 16, "seed {seed}");
         }
         assert!(in_flight >= 5, "too few writes were in flight at the kill: {in_flight}");

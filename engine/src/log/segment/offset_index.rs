@@ -9,7 +9,7 @@
 
 use bytes::{Buf, BufMut};
 
-use crate::limits::is_reachable;
+use crate::limits::is_plausible_count;
 use crate::record::batch::BatchView;
 use crate::record::crc::concatenated;
 
@@ -18,7 +18,7 @@ pub(crate) const ENTRY_BYTES: usize = 48;
 
 /// An index entry: about 64 KiB of consecutive, complete batches in a segment, covered by one CRC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct ChecksumRange {
     /// The first batch's base offset.
     pub base_offset: i64,
     /// One past the last batch's last offset.
@@ -33,17 +33,17 @@ pub(crate) struct Run {
     pub max_timestamp: i64,
 }
 
-impl Run {
+impl ChecksumRange {
     /// Returns the byte position just after the range.
     pub(crate) fn end_position(&self) -> u64 {
         self.position + u64::from(self.length)
     }
 
     /// Returns this range extended by `batch`, which directly follows it.
-    pub(crate) fn extended(self, batch: &BatchView<'_>) -> Run {
-        Run {
+    pub(crate) fn extended(self, batch: &BatchView<'_>) -> ChecksumRange {
+        ChecksumRange {
             length: self.length + batch.total_size() as u32,
-            crc: concatenated(self.crc, batch.crc_of_all(), batch.total_size()),
+            crc: concatenated(self.crc, batch.full_crc(), batch.total_size()),
             end_offset: batch.last_offset() + 1,
             max_timestamp: self.max_timestamp.max(batch.max_timestamp()),
             ..self
@@ -65,13 +65,13 @@ impl Run {
     }
 
     /// Decodes the index entry at the start of `bytes`. Returns `None` if it is incomplete or corrupt.
-    pub(crate) fn decode(bytes: &[u8]) -> Option<Run> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<ChecksumRange> {
         let entry = bytes.get(..ENTRY_BYTES)?;
         let (mut body, mut crc) = entry.split_at(ENTRY_BYTES - 4);
         if crc32c::crc32c(body) != crc.get_u32_le() {
             return None;
         }
-        let run = Run {
+        let range = ChecksumRange {
             base_offset: body.get_i64_le(),
             end_offset: body.get_i64_le(),
             position: body.get_u64_le(),
@@ -79,17 +79,17 @@ impl Run {
             crc: body.get_u32_le(),
             max_timestamp: body.get_i64_le(),
         };
-        let has_end = run.position.checked_add(run.length.into()).is_some();
-        (has_end && is_reachable(run.base_offset) && is_reachable(run.end_offset)).then_some(run)
+        let has_end = range.position.checked_add(range.length.into()).is_some();
+        (has_end && is_plausible_count(range.base_offset) && is_plausible_count(range.end_offset)).then_some(range)
     }
 }
 
 /// Returns the index of the range that contains `offset`, or else of the first range after it.
-pub(crate) fn find(runs: &[Run], offset: i64) -> usize {
+pub(crate) fn find(ranges: &[ChecksumRange], offset: i64) -> usize {
     if planted!(IndexOffByOneBatch) {
-        return runs.partition_point(|run| run.end_offset <= offset + 1);
+        return ranges.partition_point(|range| range.end_offset <= offset + 1);
     }
-    runs.partition_point(|run| run.end_offset <= offset)
+    ranges.partition_point(|range| range.end_offset <= offset)
 }
 
 #[cfg(test)]
@@ -97,24 +97,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_survive_and_damage_shows() {
-        let run = Run { base_offset: 5, end_offset: 9, position: 4096, length: 70, crc: 3, max_timestamp: -1 };
+    fn entry_round_trips_and_detects_corruption() {
+        let range =
+            ChecksumRange { base_offset: 5, end_offset: 9, position: 4096, length: 70, crc: 3, max_timestamp: -1 };
         let mut bytes = Vec::new();
-        run.encode(&mut bytes);
+        range.encode(&mut bytes);
         assert_eq!(bytes.len(), ENTRY_BYTES);
-        assert_eq!(Run::decode(&bytes), Some(run));
+        assert_eq!(ChecksumRange::decode(&bytes), Some(range));
         for bit in 0..bytes.len() * 8 {
-            let mut damaged = bytes.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Run::decode(&damaged), None);
+            let mut corrupt = bytes.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(ChecksumRange::decode(&corrupt), None);
         }
     }
 
     #[test]
-    fn finding_skips_what_ends_before() {
-        let run =
-            |base_offset, end_offset| Run { base_offset, end_offset, position: 0, length: 1, crc: 0, max_timestamp: 0 };
-        let runs = [run(0, 10), run(10, 20), run(25, 30)];
-        assert_eq!([0, 9, 10, 22, 29, 30].map(|offset| find(&runs, offset)), [0, 0, 1, 2, 2, 3]);
+    fn find_skips_ranges_that_end_before_offset() {
+        let range = |base_offset, end_offset| ChecksumRange {
+            base_offset,
+            end_offset,
+            position: 0,
+            length: 1,
+            crc: 0,
+            max_timestamp: 0,
+        };
+        let ranges = [range(0, 10), range(10, 20), range(25, 30)];
+        assert_eq!([0, 9, 10, 22, 29, 30].map(|offset| find(&ranges, offset)), [0, 0, 1, 2, 2, 3]);
     }
 }

@@ -33,16 +33,16 @@ pub(in crate::log) async fn store(
     known.encode(&mut bytes);
     let path = segment.producers_path(dir);
     let mut written = write(io, &path, &bytes).await;
-    if written.as_ref().is_err_and(DiskFault::is_of_file) {
+    if written.as_ref().is_err_and(DiskFault::is_file_error) {
         // Retry with a new file, which may get different disk blocks.
         let _ = io.remove_file(&path).await;
         written = write(io, &path, &bytes).await;
     }
     match written {
-        Err(error) if DiskFault::is_of_file(&error) => {
+        Err(error) if DiskFault::is_file_error(&error) => {
             tracing::warn!(partition = %id, "cannot write the producer snapshot for a new segment; a truncation will have to scan earlier \
                  segments: {error}");
-            Ok(SavedProducers::Unsaid)
+            Ok(SavedProducers::NotSaved)
         }
         written => written.map(|()| SavedProducers::InFile(crc32c::crc32c(&bytes))),
     }
@@ -64,7 +64,7 @@ async fn write(io: &Io, path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// On an I/O error that is not confined to the snapshot file.
 pub(crate) async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<ProducerChanges>> {
     let crc = match segment.producers {
-        SavedProducers::Unsaid => return Ok(None),
+        SavedProducers::NotSaved => return Ok(None),
         SavedProducers::None => return Ok(Some(ProducerChanges::default())),
         SavedProducers::InFile(crc) => crc,
     };
@@ -75,7 +75,7 @@ pub(crate) async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<O
         Ok(bytes[..len.min(bytes.len())].to_vec())
     };
     let bytes: Vec<u8> = match read.await {
-        Err(error) if DiskFault::is_of_file(&error) => return Ok(None),
+        Err(error) if DiskFault::is_file_error(&error) => return Ok(None),
         read => read?,
     };
     Ok((crc32c::crc32c(&bytes) == crc).then(|| ProducerChanges::decode(&mut &bytes[..])).flatten())

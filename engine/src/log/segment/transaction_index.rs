@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::{Segment, open_alone};
+use super::{Segment, open_exclusive};
 use crate::io::buffer::{Buffer, round_down, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
@@ -62,7 +62,7 @@ pub(crate) struct IndexWrite {
     position: u64,
     bytes: Bytes,
     /// The file's exact final length, if the segment is complete.
-    cut: Option<u64>,
+    truncate_to: Option<u64>,
 }
 
 impl IndexWrite {
@@ -76,8 +76,8 @@ impl IndexWrite {
         complete: bool,
     ) -> IndexWrite {
         let (position, bytes) = write(entries, written);
-        let cut = complete.then(|| (entries.len() * ENTRY_BYTES) as u64);
-        IndexWrite { io: io.clone(), path, position, bytes, cut }
+        let truncate_to = complete.then(|| (entries.len() * ENTRY_BYTES) as u64);
+        IndexWrite { io: io.clone(), path, position, bytes, truncate_to }
     }
 
     /// Writes and flushes the entries. The caller must sync the directory.
@@ -85,11 +85,11 @@ impl IndexWrite {
     /// # Errors
     /// If the file cannot be opened, written or flushed.
     pub(crate) async fn run(&self) -> io::Result<()> {
-        let file = open_alone(&self.io, &self.path, OpenMode::Create).await?;
+        let file = open_exclusive(&self.io, &self.path, OpenMode::Create).await?;
         if !self.bytes.is_empty() {
             file.write_at(self.position, self.bytes.clone()).await?;
         }
-        if let Some(length) = self.cut {
+        if let Some(length) = self.truncate_to {
             file.truncate(length).await?;
         }
         file.sync().await
@@ -109,7 +109,7 @@ fn write(entries: &[AbortedTransaction], written: usize) -> (u64, Bytes) {
 
 /// A segment's transaction index, loaded or rebuilt.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedTransactions {
     /// The aborted transactions, in marker order.
     pub entries: Vec<AbortedTransaction>,
     /// True if the index file holds these entries; false if they were rebuilt only in memory.
@@ -122,16 +122,16 @@ pub(crate) struct Loaded {
 ///
 /// # Errors
 /// If neither the index file nor the segments can be read.
-pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<Loaded> {
-    let Some(segment) = segments.last() else { return Ok(Loaded { entries: Vec::new(), in_file: true }) };
+pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<LoadedTransactions> {
+    let Some(segment) = segments.last() else { return Ok(LoadedTransactions { entries: Vec::new(), in_file: true }) };
     match load(io, dir, segment).await {
-        Ok(entries) => return Ok(Loaded { entries, in_file: true }),
+        Ok(entries) => return Ok(LoadedTransactions { entries, in_file: true }),
         Err(error) if is_loss(&error) => {}
         Err(error) => return Err(error),
     }
     let entries = rebuild::rebuild(io, dir, segments).await?;
     let mut in_file = false;
-    if segment.sealed && rebuild::is_as_recorded(segment, &entries) {
+    if segment.sealed && rebuild::matches_checkpoint(segment, &entries) {
         match rebuild::store(io, dir, segment, &entries).await {
             Ok(()) => in_file = true,
             Err(error) => tracing::warn!(
@@ -141,12 +141,12 @@ pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -
             ),
         }
     }
-    Ok(Loaded { entries, in_file })
+    Ok(LoadedTransactions { entries, in_file })
 }
 
 /// Returns true if `error` means that a file is missing, corrupt or unreadable.
 fn is_loss(error: &io::Error) -> bool {
-    DiskFault::is_of_file(error)
+    DiskFault::is_file_error(error)
 }
 
 /// Reads a segment's transaction index and verifies it against the checkpointed entry count and checksum.
@@ -159,21 +159,22 @@ async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<AbortedT
     }
     let length = segment.aborted as usize * ENTRY_BYTES;
     let path = segment.transaction_index_path(dir);
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("the transaction index {} is corrupt", path.display()));
+    let corrupt =
+        || io::Error::new(io::ErrorKind::InvalidData, format!("the transaction index {} is corrupt", path.display()));
     let file = io.open(&path, OpenMode::Read).await?;
     let read = file.read_at(0, round_up(length)).await?;
-    let mut bytes = read.get(..length).ok_or_else(damaged)?;
+    let mut bytes = read.get(..length).ok_or_else(corrupt)?;
     if crc32c::crc32c(bytes) != segment.aborted_crc {
-        return Err(damaged());
+        return Err(corrupt());
     }
-    (0..segment.aborted).map(|_| AbortedTransaction::decode(&mut bytes)).collect::<Option<_>>().ok_or_else(damaged)
+    (0..segment.aborted).map(|_| AbortedTransaction::decode(&mut bytes)).collect::<Option<_>>().ok_or_else(corrupt)
 }
 
 /// Returns true if the segment's transaction index file matches the checkpoint.
 ///
 /// # Errors
 /// On resource exhaustion.
-pub(crate) async fn is_whole(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
+pub(crate) async fn is_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
     match load(io, dir, segment).await {
         Err(error) if is_loss(&error) => Ok(false),
         loaded => loaded.map(|_| true),
@@ -193,8 +194,8 @@ pub(crate) fn collect<'a>(
     found: &mut Vec<AbortedTransaction>,
 ) -> bool {
     for entry in entries {
-        let is_news = entry.is_unknown() || entry.last_offset >= known_to;
-        if is_news && entry.last_offset >= from && entry.first_offset < to {
+        let is_new = entry.is_unknown() || entry.last_offset >= known_to;
+        if is_new && entry.last_offset >= from && entry.first_offset < to {
             found.push(*entry);
         }
         if entry.last_stable_offset >= to {
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_have_kafkas_bytes_and_survive() {
+    fn entries_round_trip_in_kafka_format() {
         let one = entry(1, 2, 3, 4);
         let mut bytes = Vec::new();
         one.encode(&mut bytes);
@@ -224,22 +225,23 @@ mod tests {
     }
 
     #[test]
-    fn appending_writes_whole_blocks_that_repeat_what_is_there() {
+    fn block_aligned_appends_preserve_existing_entries() {
         let all: Vec<_> = (0..500).map(|at| entry(at, at * 2, at * 2 + 1, at * 2 + 2)).collect();
         let mut file = vec![0; 32 << 10];
         for (written, upto) in [(0, 3), (3, 3), (3, 130), (130, 241), (241, 500)] {
             let (position, bytes) = write(&all[..upto], written);
             file[position as usize..position as usize + bytes.len()].copy_from_slice(&bytes);
             let mut stored = &file[..];
-            let read: Vec<_> =
-                (0..upto).map(|_| AbortedTransaction::decode(&mut stored).expect("the written entry is valid")).collect();
+            let read: Vec<_> = (0..upto)
+                .map(|_| AbortedTransaction::decode(&mut stored).expect("the written entry is valid"))
+                .collect();
             assert_eq!(read, all[..upto]);
         }
         assert_eq!(checksum(checksum(0, &all[..7]), &all[7..]), crc32c::crc32c(&file[..500 * ENTRY_BYTES]));
     }
 
     #[test]
-    fn a_read_gets_what_overlaps_it_and_stops_when_all_is_known() {
+    fn collect_returns_overlapping_entries_and_stops_early() {
         // Producer 2 began before producer 1 and ended later.
         let entries = [entry(1, 10, 20, 5), entry(2, 5, 30, 31), entry(3, 40, 50, 51)];
         let of = |from, to| {

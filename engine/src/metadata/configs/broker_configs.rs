@@ -12,11 +12,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::topic_configs::{self, TOPIC_CONFIGS};
-use super::{ConfigDef, ConfigType as T, Valid as V, list};
+use super::{ConfigDef, ConfigType as T, Constraint as V, list};
 
 /// Whether, and at which scope, a broker config can be changed at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Update {
+pub(crate) enum UpdateMode {
     /// Changing the config requires a restart.
     Fixed,
     /// Changeable at runtime, per broker or cluster-wide (Kafka's `DynamicBrokerConfig.AllDynamicConfigs`).
@@ -25,7 +25,7 @@ pub(crate) enum Update {
     PerBroker,
 }
 
-use Update::{Dynamic, Fixed, PerBroker};
+use UpdateMode::{Dynamic, Fixed, PerBroker};
 
 /// The only supported class for `authorizer.class.name`.
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
@@ -61,10 +61,16 @@ pub(crate) struct BrokerConfigDef {
     /// The config's name, type, default and constraint.
     pub config: ConfigDef,
     /// Whether the config can be changed at runtime.
-    pub update: Update,
+    pub update: UpdateMode,
 }
 
-const fn def(name: &'static str, kind: T, default: Option<&'static str>, valid: V, update: Update) -> BrokerConfigDef {
+const fn def(
+    name: &'static str,
+    kind: T,
+    default: Option<&'static str>,
+    valid: V,
+    update: UpdateMode,
+) -> BrokerConfigDef {
     BrokerConfigDef { config: ConfigDef::new(name, kind, default, valid), update }
 }
 
@@ -358,28 +364,28 @@ pub(crate) fn find(name: &str) -> Option<&'static BrokerConfigDef> {
 
 /// Returns the `<config>` part of `listener.name.<listener>.[<mechanism>.]<config>`, or `None` if the name has no
 /// listener prefix.
-pub fn of_listener(name: &str) -> Option<&str> {
+pub fn strip_listener_prefix(name: &str) -> Option<&str> {
     let (_, config) = name.strip_prefix("listener.name.")?.split_once('.')?;
     Some(MECHANISMS.iter().find_map(|mechanism| config.strip_prefix(mechanism)).unwrap_or(config))
 }
 
 /// Returns true if `name` is a known broker config, with or without a listener prefix.
 pub fn is_known(name: &str) -> bool {
-    find_meant(name).is_some()
+    find_ignoring_listener(name).is_some()
 }
 
 /// Returns true if the config holds a password or key.
 pub fn is_secret(name: &str) -> bool {
-    find_meant(name).is_some_and(|def| def.config.kind == T::Password)
+    find_ignoring_listener(name).is_some_and(|def| def.config.kind == T::Password)
 }
 
 /// Returns true if the config's value is safe to display. Unknown configs are not, because they may hold secrets.
-pub fn may_be_shown(name: &str) -> bool {
+pub fn is_safe_to_display(name: &str) -> bool {
     is_known(name) && !is_secret(name)
 }
 
 /// Returns the prefix of a listener's own configs, `listener.name.<listener>.`.
-pub fn prefix_of(listener: &str) -> String {
+pub fn listener_prefix(listener: &str) -> String {
     format!("listener.name.{}.", listener.to_ascii_lowercase())
 }
 
@@ -389,8 +395,8 @@ pub fn default_of(name: &str) -> Option<&'static str> {
 }
 
 /// Looks up a broker config, ignoring any listener prefix.
-pub(crate) fn find_meant(name: &str) -> Option<&'static BrokerConfigDef> {
-    find(of_listener(name).unwrap_or(name))
+pub(crate) fn find_ignoring_listener(name: &str) -> Option<&'static BrokerConfigDef> {
+    find(strip_listener_prefix(name).unwrap_or(name))
 }
 
 /// Returns `name` followed by its synonyms in coarser units, in order of precedence.
@@ -415,7 +421,7 @@ pub(crate) fn check(values: &BTreeMap<String, String>) -> Result<(), String> {
 
 /// Pairs of static configs in which the first must not exceed the second (Kafka's `GroupCoordinatorConfig` and
 /// `ShareGroupConfig`).
-const IN_ORDER: &[(&str, &str)] = &[
+const ORDERED_PAIRS: &[(&str, &str)] = &[
     ("group.consumer.min.heartbeat.interval.ms", "group.consumer.max.heartbeat.interval.ms"),
     ("group.consumer.min.heartbeat.interval.ms", "group.consumer.heartbeat.interval.ms"),
     ("group.consumer.heartbeat.interval.ms", "group.consumer.max.heartbeat.interval.ms"),
@@ -441,34 +447,34 @@ const IN_ORDER: &[(&str, &str)] = &[
 ];
 
 /// Pairs of configs in which the first must be less than the second.
-const IN_STRICT_ORDER: &[(&str, &str)] = &[
+const STRICTLY_ORDERED_PAIRS: &[(&str, &str)] = &[
     ("group.consumer.heartbeat.interval.ms", "group.consumer.session.timeout.ms"),
     ("group.share.heartbeat.interval.ms", "group.share.session.timeout.ms"),
     ("group.streams.heartbeat.interval.ms", "group.streams.session.timeout.ms"),
 ];
 
 /// List configs that must not be empty, each with the element that it must contain, if any.
-const NEEDED_ELEMENTS: &[(&str, Option<&str>)] = &[
+const REQUIRED_ELEMENTS: &[(&str, Option<&str>)] = &[
     ("group.consumer.assignors", None),
     ("group.coordinator.rebalance.protocols", Some("classic")),
     ("group.share.assignors", None),
 ];
 
 /// Validates the constraints between static configs.
-fn check_together(values: &BrokerValues<'_>) -> Result<(), String> {
+fn check_consistency(values: &BrokerValues<'_>) -> Result<(), String> {
     check_retention(values)?;
     check_addresses(values)?;
-    for (low, high) in IN_ORDER {
+    for (low, high) in ORDERED_PAIRS {
         if values.number(low) > values.number(high) {
             return Err(format!("{high} must be greater than or equal to {low}"));
         }
     }
-    for (low, high) in IN_STRICT_ORDER {
+    for (low, high) in STRICTLY_ORDERED_PAIRS {
         if values.number(low) >= values.number(high) {
             return Err(format!("{low} must be less than {high}"));
         }
     }
-    for (name, needed) in NEEDED_ELEMENTS {
+    for (name, needed) in REQUIRED_ELEMENTS {
         if !values.list(name).any(|element| needed.is_none_or(|needed| needed == element)) {
             return Err(format!("{name} must contain {}", needed.unwrap_or("at least one element")));
         }
@@ -496,10 +502,11 @@ pub(crate) fn check_retention(values: &BrokerValues<'_>) -> Result<(), String> {
 /// # Errors
 /// Returns a message that describes the problem.
 pub(crate) fn check_addresses(values: &BrokerValues<'_>) -> Result<(), String> {
-    let overrides: Option<Vec<_>> = values.list("max.connections.per.ip.overrides").map(address_bound).collect();
-    match overrides
-        .ok_or("max.connections.per.ip.overrides must be a list of ADDRESS:NUMBER, with IP addresses rather than \
-             host names")?[..]
+    let overrides: Option<Vec<_>> = values.list("max.connections.per.ip.overrides").map(parse_ip_limit).collect();
+    match overrides.ok_or(
+        "max.connections.per.ip.overrides must be a list of ADDRESS:NUMBER, with IP addresses rather than \
+             host names",
+    )?[..]
     {
         [] if values.number("max.connections.per.ip") == 0 => {
             Err("max.connections.per.ip can be set to zero only if max.connections.per.ip.overrides property is set."
@@ -509,10 +516,10 @@ pub(crate) fn check_addresses(values: &BrokerValues<'_>) -> Result<(), String> {
     }
 }
 
-fn address_bound(entry: &str) -> Option<(IpAddr, u32)> {
-    let (address, most) = entry.rsplit_once(':')?;
+fn parse_ip_limit(entry: &str) -> Option<(IpAddr, u32)> {
+    let (address, limit) = entry.rsplit_once(':')?;
     let address = if address.trim() == "localhost" { "127.0.0.1" } else { address.trim().trim_matches(['[', ']']) };
-    Some((address.parse().ok()?, most.trim().parse().ok()?))
+    Some((address.parse().ok()?, limit.trim().parse().ok()?))
 }
 
 /// Validates dynamic configs like [`check`], but skips unknown names.
@@ -521,7 +528,7 @@ fn address_bound(entry: &str) -> Option<(IpAddr, u32)> {
 /// Returns a message that names the first invalid config.
 pub(crate) fn check_dynamic(values: &BTreeMap<String, String>) -> Result<(), String> {
     for (name, value) in values {
-        let Some(def) = find_meant(name) else { continue };
+        let Some(def) = find_ignoring_listener(name) else { continue };
         def.config.check(value)?;
         check_as_topic_config(name, value)?;
     }
@@ -532,7 +539,7 @@ fn check_as_topic_config(name: &str, value: &str) -> Result<(), String> {
     for def in TOPIC_CONFIGS {
         if let Some(synonym) = def.synonyms.iter().find(|synonym| synonym.name == name) {
             let setting = BTreeMap::from([(def.config.name.to_owned(), synonym.scale(value))]);
-            topic_configs::check(&setting).map_err(|why| format!("{name} cannot be {value}: {why}"))?;
+            topic_configs::check(&setting).map_err(|reason| format!("{name} cannot be {value}: {reason}"))?;
         }
     }
     Ok(())
@@ -568,7 +575,7 @@ impl Settings {
         }
         check(&static_configs)?;
         let settings = Settings { node_id, static_configs };
-        check_together(&BrokerValues::new(&settings, None, &BTreeMap::new()))?;
+        check_consistency(&BrokerValues::new(&settings, None, &BTreeMap::new()))?;
         Ok(Arc::new(settings))
     }
 }
@@ -622,13 +629,13 @@ impl<'a> BrokerValues<'a> {
     pub(in crate::metadata) fn new(
         settings: &'a Settings,
         own: Option<&'a BTreeMap<String, String>>,
-        of_all: &'a BTreeMap<String, String>,
+        cluster: &'a BTreeMap<String, String>,
     ) -> BrokerValues<'a> {
         let level = |source, values| Some(Level { source, values });
         BrokerValues {
             levels: [
                 own.and_then(|values| level(ConfigSource::DynamicBroker, values)),
-                level(ConfigSource::DynamicDefaultBroker, of_all),
+                level(ConfigSource::DynamicDefaultBroker, cluster),
                 level(ConfigSource::StaticBroker, &settings.static_configs),
             ],
         }
@@ -668,18 +675,18 @@ impl<'a> BrokerValues<'a> {
 
     /// Returns the connection limit `name` for a listener: the lower of the listener's own value and the broker-wide
     /// value.
-    pub fn listener_bound(&self, listener: &str, name: &str) -> i64 {
-        let own = prefix_of(listener) + name;
+    pub fn listener_limit(&self, listener: &str, name: &str) -> i64 {
+        let own = listener_prefix(listener) + name;
         let own = self.levels().find_map(|level| level.values.get(&own));
         let own = own.map(|value| value.trim().parse().expect("stored config values have been validated"));
         own.unwrap_or(i64::MAX).min(self.number(name))
     }
 
     /// Returns the maximum number of connections allowed from `address`.
-    pub fn connections_of(&self, address: IpAddr) -> i64 {
+    pub fn max_connections_from(&self, address: IpAddr) -> i64 {
         let own =
-            self.list("max.connections.per.ip.overrides").filter_map(address_bound).find(|(of, _)| *of == address);
-        own.map_or_else(|| self.number("max.connections.per.ip"), |(_, most)| most.into())
+            self.list("max.connections.per.ip.overrides").filter_map(parse_ip_limit).find(|(of, _)| *of == address);
+        own.map_or_else(|| self.number("max.connections.per.ip"), |(_, limit)| limit.into())
     }
 
     /// Returns the effective value of an integer config, or `None` if it is unknown or has no value.
@@ -717,13 +724,13 @@ mod tests {
         }
         for def in BROKER_CONFIGS.iter().chain(INTERNAL_CONFIGS) {
             if let Some(default) = def.config.default {
-                def.config.check(default).unwrap_or_else(|why| panic!("{why}"));
+                def.config.check(default).unwrap_or_else(|reason| panic!("{reason}"));
             }
         }
     }
 
     #[test]
-    fn the_nearer_level_wins() {
+    fn more_specific_level_takes_precedence() {
         let statics = BTreeMap::from([("num.partitions".to_owned(), "3".to_owned())]);
         let settings = Settings::new(7, statics).expect("valid settings");
         let mut image = MetadataImage::default();
@@ -739,21 +746,22 @@ mod tests {
     }
 
     #[test]
-    fn a_broker_value_is_valid_as_a_topic_value() {
-        let refused = |name: &str, value: &str| {
-            Settings::new(0, BTreeMap::from([(name.to_owned(), value.to_owned())])).expect_err("the invalid value is rejected")
+    fn broker_values_must_be_valid_topic_defaults() {
+        let rejected = |name: &str, value: &str| {
+            Settings::new(0, BTreeMap::from([(name.to_owned(), value.to_owned())]))
+                .expect_err("the invalid value is rejected")
         };
-        refused("log.roll.ms", "0");
-        refused("log.retention.ms", "-2");
+        rejected("log.roll.ms", "0");
+        rejected("log.retention.ms", "-2");
         for unit in ["ms", "minutes", "hours"] {
-            assert!(refused(&format!("log.retention.{unit}"), "0").contains("must be unlimited (-1) or"));
+            assert!(rejected(&format!("log.retention.{unit}"), "0").contains("must be unlimited (-1) or"));
         }
-        refused("no.such.config", "1");
-        refused("listener.name.a.plain.sasl.server.callback.handler.class", "com.example.Mine");
+        rejected("no.such.config", "1");
+        rejected("listener.name.a.plain.sasl.server.callback.handler.class", "com.example.Mine");
     }
 
     #[test]
-    fn settings_of_groups_that_do_not_go_together_are_refused() {
+    fn inconsistent_group_settings_are_rejected() {
         let with = |name: &str, value: &str| Settings::new(0, BTreeMap::from([(name.to_owned(), value.to_owned())]));
         for (name, value) in [
             ("group.consumer.session.timeout.ms", "44999"),
@@ -775,7 +783,7 @@ mod tests {
             ("group.consumer.migration.policy", "Upgrade"),
             ("group.coordinator.rebalance.protocols", "classic"),
         ] {
-            with(name, value).unwrap_or_else(|why| panic!("{name}={value} should be accepted: {why}"));
+            with(name, value).unwrap_or_else(|reason| panic!("{name}={value} should be accepted: {reason}"));
         }
     }
 }

@@ -6,15 +6,21 @@
 use std::borrow::Cow;
 
 /// Names and descriptions of the configs that take effect.
-pub(crate) const ACTING: &[(&str, &str)] = &[
-    (
-        "advertised.listeners",
-        "The listener addresses that the broker gives to clients to connect to.",
-    ),
+pub(crate) const SUPPORTED: &[(&str, &str)] = &[
+    ("advertised.listeners", "The listener addresses that the broker gives to clients to connect to."),
     ("allow.everyone.if.no.acl.found", "Whether all users may access a resource that has no ACLs."),
-    ("authorizer.class.name", "The authorizer. Empty disables authorization; the class name of Kafka's StandardAuthorizer enables ACLs."),
-    ("auto.create.topics.enable", "Whether a missing topic is created when a client requests its metadata and allows automatic creation."),
-    ("auto.leader.rebalance.enable", "Whether partition leadership automatically moves back to the preferred replicas."),
+    (
+        "authorizer.class.name",
+        "The authorizer. Empty disables authorization; the class name of Kafka's StandardAuthorizer enables ACLs.",
+    ),
+    (
+        "auto.create.topics.enable",
+        "Whether a missing topic is created when a client requests its metadata and allows automatic creation.",
+    ),
+    (
+        "auto.leader.rebalance.enable",
+        "Whether partition leadership automatically moves back to the preferred replicas.",
+    ),
     ("broker.heartbeat.interval.ms", "The interval between a broker's heartbeats to the controllers."),
     ("broker.id", "The id of this broker. An older name for node.id."),
     ("broker.rack", "The rack of this broker, used for rack-aware replica placement and follower fetching."),
@@ -28,7 +34,10 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "How old records are removed. 'delete' removes them according to retention.ms and retention.bytes. \
          'compact' keeps the latest record of each key and requires every record to have a key.",
     ),
-    ("compression.gzip.level", "The compression level used when the broker recompresses batches with gzip. -1 selects gzip's default."),
+    (
+        "compression.gzip.level",
+        "The compression level used when the broker recompresses batches with gzip. -1 selects gzip's default.",
+    ),
     ("compression.lz4.level", "The compression level used when the broker recompresses batches with LZ4."),
     (
         "compression.type",
@@ -51,12 +60,15 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "consumer.session.timeout.ms",
         "How long a member of this consumer group may go without a heartbeat before it is removed.",
     ),
-    ("controlled.shutdown.enable", "Whether a broker transfers partition leadership to other brokers before it shuts down."),
-    ("controller.quota.window.num", "The number of sample windows used to measure the controller mutation rate for quotas."),
     (
-        "controller.quota.window.size.seconds",
-        "The length of each sample window for controller mutation quotas.",
+        "controlled.shutdown.enable",
+        "Whether a broker transfers partition leadership to other brokers before it shuts down.",
     ),
+    (
+        "controller.quota.window.num",
+        "The number of sample windows used to measure the controller mutation rate for quotas.",
+    ),
+    ("controller.quota.window.size.seconds", "The length of each sample window for controller mutation quotas."),
     ("default.replication.factor", "The replication factor of topics created without an explicit one."),
     ("delegation.token.expiry.time.ms", "How long a delegation token is valid before it must be renewed."),
     ("delegation.token.max.lifetime.ms", "The maximum lifetime of a delegation token, including renewals."),
@@ -84,19 +96,28 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
          list of partition:broker or '*'.",
     ),
     ("group.consumer.assignors", "The broker-side assignors available to consumer groups. The first is the default."),
+    ("group.consumer.heartbeat.interval.ms", "The default heartbeat interval for members of consumer groups."),
     (
-        "group.consumer.heartbeat.interval.ms",
-        "The default heartbeat interval for members of consumer groups.",
+        "group.consumer.max.heartbeat.interval.ms",
+        "The maximum heartbeat interval that can be configured for a consumer group.",
     ),
-    ("group.consumer.max.heartbeat.interval.ms", "The maximum heartbeat interval that can be configured for a consumer group."),
-    ("group.consumer.max.session.timeout.ms", "The maximum session timeout that can be configured for a consumer group."),
+    (
+        "group.consumer.max.session.timeout.ms",
+        "The maximum session timeout that can be configured for a consumer group.",
+    ),
     ("group.consumer.max.size", "The maximum number of members in a consumer group."),
     (
         "group.consumer.migration.policy",
         "Whether groups may be converted between the classic and the consumer protocol, and in which direction.",
     ),
-    ("group.consumer.min.heartbeat.interval.ms", "The minimum heartbeat interval that can be configured for a consumer group."),
-    ("group.consumer.min.session.timeout.ms", "The minimum session timeout that can be configured for a consumer group."),
+    (
+        "group.consumer.min.heartbeat.interval.ms",
+        "The minimum heartbeat interval that can be configured for a consumer group.",
+    ),
+    (
+        "group.consumer.min.session.timeout.ms",
+        "The minimum session timeout that can be configured for a consumer group.",
+    ),
     (
         "group.consumer.regex.refresh.interval.ms",
         "The interval at which regex subscriptions are resolved again even if no topic has changed.",
@@ -118,11 +139,11 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "The maximum number of delivery attempts for a record in a share group, after which the record is \
          archived.",
     ),
+    ("group.share.heartbeat.interval.ms", "The default heartbeat interval for members of share groups."),
     (
-        "group.share.heartbeat.interval.ms",
-        "The default heartbeat interval for members of share groups.",
+        "group.share.max.heartbeat.interval.ms",
+        "The maximum heartbeat interval that can be configured for a share group.",
     ),
-    ("group.share.max.heartbeat.interval.ms", "The maximum heartbeat interval that can be configured for a share group."),
     (
         "group.share.max.record.lock.duration.ms",
         "The maximum record lock duration that can be configured for a share group.",
@@ -130,16 +151,16 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("group.share.max.session.timeout.ms", "The maximum session timeout that can be configured for a share group."),
     ("group.share.max.share.sessions", "The maximum number of share sessions that the broker keeps."),
     ("group.share.max.size", "The maximum number of members in a share group."),
-    ("group.share.min.heartbeat.interval.ms", "The minimum heartbeat interval that can be configured for a share group."),
+    (
+        "group.share.min.heartbeat.interval.ms",
+        "The minimum heartbeat interval that can be configured for a share group.",
+    ),
     (
         "group.share.min.record.lock.duration.ms",
         "The minimum record lock duration that can be configured for a share group.",
     ),
     ("group.share.min.session.timeout.ms", "The minimum session timeout that can be configured for a share group."),
-    (
-        "group.share.partition.max.record.locks",
-        "The maximum number of in-flight records per share partition.",
-    ),
+    ("group.share.partition.max.record.locks", "The maximum number of in-flight records per share partition."),
     (
         "group.share.record.lock.duration.ms",
         "The default time for which records acquired by a share group member stay locked.",
@@ -152,15 +173,30 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "group.streams.heartbeat.interval.ms",
         "The default heartbeat interval reported in the configs of streams groups.",
     ),
-    ("group.streams.max.heartbeat.interval.ms", "The maximum heartbeat interval that can be configured for a streams group."),
+    (
+        "group.streams.max.heartbeat.interval.ms",
+        "The maximum heartbeat interval that can be configured for a streams group.",
+    ),
     ("group.streams.max.session.timeout.ms", "The maximum session timeout that can be configured for a streams group."),
-    ("group.streams.min.heartbeat.interval.ms", "The minimum heartbeat interval that can be configured for a streams group."),
+    (
+        "group.streams.min.heartbeat.interval.ms",
+        "The minimum heartbeat interval that can be configured for a streams group.",
+    ),
     ("group.streams.min.session.timeout.ms", "The minimum session timeout that can be configured for a streams group."),
     ("group.streams.session.timeout.ms", "The default session timeout reported in the configs of streams groups."),
-    ("leader.imbalance.check.interval.seconds", "The interval at which the controller moves leadership back to the preferred replicas."),
-    ("leader.replication.throttled.rate", "The maximum rate, in bytes per second, at which this broker sends throttled replication traffic as a \
-         leader."),
-    ("leader.replication.throttled.replicas", "The replicas for which replication is throttled on the leader side, as a list of partition:broker or '*'."),
+    (
+        "leader.imbalance.check.interval.seconds",
+        "The interval at which the controller moves leadership back to the preferred replicas.",
+    ),
+    (
+        "leader.replication.throttled.rate",
+        "The maximum rate, in bytes per second, at which this broker sends throttled replication traffic as a \
+         leader.",
+    ),
+    (
+        "leader.replication.throttled.replicas",
+        "The replicas for which replication is throttled on the leader side, as a list of partition:broker or '*'.",
+    ),
     ("listener.security.protocol.map", "The security protocol of each listener, as a list of LISTENER:PROTOCOL."),
     ("listeners", "The names and addresses of the listeners on which the broker accepts connections."),
     ("log.cleaner.backoff.ms", "How long the log cleaner sleeps when there is nothing to compact."),
@@ -169,38 +205,71 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "The total memory, in bytes, for key deduplication during compaction. A log with more keys than fit \
          is compacted in several passes.",
     ),
-    ("log.cleaner.delete.retention.ms", "How long compaction retains tombstones. The default for the topic config delete.retention.ms."),
+    (
+        "log.cleaner.delete.retention.ms",
+        "How long compaction retains tombstones. The default for the topic config delete.retention.ms.",
+    ),
     ("log.cleaner.enable", "Whether log compaction is enabled."),
-    ("log.cleaner.io.max.bytes.per.second", "The maximum rate at which compaction reads and writes, in bytes per second."),
-    ("log.cleaner.max.compaction.lag.ms", "The maximum time that a record stays uncompacted. The default for the topic config max.compaction.lag.ms."),
+    (
+        "log.cleaner.io.max.bytes.per.second",
+        "The maximum rate at which compaction reads and writes, in bytes per second.",
+    ),
+    (
+        "log.cleaner.max.compaction.lag.ms",
+        "The maximum time that a record stays uncompacted. The default for the topic config max.compaction.lag.ms.",
+    ),
     (
         "log.cleaner.min.cleanable.ratio",
         "The fraction of a log that must be uncompacted before compaction runs. The default for the topic \
          config min.cleanable.dirty.ratio.",
     ),
-    ("log.cleaner.min.compaction.lag.ms", "The minimum age of a record before it can be compacted. The default for the topic config \
-         min.compaction.lag.ms."),
-    ("log.cleanup.policy", "Whether old records are deleted, compacted or both. The default for the topic config cleanup.policy."),
+    (
+        "log.cleaner.min.compaction.lag.ms",
+        "The minimum age of a record before it can be compacted. The default for the topic config \
+         min.compaction.lag.ms.",
+    ),
+    (
+        "log.cleanup.policy",
+        "Whether old records are deleted, compacted or both. The default for the topic config cleanup.policy.",
+    ),
     ("log.dir", "A single data directory. log.dirs takes precedence and is always set."),
     ("log.dirs", "The directories in which the broker stores its data."),
-    ("log.index.size.max.bytes", "The index size at which a new segment is rolled. The default for the topic config segment.index.bytes."),
-    ("log.message.timestamp.after.max.ms", "How far a record's timestamp may be ahead of the broker's clock. The default for the topic config \
-         message.timestamp.after.max.ms."),
-    ("log.message.timestamp.before.max.ms", "How far a record's timestamp may be behind the broker's clock. The default for the topic config \
-         message.timestamp.before.max.ms."),
+    (
+        "log.index.size.max.bytes",
+        "The index size at which a new segment is rolled. The default for the topic config segment.index.bytes.",
+    ),
+    (
+        "log.message.timestamp.after.max.ms",
+        "How far a record's timestamp may be ahead of the broker's clock. The default for the topic config \
+         message.timestamp.after.max.ms.",
+    ),
+    (
+        "log.message.timestamp.before.max.ms",
+        "How far a record's timestamp may be behind the broker's clock. The default for the topic config \
+         message.timestamp.before.max.ms.",
+    ),
     (
         "log.message.timestamp.type",
         "Whether records carry the producer's timestamp (CreateTime) or the broker's (LogAppendTime). The \
          default for the topic config message.timestamp.type.",
     ),
-    ("log.retention.bytes", "The number of bytes retained per partition. The default for the topic config retention.bytes."),
+    (
+        "log.retention.bytes",
+        "The number of bytes retained per partition. The default for the topic config retention.bytes.",
+    ),
     ("log.retention.check.interval.ms", "The interval between checks for segments that retention can delete."),
-    ("log.retention.hours", "How long records are retained, in hours. log.retention.minutes and log.retention.ms take precedence."),
+    (
+        "log.retention.hours",
+        "How long records are retained, in hours. log.retention.minutes and log.retention.ms take precedence.",
+    ),
     ("log.retention.minutes", "How long records are retained, in minutes. log.retention.ms takes precedence."),
     ("log.retention.ms", "How long records are retained. The default for the topic config retention.ms."),
     ("log.roll.hours", "The segment age, in hours, at which a new segment is rolled. log.roll.ms takes precedence."),
-    ("log.roll.jitter.hours", "The maximum random jitter subtracted from the segment roll time, in hours. log.roll.jitter.ms takes \
-         precedence."),
+    (
+        "log.roll.jitter.hours",
+        "The maximum random jitter subtracted from the segment roll time, in hours. log.roll.jitter.ms takes \
+         precedence.",
+    ),
     (
         "log.roll.jitter.ms",
         "The maximum random jitter subtracted from the segment roll time. The default for the topic config \
@@ -212,19 +281,31 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "The period over which the background scrub reads all stored records once to detect corruption \
          early. -1 disables the scrub.",
     ),
-    ("log.segment.bytes", "The segment size at which a new segment is rolled. The default for the topic config segment.bytes."),
+    (
+        "log.segment.bytes",
+        "The segment size at which a new segment is rolled. The default for the topic config segment.bytes.",
+    ),
     ("max.compaction.lag.ms", "The maximum time that a record stays uncompacted."),
     ("max.connection.creation.rate", "The maximum number of new connections accepted per second."),
     ("max.connections", "The maximum number of open connections."),
     ("max.connections.per.ip", "The maximum number of open connections from one IP address."),
-    ("max.connections.per.ip.overrides", "Overrides of max.connections.per.ip for individual IP addresses, as a list of ADDRESS:NUMBER."),
-    ("max.incremental.fetch.session.cache.slots", "The maximum number of incremental fetch sessions that the broker keeps."),
+    (
+        "max.connections.per.ip.overrides",
+        "Overrides of max.connections.per.ip for individual IP addresses, as a list of ADDRESS:NUMBER.",
+    ),
+    (
+        "max.incremental.fetch.session.cache.slots",
+        "The maximum number of incremental fetch sessions that the broker keeps.",
+    ),
     ("max.message.bytes", "The maximum size of a record batch as stored, including its header."),
     ("max.request.partition.size.limit", "The maximum number of partitions in one DescribeTopicPartitions response."),
     ("message.max.bytes", "The maximum size of a record batch. The default for the topic config max.message.bytes."),
     ("message.timestamp.after.max.ms", "How far a record's timestamp may be ahead of the broker's clock."),
     ("message.timestamp.before.max.ms", "How far a record's timestamp may be behind the broker's clock."),
-    ("message.timestamp.type", "Whether records carry the producer's timestamp (CreateTime) or the broker's (LogAppendTime)."),
+    (
+        "message.timestamp.type",
+        "Whether records carry the producer's timestamp (CreateTime) or the broker's (LogAppendTime).",
+    ),
     ("min.cleanable.dirty.ratio", "The fraction of a log that must be uncompacted before compaction runs."),
     ("min.compaction.lag.ms", "The minimum age of a record before it can be compacted."),
     (
@@ -233,11 +314,11 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ),
     ("node.id", "The id of this node."),
     ("num.partitions", "The default number of partitions for a new topic."),
-    ("offset.metadata.max.bytes", "The maximum length of the metadata string in an offset commit, counted in UTF-16 code units."),
     (
-        "offsets.retention.check.interval.ms",
-        "The interval between checks for expired committed offsets.",
+        "offset.metadata.max.bytes",
+        "The maximum length of the metadata string in an offset commit, counted in UTF-16 code units.",
     ),
+    ("offsets.retention.check.interval.ms", "The interval between checks for expired committed offsets."),
     ("offsets.retention.minutes", "How long committed offsets are retained after their group becomes empty."),
     ("offsets.topic.num.partitions", "The number of partitions with which the consumer offsets topic is created."),
     (
@@ -250,10 +331,19 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("producer.id.expiration.ms", "How long a partition retains the state of a producer id after its last write."),
     ("quota.window.num", "The number of sample windows used to measure usage for client quotas."),
     ("quota.window.size.seconds", "The length of each sample window for client quotas."),
-    ("remote.storage.enable", "Whether the topic uses tiered storage. Corelog has no tiered storage and accepts only 'false'."),
-    ("replica.alter.log.dirs.io.max.bytes.per.second", "The maximum rate at which partitions are moved between data directories, in bytes per second."),
+    (
+        "remote.storage.enable",
+        "Whether the topic uses tiered storage. Corelog has no tiered storage and accepts only 'false'.",
+    ),
+    (
+        "replica.alter.log.dirs.io.max.bytes.per.second",
+        "The maximum rate at which partitions are moved between data directories, in bytes per second.",
+    ),
     ("replica.lag.time.max.ms", "How long a follower may lag before it is removed from the ISR."),
-    ("replica.selector.class", "If set to Kafka's RackAwareReplicaSelector class, consumers are directed to a follower in their own rack."),
+    (
+        "replica.selector.class",
+        "If set to Kafka's RackAwareReplicaSelector class, consumers are directed to a follower in their own rack.",
+    ),
     (
         "retention.bytes",
         "The number of bytes retained per partition; -1 means no limit. The oldest segment is deleted when \
@@ -283,7 +373,10 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "sasl.oauthbearer.jwks.endpoint.retry.backoff.max.ms",
         "The maximum delay between retries after fetching the OAuth signing keys (JWKS) fails.",
     ),
-    ("sasl.oauthbearer.jwks.endpoint.retry.backoff.ms", "The initial delay before a retry after fetching the OAuth signing keys (JWKS) fails."),
+    (
+        "sasl.oauthbearer.jwks.endpoint.retry.backoff.ms",
+        "The initial delay before a retry after fetching the OAuth signing keys (JWKS) fails.",
+    ),
     (
         "sasl.oauthbearer.jwks.endpoint.url",
         "The URL of the OAuth signing keys (JWKS): https, file, or http on the local machine. If unset, all \
@@ -296,14 +389,20 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ),
     ("sasl.oauthbearer.scope.claim.name", "The name of the OAuth token claim that holds the scope."),
     ("sasl.oauthbearer.sub.claim.name", "The name of the OAuth token claim that holds the principal."),
-    ("sasl.server.callback.handler.class", "The SASL server callback handler. Only Kafka's built-in classes are accepted."),
+    (
+        "sasl.server.callback.handler.class",
+        "The SASL server callback handler. Only Kafka's built-in classes are accepted.",
+    ),
     ("sasl.server.max.receive.size", "The maximum request size, in bytes, before SASL authentication completes."),
     ("segment.bytes", "The segment size at which a new segment is rolled."),
     ("segment.index.bytes", "The index size at which a new segment is rolled."),
     ("segment.jitter.ms", "The maximum random jitter subtracted from segment.ms."),
     ("segment.ms", "The segment age at which a new segment is rolled."),
-    ("share.auto.offset.reset", "Where a share group starts in a partition that it has not consumed before: 'earliest', 'latest', or \
-         'by_duration:' followed by an ISO 8601 duration."),
+    (
+        "share.auto.offset.reset",
+        "Where a share group starts in a partition that it has not consumed before: 'earliest', 'latest', or \
+         'by_duration:' followed by an ISO 8601 duration.",
+    ),
     (
         "share.coordinator.cold.partition.snapshot.interval.ms",
         "The interval at which idle share partitions get a new snapshot, so that older state records can be \
@@ -313,7 +412,10 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "share.coordinator.snapshot.update.records.per.snapshot",
         "The number of update records written between two snapshots of a share partition's state.",
     ),
-    ("share.coordinator.state.topic.min.isr", "The minimum number of in-sync replicas for the share group state topic."),
+    (
+        "share.coordinator.state.topic.min.isr",
+        "The minimum number of in-sync replicas for the share group state topic.",
+    ),
     (
         "share.coordinator.state.topic.num.partitions",
         "The number of partitions with which the share group state topic is created.",
@@ -341,8 +443,14 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
         "share.record.lock.duration.ms",
         "How long records acquired by a member of this share group stay locked without an acknowledgement.",
     ),
-    ("share.session.timeout.ms", "How long a member of this share group may go without a heartbeat before it is removed."),
-    ("socket.connection.setup.timeout.ms", "The time that a new connection has to complete both the TLS handshake and SASL authentication."),
+    (
+        "share.session.timeout.ms",
+        "How long a member of this share group may go without a heartbeat before it is removed.",
+    ),
+    (
+        "socket.connection.setup.timeout.ms",
+        "The time that a new connection has to complete both the TLS handshake and SASL authentication.",
+    ),
     ("socket.request.max.bytes", "The maximum size of a request, in bytes."),
     ("ssl.allow.dn.changes", "Whether a dynamic key store update may change the certificate's distinguished name."),
     (
@@ -355,10 +463,16 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
     ("ssl.key.password", "The password of the private key in the key store."),
     ("ssl.keystore.certificate.chain", "The broker's certificate chain, in PEM format."),
     ("ssl.keystore.key", "The broker's private key, in PEM format."),
-    ("ssl.keystore.location", "The path of a PEM file with the broker's private key and certificate chain. The file is checked for \
-         changes every 10 seconds."),
+    (
+        "ssl.keystore.location",
+        "The path of a PEM file with the broker's private key and certificate chain. The file is checked for \
+         changes every 10 seconds.",
+    ),
     ("ssl.keystore.type", "The key store format. Only PEM is supported."),
-    ("ssl.principal.mapping.rules", "The rules that map a client certificate's distinguished name to a principal name."),
+    (
+        "ssl.principal.mapping.rules",
+        "The rules that map a client certificate's distinguished name to a principal name.",
+    ),
     ("ssl.truststore.certificates", "The CA certificates trusted to sign client certificates, in PEM format."),
     (
         "ssl.truststore.location",
@@ -374,7 +488,10 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
          transactional records.",
     ),
     ("transaction.state.log.min.isr", "The minimum number of in-sync replicas for the transaction state topic."),
-    ("transaction.state.log.num.partitions", "The number of partitions with which the transaction state topic is created."),
+    (
+        "transaction.state.log.num.partitions",
+        "The number of partitions with which the transaction state topic is created.",
+    ),
     (
         "transaction.state.log.replication.factor",
         "The replication factor of the transaction state topic. A smaller cluster starts with one replica \
@@ -390,7 +507,7 @@ pub(crate) const ACTING: &[(&str, &str)] = &[
 ];
 
 /// Names and descriptions of the configs that are stored and reported for compatibility but have no effect.
-pub(crate) const ECHOED: &[(&str, &str)] = &[
+pub(crate) const IGNORED: &[(&str, &str)] = &[
     ("background.threads", "The number of threads for background tasks."),
     (
         "delete.records.purgatory.purge.interval.requests",
@@ -403,13 +520,19 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
         "The number of records after which a log is flushed. By default, Corelog flushes every record before \
          acknowledging it; see durability.",
     ),
-    ("flush.ms", "The time after which a log is flushed. By default, Corelog flushes every record before acknowledging \
-         it; see durability."),
+    (
+        "flush.ms",
+        "The time after which a log is flushed. By default, Corelog flushes every record before acknowledging \
+         it; see durability.",
+    ),
     ("group.coordinator.append.linger.ms", "How long the group coordinator accumulates records before appending them."),
     ("group.coordinator.threads", "The number of group coordinator threads."),
     ("group.share.assignors", "The partition assignor for share groups."),
     ("group.streams.max.size", "The maximum number of members in a streams group."),
-    ("group.streams.max.standby.replicas", "The maximum number of standby replicas that can be configured for a streams group."),
+    (
+        "group.streams.max.standby.replicas",
+        "The maximum number of standby replicas that can be configured for a streams group.",
+    ),
     ("group.streams.num.standby.replicas", "The default number of standby replicas per task in streams groups."),
     ("index.interval.bytes", "The number of log bytes between two offset index entries."),
     ("interval.ms", "The interval at which clients push the metrics of this subscription."),
@@ -418,7 +541,10 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("log.cleaner.io.buffer.load.factor", "The maximum load factor of the log cleaner's deduplication buffer."),
     ("log.cleaner.io.buffer.size", "The memory for the log cleaner's I/O buffers, in bytes."),
     ("log.cleaner.threads", "The number of log cleaner threads."),
-    ("log.flush.interval.messages", "The number of records after which a log is flushed. The default for the topic config flush.messages."),
+    (
+        "log.flush.interval.messages",
+        "The number of records after which a log is flushed. The default for the topic config flush.messages.",
+    ),
     ("log.flush.interval.ms", "The time after which a log is flushed. The default for the topic config flush.ms."),
     ("log.flush.scheduler.interval.ms", "The interval between checks for logs that need a flush."),
     (
@@ -426,13 +552,22 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
         "The number of log bytes between two offset index entries. The default for the topic config \
          index.interval.bytes.",
     ),
-    ("log.local.retention.bytes", "The number of bytes per partition retained on local disk with tiered storage. The default for the topic \
-         config local.retention.bytes."),
-    ("log.local.retention.ms", "How long records are retained on local disk with tiered storage. The default for the topic config \
-         local.retention.ms."),
+    (
+        "log.local.retention.bytes",
+        "The number of bytes per partition retained on local disk with tiered storage. The default for the topic \
+         config local.retention.bytes.",
+    ),
+    (
+        "log.local.retention.ms",
+        "How long records are retained on local disk with tiered storage. The default for the topic config \
+         local.retention.ms.",
+    ),
     ("log.preallocate", "Whether new segment files are preallocated. The default for the topic config preallocate."),
-    ("log.segment.delete.delay.ms", "The delay before a deleted segment's file is removed from disk. The default for the topic config \
-         file.delete.delay.ms."),
+    (
+        "log.segment.delete.delay.ms",
+        "The delay before a deleted segment's file is removed from disk. The default for the topic config \
+         file.delete.delay.ms.",
+    ),
     ("match", "The clients that this metrics subscription applies to, as a list of attribute=regex patterns."),
     ("metric.reporters", "The metrics reporter classes. Corelog exposes its metrics over HTTP instead."),
     ("metrics", "The name prefixes of the client metrics in this subscription."),
@@ -451,11 +586,23 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("remote.list.offsets.request.timeout.ms", "How long ListOffsets waits for tiered storage."),
     ("remote.log.copy.disable", "Whether copying this topic's segments to tiered storage is disabled."),
     ("remote.log.delete.on.disable", "Whether a topic's remote data is deleted when its tiered storage is disabled."),
-    ("remote.log.index.file.cache.total.size.bytes", "The size of the local cache for index files from tiered storage."),
+    (
+        "remote.log.index.file.cache.total.size.bytes",
+        "The size of the local cache for index files from tiered storage.",
+    ),
     ("remote.log.manager.copier.thread.pool.size", "The number of threads that copy segments to tiered storage."),
-    ("remote.log.manager.copy.max.bytes.per.second", "The maximum rate of copying to tiered storage, in bytes per second."),
-    ("remote.log.manager.expiration.thread.pool.size", "The number of threads that delete expired segments from tiered storage."),
-    ("remote.log.manager.fetch.max.bytes.per.second", "The maximum rate of reading from tiered storage, in bytes per second."),
+    (
+        "remote.log.manager.copy.max.bytes.per.second",
+        "The maximum rate of copying to tiered storage, in bytes per second.",
+    ),
+    (
+        "remote.log.manager.expiration.thread.pool.size",
+        "The number of threads that delete expired segments from tiered storage.",
+    ),
+    (
+        "remote.log.manager.fetch.max.bytes.per.second",
+        "The maximum rate of reading from tiered storage, in bytes per second.",
+    ),
     ("remote.log.reader.threads", "The number of threads that read from tiered storage."),
     ("remote.log.storage.system.enable", "Whether tiered storage is enabled on the broker."),
     ("replica.fetch.backoff.ms", "How long a follower waits after a fetch error."),
@@ -472,7 +619,10 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("sasl.kerberos.principal.to.local.rules", "The rules that map Kerberos principals to short names."),
     ("sasl.kerberos.service.name", "The Kerberos service name of the broker."),
     ("sasl.kerberos.ticket.renew.jitter", "The random jitter added to the renewal time of a Kerberos ticket."),
-    ("sasl.kerberos.ticket.renew.window.factor", "The fraction of a Kerberos ticket's lifetime after which it is renewed."),
+    (
+        "sasl.kerberos.ticket.renew.window.factor",
+        "The fraction of a Kerberos ticket's lifetime after which it is renewed.",
+    ),
     ("sasl.login.refresh.buffer.seconds", "How long before its expiry a login credential must be refreshed."),
     ("sasl.login.refresh.min.period.seconds", "The minimum time before a login credential is refreshed."),
     ("sasl.login.refresh.window.factor", "The fraction of a login credential's lifetime after which it is refreshed."),
@@ -483,14 +633,14 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("share.coordinator.state.topic.compression.codec", "The compression codec of the share group state topic."),
     ("share.coordinator.threads", "The number of share coordinator threads."),
     ("share.coordinator.write.timeout.ms", "How long a share coordinator write waits for replication."),
-    (
-        "share.fetch.purgatory.purge.interval.requests",
-        "The purge interval of the ShareFetch purgatory, in requests.",
-    ),
+    ("share.fetch.purgatory.purge.interval.requests", "The purge interval of the ShareFetch purgatory, in requests."),
     ("socket.listen.backlog.size", "The maximum number of connections waiting to be accepted."),
     ("socket.receive.buffer.bytes", "The socket receive buffer size (SO_RCVBUF)."),
     ("socket.send.buffer.bytes", "The socket send buffer size (SO_SNDBUF)."),
-    ("ssl.endpoint.identification.algorithm", "The algorithm used to verify the host name in a TLS peer's certificate."),
+    (
+        "ssl.endpoint.identification.algorithm",
+        "The algorithm used to verify the host name in a TLS peer's certificate.",
+    ),
     ("ssl.keymanager.algorithm", "The algorithm of the Java TLS key manager."),
     ("ssl.keystore.password", "The password of a JKS or PKCS#12 key store."),
     ("ssl.protocol", "The preferred TLS protocol version."),
@@ -500,7 +650,10 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
     ("ssl.truststore.password", "The password of a JKS or PKCS#12 trust store."),
     ("streams.heartbeat.interval.ms", "The heartbeat interval for members of this streams group."),
     ("streams.num.standby.replicas", "The number of standby replicas per task in this streams group."),
-    ("streams.session.timeout.ms", "How long a member of this streams group may go without a heartbeat before it is removed."),
+    (
+        "streams.session.timeout.ms",
+        "How long a member of this streams group may go without a heartbeat before it is removed.",
+    ),
     (
         "transaction.abort.timed.out.transaction.cleanup.interval.ms",
         "The interval between checks for timed-out transactions.",
@@ -510,12 +663,15 @@ pub(crate) const ECHOED: &[(&str, &str)] = &[
         "The interval between checks for expired transactional ids.",
     ),
     ("transaction.state.log.load.buffer.size", "The read buffer size for loading the transaction state topic."),
-    ("transaction.two.phase.commit.enable", "Whether transactions may take part in a two-phase commit run by an external coordinator."),
+    (
+        "transaction.two.phase.commit.enable",
+        "Whether transactions may take part in a two-phase commit run by an external coordinator.",
+    ),
 ];
 
 /// Returns true if the config `name` has an effect in Corelog.
-pub fn acts(name: &str) -> bool {
-    ACTING.binary_search_by_key(&name, |(name, _)| *name).is_ok()
+pub fn has_effect(name: &str) -> bool {
+    SUPPORTED.binary_search_by_key(&name, |(name, _)| *name).is_ok()
 }
 
 /// Returns the description of a config, or `None` if the name is unknown.
@@ -524,8 +680,13 @@ pub fn documentation(name: &str) -> Option<Cow<'static, str>> {
         let index = table.binary_search_by_key(&name, |(name, _)| *name).ok()?;
         Some(table[index].1)
     };
-    let echoed = || Some(format!("{} This config is accepted for compatibility and has no effect in this broker.", find(ECHOED)?).into());
-    find(ACTING).map(Cow::Borrowed).or_else(echoed)
+    let ignored = || {
+        Some(
+            format!("{} This config is accepted for compatibility and has no effect in this broker.", find(IGNORED)?)
+                .into(),
+        )
+    };
+    find(SUPPORTED).map(Cow::Borrowed).or_else(ignored)
 }
 
 #[cfg(test)]
@@ -543,16 +704,19 @@ mod tests {
         let topics = TOPIC_CONFIGS.iter().map(|def| def.config.name);
         let others = GROUP_CONFIGS.iter().chain(CLIENT_METRICS_CONFIGS).map(|def| def.config.name);
         let configs: BTreeSet<_> = brokers.chain(topics).chain(others).collect();
-        let documented: BTreeSet<_> = ACTING.iter().chain(ECHOED).map(|(name, _)| *name).collect();
+        let documented: BTreeSet<_> = SUPPORTED.iter().chain(IGNORED).map(|(name, _)| *name).collect();
         assert_eq!(documented, configs);
-        assert_eq!(documented.len(), ACTING.len() + ECHOED.len(), "no config is in both tables");
-        assert!(ACTING.is_sorted() && ECHOED.is_sorted());
+        assert_eq!(documented.len(), SUPPORTED.len() + IGNORED.len(), "no config is in both tables");
+        assert!(SUPPORTED.is_sorted() && IGNORED.is_sorted());
     }
 
     #[test]
-    fn who_reads_the_documentation_learns_what_has_no_effect() {
+    fn documentation_marks_ignored_configs() {
         let text = |name| documentation(name).expect("the config is documented");
-        assert!(text("log.cleaner.threads").ends_with("This config is accepted for compatibility and has no effect in this broker."));
+        assert!(
+            text("log.cleaner.threads")
+                .ends_with("This config is accepted for compatibility and has no effect in this broker.")
+        );
         assert_eq!(text("num.partitions"), "The default number of partitions for a new topic.");
         assert_eq!(documentation("no.such.config"), None);
     }

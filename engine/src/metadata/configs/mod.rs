@@ -5,7 +5,7 @@
 
 pub mod broker_configs;
 pub mod config_docs;
-pub(crate) mod in_force;
+pub(crate) mod effective;
 pub mod reference;
 pub mod resource_configs;
 pub(crate) mod topic_configs;
@@ -64,7 +64,7 @@ impl ConfigType {
 
 /// A constraint on a config's value, in addition to its type.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Valid {
+pub(crate) enum Constraint {
     /// Any value of the type.
     Any,
     /// An integer greater than or equal to this one.
@@ -97,7 +97,7 @@ pub(crate) struct ConfigDef {
     /// The default value, if there is one.
     pub default: Option<&'static str>,
     /// The constraint on the value.
-    pub valid: Valid,
+    pub constraint: Constraint,
 }
 
 impl ConfigDef {
@@ -106,9 +106,9 @@ impl ConfigDef {
         name: &'static str,
         kind: ConfigType,
         default: Option<&'static str>,
-        valid: Valid,
+        constraint: Constraint,
     ) -> ConfigDef {
-        ConfigDef { name, kind, default, valid }
+        ConfigDef { name, kind, default, constraint }
     }
 
     /// Validates a value against the config's type and constraint.
@@ -128,8 +128,8 @@ impl ConfigDef {
         }
     }
 
-    fn invalid<T>(&self, value: &str, why: &str) -> Result<T, String> {
-        Err(format!("Invalid value {value} for configuration {}: {why}", self.name))
+    fn invalid<T>(&self, value: &str, reason: &str) -> Result<T, String> {
+        Err(format!("Invalid value {value} for configuration {}: {reason}", self.name))
     }
 
     fn check_boolean(&self, value: &str) -> Result<(), String> {
@@ -144,14 +144,14 @@ impl ConfigDef {
             Ok(number) if (smallest..=largest).contains(&number) => number,
             _ => return self.invalid(value, &format!("Not a number of type {}", self.kind.name())),
         };
-        match self.valid {
-            Valid::AtLeast(least) | Valid::Between(least, _) if number < least => {
-                self.invalid(value, &format!("Value must be at least {least}"))
+        match self.constraint {
+            Constraint::AtLeast(min) | Constraint::Between(min, _) if number < min => {
+                self.invalid(value, &format!("Value must be at least {min}"))
             }
-            Valid::Between(_, most) if number > most => {
-                self.invalid(value, &format!("Value must be no more than {most}"))
+            Constraint::Between(_, max) if number > max => {
+                self.invalid(value, &format!("Value must be no more than {max}"))
             }
-            Valid::GzipLevel if number != -1 && !(1..=9).contains(&number) => {
+            Constraint::GzipLevel if number != -1 && !(1..=9).contains(&number) => {
                 self.invalid(value, "Value must be between 1 and 9 or equal to -1")
             }
             _ => Ok(()),
@@ -163,16 +163,16 @@ impl ConfigDef {
             Ok(number) if number.is_finite() => number,
             _ => return self.invalid(value, "Not a number of type DOUBLE"),
         };
-        match self.valid {
-            Valid::Ratio if number < 0.0 => self.invalid(value, "Value must be at least 0"),
-            Valid::Ratio if number > 1.0 => self.invalid(value, "Value must be no more than 1"),
+        match self.constraint {
+            Constraint::Ratio if number < 0.0 => self.invalid(value, "Value must be at least 0"),
+            Constraint::Ratio if number > 1.0 => self.invalid(value, "Value must be no more than 1"),
             _ => Ok(()),
         }
     }
 
     fn check_list(&self, value: &str) -> Result<(), String> {
-        match self.valid {
-            Valid::ThrottledReplicas if !are_throttled_replicas(value) => self.invalid(
+        match self.constraint {
+            Constraint::ThrottledReplicas if !are_throttled_replicas(value) => self.invalid(
                 value,
                 &format!(
                     "{} must be the literal '*' or a list of replicas in the following format: \
@@ -180,27 +180,30 @@ impl ConfigDef {
                     self.name
                 ),
             ),
-            Valid::OneOf(_) => list(value).try_for_each(|element| self.check_text(element)),
+            Constraint::OneOf(_) => list(value).try_for_each(|element| self.check_text(element)),
             _ => Ok(()),
         }
     }
 
     fn check_text(&self, value: &str) -> Result<(), String> {
-        match self.valid {
-            Valid::OneOf(texts) if !texts.contains(&value) => {
+        match self.constraint {
+            Constraint::OneOf(texts) if !texts.contains(&value) => {
                 self.invalid(value, &format!("String must be one of: {}", texts.join(", ")))
             }
-            Valid::OneOfAnyCase(texts) if !texts.iter().any(|text| text.eq_ignore_ascii_case(value)) => {
+            Constraint::OneOfAnyCase(texts) if !texts.iter().any(|text| text.eq_ignore_ascii_case(value)) => {
                 self.invalid(value, &format!("String must be one of (case insensitive): {}", texts.join(", ")))
             }
-            Valid::ShareOffsetReset if !is_offset_reset(value) => self.invalid(
+            Constraint::ShareOffsetReset if !is_offset_reset(value) => self.invalid(
                 value,
                 "Value must be 'latest', 'earliest' or of the format 'by_duration:<duration>', where the duration is \
                  in ISO8601 format",
             ),
-            Valid::ProtocolMap => match list(value).find(|element| !is_mapped(element)) {
-                Some(element) => self.invalid(element, "Each entry must be LISTENER:PROTOCOL, and the listener named PLAINTEXT must use the \
-                     PLAINTEXT protocol"),
+            Constraint::ProtocolMap => match list(value).find(|element| !is_mapped(element)) {
+                Some(element) => self.invalid(
+                    element,
+                    "Each entry must be LISTENER:PROTOCOL, and the listener named PLAINTEXT must use the \
+                     PLAINTEXT protocol",
+                ),
                 None => Ok(()),
             },
             _ => Ok(()),
@@ -258,9 +261,9 @@ pub(crate) fn duration_ms(text: &str) -> Option<i64> {
     };
     let mut rest = time;
     for (unit, unit_ms) in [('H', 3_600_000), ('M', 60_000)] {
-        if let Some((number, behind)) = rest.split_once(unit) {
+        if let Some((number, after)) = rest.split_once(unit) {
             total += i64::from(number.parse::<u32>().ok()?) * unit_ms;
-            rest = behind;
+            rest = after;
         }
     }
     if !rest.is_empty() {
@@ -283,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_java_reads_them() {
+    fn durations_parse_like_java() {
         for (text, ms) in
             [("PT1H", 3_600_000), ("P1D", 86_400_000), ("P1DT2H3M4.5S", 93_784_500), ("pt0s", 0), ("PT90M", 5_400_000)]
         {
@@ -295,8 +298,8 @@ mod tests {
     }
 
     #[test]
-    fn refusals_have_kafkas_words() {
-        let refused = |name: &str, value: &str| {
+    fn validation_errors_match_kafka() {
+        let rejected = |name: &str, value: &str| {
             let def = topic_configs::find(name).expect("the topic config is defined");
             def.config.check(value).expect_err("the invalid value is rejected")
         };
@@ -335,12 +338,13 @@ mod tests {
                 "Invalid value 23 for configuration compression.zstd.level: Value must be no more than 22",
             ),
         ];
-        for (name, value, sentence) in cases {
-            assert_eq!(refused(name, value), sentence);
+        for (name, value, message) in cases {
+            assert_eq!(rejected(name, value), message);
         }
-        assert!(refused("leader.replication.throttled.replicas", "1:").contains("must be the literal '*'"));
+        assert!(rejected("leader.replication.throttled.replicas", "1:").contains("must be the literal '*'"));
         for value in ["", "*", "0:1", "0:1,12:3"] {
-            let def = topic_configs::find("leader.replication.throttled.replicas").expect("the topic config is defined");
+            let def =
+                topic_configs::find("leader.replication.throttled.replicas").expect("the topic config is defined");
             def.config.check(value).expect("the valid value is accepted");
         }
     }

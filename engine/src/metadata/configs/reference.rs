@@ -1,7 +1,7 @@
 //! Lists all configs for the generated page `server/docs/configuration.md`.
 
 use super::ConfigDef;
-use super::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS, Update};
+use super::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS, UpdateMode};
 use super::resource_configs::ResourceKind;
 use super::topic_configs::TOPIC_CONFIGS;
 
@@ -26,18 +26,21 @@ pub fn by_resource() -> [(&'static str, Vec<ConfigReference>); 4] {
     let mut brokers: Vec<_> = brokers.map(|def| row(def.config, def.update, None)).collect();
     brokers.sort_by_key(|config| config.name);
     let topics =
-        TOPIC_CONFIGS.iter().map(|def| row(def.config, Update::Dynamic, def.synonyms.first().map(|it| it.name)));
+        TOPIC_CONFIGS.iter().map(|def| row(def.config, UpdateMode::Dynamic, def.synonyms.first().map(|it| it.name)));
     let [groups, client_metrics] = [ResourceKind::Group, ResourceKind::ClientMetrics].map(|kind| {
-        kind.configs().iter().map(|def| row(def.config, Update::Dynamic, def.broker.map(|names| names[0]))).collect()
+        kind.configs()
+            .iter()
+            .map(|def| row(def.config, UpdateMode::Dynamic, def.broker.map(|names| names[0])))
+            .collect()
     });
     [("Broker", brokers), ("Topic", topics.collect()), ("Group", groups), ("Client metrics", client_metrics)]
 }
 
-fn row(def: ConfigDef, update: Update, inherits: Option<&'static str>) -> ConfigReference {
+fn row(def: ConfigDef, update: UpdateMode, inherits: Option<&'static str>) -> ConfigReference {
     let dynamic = match update {
-        Update::Fixed => "no",
-        Update::Dynamic => "yes",
-        Update::PerBroker => "per broker",
+        UpdateMode::Fixed => "no",
+        UpdateMode::Dynamic => "yes",
+        UpdateMode::PerBroker => "per broker",
     };
     ConfigReference { name: def.name, type_name: def.kind.name(), default: def.default, dynamic, inherits }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::broker_configs::BrokerValues;
-use super::{ConfigDef, ConfigType as T, Valid as V};
+use super::{ConfigDef, ConfigType as T, Constraint as V};
 
 /// A config resource type other than topic or broker. The discriminants are the codes of Kafka's `ConfigResource.Type`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -179,13 +179,13 @@ const CLIENT_ATTRIBUTES: [&str; 7] = [
 /// Validates a subscription's list of `attribute=regex` (KIP-714), splitting it as Kafka does. The Java regexes are
 /// neither validated nor evaluated.
 fn check_match(value: &str) -> Result<(), String> {
-    let is_right = |element: &&str| {
+    let is_valid = |element: &&str| {
         // Java's `split` drops trailing empty strings.
         let mut parts = element.trim_end_matches('=').split('=');
         let name = parts.next().unwrap_or_default();
         CLIENT_ATTRIBUTES.contains(&name.trim()) && parts.count() == 1
     };
-    match value.split(',').map(str::trim).find(|element| !is_right(element)) {
+    match value.split(',').map(str::trim).find(|element| !is_valid(element)) {
         Some(element) if !value.trim().is_empty() => Err(format!("Illegal client matching pattern: {element}")),
         _ => Ok(()),
     }
@@ -212,7 +212,7 @@ pub(crate) fn check(
     for (name, value) in settings {
         check_one(kind, name, value)?;
         let def = find(kind, name).expect("a validated config name is defined");
-        check_bounds(def, value, broker)?;
+        check_limits(def, value, broker)?;
     }
     if kind == ResourceKind::ClientMetrics {
         check_match(settings.get("match").map_or("", String::as_str))?;
@@ -230,17 +230,17 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn check_bounds(def: &ResourceConfigDef, value: &str, broker: &BrokerValues<'_>) -> Result<(), String> {
-    let Some([_, least, most]) = def.broker else {
+fn check_limits(def: &ResourceConfigDef, value: &str, broker: &BrokerValues<'_>) -> Result<(), String> {
+    let Some([_, min, max]) = def.broker else {
         return Ok(());
     };
     let value: i64 = value.trim().parse().expect("a validated integer config parses");
     let name = def.config.name;
-    if broker.known_number(least).is_some_and(|bound| value < bound) {
-        return Err(format!("{name} must be greater than or equal to {least}"));
+    if broker.known_number(min).is_some_and(|limit| value < limit) {
+        return Err(format!("{name} must be greater than or equal to {min}"));
     }
-    if broker.known_number(most).is_some_and(|bound| value > bound) {
-        return Err(format!("{name} must be less than or equal to {most}"));
+    if broker.known_number(max).is_some_and(|limit| value > limit) {
+        return Err(format!("{name} must be less than or equal to {max}"));
     }
     Ok(())
 }
@@ -275,13 +275,13 @@ mod tests {
             assert!(configs.is_sorted_by(|a, b| a.config.name < b.config.name));
             for def in configs {
                 let default = def.config.default.expect("every config has a default");
-                def.config.check(default).unwrap_or_else(|why| panic!("{why}"));
+                def.config.check(default).unwrap_or_else(|reason| panic!("{reason}"));
             }
         }
     }
 
     #[test]
-    fn groups_stay_within_the_brokers_bounds() {
+    fn group_configs_respect_broker_limits() {
         let broker = BrokerValues::default();
         let check = |settings: &[(&str, &str)]| {
             let settings = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ConfigDef, ConfigType as T, Valid as V};
+use super::{ConfigDef, ConfigType as T, Constraint as V};
 
 /// The config that sets when produce requests are acknowledged: `flushed` once the records are on stable storage,
 /// `relaxed` before that.
@@ -170,11 +170,11 @@ fn check_compaction_lags(settings: &BTreeMap<String, String>) -> Result<(), Stri
         let text = set.or(find(name)?.config.default)?;
         text.trim().parse::<i64>().ok()
     };
-    let (least, most) = (value("min.compaction.lag.ms"), value("max.compaction.lag.ms"));
-    match (least, most) {
-        (Some(least), Some(most)) if least > most => Err(format!(
-            "conflict topic config setting min.compaction.lag.ms ({least}) > max.compaction.lag.ms ({most})"
-        )),
+    let (min, max) = (value("min.compaction.lag.ms"), value("max.compaction.lag.ms"));
+    match (min, max) {
+        (Some(min), Some(max)) if min > max => {
+            Err(format!("conflict topic config setting min.compaction.lag.ms ({min}) > max.compaction.lag.ms ({max})"))
+        }
         _ => Ok(()),
     }
 }
@@ -189,7 +189,9 @@ mod tests {
         assert_eq!(TOPIC_CONFIGS.len(), 33 + 2);
         assert!(TOPIC_CONFIGS.is_sorted_by(|a, b| a.config.name < b.config.name));
         for def in TOPIC_CONFIGS {
-            def.config.check(def.config.default.expect("every topic config has a default")).expect("the default is valid");
+            def.config
+                .check(def.config.default.expect("every topic config has a default"))
+                .expect("the default is valid");
             for synonym in def.synonyms {
                 broker_configs::find(synonym.name).expect("a synonym is a broker config");
             }
@@ -208,7 +210,8 @@ mod tests {
         for name in ["unclean.leader.election.enable", "remote.log.copy.disable", "remote.log.delete.on.disable"] {
             check(&[(name, "true")]).expect("the config is accepted");
         }
-        check(&[("min.compaction.lag.ms", "10"), ("max.compaction.lag.ms", "9")]).expect_err("a minimum lag above the maximum is rejected");
+        check(&[("min.compaction.lag.ms", "10"), ("max.compaction.lag.ms", "9")])
+            .expect_err("a minimum lag above the maximum is rejected");
         check(&[("durability", "maybe")]).expect_err("an unknown durability is rejected");
     }
 }

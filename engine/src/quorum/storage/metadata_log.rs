@@ -25,11 +25,11 @@ use futures_lite::future::zip;
 use thiserror::Error;
 
 pub(crate) use frame::Batch;
-use frame::{FRAMES_START, FileHeader, MAX_PAYLOAD_BYTES, Place};
-use recovery::{Copy, Whole};
+use frame::{ChainLink, FRAMES_START, FileHeader, MAX_PAYLOAD_BYTES};
+use recovery::{MergedLog, MirrorContents};
 
 use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::io::fault::{DiskFault, despite_lacks};
+use crate::io::fault::{DiskFault, retry_on_exhaustion};
 use crate::io::{File, Io, OpenMode};
 use crate::limits::METADATA_START_BYTES;
 
@@ -46,7 +46,7 @@ const GROWTH_BYTES: u64 = 1 << 20;
 /// Maximum size of one I/O operation when a whole mirror is read or written.
 const CHUNK_BYTES: usize = 256 << 10;
 /// How long startup waits for a file lock, which a dead process holds until its pending writes complete.
-const LOCK_PATIENCE: Duration = Duration::from_secs(30);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
 /// An error from opening or compacting the metadata log.
@@ -60,7 +60,7 @@ pub(crate) enum MetadataLogError {
         "both copies of the metadata log are corrupt at byte {position}, and acknowledged records follow; \
          restore either file from the newest backup"
     )]
-    Damaged {
+    Corrupt {
         /// Byte position of the first frame that is corrupt in both mirrors.
         position: u64,
     },
@@ -84,12 +84,12 @@ pub(crate) enum MetadataLogError {
 }
 
 /// Adds the affected path to an I/O error.
-trait At<T> {
-    fn at(self, path: &Path) -> Result<T, MetadataLogError>;
+trait WithPath<T> {
+    fn with_path(self, path: &Path) -> Result<T, MetadataLogError>;
 }
 
-impl<T> At<T> for io::Result<T> {
-    fn at(self, path: &Path) -> Result<T, MetadataLogError> {
+impl<T> WithPath<T> for io::Result<T> {
+    fn with_path(self, path: &Path) -> Result<T, MetadataLogError> {
         self.map_err(|source| MetadataLogError::Io { path: path.to_owned(), source })
     }
 }
@@ -104,7 +104,7 @@ pub(crate) struct Recovered {
     /// One human-readable message for each repair made.
     pub repairs: Vec<String>,
     /// True if a mirror was corrupt, outdated or missing. Discarding a torn append does not count.
-    pub was_mended: bool,
+    pub was_repaired: bool,
 }
 
 /// An open metadata log. After a failed write it rejects further appends, because only a restart can determine what is
@@ -115,7 +115,7 @@ pub(crate) struct MetadataLog {
     files: [File; 2],
     header: FileHeader,
     /// The chain fields of the next frame, which will be written at byte `position`.
-    next: Place,
+    next: ChainLink,
     position: u64,
     next_index: i64,
     /// Bytes preallocated in both files, including by earlier runs. Tracked because on a full disk XFS can fail to
@@ -131,19 +131,19 @@ impl MetadataLog {
     ///
     /// # Errors
     /// If the directory cannot be listed.
-    pub(crate) async fn is_in(io: &Io, directory: &Path) -> io::Result<bool> {
+    pub(crate) async fn exists_in(io: &Io, directory: &Path) -> io::Result<bool> {
         Ok(io.read_dir(directory).await?.iter().any(|entry| NAMES.contains(&entry.name.as_str())))
     }
 
     /// Returns the size in bytes of the larger accessible mirror, which is how much a repair of the other mirror
     /// writes.
-    pub(crate) async fn longest_mirror(io: &Io, directory: &Path) -> u64 {
-        let mut longest = 0;
+    pub(crate) async fn max_mirror_bytes(io: &Io, directory: &Path) -> u64 {
+        let mut max = 0;
         for name in NAMES {
             let len = async { io.open(&directory.join(name), OpenMode::Read).await?.len().await };
-            longest = len.await.unwrap_or(0).max(longest);
+            max = len.await.unwrap_or(0).max(max);
         }
-        longest
+        max
     }
 
     /// Opens the log in `directory`, creating both if necessary, and repairs each mirror from the other.
@@ -162,10 +162,10 @@ impl MetadataLog {
         for name in NEW_NAMES {
             remove(io, &directory.join(name)).await?;
         }
-        io.sync_dir(directory).await.at(directory)?;
+        io.sync_dir(directory).await.with_path(directory)?;
         match log.allocate(log.position + METADATA_START_BYTES).await {
-            Err(error) if DiskFault::lack(&error).is_some() => {}
-            result => result.at(directory)?,
+            Err(error) if DiskFault::exhausted(&error).is_some() => {}
+            result => result.with_path(directory)?,
         }
         Ok((log, recovered))
     }
@@ -175,16 +175,20 @@ impl MetadataLog {
     ///
     /// # Errors
     /// As for [`MetadataLog::open`]. A missing log gives [`MetadataLogError::NoHeader`].
-    pub(crate) async fn look(io: &Io, directory: &Path) -> Result<(Vec<Batch>, Vec<&'static str>), MetadataLogError> {
-        let finals = [look_at(io, directory, NAMES[0]).await?, look_at(io, directory, NAMES[1]).await?];
-        let news = [look_at(io, directory, NEW_NAMES[0]).await?, look_at(io, directory, NEW_NAMES[1]).await?];
-        let (_, whole) = agree(directory, &finals, &news)?;
+    pub(crate) async fn inspect(
+        io: &Io,
+        directory: &Path,
+    ) -> Result<(Vec<Batch>, Vec<&'static str>), MetadataLogError> {
+        let finals = [read_unlocked(io, directory, NAMES[0]).await?, read_unlocked(io, directory, NAMES[1]).await?];
+        let pending =
+            [read_unlocked(io, directory, NEW_NAMES[0]).await?, read_unlocked(io, directory, NEW_NAMES[1]).await?];
+        let (_, merged) = merge_mirrors(directory, &finals, &pending)?;
         // A mirror that ends in a torn append counts as intact.
-        let is_whole = |copy: &Option<(File, Copy)>| {
-            copy.as_ref().is_some_and(|(_, copy)| copy.unreadable_to == 0 && copy.bytes.starts_with(&whole.content))
+        let is_intact = |copy: &Option<(File, MirrorContents)>| {
+            copy.as_ref().is_some_and(|(_, copy)| copy.unreadable_to == 0 && copy.bytes.starts_with(&merged.content))
         };
-        let harmed = NAMES.iter().zip(&finals).filter(|(_, copy)| !is_whole(copy)).map(|(name, _)| *name).collect();
-        Ok((whole.batches, harmed))
+        let corrupt = NAMES.iter().zip(&finals).filter(|(_, copy)| !is_intact(copy)).map(|(name, _)| *name).collect();
+        Ok((merged.batches, corrupt))
     }
 
     async fn create(io: &Io, directory: &Path) -> Result<(MetadataLog, Recovered), MetadataLogError> {
@@ -193,30 +197,30 @@ impl MetadataLog {
         let content = header.encode().to_vec();
         let files = install(io, directory, &content).await?;
         let log = MetadataLog::at_end(io, directory, files, header, header.first_frame(), content.len(), 0);
-        Ok((log, Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_mended: false }))
+        Ok((log, Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_repaired: false }))
     }
 
     async fn recover(
         io: &Io,
         directory: &Path,
-        finals: [Option<(File, Copy)>; 2],
+        finals: [Option<(File, MirrorContents)>; 2],
     ) -> Result<(MetadataLog, Recovered), MetadataLogError> {
-        let news = [read(io, directory, NEW_NAMES[0]).await?, read(io, directory, NEW_NAMES[1]).await?];
-        let (header, whole) = agree(directory, &finals, &news)?;
-        drop(news);
-        let mut mended = Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_mended: false };
+        let pending = [read(io, directory, NEW_NAMES[0]).await?, read(io, directory, NEW_NAMES[1]).await?];
+        let (header, merged) = merge_mirrors(directory, &finals, &pending)?;
+        drop(pending);
+        let mut recovered = Recovered { batches: Vec::new(), last_index: -1, repairs: Vec::new(), was_repaired: false };
         // A rewritten mirror keeps its preallocated size, because a full disk could not provide it later.
-        let room = finals.iter().flatten().map(|(_, copy)| copy.bytes.len() as u64).max().unwrap_or(0);
+        let capacity = finals.iter().flatten().map(|(_, copy)| copy.bytes.len() as u64).max().unwrap_or(0);
         let [a, b] = finals;
         let files = [
-            repair(io, directory, (0, room), a, &whole, &mut mended).await?,
-            repair(io, directory, (1, room), b, &whole, &mut mended).await?,
+            repair(io, directory, (0, capacity), a, &merged, &mut recovered).await?,
+            repair(io, directory, (1, capacity), b, &merged, &mut recovered).await?,
         ];
-        let Whole { content, batches, next, next_index } = whole;
+        let MergedLog { content, batches, next, next_index } = merged;
         let mut log = MetadataLog::at_end(io, directory, files, header, next, content.len(), next_index);
         let [a, b] = &log.files;
-        log.allocated = log.position.max(a.len().await.at(directory)?.min(b.len().await.at(directory)?));
-        Ok((log, Recovered { batches, last_index: next_index - 1, ..mended }))
+        log.allocated = log.position.max(a.len().await.with_path(directory)?.min(b.len().await.with_path(directory)?));
+        Ok((log, Recovered { batches, last_index: next_index - 1, ..recovered }))
     }
 
     fn at_end(
@@ -224,7 +228,7 @@ impl MetadataLog {
         directory: &Path,
         files: [File; 2],
         header: FileHeader,
-        next: Place,
+        next: ChainLink,
         position: usize,
         next_index: i64,
     ) -> MetadataLog {
@@ -265,7 +269,7 @@ impl MetadataLog {
     pub(crate) async fn append(&mut self, term: i32, count: u32, payload: Bytes) -> io::Result<i64> {
         assert!(count > 0 && !payload.is_empty(), "a metadata batch must not be empty");
         self.check_not_failed()?;
-        if !self.is_there() {
+        if !self.files_exist() {
             self.failed = true;
             return Err(io::Error::other("the metadata log's files were deleted while the broker was running"));
         }
@@ -289,12 +293,12 @@ impl MetadataLog {
     /// Durably writes to one mirror, retrying on resource exhaustion. Failing instead could leave the batch complete in
     /// the other mirror, at a position that the next batch would reuse.
     async fn write(&self, mirror: &File, bytes: Bytes) -> io::Result<()> {
-        mirror.write_durable_despite_lacks(&self.io, self.position, bytes).await
+        mirror.write_durable_retrying(&self.io, self.position, bytes).await
     }
 
     /// Returns false if either mirror has been unlinked. Data written to such a file is lost when the process exits.
-    pub(crate) fn is_there(&self) -> bool {
-        self.files.iter().all(File::has_name)
+    pub(crate) fn files_exist(&self) -> bool {
+        self.files.iter().all(File::is_linked)
     }
 
     fn check_not_failed(&self) -> io::Result<()> {
@@ -308,7 +312,7 @@ impl MetadataLog {
     /// disk. Falls back to exactly `end` if space is short.
     async fn grow(&mut self, end: u64) -> io::Result<()> {
         match self.allocate((end + GROWTH_BYTES).next_multiple_of(GROWTH_BYTES)).await {
-            Err(error) if DiskFault::lack(&error).is_some() => self.allocate(end).await,
+            Err(error) if DiskFault::exhausted(&error).is_some() => self.allocate(end).await,
             result => result,
         }
     }
@@ -329,7 +333,7 @@ impl MetadataLog {
     }
 
     /// Returns true if the log has grown enough that a snapshot should replace it.
-    pub(crate) fn wants_compaction(&self) -> bool {
+    pub(crate) fn needs_compaction(&self) -> bool {
         let appended = self.position - self.header.snapshot_end;
         appended > COMPACT_AFTER_BYTES + 2 * self.header.snapshot_end && self.position >= self.compact_from
     }
@@ -341,17 +345,17 @@ impl MetadataLog {
     /// On an I/O error or a full disk. No records are lost; [`MetadataLog::has_failed`] tells whether the log is still
     /// usable.
     pub(crate) async fn compact(&mut self, term: i32, batches: Vec<(u32, Bytes)>) -> Result<(), MetadataLogError> {
-        self.check_not_failed().at(&self.directory)?;
+        self.check_not_failed().with_path(&self.directory)?;
         self.compact_from = self.position + GROWTH_BYTES;
         let (header, content, next) = self.snapshot(term, batches);
         let files = write_pair(&self.io, &self.directory, &content).await?;
         // The log is unchanged until the first rename succeeds.
         if let Err(error) = self.io.rename(&self.directory.join(NEW_NAMES[0]), &self.directory.join(NAMES[0])).await {
-            self.failed = DiskFault::lack(&error).is_none();
-            return Err(error).at(&self.directory);
+            self.failed = DiskFault::exhausted(&error).is_none();
+            return Err(error).with_path(&self.directory);
         }
         self.failed = true;
-        rename_rest(&self.io, &self.directory).await.at(&self.directory)?;
+        finish_renames(&self.io, &self.directory).await.with_path(&self.directory)?;
         self.failed = false;
         self.files = files;
         self.header = header;
@@ -361,12 +365,12 @@ impl MetadataLog {
         self.compact_from = 0;
         // Preallocate now: on a full disk, the next record may be the topic deletion that frees space.
         match self.allocate(self.position + METADATA_START_BYTES).await {
-            Err(error) if DiskFault::lack(&error).is_some() => Ok(()),
-            result => result.at(&self.directory),
+            Err(error) if DiskFault::exhausted(&error).is_some() => Ok(()),
+            result => result.with_path(&self.directory),
         }
     }
 
-    fn snapshot(&self, term: i32, batches: Vec<(u32, Bytes)>) -> (FileHeader, Vec<u8>, Place) {
+    fn snapshot(&self, term: i32, batches: Vec<(u32, Bytes)>) -> (FileHeader, Vec<u8>, ChainLink) {
         let mut header = FileHeader {
             generation: self.header.generation + 1,
             nonce: self.io.random_u64(),
@@ -374,87 +378,94 @@ impl MetadataLog {
             snapshot_index: self.last_index(),
         };
         let mut frames = Vec::new();
-        let mut place = header.first_frame();
+        let mut link = header.first_frame();
         for (count, payload) in batches {
             let batch = Batch { term, index: header.snapshot_index, count, payload };
-            let (buffer, crc) = frame::encode(&place, &batch);
+            let (buffer, crc) = frame::encode(&link, &batch);
             frames.extend_from_slice(&buffer);
-            place = place.after(crc);
+            link = link.after(crc);
         }
         header.snapshot_end = (FRAMES_START + frames.len()) as u64;
         let mut content = header.encode().to_vec();
         content.extend_from_slice(&frames);
-        (header, content, place)
+        (header, content, link)
     }
 }
 
 /// Reconstructs the newest generation of the log from all its files, including a `.new` file that has not been renamed
 /// yet.
-fn agree(
+fn merge_mirrors(
     directory: &Path,
-    finals: &[Option<(File, Copy)>; 2],
-    news: &[Option<(File, Copy)>; 2],
-) -> Result<(FileHeader, Whole), MetadataLogError> {
+    finals: &[Option<(File, MirrorContents)>; 2],
+    pending: &[Option<(File, MirrorContents)>; 2],
+) -> Result<(FileHeader, MergedLog), MetadataLogError> {
     let headers = finals.iter().flatten().filter_map(|(_, copy)| copy.header());
     let newest = headers.max_by_key(|header| header.generation);
-    let header = newest.or_else(|| header_of_first(finals, news));
+    let header = newest.or_else(|| first_generation_header(finals, pending));
     let header = header.ok_or_else(|| MetadataLogError::NoHeader(directory.to_owned()))?;
-    let all = finals.iter().chain(news).flatten().map(|(_, copy)| copy);
-    let copies: Vec<&Copy> = all.filter(|copy| copy.header() == Some(header)).collect();
-    let whole = recovery::recover(&header, &copies)?;
-    Ok((header, whole))
+    let all = finals.iter().chain(pending).flatten().map(|(_, copy)| copy);
+    let copies: Vec<&MirrorContents> = all.filter(|copy| copy.header() == Some(header)).collect();
+    let merged = recovery::recover(&header, &copies)?;
+    Ok((header, merged))
 }
 
 /// Returns the generation 1 header from a `.new` file, for the case where creation renamed only one mirror and that
 /// mirror is corrupt. Nothing was acknowledged at that point. In later generations both final names exist.
-fn header_of_first(finals: &[Option<(File, Copy)>; 2], news: &[Option<(File, Copy)>; 2]) -> Option<FileHeader> {
-    let waiting = finals.iter().zip(news).filter(|(named, _)| named.is_none()).find_map(|(_, new)| new.as_ref());
+fn first_generation_header(
+    finals: &[Option<(File, MirrorContents)>; 2],
+    pending: &[Option<(File, MirrorContents)>; 2],
+) -> Option<FileHeader> {
+    let waiting = finals.iter().zip(pending).filter(|(named, _)| named.is_none()).find_map(|(_, new)| new.as_ref());
     waiting.and_then(|(_, copy)| copy.header()).filter(|header| header.generation == 1)
 }
 
 async fn make_directory(io: &Io, directory: &Path) -> Result<(), MetadataLogError> {
     match io.create_dir(directory).await {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-        result => result.at(directory)?,
+        result => result.with_path(directory)?,
     }
     let parent = directory.parent().expect("the metadata directory has a parent directory");
-    io.sync_dir(parent).await.at(parent)
+    io.sync_dir(parent).await.with_path(parent)
 }
 
 async fn remove(io: &Io, path: &Path) -> Result<(), MetadataLogError> {
     match io.remove_file(path).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.at(path),
+        result => result.with_path(path),
     }
 }
 
 /// Opens, locks and reads a mirror. Returns `None` if it does not exist. The lock guarantees that no write of a dead
 /// process is pending.
-async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Copy)>, MetadataLogError> {
+async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, MirrorContents)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::ReadWrite).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        result => result.at(&path)?,
+        result => result.with_path(&path)?,
     };
     lock(io, &file, &path).await?;
-    let copy = read_all(io, &file).await.at(&path)?;
+    let copy = read_all(io, &file).await.with_path(&path)?;
     Ok(Some((file, copy)))
 }
 
 /// Like [`read`], but read-only and without locking.
-async fn look_at(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Copy)>, MetadataLogError> {
+async fn read_unlocked(
+    io: &Io,
+    directory: &Path,
+    name: &str,
+) -> Result<Option<(File, MirrorContents)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::Read).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        result => result.at(&path)?,
+        result => result.with_path(&path)?,
     };
-    let copy = read_all(io, &file).await.at(&path)?;
+    let copy = read_all(io, &file).await.with_path(&path)?;
     Ok(Some((file, copy)))
 }
 
-async fn read_all(io: &Io, file: &File) -> io::Result<Copy> {
+async fn read_all(io: &Io, file: &File) -> io::Result<MirrorContents> {
     let length = file.len().await? as usize;
-    let mut copy = Copy { bytes: Vec::with_capacity(round_up(length)), unreadable_to: 0 };
+    let mut copy = MirrorContents { bytes: Vec::with_capacity(round_up(length)), unreadable_to: 0 };
     while copy.bytes.len() < length {
         read_chunk(io, file, length, &mut copy).await?;
     }
@@ -464,11 +475,11 @@ async fn read_all(io: &Io, file: &File) -> io::Result<Copy> {
 
 /// Reads the next chunk of `file` into `copy`, with zeros for unreadable blocks. Resource exhaustion is retried and
 /// does not mark blocks unreadable.
-async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut Copy) -> io::Result<()> {
+async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut MirrorContents) -> io::Result<()> {
     let start = copy.bytes.len();
     let end = round_up(length).min(start + CHUNK_BYTES);
-    let read = async || file.read_around_faults(io, start as u64, end - start).await;
-    let (bytes, unreadable) = despite_lacks(io, "a read of the metadata log", read).await?;
+    let read = async || file.read_skipping_bad_blocks(io, start as u64, end - start).await;
+    let (bytes, unreadable) = retry_on_exhaustion(io, "a read of the metadata log", read).await?;
     copy.bytes.extend_from_slice(&bytes);
     copy.unreadable_to = unreadable.last().map_or(copy.unreadable_to, |block| *block as usize + BLOCK);
     // Pad a short read with zeros.
@@ -477,8 +488,8 @@ async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut Copy) -> io:
 }
 
 async fn lock(io: &Io, file: &File, path: &Path) -> Result<(), MetadataLogError> {
-    let deadline = io.now() + LOCK_PATIENCE;
-    while !file.try_lock().at(path)? {
+    let deadline = io.now() + LOCK_TIMEOUT;
+    while !file.try_lock().with_path(path)? {
         if io.now() >= deadline {
             return Err(MetadataLogError::Locked(path.to_owned()));
         }
@@ -494,30 +505,30 @@ async fn write_new(
     directory: &Path,
     which: usize,
     content: &[u8],
-    room: u64,
+    capacity: u64,
 ) -> Result<File, MetadataLogError> {
     let path = directory.join(NEW_NAMES[which]);
     // Remove instead of overwriting: a dead process may still have a write to the old file in flight.
     remove(io, &path).await?;
-    let file = io.open(&path, OpenMode::CreateNew).await.at(&path)?;
+    let file = io.open(&path, OpenMode::CreateNew).await.with_path(&path)?;
     lock(io, &file, &path).await?;
-    if room > content.len() as u64
-        && let Err(error) = file.allocate(0, room).await
+    if capacity > content.len() as u64
+        && let Err(error) = file.allocate(0, capacity).await
     {
         tracing::warn!("cannot preallocate disk space for {}; the next append will try again: {error}", path.display());
     }
     for (position, chunk) in (0..).step_by(CHUNK_BYTES).zip(content.chunks(CHUNK_BYTES)) {
-        file.write_at(position, Buffer::copy_of(chunk).freeze()).await.at(&path)?;
+        file.write_at(position, Buffer::copy_of(chunk).freeze()).await.with_path(&path)?;
     }
-    file.sync().await.at(&path)?;
-    io.sync_dir(directory).await.at(directory)?;
+    file.sync().await.with_path(&path)?;
+    io.sync_dir(directory).await.with_path(directory)?;
     Ok(file)
 }
 
 async fn rename_new(io: &Io, directory: &Path, which: usize) -> Result<(), MetadataLogError> {
     let (from, to) = (directory.join(NEW_NAMES[which]), directory.join(NAMES[which]));
-    io.rename(&from, &to).await.at(&to)?;
-    io.sync_dir(directory).await.at(directory)
+    io.rename(&from, &to).await.with_path(&to)?;
+    io.sync_dir(directory).await.with_path(directory)
 }
 
 async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2], MetadataLogError> {
@@ -526,12 +537,12 @@ async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 
 
 /// Completes a compaction after the first mirror has been renamed. That rename cannot be undone, so each step is
 /// retried on resource exhaustion.
-async fn rename_rest(io: &Io, directory: &Path) -> io::Result<()> {
+async fn finish_renames(io: &Io, directory: &Path) -> io::Result<()> {
     let (from, to) = (directory.join(NEW_NAMES[1]), directory.join(NAMES[1]));
-    let what = "a compaction of the metadata log";
-    despite_lacks(io, what, async || io.sync_dir(directory).await).await?;
-    despite_lacks(io, what, async || io.rename(&from, &to).await).await?;
-    despite_lacks(io, what, async || io.sync_dir(directory).await).await
+    let description = "a compaction of the metadata log";
+    retry_on_exhaustion(io, description, async || io.sync_dir(directory).await).await?;
+    retry_on_exhaustion(io, description, async || io.rename(&from, &to).await).await?;
+    retry_on_exhaustion(io, description, async || io.sync_dir(directory).await).await
 }
 
 async fn install(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2], MetadataLogError> {
@@ -546,31 +557,31 @@ async fn install(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2],
 async fn repair(
     io: &Io,
     directory: &Path,
-    (which, room): (usize, u64),
-    found: Option<(File, Copy)>,
-    whole: &Whole,
-    mended: &mut Recovered,
+    (which, capacity): (usize, u64),
+    found: Option<(File, MirrorContents)>,
+    merged: &MergedLog,
+    recovered: &mut Recovered,
 ) -> Result<File, MetadataLogError> {
     let path = directory.join(NAMES[which]);
-    let what = match found {
-        Some((file, copy)) if copy.is_exactly(&whole.content) => {
-            file.sync().await.at(&path)?;
+    let description = match found {
+        Some((file, copy)) if copy.is_exactly(&merged.content) => {
+            file.sync().await.with_path(&path)?;
             return Ok(file);
         }
-        Some((_, copy)) if copy.unreadable_to == 0 && copy.bytes.starts_with(&whole.content) => {
+        Some((_, copy)) if copy.unreadable_to == 0 && copy.bytes.starts_with(&merged.content) => {
             "ended in an incomplete, unacknowledged write, which was discarded"
         }
         Some(_) => {
-            mended.was_mended = true;
+            recovered.was_repaired = true;
             "was corrupt, outdated or incomplete; it was rebuilt from its mirror"
         }
         None => {
-            mended.was_mended = true;
+            recovered.was_repaired = true;
             "was missing; it was rebuilt from its mirror"
         }
     };
-    mended.repairs.push(format!("{} {what}", path.display()));
-    let file = write_new(io, directory, which, &whole.content, room).await?;
+    recovered.repairs.push(format!("{} {description}", path.display()));
+    let file = write_new(io, directory, which, &merged.content, capacity).await?;
     rename_new(io, directory, which).await?;
     Ok(file)
 }

@@ -19,29 +19,29 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog};
 use crate::io::Io;
-use crate::io::fault::despite_lacks;
+use crate::io::fault::retry_on_exhaustion;
 use crate::link::field::{Encoder, Field, variants};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::Uuid;
-use crate::quorum::founding::{Founding, Identity};
+use crate::quorum::bootstrap::{BootstrapRecord, Identity};
 use crate::quorum::message::SnapshotPart;
 use crate::quorum::snapshot_batches;
 
 /// Maximum data size of one Raft entry, in bytes.
-pub(in crate::quorum) const ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
+pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 
 /// The value of the term field that marks a batch as holding `RaftLogRecord`s. Single-node batches have 0 and hold
 /// metadata records directly.
-const NOTES: i32 = 1;
+const RAFT_BATCH_TERM: i32 = 1;
 /// After a snapshot, the latest entries stay in memory for slightly lagging nodes, up to the snapshot threshold divided
 /// by this.
-const PART_KEPT: u64 = 4;
+const RETAINED_ENTRIES_DIVISOR: u64 = 4;
 /// Delay between attempts to write a snapshot that Raft requires in order to continue.
-const SNAPSHOT_PAUSE: Duration = Duration::from_secs(1);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns true if the batches were written in cluster mode.
-pub(in crate::quorum) fn are_notes(batches: &[Batch]) -> bool {
-    batches.first().is_some_and(|first| first.term == NOTES)
+pub(in crate::quorum) fn is_raft_log(batches: &[Batch]) -> bool {
+    batches.first().is_some_and(|first| first.term == RAFT_BATCH_TERM)
 }
 
 /// Returns the encoded metadata records known to be committed in a single-node or Raft log, each chunk with its (index,
@@ -50,10 +50,10 @@ pub(in crate::quorum) fn are_notes(batches: &[Batch]) -> bool {
 /// # Errors
 /// If the log cannot be decoded, as when a newer version wrote it.
 pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u64), Bytes)>> {
-    if !are_notes(&batches) {
+    if !is_raft_log(&batches) {
         return Ok(batches.into_iter().map(|batch| ((batch.index as u64, 0), batch.payload)).collect());
     }
-    let Kept { base, snapshot, entries, hard_state, .. } = Kept::of(batches)?;
+    let PersistentState { base, snapshot, entries, hard_state, .. } = PersistentState::replay(batches)?;
     let entries = entries.into_iter().take_while(|entry| entry.index <= hard_state.commit);
     let entries = entries.map(|entry| ((entry.index, entry.term), entry.data));
     Ok(snapshot.into_iter().map(|records| (base, records)).chain(entries).collect())
@@ -61,10 +61,10 @@ pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u6
 
 /// One record in a quorum member's on-disk log.
 #[derive(Debug, Clone, PartialEq)]
-pub(in crate::quorum) enum Note {
+pub(in crate::quorum) enum RaftLogRecord {
     /// The directory's identity. Always the first record (bootstrap F0: durable before anything is sent).
     Identity(Identity),
-    Founding(Founding),
+    Bootstrap(BootstrapRecord),
     /// An incarnation with this id has started on the directory.
     Started(Uuid),
     /// This incarnation's registration is in the metadata, so earlier incarnations can be forgotten.
@@ -78,17 +78,17 @@ pub(in crate::quorum) enum Note {
     /// The cluster epochs, one for each `force-standalone`. The stored bootstrap record belongs to the last.
     ClusterEpochs(Vec<u32>),
     /// The bootstrap record can never reach a majority, so it may be aborted (bootstrap F6).
-    Doomed,
+    BootstrapFailed,
     /// The last committed index that each other voter has reported as durable, by Raft id. Used to detect restored
     /// disks.
-    Others(BTreeMap<u64, u64>),
+    PeerProgress(BTreeMap<u64, u64>),
     /// Part of the image at this offset, saved when the disk was marked as restored. Only disaster recovery reads it,
     /// and the next snapshot drops it.
-    SetAside(u64, Bytes),
+    SavedImage(u64, Bytes),
 }
-variants!(Note {
+variants!(RaftLogRecord {
     1 => Identity(identity),
-    2 => Founding(founding),
+    2 => Bootstrap(bootstrap),
     3 => Started(incarnation),
     4 => Registered(incarnation),
     5 => Vote(term, vote, commit),
@@ -96,14 +96,17 @@ variants!(Note {
     7 => Snapshot(index, term),
     8 => Records(records),
     9 => ClusterEpochs(epochs),
-    10 => Doomed,
-    11 => Others(stored),
-    12 => SetAside(offset, records),
+    10 => BootstrapFailed,
+    11 => PeerProgress(stored),
+    12 => SavedImage(offset, records),
 });
 
 impl Field for Entry {
     fn put(&self, out: &mut Encoder) {
-        assert!(self.context.is_empty() && self.get_entry_type() == Default::default(), "only normal Raft entries are allowed; voter changes are metadata records");
+        assert!(
+            self.context.is_empty() && self.get_entry_type() == Default::default(),
+            "only normal Raft entries are allowed; voter changes are metadata records"
+        );
         ((self.term, self.index), self.data.clone()).put(out);
     }
 
@@ -115,13 +118,13 @@ impl Field for Entry {
 
 /// The state obtained by replaying all log records. All of it is durable.
 #[derive(Debug, Default)]
-pub(in crate::quorum) struct Kept {
+pub(in crate::quorum) struct PersistentState {
     pub identity: Option<Identity>,
-    pub founding: Option<Founding>,
+    pub bootstrap: Option<BootstrapRecord>,
     pub cluster_epochs: Vec<u32>,
-    pub is_doomed: bool,
+    pub bootstrap_failed: bool,
     /// The last durable committed index of each other voter; see [`RaftLogRecord::PeerProgress`].
-    pub others: BTreeMap<u64, u64>,
+    pub peer_progress: BTreeMap<u64, u64>,
     /// The last incarnation known to be registered, and all later ones.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
@@ -131,23 +134,23 @@ pub(in crate::quorum) struct Kept {
     /// The encoded snapshot read at startup, until it is taken.
     snapshot: Vec<Bytes>,
     /// The offset and contents of the image in [`RaftLogRecord::SavedImage`] records, until it is taken.
-    set_aside: (u64, Vec<Bytes>),
+    saved_image: (u64, Vec<Bytes>),
     /// Size of the last snapshot in bytes. `grown_bytes` is the size of the entries appended since.
     snapshot_bytes: u64,
     grown_bytes: u64,
 }
 
-impl Kept {
-    fn of(batches: Vec<Batch>) -> io::Result<Kept> {
-        let mut kept = Kept::default();
+impl PersistentState {
+    fn replay(batches: Vec<Batch>) -> io::Result<PersistentState> {
+        let mut persistent = PersistentState::default();
         for mut batch in batches {
-            let read = (0..batch.count).try_for_each(|_| kept.add(Note::get(&mut batch.payload)?));
+            let read = (0..batch.count).try_for_each(|_| persistent.add(RaftLogRecord::get(&mut batch.payload)?));
             if read.is_none() || !batch.payload.is_empty() {
-                let why = "the metadata log contains a record that this version of Corelog cannot read";
-                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+                let reason = "the metadata log contains a record that this version of Corelog cannot read";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
             }
         }
-        Ok(kept)
+        Ok(persistent)
     }
 
     pub(in crate::quorum) fn cluster_epoch(&self) -> u32 {
@@ -156,12 +159,12 @@ impl Kept {
 
     /// Returns the records with which a rewritten log begins: identity, bootstrap record, cluster epochs and
     /// incarnations.
-    fn head(&self) -> Vec<Note> {
-        let mut notes: Vec<Note> = self.identity.iter().cloned().map(Note::Identity).collect();
-        notes.extend(self.founding.iter().cloned().map(Note::Founding));
-        notes.push(Note::ClusterEpochs(self.cluster_epochs.clone()));
-        notes.extend(self.incarnations.iter().copied().map(Note::Started));
-        notes
+    fn header_records(&self) -> Vec<RaftLogRecord> {
+        let mut log_records: Vec<RaftLogRecord> = self.identity.iter().cloned().map(RaftLogRecord::Identity).collect();
+        log_records.extend(self.bootstrap.iter().cloned().map(RaftLogRecord::Bootstrap));
+        log_records.push(RaftLogRecord::ClusterEpochs(self.cluster_epochs.clone()));
+        log_records.extend(self.incarnations.iter().copied().map(RaftLogRecord::Started));
+        log_records
     }
 
     pub(in crate::quorum) fn last_index(&self) -> u64 {
@@ -169,36 +172,36 @@ impl Kept {
     }
 
     /// Applies a record. Returns `None` if it is not valid in the current state.
-    fn add(&mut self, note: Note) -> Option<()> {
-        match note {
-            Note::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
-            Note::Founding(founding) => self.founding.replace(founding).is_none().then_some(())?,
-            Note::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
-            Note::Doomed => self.is_doomed = true,
-            Note::Others(stored) => self.others = stored,
-            Note::SetAside(offset, records) => {
-                self.set_aside.0 = offset;
-                self.set_aside.1.push(records);
+    fn add(&mut self, log_record: RaftLogRecord) -> Option<()> {
+        match log_record {
+            RaftLogRecord::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
+            RaftLogRecord::Bootstrap(bootstrap) => self.bootstrap.replace(bootstrap).is_none().then_some(())?,
+            RaftLogRecord::ClusterEpochs(epochs) => self.cluster_epochs = epochs,
+            RaftLogRecord::BootstrapFailed => self.bootstrap_failed = true,
+            RaftLogRecord::PeerProgress(stored) => self.peer_progress = stored,
+            RaftLogRecord::SavedImage(offset, records) => {
+                self.saved_image.0 = offset;
+                self.saved_image.1.push(records);
             }
-            Note::Started(incarnation) => self.incarnations.push(incarnation),
-            Note::Registered(incarnation) => self.incarnations = vec![incarnation],
-            Note::Vote(term, vote, commit) => {
+            RaftLogRecord::Started(incarnation) => self.incarnations.push(incarnation),
+            RaftLogRecord::Registered(incarnation) => self.incarnations = vec![incarnation],
+            RaftLogRecord::Vote(term, vote, commit) => {
                 (term >= self.hard_state.term && commit <= self.last_index()).then_some(())?;
                 let commit = commit.max(self.hard_state.commit);
                 self.hard_state = HardState { term, vote, commit, ..HardState::default() };
             }
-            Note::Entry(entry) => {
-                let may_stand = self.hard_state.commit + 1..=self.last_index() + 1;
-                (may_stand.contains(&entry.index) && entry.term <= self.hard_state.term).then_some(())?;
+            RaftLogRecord::Entry(entry) => {
+                let valid_indexes = self.hard_state.commit + 1..=self.last_index() + 1;
+                (valid_indexes.contains(&entry.index) && entry.term <= self.hard_state.term).then_some(())?;
                 self.entries.truncate((entry.index - self.base.0 - 1) as usize);
                 self.grown_bytes += bytes_of(&entry);
                 self.entries.push(entry);
             }
-            Note::Snapshot(index, term) => {
+            RaftLogRecord::Snapshot(index, term) => {
                 (self.last_index() == 0).then_some(())?;
                 (self.base, self.hard_state.commit) = ((index, term), index);
             }
-            Note::Records(records) => {
+            RaftLogRecord::Records(records) => {
                 self.snapshot_bytes += records.len() as u64;
                 self.snapshot.push(records);
             }
@@ -224,11 +227,11 @@ fn bytes_of(entry: &Entry) -> u64 {
 }
 
 /// Encodes records into as few batches as possible, each with its record count.
-fn batches_of(notes: &[Note]) -> Vec<(u32, Bytes)> {
+fn batches_of(log_records: &[RaftLogRecord]) -> Vec<(u32, Bytes)> {
     let mut batches: Vec<(u32, Vec<u8>)> = Vec::new();
-    for note in notes {
+    for log_record in log_records {
         let mut bytes = Encoder::default();
-        note.put(&mut bytes);
+        log_record.put(&mut bytes);
         let bytes = bytes.finish().concat();
         match batches.last_mut().filter(|(_, payload)| payload.len() + bytes.len() <= MAX_BATCH_BYTES) {
             Some((count, payload)) => {
@@ -242,7 +245,7 @@ fn batches_of(notes: &[Note]) -> Vec<(u32, Bytes)> {
 }
 
 /// Derives a Raft id from a directory id, so that a replaced disk is a new Raft peer even with the same node id.
-pub(in crate::quorum) fn quorum_id(directory_id: Uuid) -> u64 {
+pub(in crate::quorum) fn raft_id(directory_id: Uuid) -> u64 {
     u64::from_be_bytes(*directory_id.0.first_chunk().expect("a UUID is at least 8 bytes long")).max(1)
 }
 
@@ -250,7 +253,7 @@ pub(in crate::quorum) fn quorum_id(directory_id: Uuid) -> u64 {
 pub(in crate::quorum) struct RaftLog {
     io: Io,
     files: MetadataLog,
-    kept: Kept,
+    persistent: PersistentState,
 }
 
 impl RaftLog {
@@ -262,128 +265,143 @@ impl RaftLog {
     pub(in crate::quorum) async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Option<MetadataImage>)> {
         let (files, recovered) = MetadataLog::open(io, directory).await.map_err(io::Error::other)?;
         recovered.repairs.iter().for_each(|repair| tracing::warn!("{repair}"));
-        if are_notes(&recovered.batches) || recovered.batches.is_empty() {
-            return Ok((RaftLog { io: io.clone(), files, kept: Kept::of(recovered.batches)? }, None));
+        if is_raft_log(&recovered.batches) || recovered.batches.is_empty() {
+            return Ok((
+                RaftLog { io: io.clone(), files, persistent: PersistentState::replay(recovered.batches)? },
+                None,
+            ));
         }
         let mut image = MetadataImage::default();
         image.offset = recovered.last_index.max(1);
         recovered.batches.into_iter().try_for_each(|batch| apply(&mut image, batch.payload))?;
-        Ok((RaftLog { io: io.clone(), files, kept: Kept::default() }, Some(image)))
+        Ok((RaftLog { io: io.clone(), files, persistent: PersistentState::default() }, Some(image)))
     }
 
     /// Replaces a single-node log with a Raft log that starts from a snapshot of `image`.
-    pub(in crate::quorum) async fn begin_with(
+    pub(in crate::quorum) async fn init_from_image(
         &mut self,
         identity: Identity,
-        founding: Founding,
+        bootstrap: BootstrapRecord,
         image: &MetadataImage,
     ) -> io::Result<()> {
-        assert!(self.kept.identity.is_none(), "converting single-node metadata must not overwrite a Raft log");
-        self.kept.incarnations = image.incarnation(identity.node_id).into_iter().collect();
-        (self.kept.identity, self.kept.founding) = (Some(identity), Some(founding));
-        self.kept = self.write_anew(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
+        assert!(self.persistent.identity.is_none(), "converting single-node metadata must not overwrite a Raft log");
+        self.persistent.incarnations = image.incarnation(identity.node_id).into_iter().collect();
+        (self.persistent.identity, self.persistent.bootstrap) = (Some(identity), Some(bootstrap));
+        self.persistent = self.rewrite(&HardState { term: 1, ..HardState::default() }, image, 1, &[]).await?;
         Ok(())
     }
 
     /// Atomically replaces the whole log with the given records.
-    pub(in crate::quorum) async fn begin_anew(&mut self, notes: Vec<Note>) -> io::Result<()> {
-        self.kept = self.replace_files(notes).await?;
+    pub(in crate::quorum) async fn reset(&mut self, log_records: Vec<RaftLogRecord>) -> io::Result<()> {
+        self.persistent = self.replace_files(log_records).await?;
         Ok(())
     }
 
     /// Discards the vote and all entries, in order to join the cluster epoch created by another node's
     /// `force-standalone`.
-    pub(in crate::quorum) async fn give_way(&mut self, founding: Founding, cluster_epochs: Vec<u32>) -> io::Result<()> {
-        (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
-        self.begin_anew(self.kept.head()).await
+    pub(in crate::quorum) async fn join_cluster_epoch(
+        &mut self,
+        bootstrap: BootstrapRecord,
+        cluster_epochs: Vec<u32>,
+    ) -> io::Result<()> {
+        (self.persistent.bootstrap, self.persistent.cluster_epochs) = (Some(bootstrap), cluster_epochs);
+        self.reset(self.persistent.header_records()).await
     }
 
     /// Discards all entries and takes a new directory id, so that the node loses its vote and its broker leaves every
     /// ISR and ELR. Saves `image` for disaster recovery.
-    pub(in crate::quorum) async fn become_other(
+    pub(in crate::quorum) async fn replace_directory_id(
         &mut self,
         directory_id: Uuid,
         image: Option<&MetadataImage>,
     ) -> io::Result<()> {
-        self.kept.identity.as_mut().expect("an initialized log must have an identity").directory_id = directory_id;
-        let mut notes = self.kept.head();
+        self.persistent.identity.as_mut().expect("an initialized log must have an identity").directory_id =
+            directory_id;
+        let mut log_records = self.persistent.header_records();
         if let Some(image) = image {
-            let set_aside = |(_, records)| Note::SetAside(image.offset as u64, records);
-            notes.extend(snapshot_batches(image).into_iter().map(set_aside));
+            let saved_image = |(_, records)| RaftLogRecord::SavedImage(image.offset as u64, records);
+            log_records.extend(snapshot_batches(image).into_iter().map(saved_image));
         }
-        self.begin_anew(notes).await
+        self.reset(log_records).await
     }
 
     /// Rewrites the log to start a new cluster epoch from `image`, advancing the term by `terms`.
-    pub(in crate::quorum) async fn go_on_alone(
+    pub(in crate::quorum) async fn force_standalone(
         &mut self,
-        founding: Founding,
+        bootstrap: BootstrapRecord,
         cluster_epochs: Vec<u32>,
         image: &MetadataImage,
         terms: u64,
     ) -> io::Result<()> {
-        assert_eq!(founding.voters.len(), 1, "force-standalone must leave exactly one voter");
-        assert!(cluster_epochs.len() > self.kept.cluster_epochs.len(), "force-standalone must add a cluster epoch");
-        (self.kept.founding, self.kept.cluster_epochs) = (Some(founding), cluster_epochs);
+        assert_eq!(bootstrap.voters.len(), 1, "force-standalone must leave exactly one voter");
+        assert!(
+            cluster_epochs.len() > self.persistent.cluster_epochs.len(),
+            "force-standalone must add a cluster epoch"
+        );
+        (self.persistent.bootstrap, self.persistent.cluster_epochs) = (Some(bootstrap), cluster_epochs);
         // The other voters discard their entries when they learn of the new cluster epoch.
-        self.kept.others.clear();
-        let term = self.kept.hard_state.term + terms;
-        self.kept = self.write_anew(&HardState { term, ..HardState::default() }, image, term, &[]).await?;
+        self.persistent.peer_progress.clear();
+        let term = self.persistent.hard_state.term + terms;
+        self.persistent = self.rewrite(&HardState { term, ..HardState::default() }, image, term, &[]).await?;
         Ok(())
     }
 
     /// Builds an image from the snapshot read at startup and all entries, committed or not. Returns `None` if the log
     /// is empty.
     pub(in crate::quorum) fn take_last_image(&mut self) -> io::Result<Option<MetadataImage>> {
-        let snapshot = std::mem::take(&mut self.kept.snapshot);
-        let entries = self.kept.entries.iter().map(|entry| entry.data.clone());
-        image_of(self.kept.last_index(), snapshot.into_iter().chain(entries))
+        let snapshot = std::mem::take(&mut self.persistent.snapshot);
+        let entries = self.persistent.entries.iter().map(|entry| entry.data.clone());
+        image_of(self.persistent.last_index(), snapshot.into_iter().chain(entries))
     }
 
     /// Takes the image saved by `mark-restored`, if there is one.
-    pub(in crate::quorum) fn take_image_set_aside(&mut self) -> io::Result<Option<MetadataImage>> {
-        let (offset, records) = std::mem::take(&mut self.kept.set_aside);
+    pub(in crate::quorum) fn take_saved_image(&mut self) -> io::Result<Option<MetadataImage>> {
+        let (offset, records) = std::mem::take(&mut self.persistent.saved_image);
         image_of(offset, records.into_iter())
     }
 
     /// Takes the snapshot read at startup, as a sequence of parts.
     pub(in crate::quorum) fn take_snapshot(&mut self) -> impl Iterator<Item = SnapshotPart> + use<> {
-        self.kept.set_aside = Default::default();
-        let ((index, term), count) = (self.kept.base, self.kept.snapshot.len() as u32);
+        self.persistent.saved_image = Default::default();
+        let ((index, term), count) = (self.persistent.base, self.persistent.snapshot.len() as u32);
         let part = move |(number, records)| SnapshotPart { index, term, number, count, records };
-        (0..).zip(std::mem::take(&mut self.kept.snapshot)).map(part)
+        (0..).zip(std::mem::take(&mut self.persistent.snapshot)).map(part)
     }
 
     /// Returns the index just before the first retained entry.
     pub(in crate::quorum) fn base_index(&self) -> u64 {
-        self.kept.base.0
+        self.persistent.base.0
     }
 
     /// Returns the entries in `indexes`, up to a total of `max_bytes` but always at least the first.
-    pub(in crate::quorum) fn entries_within(&self, indexes: Range<u64>, most_bytes: u64) -> Vec<Entry> {
-        let (place, mut bytes) = (|index| (index - self.base_index() - 1) as usize, 0);
+    pub(in crate::quorum) fn entries_within(&self, indexes: Range<u64>, max_bytes: u64) -> Vec<Entry> {
+        let (position, mut bytes) = (|index| (index - self.base_index() - 1) as usize, 0);
         let fits = |entry: &&Entry| {
             bytes += bytes_of(entry);
-            entry.index == indexes.start || bytes <= most_bytes
+            entry.index == indexes.start || bytes <= max_bytes
         };
-        self.kept.entries[place(indexes.start)..place(indexes.end)].iter().take_while(fits).cloned().collect()
+        self.persistent.entries[position(indexes.start)..position(indexes.end)]
+            .iter()
+            .take_while(fits)
+            .cloned()
+            .collect()
     }
 
     /// Returns true if a snapshot is due: the entries since the last one exceed `bytes` plus twice its size.
     pub(in crate::quorum) fn has_grown_by(&self, bytes: u64) -> bool {
-        self.kept.grown_bytes > bytes + 2 * self.kept.snapshot_bytes
+        self.persistent.grown_bytes > bytes + 2 * self.persistent.snapshot_bytes
     }
 
     /// Replaces the entries up to the offset of `image` with a snapshot. The log must contain that entry, whose term is
     /// `term`. A non-fatal failure is retried after the log has grown by `bytes` again.
     pub(in crate::quorum) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
-        let indexes = self.base_index()..=self.kept.last_index();
+        let indexes = self.base_index()..=self.persistent.last_index();
         assert!(indexes.contains(&(image.offset as u64)), "snapshot {} is outside the log {indexes:?}", image.offset);
         let covered = (image.offset as u64 - self.base_index()) as usize;
-        let (state, later) = (self.kept.hard_state.clone(), self.kept.entries[covered..].to_vec());
-        self.kept.grown_bytes = 0;
-        match self.write_anew(&state, image, term, &later).await {
-            Ok(kept) => self.kept.snapshot_bytes = kept.snapshot_bytes,
+        let (state, later) = (self.persistent.hard_state.clone(), self.persistent.entries[covered..].to_vec());
+        self.persistent.grown_bytes = 0;
+        match self.rewrite(&state, image, term, &later).await {
+            Ok(persistent) => self.persistent.snapshot_bytes = persistent.snapshot_bytes,
             Err(error) if self.files.has_failed() => return Err(error),
             Err(error) => {
                 tracing::warn!("failed to compact the metadata log; will retry later: {error}");
@@ -393,11 +411,16 @@ impl RaftLog {
         let mut sum = 0;
         let is_too_much = |entry: &Entry| {
             sum += bytes_of(entry);
-            sum > bytes / PART_KEPT
+            sum > bytes / RETAINED_ENTRIES_DIVISOR
         };
-        if let Some(last_gone) = self.kept.entries[..covered].iter().rposition(is_too_much) {
-            let last = self.kept.entries.drain(..=last_gone).next_back().expect("the drained range must include the entry just found");
-            self.kept.base = (last.index, last.term);
+        if let Some(last_dropped) = self.persistent.entries[..covered].iter().rposition(is_too_much) {
+            let last = self
+                .persistent
+                .entries
+                .drain(..=last_dropped)
+                .next_back()
+                .expect("the drained range must include the entry just found");
+            self.persistent.base = (last.index, last.term);
         }
         Ok(())
     }
@@ -412,77 +435,89 @@ impl RaftLog {
     ) -> io::Result<()> {
         self.assert_valid_transition(state);
         loop {
-            match self.write_anew(state, image, term, &[]).await {
-                Ok(kept) => {
-                    self.kept = Kept { snapshot: Vec::new(), ..kept };
+            match self.rewrite(state, image, term, &[]).await {
+                Ok(persistent) => {
+                    self.persistent = PersistentState { snapshot: Vec::new(), ..persistent };
                     return Ok(());
                 }
                 Err(error) if self.files.has_failed() => return Err(error),
                 Err(error) => tracing::warn!("failed to write a snapshot to the metadata log; retrying: {error}"),
             }
-            self.io.sleep(SNAPSHOT_PAUSE).await;
+            self.io.sleep(SNAPSHOT_RETRY_DELAY).await;
         }
     }
 
     /// Atomically rewrites the log as a snapshot of `image` followed by the `later` entries. Returns the state that the
     /// new files describe.
-    async fn write_anew(
+    async fn rewrite(
         &mut self,
         state: &HardState,
         image: &MetadataImage,
         term: u64,
         later: &[Entry],
-    ) -> io::Result<Kept> {
-        let (mut notes, index) = (self.kept.head(), image.offset as u64);
-        notes.push(Note::Others(self.kept.others.clone()));
-        notes.push(Note::Snapshot(index, term));
-        notes.extend(snapshot_batches(image).into_iter().map(|(_, records)| Note::Records(records)));
-        notes.push(Note::Vote(state.term, state.vote, index));
-        notes.extend(later.iter().cloned().map(Note::Entry));
-        self.replace_files(notes).await
+    ) -> io::Result<PersistentState> {
+        let (mut log_records, index) = (self.persistent.header_records(), image.offset as u64);
+        log_records.push(RaftLogRecord::PeerProgress(self.persistent.peer_progress.clone()));
+        log_records.push(RaftLogRecord::Snapshot(index, term));
+        log_records.extend(snapshot_batches(image).into_iter().map(|(_, records)| RaftLogRecord::Records(records)));
+        log_records.push(RaftLogRecord::Vote(state.term, state.vote, index));
+        log_records.extend(later.iter().cloned().map(RaftLogRecord::Entry));
+        self.replace_files(log_records).await
     }
 
-    async fn replace_files(&mut self, notes: Vec<Note>) -> io::Result<Kept> {
-        self.files.compact(NOTES, batches_of(&notes)).await.map_err(io::Error::other)?;
-        let mut kept = Kept::default();
-        notes.into_iter().for_each(|note| kept.add(note).expect("records written to the Raft log must be valid for replay"));
-        Ok(kept)
+    async fn replace_files(&mut self, log_records: Vec<RaftLogRecord>) -> io::Result<PersistentState> {
+        self.files.compact(RAFT_BATCH_TERM, batches_of(&log_records)).await.map_err(io::Error::other)?;
+        let mut persistent = PersistentState::default();
+        log_records.into_iter().for_each(|log_record| {
+            persistent.add(log_record).expect("records written to the Raft log must be valid for replay")
+        });
+        Ok(persistent)
     }
 
     /// Returns the current persistent state.
-    pub(in crate::quorum) fn kept(&self) -> &Kept {
-        &self.kept
+    pub(in crate::quorum) fn persistent(&self) -> &PersistentState {
+        &self.persistent
     }
 
     /// Appends records durably and in order, retrying on resource exhaustion.
     ///
     /// # Errors
     /// If the disk has failed. Only a restart can then determine what was written.
-    pub(in crate::quorum) async fn keep(&mut self, notes: Vec<Note>) -> io::Result<()> {
-        for (count, payload) in batches_of(&notes) {
-            let append = async || self.files.append(NOTES, count, payload.clone()).await;
-            despite_lacks(&self.io, "a write to the metadata log", append).await?;
+    pub(in crate::quorum) async fn append(&mut self, log_records: Vec<RaftLogRecord>) -> io::Result<()> {
+        for (count, payload) in batches_of(&log_records) {
+            let append = async || self.files.append(RAFT_BATCH_TERM, count, payload.clone()).await;
+            retry_on_exhaustion(&self.io, "a write to the metadata log", append).await?;
         }
-        notes.into_iter().for_each(|note| self.kept.add(note).expect("records written to the Raft log must be valid for replay"));
+        log_records.into_iter().for_each(|log_record| {
+            self.persistent.add(log_record).expect("records written to the Raft log must be valid for replay")
+        });
         Ok(())
     }
 
     /// Persists Raft's hard state and new entries. The vote is written first, so that no stored entry has a later term
     /// than the stored vote.
-    pub(in crate::quorum) async fn keep_of_raft(&mut self, state: &HardState, entries: &[Entry]) -> io::Result<()> {
+    pub(in crate::quorum) async fn persist_raft_state(
+        &mut self,
+        state: &HardState,
+        entries: &[Entry],
+    ) -> io::Result<()> {
         self.assert_valid_transition(state);
-        let unchanged = entries.first().map_or(self.kept.last_index(), |first| first.index - 1);
-        let mut notes = vec![Note::Vote(state.term, state.vote, state.commit.min(unchanged))];
-        notes.extend(entries.iter().cloned().map(Note::Entry));
+        let unchanged = entries.first().map_or(self.persistent.last_index(), |first| first.index - 1);
+        let mut log_records = vec![RaftLogRecord::Vote(state.term, state.vote, state.commit.min(unchanged))];
+        log_records.extend(entries.iter().cloned().map(RaftLogRecord::Entry));
         // Persist the commit index too: a node that has a voter change must know, even after a restart, that the
         // previous change is committed.
-        notes.extend((state.commit > unchanged).then_some(Note::Vote(state.term, state.vote, state.commit)));
-        self.keep(notes).await
+        log_records.extend((state.commit > unchanged).then_some(RaftLogRecord::Vote(
+            state.term,
+            state.vote,
+            state.commit,
+        )));
+        self.append(log_records).await
     }
 
     /// Checks Raft's rules for persistent state before `new` is written, so that a violation never reaches the disk.
     fn assert_valid_transition(&self, new: &HardState) {
-        let old = &self.kept.hard_state;
+        let old = &self.persistent.hard_state;
         assert!(new.term >= old.term, "the Raft term decreased from {} to {}", old.term, new.term);
         assert!(new.commit >= old.commit, "the commit index decreased from {} to {}", old.commit, new.commit);
         if new.term == old.term && old.vote != raft::INVALID_ID {
@@ -492,34 +527,35 @@ impl RaftLog {
 
     /// True if the term and the vote of `state` are on disk.
     pub(super) fn is_vote_durable(&self, state: &HardState) -> bool {
-        (self.kept.hard_state.term, self.kept.hard_state.vote) == (state.term, state.vote)
+        (self.persistent.hard_state.term, self.persistent.hard_state.vote) == (state.term, state.vote)
     }
 }
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let founding = self.kept.founding.as_ref().expect("bootstrap F4: Raft must not start without a bootstrap record");
-        let voters = founding.voters.values().copied().map(quorum_id).collect();
-        Ok(RaftState::new(self.kept.hard_state.clone(), ConfState { voters, ..ConfState::default() }))
+        let bootstrap =
+            self.persistent.bootstrap.as_ref().expect("bootstrap F4: Raft must not start without a bootstrap record");
+        let voters = bootstrap.voters.values().copied().map(raft_id).collect();
+        Ok(RaftState::new(self.persistent.hard_state.clone(), ConfState { voters, ..ConfState::default() }))
     }
 
     fn entries(
         &self,
         low: u64,
         high: u64,
-        most: impl Into<Option<u64>>,
+        max_size: impl Into<Option<u64>>,
         _: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         match low > self.base_index() {
-            true => Ok(self.entries_within(low..high, most.into().unwrap_or(u64::MAX))),
+            true => Ok(self.entries_within(low..high, max_size.into().unwrap_or(u64::MAX))),
             false => Err(raft::Error::Store(StorageError::Compacted)),
         }
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
         let term = match index.checked_sub(self.base_index()).ok_or(raft::Error::Store(StorageError::Compacted))? {
-            0 => Some(self.kept.base.1),
-            after => self.kept.entries.get(after as usize - 1).map(|entry| entry.term),
+            0 => Some(self.persistent.base.1),
+            after => self.persistent.entries.get(after as usize - 1).map(|entry| entry.term),
         };
         term.ok_or(raft::Error::Store(StorageError::Unavailable))
     }
@@ -529,14 +565,14 @@ impl Storage for RaftLog {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.kept.last_index())
+        Ok(self.persistent.last_index())
     }
 
     /// Returns only the snapshot's index and term, which a voter's image must reach. The contents are transferred
     /// outside of Raft.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let mut snapshot = Snapshot::default();
-        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.kept.base;
+        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.persistent.base;
         Ok(snapshot)
     }
 }

@@ -9,24 +9,24 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use super::{Asked, Coordinators, Input, ROOM_WAIT, State};
-use crate::coordinator::group::consumer::expressions::{LookUp, LookedUp, Wait};
-use crate::io::MeasuredPace;
-use crate::io::local::Bell;
+use super::{Coordinators, Input, JOURNAL_SPACE_TIMEOUT, QueuedRequest, SlotState};
+use crate::coordinator::group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
+use crate::io::TimedYieldBudget;
+use crate::io::local::Notify;
 use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
 
 /// FIFO queue of requests that wait for the same condition.
 #[derive(Default)]
-pub(super) struct Aside {
-    queue: RefCell<VecDeque<Asked>>,
-    bell: Bell,
+pub(super) struct WaitQueue {
+    queue: RefCell<VecDeque<QueuedRequest>>,
+    notify: Notify,
 }
 
-impl Aside {
-    fn push(&self, asked: Asked) {
-        self.queue.borrow_mut().push_back(asked);
-        self.bell.ring();
+impl WaitQueue {
+    fn push(&self, queued: QueuedRequest) {
+        self.queue.borrow_mut().push_back(queued);
+        self.notify.notify();
     }
 
     fn is_empty(&self) -> bool {
@@ -36,126 +36,134 @@ impl Aside {
 
 /// Subscription regexes waiting to be resolved to topics.
 #[derive(Default)]
-pub(super) struct LookUps {
+pub(super) struct RegexLookups {
     /// Heartbeats that are blocked until their regex is resolved.
-    first: RefCell<VecDeque<Asked>>,
+    blocking: RefCell<VecDeque<QueuedRequest>>,
     /// Background refreshes for groups that meanwhile keep using the previous result.
-    beside: RefCell<VecDeque<(PartitionId, LookUp)>>,
-    bell: Bell,
+    background: RefCell<VecDeque<(PartitionId, RegexLookup)>>,
+    notify: Notify,
 }
 
 /// A regex to resolve, either for a blocked heartbeat or as a background refresh.
-enum Next {
-    First(Asked),
-    Beside(PartitionId, LookUp),
+enum LookupJob {
+    Blocking(QueuedRequest),
+    Background(PartitionId, RegexLookup),
 }
 
-impl LookUps {
-    fn add(&self, next: Next) {
+impl RegexLookups {
+    fn add(&self, next: LookupJob) {
         match next {
-            Next::First(asked) => self.first.borrow_mut().push_back(asked),
-            Next::Beside(id, look_up) => self.beside.borrow_mut().push_back((id, look_up)),
+            LookupJob::Blocking(queued) => self.blocking.borrow_mut().push_back(queued),
+            LookupJob::Background(id, lookup) => self.background.borrow_mut().push_back((id, lookup)),
         }
-        self.bell.ring();
+        self.notify.notify();
     }
 
-    async fn next(&self) -> Next {
-        let first = || self.first.borrow_mut().pop_front().map(Next::First);
-        let beside = || self.beside.borrow_mut().pop_front().map(|(id, look_up)| Next::Beside(id, look_up));
-        self.bell.until(|| first().or_else(beside)).await
+    async fn next(&self) -> LookupJob {
+        let blocking = || self.blocking.borrow_mut().pop_front().map(LookupJob::Blocking);
+        let background =
+            || self.background.borrow_mut().pop_front().map(|(id, lookup)| LookupJob::Background(id, lookup));
+        self.notify.wait_until(|| blocking().or_else(background)).await
     }
 }
 
 impl Coordinators {
     /// Returns the regex lookup that the request needs, if any, and whether the request must wait for it.
-    fn look_up(&self, asked: &Asked, now_ms: u64) -> Option<(LookUp, Wait)> {
-        match &mut self.seats.borrow_mut().get_mut(&asked.id)?.state {
-            State::Active(machine) => machine.look_up(now_ms, &asked.request),
-            State::Loading(_) => None,
+    fn lookup(&self, queued: &QueuedRequest, now_ms: u64) -> Option<(RegexLookup, LookupMode)> {
+        match &mut self.slots.borrow_mut().get_mut(&queued.id)?.state {
+            SlotState::Active(machine) => machine.regex_lookup(now_ms, &queued.request),
+            SlotState::Loading(_) => None,
         }
     }
 
     /// Decides whether to process a request now. Returns the request, and whether the journal has space for a record,
     /// if it is ready or further waiting is pointless. Otherwise parks the request to be requeued later and returns
     /// `None`.
-    pub(super) fn admit(&self, mut asked: Asked) -> Option<(Asked, bool)> {
+    pub(super) fn admit(&self, mut queued: QueuedRequest) -> Option<(QueuedRequest, bool)> {
         let now = self.context.io.now();
-        match self.look_up(&asked, now.ms()) {
-            Some((_, Wait::First)) => {
-                self.look_ups.add(Next::First(asked));
+        match self.lookup(&queued, now.ms()) {
+            Some((_, LookupMode::Blocking)) => {
+                self.regex_lookups.add(LookupJob::Blocking(queued));
                 return None;
             }
-            Some((look_up, Wait::Beside)) => self.look_ups.add(Next::Beside(asked.id, look_up)),
+            Some((lookup, LookupMode::Background)) => self.regex_lookups.add(LookupJob::Background(queued.id, lookup)),
             None => {}
         }
         // Wait for space before the step, so that its records can be appended without yielding.
-        let has_room = self.has_coordinator_room();
-        if (has_room && self.without_room.is_empty()) || asked.request.is_urgent() {
-            return Some((asked, has_room));
+        let has_space = self.has_coordinator_space();
+        if (has_space && self.awaiting_space.is_empty()) || queued.request.bypasses_backpressure() {
+            return Some((queued, has_space));
         }
-        let until = *asked.waits_until.get_or_insert(now + ROOM_WAIT);
-        if now >= until || self.is_starved.get() || !self.health.takes_own_appends() {
+        let until = *queued.space_deadline.get_or_insert(now + JOURNAL_SPACE_TIMEOUT);
+        if now >= until || self.is_starved.get() || !self.health.accepts_internal_appends() {
             self.house.wake();
-            if !has_room {
-                self.replicas.get().note_hindered(asked.id);
+            if !has_space {
+                self.replicas.get().note_hindered(queued.id);
             }
-            return Some((asked, has_room));
+            return Some((queued, has_space));
         }
-        self.without_room.push(asked);
+        self.awaiting_space.push(queued);
         None
     }
 
     /// Task that waits for journal space and then requeues the parked requests. After a timeout, new requests do not
     /// wait until space has become available again. Never returns.
-    pub(in crate::shard) async fn wait_for_coordinator_room(self: Rc<Self>) {
+    pub(in crate::shard) async fn wait_for_coordinator_space(self: Rc<Self>) {
         loop {
-            let first = || self.without_room.queue.borrow().front().map(|asked| asked.waits_until);
-            let until = self.without_room.bell.until(first).await.expect("a request waiting for journal space must have a deadline");
-            let has_room = self.house.wait_for_room(COORDINATOR_BATCH_BYTES, until).await;
-            self.is_starved.set(!has_room);
+            let first = || self.awaiting_space.queue.borrow().front().map(|queued| queued.space_deadline);
+            let until = self
+                .awaiting_space
+                .notify
+                .wait_until(first)
+                .await
+                .expect("a request waiting for journal space must have a deadline");
+            let has_space = self.house.wait_for_journal_space(COORDINATOR_BATCH_BYTES, until).await;
+            self.is_starved.set(!has_space);
             // Requeue at the front to preserve arrival order.
             let mut inputs = self.inputs.borrow_mut();
-            for asked in self.without_room.queue.take().into_iter().rev() {
-                inputs.push_front(Input::Request(asked));
+            for queued in self.awaiting_space.queue.take().into_iter().rev() {
+                inputs.push_front(Input::Request(queued));
             }
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
     /// Task that resolves queued subscription regexes. Never returns.
-    pub(in crate::shard) async fn look_up_expressions(self: Rc<Self>) {
+    pub(in crate::shard) async fn run_regex_resolver(self: Rc<Self>) {
         loop {
-            match self.look_ups.next().await {
-                Next::First(mut asked) => {
+            match self.regex_lookups.next().await {
+                LookupJob::Blocking(mut queued) => {
                     // An earlier request may already have resolved the same regex.
-                    match self.look_up(&asked, self.context.io.now().ms()) {
-                        Some((look_up, Wait::First)) => {
-                            asked.request.take_looked_up(self.go_through(look_up).await);
+                    match self.lookup(&queued, self.context.io.now().ms()) {
+                        Some((lookup, LookupMode::Blocking)) => {
+                            queued.request.attach_resolved_regex(self.resolve_regex(lookup).await);
                         }
-                        Some((look_up, Wait::Beside)) => self.look_ups.add(Next::Beside(asked.id, look_up)),
+                        Some((lookup, LookupMode::Background)) => {
+                            self.regex_lookups.add(LookupJob::Background(queued.id, lookup))
+                        }
                         None => {}
                     }
-                    self.push(Input::Request(asked));
+                    self.push(Input::Request(queued));
                 }
-                Next::Beside(id, look_up) => {
-                    let looked_up = self.go_through(look_up).await;
-                    if let Some(seat) = self.seats.borrow_mut().get_mut(&id)
-                        && let State::Active(machine) = &mut seat.state
+                LookupJob::Background(id, lookup) => {
+                    let resolved = self.resolve_regex(lookup).await;
+                    if let Some(slot) = self.slots.borrow_mut().get_mut(&id)
+                        && let SlotState::Active(machine) = &mut slot.state
                     {
-                        machine.note_looked_up(looked_up);
+                        machine.store_resolved_regex(resolved);
                     }
                 }
             }
         }
     }
 
-    async fn go_through(&self, mut look_up: LookUp) -> LookedUp {
-        let mut pace = MeasuredPace::new(&self.context.io, PATTERN_TIME);
-        while look_up.go_on(&self.topics.borrow()) {
-            if !pace.next().await {
-                look_up.give_up();
+    async fn resolve_regex(&self, mut lookup: RegexLookup) -> ResolvedRegex {
+        let mut yield_budget = TimedYieldBudget::new(&self.context.io, PATTERN_TIME);
+        while lookup.advance(&self.topics.borrow()) {
+            if !yield_budget.next().await {
+                lookup.time_out();
             }
         }
-        look_up.finish()
+        lookup.finish()
     }
 }

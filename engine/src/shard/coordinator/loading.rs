@@ -7,69 +7,70 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::{Coordinators, Input, Seat, State, class_of, config_of};
-use crate::coordinator::{Kind, Machine, Producer};
+use super::{CoordinatorSlot, Coordinators, Input, SlotState, class_of, config_of};
+use crate::coordinator::{CoordinatorKind, Producer, StateMachine};
 use crate::io::Class;
 use crate::limits::COORDINATOR_LOAD_BYTES;
-use crate::log::partition::reader::Found;
+use crate::log::partition::reader::ReadOutcome;
 use crate::protocol::ErrorCode;
 use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
 use crate::record::{BatchView, Scratch, batches, control};
 use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
-use crate::shard::replicas::repairs::REPAIR_PATIENCE;
+use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 
 /// Poll interval of a load that is waiting for the rest of the log to be committed.
-const LOAD_PAUSE: Duration = Duration::from_millis(5);
+const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a load retries a failed log read.
-const LOAD_RETRY: Duration = Duration::from_secs(1);
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Failed reads after which a load skips a segment whose file is missing, so that the remaining groups or transactions
 /// become available.
-const LOAD_TRIES: usize = 3;
+const MAX_LOAD_ATTEMPTS: usize = 3;
 
 impl Coordinators {
     /// Spawns a task that replays the partition's log into a new state machine and installs it in the slot.
-    pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: Kind, mut seat: Seat) {
+    pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: CoordinatorKind, mut slot: CoordinatorSlot) {
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
-        assert!(seat.tickets.is_empty(), "{id}: pending requests must be rejected before a coordinator loads");
-        seat.state = State::Loading(load);
-        seat.held.hold(0);
-        let previous = self.seats.borrow_mut().insert(id, seat);
+        assert!(slot.tickets.is_empty(), "{id}: pending requests must be rejected before a coordinator loads");
+        slot.state = SlotState::Loading(load);
+        slot.reservation.force_resize(0);
+        let previous = self.slots.borrow_mut().insert(id, slot);
         assert!(previous.is_none(), "{id}: a partition must have at most one coordinator");
         let this = self.clone();
         self.context.io.spawn(Class::Foreground, async move {
             let values = this.context.image.borrow().clone();
             let config = config_of(&values.broker_values(&this.context.settings), this.snapshot_after_bytes);
-            if let Some(machine) = this.replay_log(id, load, || Machine::new(kind, &config)).await {
-                this.seat_machine(id, (load, kind), machine);
+            if let Some(machine) = this.replay_log(id, load, || StateMachine::new(kind, &config)).await {
+                this.install_machine(id, (load, kind), machine);
             }
         });
     }
 
     /// Discards a state machine whose records could not be appended, and reloads it from the log.
     pub(super) fn reload_coordinator(self: &Rc<Self>, id: PartitionId) {
-        let Some(mut seat) = self.seats.borrow_mut().remove(&id) else { return };
-        seat.refuse_tickets(ErrorCode::CoordinatorNotAvailable);
+        let Some(mut slot) = self.slots.borrow_mut().remove(&id) else { return };
+        slot.reject_tickets(ErrorCode::CoordinatorNotAvailable);
         tracing::warn!(partition = %id, "failed to append coordinator records; reloading the coordinator from its log");
-        self.load_coordinator(id, seat.kind, seat);
+        self.load_coordinator(id, slot.kind, slot);
     }
 
     fn is_current_load(&self, id: PartitionId, load: u64) -> bool {
-        let seats = self.seats.borrow();
-        seats.get(&id).is_some_and(|seat| matches!(seat.state, State::Loading(current) if current == load))
+        let slots = self.slots.borrow();
+        slots.get(&id).is_some_and(|slot| matches!(slot.state, SlotState::Loading(current) if current == load))
     }
 
-    fn seat_machine(&self, id: PartitionId, (load, kind): (u64, Kind), mut machine: Machine) {
+    fn install_machine(&self, id: PartitionId, (load, kind): (u64, CoordinatorKind), mut machine: StateMachine) {
         if !self.is_current_load(id, load) {
             return;
         }
-        self.with_context(id, self.context.io.now().next_ms(), (true, kind), |context| machine.loaded(context));
-        if let Some(seat) = self.seats.borrow_mut().get_mut(&id) {
-            seat.held.hold(machine.memory_bytes());
-            seat.state = State::Active(machine);
+        self.with_context(id, self.context.io.now().ceil_ms(), (true, kind), |context| machine.on_loaded(context));
+        if let Some(slot) = self.slots.borrow_mut().get_mut(&id) {
+            slot.reservation.force_resize(machine.memory_bytes());
+            slot.state = SlotState::Active(machine);
         }
-        let (used, limit) = (self.context.accounts.used(class_of(kind)), self.context.accounts.limit(class_of(kind)));
+        let (used, limit) =
+            (self.context.memory_budget.used(class_of(kind)), self.context.memory_budget.limit(class_of(kind)));
         if used > limit {
             tracing::warn!(
                 partition = %id,
@@ -84,8 +85,8 @@ impl Coordinators {
 
     /// Replays the whole log into a new state machine, reading a limited amount at a time. Returns `None` if this load
     /// was superseded or the coordinator was unloaded.
-    async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> Machine) -> Option<Machine> {
-        let mut replay = Replay { id, machine: empty(), scratch: Scratch::new(), plain: Vec::new(), offset: 0 };
+    async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> StateMachine) -> Option<StateMachine> {
+        let mut replay = Replay { id, machine: empty(), scratch: Scratch::new(), decompressed: Vec::new(), offset: 0 };
         let (began, mut tries) = (self.context.io.now(), 0);
         loop {
             if !self.is_current_load(id, load) {
@@ -103,26 +104,26 @@ impl Coordinators {
                 break;
             }
             if replay.offset >= committed_end {
-                self.context.io.sleep(LOAD_PAUSE).await;
+                self.context.io.sleep(LOAD_POLL_INTERVAL).await;
                 continue;
             }
             let read = self.fetcher.read_log(&log, replay.offset, committed_end, COORDINATOR_LOAD_BYTES, true);
             let may_be_repaired =
-                || self.context.io.now().since(began) < REPAIR_PATIENCE && self.context.has_other_replicas(id);
+                || self.context.io.now().since(began) < REPAIR_TIMEOUT && self.context.has_other_replicas(id);
             match read.await {
                 // The log start offset advanced during the read, so the result may have skipped records.
                 _ if log.borrow().log_start_offset() > replay.offset => {}
-                Ok(Found::Batches(chunks)) if !chunks.is_empty() => {
+                Ok(ReadOutcome::Batches(chunks)) if !chunks.is_empty() => {
                     tries = 0;
-                    chunks.iter().for_each(|chunk| replay.take(chunk));
+                    chunks.iter().for_each(|chunk| replay.replay_chunk(chunk));
                 }
-                Ok(Found::Batches(_) | Found::TooLarge) => self.context.io.sleep(LOAD_PAUSE).await,
+                Ok(ReadOutcome::Batches(_) | ReadOutcome::TooLarge) => self.context.io.sleep(LOAD_POLL_INTERVAL).await,
                 // After a full cluster restart, the replicas that could repair the range may not be up yet. State
                 // skipped now would later be deleted from them too.
-                Ok(Found::Damaged) if may_be_repaired() => {
-                    self.context.io.sleep(LOAD_RETRY).await;
+                Ok(ReadOutcome::Corrupt) if may_be_repaired() => {
+                    self.context.io.sleep(LOAD_RETRY_DELAY).await;
                 }
-                Ok(Found::Damaged) => {
+                Ok(ReadOutcome::Corrupt) => {
                     let end = self.fetcher.end_of_damage(&log, replay.offset).await;
                     let end = end.unwrap_or(0).max(replay.offset + 1);
                     tracing::error!(
@@ -132,20 +133,22 @@ impl Coordinators {
                         "skipping a corrupt range of a coordinator log; groups may lose committed offsets \
                          and transactions may stay open (use kafka-transactions find-hanging and abort)"
                     );
-                    replay.pass_loss(end);
+                    replay.skip_lost(end);
                 }
-                Err(error) if error.kind() == io::ErrorKind::NotFound && tries >= LOAD_TRIES && !may_be_repaired() => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound && tries >= MAX_LOAD_ATTEMPTS && !may_be_repaired() =>
+                {
                     let segments = log.borrow().segments().to_vec();
                     let lost = segments.iter().find(|segment| segment.end_offset > replay.offset);
                     let end = lost.map_or(replay.offset + 1, |segment| segment.end_offset);
                     tracing::error!(partition = %id, from = replay.offset, to = end, "skipping a missing segment of a coordinator log; the state stored in it is lost: {error}");
-                    replay.pass_loss(end);
+                    replay.skip_lost(end);
                     tries = 0;
                 }
                 Err(error) => {
                     tries += 1;
                     tracing::error!(partition = %id, "failed to read a coordinator log; retrying until it succeeds: {error}");
-                    self.context.io.sleep(LOAD_RETRY).await;
+                    self.context.io.sleep(LOAD_RETRY_DELAY).await;
                 }
             }
             self.context.io.yield_now().await;
@@ -159,41 +162,41 @@ impl Coordinators {
 /// Progress of replaying a log into a state machine.
 struct Replay {
     id: PartitionId,
-    machine: Machine,
+    machine: StateMachine,
     scratch: Scratch,
-    plain: Vec<u8>,
+    decompressed: Vec<u8>,
     /// One past the last offset that has been replayed.
     offset: i64,
 }
 
 impl Replay {
-    fn take(&mut self, chunk: &[u8]) {
+    fn replay_chunk(&mut self, chunk: &[u8]) {
         for batch in batches(chunk) {
             let batch = batch.expect("a log read must return complete batches");
             if batch.last_offset() >= self.offset {
-                self.take_batch(&batch);
+                self.replay_batch(&batch);
                 self.offset = batch.last_offset() + 1;
             }
         }
     }
 
     /// Skips the unreadable records before `end` and reports the loss to the state machine.
-    fn pass_loss(&mut self, end: i64) {
+    fn skip_lost(&mut self, end: i64) {
         self.machine.replay_loss();
         self.offset = end;
     }
 
-    fn take_batch(&mut self, batch: &BatchView<'_>) {
+    fn replay_batch(&mut self, batch: &BatchView<'_>) {
         let attributes = batch.attributes();
         if attributes.is_control() {
-            return self.take_marker(batch);
+            return self.replay_marker(batch);
         }
         let producer =
             attributes.is_transactional().then(|| Producer { id: batch.producer_id(), epoch: batch.producer_epoch() });
-        let records = batch.records(&mut self.scratch, &mut self.plain, DEFAULT_MAX_DECOMPRESSED_BYTES);
+        let records = batch.records(&mut self.scratch, &mut self.decompressed, DEFAULT_MAX_DECOMPRESSED_BYTES);
         let records = match records {
             Ok(records) => records,
-            Err(error) => return complain(self.id, batch.base_offset(), &error),
+            Err(error) => return warn_undecodable(self.id, batch.base_offset(), &error),
         };
         for record in records {
             let offset = batch.base_offset();
@@ -202,24 +205,24 @@ impl Replay {
                     let key = record.key.unwrap_or_default();
                     let offset = offset + i64::from(record.offset_delta);
                     if let Err(error) = self.machine.replay(offset, producer, key, record.value) {
-                        complain(self.id, offset, &error);
+                        warn_undecodable(self.id, offset, &error);
                     }
                 }
-                Err(error) => return complain(self.id, offset, &error),
+                Err(error) => return warn_undecodable(self.id, offset, &error),
             }
         }
     }
 
-    fn take_marker(&mut self, batch: &BatchView<'_>) {
+    fn replay_marker(&mut self, batch: &BatchView<'_>) {
         match control::parse_marker(batch) {
-            Ok(Some(marker)) => self.machine.transaction_ended(batch.producer_id(), marker.committed),
+            Ok(Some(marker)) => self.machine.on_transaction_ended(batch.producer_id(), marker.committed),
             Ok(None) => {}
-            Err(error) => complain(self.id, batch.base_offset(), &error),
+            Err(error) => warn_undecodable(self.id, batch.base_offset(), &error),
         }
     }
 }
 
 /// Logs a record that this version cannot decode. The record is skipped, since the rest of the log is still usable.
-fn complain(id: PartitionId, offset: i64, error: &dyn std::fmt::Display) {
+fn warn_undecodable(id: PartitionId, offset: i64, error: &dyn std::fmt::Display) {
     tracing::warn!(partition = %id, offset, "skipping an undecodable record in a coordinator log: {error}");
 }

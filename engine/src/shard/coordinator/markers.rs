@@ -15,12 +15,12 @@ use crate::shard::message::{EndTransactionMarker, MarkerPart, PartitionId, Reply
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// Initial backoff before rejected markers are retried. Doubles after each attempt.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 /// Maximum backoff between marker retries.
-const LONGEST_PAUSE: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A topic name and partition index.
-type Named = (String, i32);
+type NamedPartition = (String, i32);
 
 /// Delivery of markers from this core's transaction coordinators to the partitions.
 pub(crate) struct MarkerSender {
@@ -44,7 +44,7 @@ impl MarkerSender {
             let (coordinator, markers) = self.coordinators.next_markers().await;
             let this = self.clone();
             self.context.io.spawn(Class::Foreground, async move {
-                match this.write_everywhere(coordinator, &markers).await {
+                match this.deliver_markers(coordinator, &markers).await {
                     true => this.coordinators.markers_written(coordinator, markers),
                     false => this.coordinators.end_sending(coordinator, &markers),
                 }
@@ -54,39 +54,48 @@ impl MarkerSender {
 
     /// Retries until every partition of the transaction has a durable marker or has been deleted. Returns false if this
     /// shard stops being the coordinator first.
-    async fn write_everywhere(self: &Rc<Self>, coordinator: PartitionId, markers: &Markers) -> bool {
-        let mut left: Vec<Named> = markers
+    async fn deliver_markers(self: &Rc<Self>, coordinator: PartitionId, markers: &Markers) -> bool {
+        let mut remaining: Vec<NamedPartition> = markers
             .partitions
             .iter()
             .flat_map(|(topic, indexes)| indexes.iter().map(|index| (topic.clone(), *index)))
             .collect();
-        let (mut pause, epoch) = (FIRST_PAUSE, self.context.leads_in(coordinator));
+        let (mut backoff, epoch) = (INITIAL_BACKOFF, self.context.leads_in(coordinator));
         loop {
             // Stop if the coordinator epoch changed: under a later epoch, these markers could end a newer transaction
             // begun by another coordinator.
-            let Some(epoch) = epoch
-                .filter(|_| epoch == self.context.leads_in(coordinator) && self.coordinators.has_seat(coordinator))
-            else {
+            let Some(epoch) = epoch.filter(|_| {
+                epoch == self.context.leads_in(coordinator) && self.coordinators.has_coordinator(coordinator)
+            }) else {
                 return false;
             };
-            left = self.write_once(epoch, markers, left).await;
-            if left.is_empty() {
+            remaining = self.try_deliver_markers(epoch, markers, remaining).await;
+            if remaining.is_empty() {
                 return true;
             }
-            tracing::debug!(id = markers.transactional_id, left = left.len(), "some transaction markers were not written; retrying");
-            self.context.io.sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            tracing::debug!(
+                id = markers.transactional_id,
+                left = remaining.len(),
+                "some transaction markers were not written; retrying"
+            );
+            self.context.io.sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
     /// Sends the marker to each partition once, and returns the partitions that need a retry.
-    async fn write_once(self: &Rc<Self>, coordinator_epoch: i32, markers: &Markers, left: Vec<Named>) -> Vec<Named> {
+    async fn try_deliver_markers(
+        self: &Rc<Self>,
+        coordinator_epoch: i32,
+        markers: &Markers,
+        remaining: Vec<NamedPartition>,
+    ) -> Vec<NamedPartition> {
         let Producer { id: producer_id, epoch: producer_epoch } = markers.producer;
         let marker =
             EndTransactionMarker { committed: markers.committed, producer_id, producer_epoch, coordinator_epoch };
         let image = self.context.image.borrow().clone();
-        let mut by_shard: BTreeMap<(i32, usize), Vec<(Named, MarkerPart)>> = BTreeMap::new();
-        for (topic, partition) in left {
+        let mut by_shard: BTreeMap<(i32, usize), Vec<(NamedPartition, MarkerPart)>> = BTreeMap::new();
+        for (topic, partition) in remaining {
             // A deleted partition needs no marker.
             let Some(found) = image.topic(&topic).filter(|found| (partition as usize) < found.partitions.len()) else {
                 continue;
@@ -95,32 +104,35 @@ impl MarkerSender {
             let part = MarkerPart { id, marker, bumped: markers.bumped };
             by_shard.entry(self.router.get().place_of_leader(&image, id)).or_default().push(((topic, partition), part));
         }
-        let mut asked = Vec::with_capacity(by_shard.len());
+        let mut in_flight = Vec::with_capacity(by_shard.len());
         for parts in by_shard.into_values() {
             let (names, parts): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-            asked.push((names, self.router.get().ask_leader(parts[0].id, Request::WriteMarkers(parts))));
+            in_flight.push((names, self.router.get().ask_leader(parts[0].id, Request::WriteMarkers(parts))));
         }
-        let mut lacking = Vec::new();
-        for (names, reply) in asked {
+        let mut to_retry = Vec::new();
+        for (names, reply) in in_flight {
             let Some(Reply::WriteMarkers(results)) = reply.await else {
-                lacking.extend(names);
+                to_retry.extend(names);
                 continue;
             };
             assert_eq!(results.len(), names.len(), "a WriteMarkers reply must have one result per marker");
-            let refused = names.into_iter().zip(results).filter(|(_, error)| must_try_again(*error));
-            lacking.extend(refused.map(|(name, _)| name));
+            let rejected = names.into_iter().zip(results).filter(|(_, error)| should_retry(*error));
+            to_retry.extend(rejected.map(|(name, _)| name));
         }
-        lacking
+        to_retry
     }
 }
 
 /// Returns true if a marker write must be retried. A partition that has seen a newer epoch has nothing left of this
 /// transaction to end.
-fn must_try_again(error: ErrorCode) -> bool {
+fn should_retry(error: ErrorCode) -> bool {
     match error {
         ErrorCode::None => false,
         ErrorCode::InvalidProducerEpoch | ErrorCode::TransactionCoordinatorFenced => {
-            tracing::warn!(error = error.name(), "a partition rejected a transaction marker because it has seen a newer epoch; not retrying");
+            tracing::warn!(
+                error = error.name(),
+                "a partition rejected a transaction marker because it has seen a newer epoch; not retrying"
+            );
             false
         }
         _ => true,

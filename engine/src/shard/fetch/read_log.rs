@@ -6,7 +6,7 @@ use std::io;
 
 use super::Fetcher;
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, Found};
+use crate::log::partition::reader::{self, ReadOutcome};
 
 impl Fetcher {
     /// Like [`reader::read`], but reports corruption only if it cannot be repaired from another replica.
@@ -17,23 +17,26 @@ impl Fetcher {
         end_offset: i64,
         max_bytes: usize,
         at_least_one: bool,
-    ) -> io::Result<Found> {
-        let read =
-            || reader::read(&self.context.io, log, &self.store.opened, offset, end_offset, max_bytes, at_least_one);
+    ) -> io::Result<ReadOutcome> {
+        let read = || {
+            reader::read(&self.context.io, log, &self.store.open_segments, offset, end_offset, max_bytes, at_least_one)
+        };
         let found = read().await;
         let is_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-        if !self.context.is_clustered || !(matches!(found, Ok(Found::Damaged)) || found.as_ref().is_err_and(is_lost)) {
+        if !self.context.is_clustered
+            || !(matches!(found, Ok(ReadOutcome::Corrupt)) || found.as_ref().is_err_and(is_lost))
+        {
             return found;
         }
         let id = log.borrow().id;
-        Box::pin(self.repairs.have_repaired(id, offset)).await;
+        Box::pin(self.repairs.wait_for_repair(id, offset)).await;
         // The log may have been truncated or emptied during the repair.
-        let is_there = (log.borrow().log_start_offset()..log.borrow().durable_end_offset()).contains(&offset);
-        if is_there { Box::pin(read()).await } else { found }
+        let is_in_log = (log.borrow().log_start_offset()..log.borrow().durable_end_offset()).contains(&offset);
+        if is_in_log { Box::pin(read()).await } else { found }
     }
 
     /// Returns the offset at which reading can resume after the corrupt range that contains `offset`.
     pub(in crate::shard) async fn end_of_damage(&self, log: &SharedLog, offset: i64) -> io::Result<i64> {
-        reader::end_of_damage(&self.context.io, log, &self.store.opened, offset).await
+        reader::end_of_corruption(&self.context.io, log, &self.store.open_segments, offset).await
     }
 }

@@ -5,36 +5,36 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::Fetcher;
-use crate::io::Pace;
+use crate::io::YieldBudget;
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, Found, TimedOffset, Wanted};
+use crate::log::partition::reader::{self, ReadOutcome, TimedOffset, TimestampQuery};
 use crate::protocol::ErrorCode;
 use crate::record::batches;
-use crate::shard::message::{Await, EpochEnd, EpochEnded, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
+use crate::shard::message::{Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
 use crate::shard::purgatory::PendingAwait;
 
 /// A read stops returning records after this many partitions whose first batch exceeded the remaining byte limit.
-const MISSES: usize = 4;
+const MAX_MISSES: usize = 4;
 
 /// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which
 /// clients retry. A timestamp lookup decompresses a batch, possibly to a thousand times its size, and delays other
 /// requests.
-const LIST_OFFSETS_TIME: Duration = Duration::from_secs(5);
+const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Fetcher {
-    pub(in crate::shard) async fn wait_for_news(&self, wait: Await, pending: &Rc<PendingAwait>) {
-        let pace = Pace::new(&self.context.io);
+    pub(in crate::shard) async fn wait_for_records(&self, wait: Await, pending: &Rc<PendingAwait>) {
+        let yield_budget = YieldBudget::new(&self.context.io);
         for (id, seen_end) in &wait.parts {
-            pace.spend(1).await;
-            if pending.is_answered() {
+            yield_budget.spend(1).await;
+            if pending.is_complete() {
                 return;
             }
             let mut partitions = self.context.partitions.borrow_mut();
             let waits = partitions
                 .get_mut(id)
-                .is_some_and(|partition| partition.wait_news(*seen_end, wait.read_committed, pending));
+                .is_some_and(|partition| partition.register_reader(*seen_end, wait.read_committed, pending));
             if !waits {
-                return pending.answer();
+                return pending.complete();
             }
         }
     }
@@ -43,15 +43,15 @@ impl Fetcher {
         let mut left = read.max_bytes;
         let (mut found_any, mut misses) = (false, 0);
         let mut parts = Vec::with_capacity(read.parts.len());
-        let pace = Pace::new(&self.context.io);
+        let yield_budget = YieldBudget::new(&self.context.io);
         for from in &read.parts {
-            pace.spend(1).await;
-            let part = self.read_part(from, read.read_committed, left, read.first_whole && !found_any).await;
+            yield_budget.spend(1).await;
+            let part = self.read_part(from, read.read_committed, left, read.min_one_batch && !found_any).await;
             let bytes: usize = part.records.iter().map(bytes::Bytes::len).sum();
             // Finding out that a batch does not fit costs a disk read. After a few misses, further batches are unlikely
             // to fit.
-            misses += usize::from(part.is_left_out && left <= from.max_bytes);
-            left = if misses >= MISSES { 0 } else { left.saturating_sub(bytes) };
+            misses += usize::from(part.exceeds_limit && left <= from.max_bytes);
+            left = if misses >= MAX_MISSES { 0 } else { left.saturating_sub(bytes) };
             found_any |= bytes > 0;
             parts.push(part);
         }
@@ -68,48 +68,57 @@ impl Fetcher {
         let part = self.read_replica(from, read_committed, left, at_least_one).await;
         // The leader may have what this follower is missing. Redirect the consumer, which would otherwise reset its
         // position.
-        let is_lacking = matches!(part.error, ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage)
+        let is_missing = matches!(part.error, ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage)
             || part.diverging_epoch.is_some();
-        let follows = || self.context.partitions.borrow().get(&from.id).is_some_and(|it| it.leads_in().is_none());
-        if is_lacking && follows() { ReadPart::refused(ErrorCode::NotLeaderOrFollower) } else { part }
+        let follows =
+            || self.context.partitions.borrow().get(&from.id).is_some_and(|it| it.epoch_if_leader().is_none());
+        if is_missing && follows() { ReadPart::rejected(ErrorCode::NotLeaderOrFollower) } else { part }
     }
 
     async fn read_replica(&self, from: &ReadFrom, read_committed: bool, left: usize, at_least_one: bool) -> ReadPart {
         let (frame, log, committed_end, epoch) = {
             let partitions = self.context.partitions.borrow();
             let Some(partition) = partitions.get(&from.id) else {
-                return ReadPart::refused(ErrorCode::NotLeaderOrFollower);
+                return ReadPart::rejected(ErrorCode::NotLeaderOrFollower);
             };
-            (partition.read_frame(from), partition.log.clone(), partition.committed_end(), partition.shows_in())
+            (
+                partition.prepare_read(from),
+                partition.log.clone(),
+                partition.committed_end(),
+                partition.epoch_if_readable(),
+            )
         };
         if frame.error != ErrorCode::None || frame.diverging_epoch.is_some() {
             return frame;
         }
         let visible = if read_committed { frame.last_stable_offset } else { frame.high_watermark };
         let bound = visible.min(committed_end);
-        let most = left.min(from.max_bytes);
+        let max_bytes = left.min(from.max_bytes);
         loop {
-            let gone_to = log.borrow().gone_to();
-            let found = self.read_log(&log, from.offset, bound, most, at_least_one).await;
-            if let Some(error) = self.void(&log, epoch, from.offset) {
-                return ReadPart::refused(error);
+            let removed_below = log.borrow().tombstones_removed_below();
+            let found = self.read_log(&log, from.offset, bound, max_bytes, at_least_one).await;
+            if let Some(error) = self.check_read_still_valid(&log, epoch, from.offset) {
+                return ReadPart::rejected(error);
             }
             let records = match found {
-                Ok(Found::Batches(records)) => records,
-                Ok(Found::TooLarge) => return ReadPart { is_left_out: true, ..frame },
-                Ok(Found::Damaged) => return ReadPart::refused(ErrorCode::CorruptMessage),
+                Ok(ReadOutcome::Batches(records)) => records,
+                Ok(ReadOutcome::TooLarge) => return ReadPart { exceeds_limit: true, ..frame },
+                Ok(ReadOutcome::Corrupt) => return ReadPart::rejected(ErrorCode::CorruptMessage),
                 Err(error) => return read_failed(from, &log, &error),
             };
             let part = match read_committed {
                 true => self.with_aborted(from, &log, records, &frame).await,
                 false => ReadPart { records, ..frame.clone() },
             };
-            if let Some(error) = self.void(&log, epoch, from.offset) {
-                return ReadPart::refused(error);
+            if let Some(error) = self.check_read_still_valid(&log, epoch, from.offset) {
+                return ReadPart::rejected(error);
             }
             // Read again if compaction removed abort information for this range meanwhile: the aborted records were
             // removed with it.
-            if !read_committed || log.borrow().gone_to() == gone_to || from.offset >= log.borrow().gone_to() {
+            if !read_committed
+                || log.borrow().tombstones_removed_below() == removed_below
+                || from.offset >= log.borrow().tombstones_removed_below()
+            {
                 return part;
             }
         }
@@ -117,9 +126,10 @@ impl Fetcher {
 
     /// Returns an error if a read that began in `epoch` is no longer valid. After an epoch change, an unclean election
     /// may have truncated the log.
-    fn void(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
-        let is_over = self.context.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.shows_in() != epoch);
-        is_over.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| gone(log, offset))
+    fn check_read_still_valid(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
+        let epoch_changed =
+            self.context.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.epoch_if_readable() != epoch);
+        epoch_changed.then_some(ErrorCode::NotLeaderOrFollower).or_else(|| check_not_deleted(log, offset))
     }
 
     /// Builds a `read_committed` result from `records`, listing the aborted transactions that the consumer must skip.
@@ -132,7 +142,7 @@ impl Fetcher {
     ) -> ReadPart {
         let last = records.last().and_then(|chunk| batches(chunk).map_while(Result::ok).last());
         let Some(end) = last.map(|batch| batch.last_offset() + 1) else { return frame.clone() };
-        match reader::aborted_transactions(&self.context.io, log, &self.store.opened, from.offset, end).await {
+        match reader::aborted_transactions(&self.context.io, log, &self.store.open_segments, from.offset, end).await {
             Ok(found) => {
                 let aborted_transactions = found.iter().map(|found| (found.producer_id, found.first_offset)).collect();
                 ReadPart { records, aborted_transactions, ..frame.clone() }
@@ -144,9 +154,9 @@ impl Fetcher {
 
     pub(in crate::shard) async fn list_offsets(&self, parts: Vec<ListOffset>) -> Vec<ListedOffset> {
         let mut listed = Vec::with_capacity(parts.len());
-        let (pace, until) = (Pace::new(&self.context.io), self.context.io.now() + LIST_OFFSETS_TIME);
+        let (yield_budget, until) = (YieldBudget::new(&self.context.io), self.context.io.now() + LIST_OFFSETS_TIMEOUT);
         for part in &parts {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             listed.push(match self.context.io.now() < until {
                 true => self.list_offset(part).await,
                 false => ListedOffset::unknown(ErrorCode::RequestTimedOut),
@@ -160,20 +170,23 @@ impl Fetcher {
         let (log, end) = {
             let partitions = self.context.partitions.borrow();
             let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };
-            let cut_off = if partition.knows_end() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
-            let shown = if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_shown() };
-            let errors = [partition.check_reader(part.current_leader_epoch, part.of_any_replica), cut_off, shown];
+            let isolation_error =
+                if partition.can_report_end() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
+            let availability =
+                if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_offsets_available() };
+            let errors =
+                [partition.check_reader(part.current_leader_epoch, part.allow_follower), isolation_error, availability];
             if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
                 return unknown(error);
             }
-            if let Some(named) = partition.named_offset(part.timestamp, part.read_committed) {
+            if let Some(named) = partition.special_offset(part.timestamp, part.read_committed) {
                 return named;
             }
             let end = partition.visible_end(part.read_committed);
             (partition.log.clone(), end)
         };
-        let wanted = if part.timestamp == -3 { Wanted::Greatest } else { Wanted::AtOrAfter(part.timestamp) };
-        match reader::find_by_time(&self.context.io, &log, &self.store.opened, wanted, end).await {
+        let target = if part.timestamp == -3 { TimestampQuery::Max } else { TimestampQuery::AtOrAfter(part.timestamp) };
+        match reader::find_by_time(&self.context.io, &log, &self.store.open_segments, target, end).await {
             _ if log.borrow().is_deleted() => unknown(ErrorCode::UnknownTopicOrPartition),
             Ok(Some(TimedOffset { timestamp, offset, leader_epoch })) => {
                 ListedOffset { error: ErrorCode::None, timestamp, offset, leader_epoch }
@@ -186,10 +199,10 @@ impl Fetcher {
         }
     }
 
-    pub(in crate::shard) fn epoch_end(&self, part: &EpochEnd) -> EpochEnded {
+    pub(in crate::shard) fn epoch_end(&self, part: &EpochEnd) -> EpochEndResult {
         match self.context.partitions.borrow().get(&part.id) {
             Some(partition) => partition.epoch_end(part.current_leader_epoch, part.leader_epoch),
-            None => EpochEnded { error: ErrorCode::NotLeaderOrFollower, leader_epoch: -1, end_offset: -1 },
+            None => EpochEndResult { error: ErrorCode::NotLeaderOrFollower, leader_epoch: -1, end_offset: -1 },
         }
     }
 }
@@ -197,23 +210,23 @@ impl Fetcher {
 /// Returns an error if the log, or the record at `offset`, was deleted during a read. A deleted log's paths may now
 /// belong to a new topic of the same name. If the start offset has passed `offset`, the read may have silently skipped
 /// records.
-fn gone(log: &SharedLog, offset: i64) -> Option<ErrorCode> {
+fn check_not_deleted(log: &SharedLog, offset: i64) -> Option<ErrorCode> {
     let log = log.borrow();
-    let is_given_up = (log.log_start_offset() > offset).then_some(ErrorCode::OffsetOutOfRange);
-    if log.is_deleted() { Some(ErrorCode::UnknownTopicOrPartition) } else { is_given_up }
+    let out_of_range = (log.log_start_offset() > offset).then_some(ErrorCode::OffsetOutOfRange);
+    if log.is_deleted() { Some(ErrorCode::UnknownTopicOrPartition) } else { out_of_range }
 }
 
 /// Converts an I/O error during a read into the partition's error result.
 fn read_failed(from: &ReadFrom, log: &SharedLog, error: &io::Error) -> ReadPart {
     // A segment can be deleted during a read, with its topic or because the log start offset advanced.
     if log.borrow().log_start_offset() > from.offset {
-        return ReadPart::refused(ErrorCode::OffsetOutOfRange);
+        return ReadPart::rejected(ErrorCode::OffsetOutOfRange);
     }
     if log.borrow().is_deleted() {
-        return ReadPart::refused(ErrorCode::UnknownTopicOrPartition);
+        return ReadPart::rejected(ErrorCode::UnknownTopicOrPartition);
     }
     tracing::error!(partition = %from.id, "failed to read from the log: {error}");
-    ReadPart::refused(match error.kind() {
+    ReadPart::rejected(match error.kind() {
         // A missing segment file is reported like corruption: either way the records are lost.
         io::ErrorKind::InvalidData | io::ErrorKind::NotFound => ErrorCode::CorruptMessage,
         _ => ErrorCode::KafkaStorageError,

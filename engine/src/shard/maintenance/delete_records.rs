@@ -5,43 +5,43 @@
 
 use std::rc::Rc;
 
-use crate::io::{Instant, Pace};
+use crate::io::{Instant, YieldBudget};
 use crate::log::partition::SharedLog;
 use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{DeleteRecords, DeletedRecords, PartitionId};
 use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
-use crate::shard::storage::housekeeping::House;
+use crate::shard::storage::housekeeping::Housekeeper;
 
 /// Advances log start offsets for DeleteRecords requests and for coordinators.
 pub(crate) struct RecordDeleter {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    house: Rc<House>,
+    house: Rc<Housekeeper>,
 }
 
 impl RecordDeleter {
-    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, house: &Rc<House>) -> RecordDeleter {
+    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, house: &Rc<Housekeeper>) -> RecordDeleter {
         RecordDeleter { context: context.clone(), store: store.clone(), house: house.clone() }
     }
 
     /// Advances the log start offsets of the requested partitions. All are written to the journal first, so they wait
     /// for stable storage together.
-    pub(in crate::shard) async fn delete_records(&self, wanted: DeleteRecords) -> Vec<DeletedRecords> {
-        let mut begun = Vec::with_capacity(wanted.parts.len());
-        let pace = Pace::new(&self.context.io);
-        for (id, offset) in &wanted.parts {
-            pace.spend(1).await;
-            let start_to_be = |partition: &Partition| partition.start_to_be(*offset);
-            begun.push(self.begin_to_delete(*id, wanted.deadline, start_to_be).await);
+    pub(in crate::shard) async fn delete_records(&self, request: DeleteRecords) -> Vec<DeletedRecords> {
+        let mut pending = Vec::with_capacity(request.parts.len());
+        let yield_budget = YieldBudget::new(&self.context.io);
+        for (id, offset) in &request.parts {
+            yield_budget.spend(1).await;
+            let new_start = |partition: &Partition| partition.check_delete_offset(*offset);
+            pending.push(self.begin_delete(*id, request.deadline, new_start).await);
         }
-        let mut results = Vec::with_capacity(begun.len());
-        for begun in begun {
-            pace.spend(1).await;
-            results.push(match begun {
-                Ok((log, offset)) => self.deleted(&log, offset, wanted.deadline).await,
-                Err(error) => DeletedRecords::refused(error),
+        let mut results = Vec::with_capacity(pending.len());
+        for pending in pending {
+            yield_budget.spend(1).await;
+            results.push(match pending {
+                Ok((log, offset)) => self.wait_for_deletion(&log, offset, request.deadline).await,
+                Err(error) => DeletedRecords::rejected(error),
             });
         }
         results
@@ -52,41 +52,41 @@ impl RecordDeleter {
     ///
     /// # Errors
     /// The same error codes as for a DeleteRecords request.
-    pub(in crate::shard) async fn give_up_records(
+    pub(in crate::shard) async fn delete_internal_records(
         &self,
         id: PartitionId,
         offset: i64,
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
-        let start_to_be = |partition: &Partition| partition.own_start_to_be(offset);
-        let (log, start) = self.begin_to_delete(id, deadline, start_to_be).await?;
-        match self.deleted(&log, start, deadline).await.error {
+        let new_start = |partition: &Partition| partition.check_new_start(offset);
+        let (log, start) = self.begin_delete(id, deadline, new_start).await?;
+        match self.wait_for_deletion(&log, start, deadline).await.error {
             ErrorCode::None => Ok(()),
             error => Err(error),
         }
     }
 
     /// Writes a new log start offset to the journal. Returns the log and the start offset to wait for.
-    async fn begin_to_delete(
+    async fn begin_delete(
         &self,
         id: PartitionId,
         deadline: Instant,
-        start_to_be: impl Fn(&Partition) -> Result<i64, ErrorCode>,
+        new_start: impl Fn(&Partition) -> Result<i64, ErrorCode>,
     ) -> Result<(SharedLog, i64), ErrorCode> {
         let find = || -> Result<(SharedLog, i64), ErrorCode> {
-            if self.context.is_over() {
+            if self.context.is_shutting_down() {
                 return Err(ErrorCode::KafkaStorageError);
             }
             let partitions = self.context.partitions.borrow();
             let partition = partitions.get(&id).ok_or(ErrorCode::NotLeaderOrFollower)?;
-            Ok((partition.log.clone(), start_to_be(partition)?))
+            Ok((partition.log.clone(), new_start(partition)?))
         };
         let (mut log, mut start) = find()?;
         if start <= log.borrow().log_start_offset() {
             return Ok((log, start));
         }
-        if !self.context.journal.has_room(0) {
-            if !self.house.wait_for_room(0, deadline).await {
+        if !self.context.journal.has_capacity(0) {
+            if !self.house.wait_for_journal_space(0, deadline).await {
                 return Err(ErrorCode::RequestTimedOut);
             }
             (log, start) = find()?;
@@ -96,14 +96,16 @@ impl RecordDeleter {
     }
 
     /// Waits until the log start offset is at least `offset` on all in-sync replicas.
-    async fn deleted(&self, log: &SharedLog, offset: i64, deadline: Instant) -> DeletedRecords {
-        let started = self.store.started.until(|| {
+    async fn wait_for_deletion(&self, log: &SharedLog, offset: i64, deadline: Instant) -> DeletedRecords {
+        let advanced = self.store.log_start_advanced.wait_until(|| {
             let (id, partitions) = (log.borrow().id, self.context.partitions.borrow());
             let Some(partition) = partitions.get(&id) else {
-                return Some(DeletedRecords::refused(ErrorCode::UnknownTopicOrPartition));
+                return Some(DeletedRecords::rejected(ErrorCode::UnknownTopicOrPartition));
             };
-            match partition.start_on_all() {
-                _ if partition.leads_in().is_none() => Some(DeletedRecords::refused(ErrorCode::NotLeaderOrFollower)),
+            match partition.low_watermark() {
+                _ if partition.epoch_if_leader().is_none() => {
+                    Some(DeletedRecords::rejected(ErrorCode::NotLeaderOrFollower))
+                }
                 low_watermark => {
                     (low_watermark >= offset).then_some(DeletedRecords { error: ErrorCode::None, low_watermark })
                 }
@@ -111,12 +113,12 @@ impl RecordDeleter {
         });
         let failed = async {
             self.context.failure.wait().await;
-            DeletedRecords::refused(ErrorCode::KafkaStorageError)
+            DeletedRecords::rejected(ErrorCode::KafkaStorageError)
         };
-        let late = async {
+        let timeout = async {
             self.context.io.sleep_until(deadline).await;
-            DeletedRecords::refused(ErrorCode::RequestTimedOut)
+            DeletedRecords::rejected(ErrorCode::RequestTimedOut)
         };
-        futures_lite::future::or(started, futures_lite::future::or(failed, late)).await
+        futures_lite::future::or(advanced, futures_lite::future::or(failed, timeout)).await
     }
 }

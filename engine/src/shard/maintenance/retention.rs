@@ -11,55 +11,55 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::Pace;
+use crate::io::YieldBudget;
 use crate::log::maintenance::retention;
 use crate::shard::context::{ShardContext, logs};
-use crate::shard::storage::housekeeping::House;
+use crate::shard::storage::housekeeping::Housekeeper;
 
 /// Upper limit on how long the clock must run without a jump to be trusted. Applies when the retention check interval
 /// is long, because compaction also waits for the clock.
-const LONGEST_STEADY: Duration = Duration::from_mins(5);
+const MAX_STABILITY_PERIOD: Duration = Duration::from_mins(5);
 
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.
 pub(crate) struct RetentionEnforcer {
     context: Rc<ShardContext>,
-    house: Rc<House>,
+    house: Rc<Housekeeper>,
 }
 
 impl RetentionEnforcer {
-    pub(crate) fn new(context: &Rc<ShardContext>, house: &Rc<House>) -> RetentionEnforcer {
+    pub(crate) fn new(context: &Rc<ShardContext>, house: &Rc<Housekeeper>) -> RetentionEnforcer {
         RetentionEnforcer { context: context.clone(), house: house.clone() }
     }
 
     /// The retention task. Checks all logs periodically until the shard shuts down.
-    pub(in crate::shard) async fn keep_retention(self: Rc<Self>) {
+    pub(in crate::shard) async fn run_retention(self: Rc<Self>) {
         let interval_ms =
             self.context.image().broker_values(&self.context.settings).number("log.retention.check.interval.ms");
         let interval = Duration::from_millis(interval_ms.max(1) as u64);
-        let pace = Pace::new(&self.context.io);
-        let steady_for = interval.min(LONGEST_STEADY);
+        let yield_budget = YieldBudget::new(&self.context.io);
+        let steady_for = interval.min(MAX_STABILITY_PERIOD);
         self.context.steady_clock.now_ms(&self.context.io, steady_for);
         loop {
             self.context.io.sleep(interval).await;
-            if self.context.is_over() {
+            if self.context.is_shutting_down() {
                 return;
             }
             let now_ms = self.context.steady_clock.now_ms(&self.context.io, steady_for);
-            let behind_s = self.context.steady_clock.take_behind_s();
+            let behind_s = self.context.steady_clock.take_correction();
             let all = logs(&self.context.partitions.borrow());
             for log in all {
-                pace.spend(1).await;
-                if let Err(error) = retention::learn_ages(&self.context.io, &log).await {
+                yield_budget.spend(1).await;
+                if let Err(error) = retention::backfill_receive_times(&self.context.io, &log).await {
                     let id = log.borrow().id;
                     tracing::warn!(partition = %id, "failed to determine a segment's age for retention: {error}");
                 }
                 // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
                 // change.
-                behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_ages(since_s, by_s));
-                self.house.give_up_old(&log, now_ms);
+                behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_receive_times(since_s, by_s));
+                self.house.apply_retention(&log, now_ms);
             }
-            if now_ms.is_some() && !self.context.is_over() {
-                self.house.drain_late().await;
+            if now_ms.is_some() && !self.context.is_shutting_down() {
+                self.house.drain_overdue().await;
             }
         }
     }

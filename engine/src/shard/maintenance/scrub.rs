@@ -9,17 +9,17 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::{Pace, RateLimiter, seconds};
+use crate::io::{RateLimiter, YieldBudget, ceil_seconds};
 use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
-use crate::log::maintenance::scrub::{self, Looked};
+use crate::log::maintenance::scrub::{self, ScrubProgress};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;
 
 /// The corrupt offset ranges found by the latest scrub of each partition.
-type Damage = BTreeMap<PartitionId, Vec<Range<i64>>>;
+type CorruptRanges = BTreeMap<PartitionId, Vec<Range<i64>>>;
 
 /// Pause after a read error, and interval between config checks while scrubbing is disabled.
 const PAUSE: Duration = Duration::from_mins(1);
@@ -37,8 +37,8 @@ impl Scrubber {
     }
 
     /// The scrub task. Verifies all logs repeatedly until the shard shuts down.
-    pub(in crate::shard) async fn keep_scrubbing(self: Rc<Self>) {
-        let mut damage = Damage::new();
+    pub(in crate::shard) async fn run_scrubber(self: Rc<Self>) {
+        let mut corruption = CorruptRanges::new();
         loop {
             let interval_ms =
                 self.context.image().broker_values(&self.context.settings).number("log.scrub.interval.ms");
@@ -47,49 +47,54 @@ impl Scrubber {
                 continue;
             };
             let began = self.context.io.now();
-            let bytes = self.scrub_all(interval, &mut damage).await;
-            if self.context.is_over() {
+            let bytes = self.scrub_all(interval, &mut corruption).await;
+            if self.context.is_shutting_down() {
                 return;
             }
-            self.context.io.stats().housekeeping.scrubbed_s.set(i64::from(seconds(self.context.io.wall_clock_ms())));
-            let (took, ranges) = (self.context.io.now().since(began), damage.values().map(Vec::len).sum::<usize>());
+            self.context
+                .io
+                .stats()
+                .housekeeping
+                .scrubbed_s
+                .set(i64::from(ceil_seconds(self.context.io.wall_clock_ms())));
+            let (took, ranges) = (self.context.io.now().since(began), corruption.values().map(Vec::len).sum::<usize>());
             tracing::info!(bytes, ?took, damaged_ranges = ranges, "finished scrubbing this core's logs");
             self.context.io.sleep(Duration::from_secs(1)).await;
-            self.context.wait_out_config(began, "log.scrub.interval.ms").await;
+            self.context.sleep_config_interval(began, "log.scrub.interval.ms").await;
         }
     }
 
     /// Scrubs each log once, at a rate that finishes within half of `interval`. Returns the bytes read.
-    async fn scrub_all(&self, interval: Duration, damage: &mut Damage) -> u64 {
-        let pace = Pace::new(&self.context.io);
+    async fn scrub_all(&self, interval: Duration, corruption: &mut CorruptRanges) -> u64 {
+        let yield_budget = YieldBudget::new(&self.context.io);
         // Hold ids rather than logs: a scrub takes days, and topics may be deleted meanwhile.
         let mut all: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
         let log_of = |id: &PartitionId| self.context.partitions.borrow().get(id).map(|partition| partition.log.clone());
         let mut size = 0;
         for id in &all {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             size += log_of(id).map_or(0, |log| log.borrow().size_bytes());
         }
-        damage.retain(|id, _| self.context.partitions.borrow().contains_key(id));
+        corruption.retain(|id, _| self.context.partitions.borrow().contains_key(id));
         // Start at a random partition, so that a frequently restarted broker still covers all of them.
         let first = self.context.io.random_u64() as usize % all.len().max(1);
         all.rotate_left(first);
         let rate = SCRUB_BYTES_PER_SECOND.max(2 * size / interval.as_secs().max(1));
         let mut limiter = RateLimiter::new(self.context.io.now());
         for id in all {
-            pace.spend(1).await;
-            if self.context.is_over() {
+            yield_budget.spend(1).await;
+            if self.context.is_shutting_down() {
                 break;
             }
             let Some(log) = log_of(&id) else { continue };
             let found = self.scrub_log(&log, &mut limiter, rate).await;
             if found.is_empty() {
-                damage.remove(&id)
+                corruption.remove(&id)
             } else {
-                damage.insert(id, found)
+                corruption.insert(id, found)
             };
-            let ranges = damage.values().map(Vec::len).sum::<usize>();
-            self.context.io.stats().housekeeping.damaged_ranges.set(ranges as i64);
+            let ranges = corruption.values().map(Vec::len).sum::<usize>();
+            self.context.io.stats().housekeeping.corrupt_ranges.set(ranges as i64);
         }
         limiter.total_bytes()
     }
@@ -97,32 +102,32 @@ impl Scrubber {
     /// Scrubs one log and returns the corrupt offset ranges that could not be repaired.
     async fn scrub_log(&self, log: &SharedLog, limiter: &mut RateLimiter, bytes_per_second: u64) -> Vec<Range<i64>> {
         let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
-        while !self.context.is_over() && !log.borrow().is_deleted() {
-            match scrub::look(&self.context.io, &self.store.opened, log, offset).await {
-                Ok(Some(Looked { next_offset, bytes, damaged })) => {
+        while !self.context.is_shutting_down() && !log.borrow().is_deleted() {
+            match scrub::scrub_step(&self.context.io, &self.store.open_segments, log, offset).await {
+                Ok(Some(ScrubProgress { next_offset, bytes, corrupt })) => {
                     self.context.io.stats().housekeeping.scrubbed_bytes.add(bytes);
                     limiter.record(bytes);
                     self.context.io.sleep_until(limiter.ready_at(bytes_per_second as f64)).await;
                     // Check again for as long as repairs make progress: one corrupt region may span many checksum
                     // ranges.
-                    if self.context.is_clustered && !damaged.is_empty() && damaged != tried {
+                    if self.context.is_clustered && !corrupt.is_empty() && corrupt != tried {
                         let id = log.borrow().id;
-                        for range in &damaged {
-                            self.repairs.have_repaired(id, range.start).await;
+                        for range in &corrupt {
+                            self.repairs.wait_for_repair(id, range.start).await;
                         }
-                        tried = damaged;
+                        tried = corrupt;
                         continue;
                     }
-                    for range in &damaged {
+                    for range in &corrupt {
                         tracing::error!(partition = %log.borrow().id, ?range, "the scrub found corrupt records; fetches in this offset range will fail with \
                              CORRUPT_MESSAGE");
                     }
-                    found.extend(damaged);
+                    found.extend(corrupt);
                     offset = next_offset;
                 }
                 Ok(None) => break,
                 Err(error) => {
-                    self.note_unread(log, &error);
+                    self.warn_scrub_failed(log, &error);
                     self.context.io.sleep(PAUSE).await;
                     break;
                 }
@@ -131,7 +136,7 @@ impl Scrubber {
         found
     }
 
-    fn note_unread(&self, log: &SharedLog, error: &io::Error) {
+    fn warn_scrub_failed(&self, log: &SharedLog, error: &io::Error) {
         tracing::warn!(partition = %log.borrow().id, "failed to scrub the log; skipping it until the next scrub: {error}");
     }
 }

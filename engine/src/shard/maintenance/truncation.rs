@@ -5,18 +5,18 @@ use std::rc::Rc;
 
 use crate::io::fault::DiskFault;
 use crate::log::PartitionId;
-use crate::log::maintenance::truncation::{self, DamagedAt, Means};
+use crate::log::maintenance::truncation::{self, CorruptAt, TruncationContext};
 use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;
-use crate::shard::storage::housekeeping::House;
+use crate::shard::storage::housekeeping::Housekeeper;
 
 /// Truncates logs. If corruption prevents a truncation, requests a repair and retries.
 pub(crate) struct Truncator {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    house: Rc<House>,
+    house: Rc<Housekeeper>,
     repairs: Rc<Repairs>,
 }
 
@@ -24,7 +24,7 @@ impl Truncator {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
-        house: &Rc<House>,
+        house: &Rc<Housekeeper>,
         repairs: &Rc<Repairs>,
     ) -> Truncator {
         Truncator { context: context.clone(), store: store.clone(), house: house.clone(), repairs: repairs.clone() }
@@ -39,35 +39,35 @@ impl Truncator {
         ends
     }
 
-    pub(in crate::shard) fn means_of_cut(&self, id: PartitionId) -> Means<'_> {
+    pub(in crate::shard) fn truncation_context(&self, id: PartitionId) -> TruncationContext<'_> {
         let (io, journal, failure) = (&self.context.io, &self.context.journal, &self.context.failure);
-        Means {
+        TruncationContext {
             io,
             journal,
             failure,
-            places: &self.store.places,
-            opened: &self.store.opened,
-            has_others: self.context.has_other_replicas(id),
+            slots: &self.store.open_files,
+            opened: &self.store.open_segments,
+            has_other_replicas: self.context.has_other_replicas(id),
         }
     }
 
     pub(in crate::shard) async fn truncate_one(&self, id: PartitionId, at: i64) -> Result<i64, ErrorCode> {
         let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
         let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
-        let means = self.means_of_cut(id);
+        let context = self.truncation_context(id);
         // Mark the log dirty first, so that a concurrent checkpoint waits for the truncation to finish.
-        self.store.watched.touch(&log, &mut log.borrow_mut());
+        self.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
         let mut tried = None;
         let result = loop {
-            let result = truncation::truncate(&means, &log, at).await;
+            let result = truncation::truncate(&context, &log, at).await;
             match result.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref()) {
-                Some(&DamagedAt(offset)) if means.has_others && tried.replace(offset) != Some(offset) => {
-                    self.repairs.have_repaired(id, offset).await;
+                Some(&CorruptAt(offset)) if context.has_other_replicas && tried.replace(offset) != Some(offset) => {
+                    self.repairs.wait_for_repair(id, offset).await;
                 }
                 _ => break result,
             }
         };
-        self.store.watched.touch(&log, &mut log.borrow_mut());
+        self.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
         match result {
             Ok(end) => {
                 // The truncated data can be deleted from disk only after the next checkpoint.
@@ -77,7 +77,7 @@ impl Truncator {
             }
             Err(error) => {
                 tracing::warn!(partition = %id, at, "failed to truncate the log: {error}");
-                Err(match (error.kind(), DiskFault::of(&error)) {
+                Err(match (error.kind(), DiskFault::classify(&error)) {
                     (io::ErrorKind::InvalidInput, _) => ErrorCode::OffsetOutOfRange,
                     (io::ErrorKind::InvalidData, _) => ErrorCode::CorruptMessage,
                     (_, DiskFault::Flush) => {

@@ -16,20 +16,20 @@ use crate::log::PartitionId;
 use crate::protocol::ErrorCode;
 use crate::shard::Shard;
 use crate::shard::message::{DiskRequest, Request};
-use crate::shard::storage::data_dirs::Home;
+use crate::shard::storage::data_dirs::DirAssignment;
 
 /// How often queued requests are checked for timeouts while the head of the queue is blocked.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// With several data directories, the maximum wait for disk quota. Short, because the wait also blocks writes to the
 /// other disks. After a timeout, batches for that directory are rejected immediately until quota is granted.
-const ROOM_WAIT: Duration = Duration::from_millis(100);
+const QUOTA_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Tracks how long a leader has been out of capacity, which limits how long further batches wait.
 #[derive(Default)]
 pub(crate) struct Backpressure {
     /// The start of the current streak of timed-out waits for space, and the time of the latest timeout.
-    short: Cell<Option<(Instant, Instant)>>,
+    starved: Cell<Option<(Instant, Instant)>>,
 }
 
 impl Shard {
@@ -43,103 +43,112 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
         // An oversized batch always has to wait for its dedicated journal file.
-        let Some(cluster) = self.cluster.as_ref().filter(|_| size <= self.context.largest_batch) else {
-            return self.wait_for_all(id, size, deadline).await;
+        let Some(cluster) = self.cluster.as_ref().filter(|_| size <= self.context.max_batch_bytes) else {
+            return self.wait_for_capacity(id, size, deadline).await;
         };
-        let (now, lag) = (self.context.io.now(), cluster.patience.lag);
+        let (now, lag) = (self.context.io.now(), cluster.timeouts.lag);
         let since =
-            self.backpressure.short.get().filter(|(_, last)| now.since(*last) < lag).map_or(now, |(since, _)| since);
-        let waited = self.wait_for_all(id, size, deadline.min(since + lag)).await;
+            self.backpressure.starved.get().filter(|(_, last)| now.since(*last) < lag).map_or(now, |(since, _)| since);
+        let waited = self.wait_for_capacity(id, size, deadline.min(since + lag)).await;
         self.backpressure
-            .short
+            .starved
             .set((waited == Err(ErrorCode::RequestTimedOut)).then(|| (since, self.context.io.now())));
         waited
     }
 
     /// Waits for the disk quota, journal space and memory needed to append `size` bytes. Fails with `REQUEST_TIMED_OUT`
     /// or `KAFKA_STORAGE_ERROR`.
-    pub(in crate::shard) async fn wait_for_all(
+    pub(in crate::shard) async fn wait_for_capacity(
         self: &Rc<Shard>,
         id: PartitionId,
         size: usize,
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
-        if !self.has_disk_room(id, size) {
-            drop(self.ask(0, Request::Disk(DiskRequest::Short)));
-            let has_room = || {
-                let has_room = self.has_disk_room(id, size);
-                if !has_room {
-                    self.context.at_home(id, |home| home.want_room(size));
+        if !self.has_disk_quota(id, size) {
+            drop(self.send_request(0, Request::Disk(DiskRequest::QuotaNeeded)));
+            let has_space = || {
+                let has_space = self.has_disk_quota(id, size);
+                if !has_space {
+                    self.context.with_data_dir(id, |assignment| assignment.request_quota(size));
                 }
-                has_room.then_some(())
+                has_space.then_some(())
             };
-            let room = self.disk_quota.quota_granted().until(has_room);
-            let is_one_of_several = self.store.data_dirs.len() > 1;
-            if is_one_of_several && self.context.at_home(id, |home| home.is_short_of(size)) == Some(true) {
+            let space = self.disk_quota.quota_granted().wait_until(has_space);
+            let has_multiple_dirs = self.store.data_dirs.len() > 1;
+            if has_multiple_dirs
+                && self.context.with_data_dir(id, |assignment| assignment.is_starved_for(size)) == Some(true)
+            {
                 return Err(ErrorCode::KafkaStorageError);
             }
-            let until = if is_one_of_several { deadline.min(self.context.io.now() + ROOM_WAIT) } else { deadline };
-            let waited = self.wait_patiently(id, room, until).await;
-            if is_one_of_several && waited == Err(ErrorCode::RequestTimedOut) {
-                self.context.at_home(id, Home::note_short);
+            let until = if has_multiple_dirs { deadline.min(self.context.io.now() + QUOTA_TIMEOUT) } else { deadline };
+            let waited = self.wait_or_reject(id, space, until).await;
+            if has_multiple_dirs && waited == Err(ErrorCode::RequestTimedOut) {
+                self.context.with_data_dir(id, DirAssignment::mark_starved);
                 return Err(ErrorCode::KafkaStorageError);
             }
             waited?;
         }
-        if !self.context.journal.has_room(size) {
-            self.house.wake();
-            self.wait_patiently(id, self.context.journal.room(size), deadline).await?;
+        if !self.context.journal.has_capacity(size) {
+            self.housekeeper.wake();
+            self.wait_or_reject(id, self.context.journal.wait_for_capacity(size), deadline).await?;
         }
         if !self.store.tails.has_memory() {
-            self.house.wake();
-            self.wait_patiently(id, self.store.drained.until(|| self.store.tails.has_memory().then_some(())), deadline)
-                .await?;
+            self.housekeeper.wake();
+            self.wait_or_reject(
+                id,
+                self.store.drained.wait_until(|| self.store.tails.has_memory().then_some(())),
+                deadline,
+            )
+            .await?;
         }
         // Earlier batches of this partition may still be waiting for a direct segment write.
-        let has_direct_room = || {
+        let has_direct_capacity = || {
             let partitions = self.context.partitions.borrow();
-            partitions.get(&id).is_none_or(|partition| partition.log.borrow().has_direct_room())
+            partitions.get(&id).is_none_or(|partition| partition.log.borrow().has_bypass_capacity())
         };
-        if !has_direct_room() {
-            self.wait_patiently(id, self.store.drained.until(|| has_direct_room().then_some(())), deadline).await?;
+        if !has_direct_capacity() {
+            self.wait_or_reject(id, self.store.drained.wait_until(|| has_direct_capacity().then_some(())), deadline)
+                .await?;
         }
         Ok(())
     }
 
     /// Returns true if `size` bytes fit into the quota of the partition's data directory, or if the partition does not
     /// exist.
-    pub(super) fn has_disk_room(&self, id: PartitionId, size: usize) -> bool {
-        self.context.at_home(id, |home| home.has_room(size)).unwrap_or(true)
+    pub(super) fn has_disk_quota(&self, id: PartitionId, size: usize) -> bool {
+        self.context.with_data_dir(id, |assignment| assignment.has_quota(size)).unwrap_or(true)
     }
 
     /// Waits for the `space` future, failing at the deadline or when the partition stops accepting appends. Meanwhile
     /// expires queued requests whose own deadlines pass.
-    async fn wait_patiently(
+    async fn wait_or_reject(
         &self,
         id: PartitionId,
-        room: impl Future<Output = ()>,
+        space: impl Future<Output = ()>,
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
-        let room = async {
-            room.await;
+        let space = async {
+            space.await;
             Ok(())
         };
-        let late = async {
+        let timeout = async {
             self.context.io.sleep_until(deadline).await;
             Err(ErrorCode::RequestTimedOut)
         };
-        let refused = async {
-            let takes_appends = || self.health.takes_appends() && self.context.at_home(id, Home::is_full) != Some(true);
-            let refused = self.health.appends_blocked().until(|| (!takes_appends()).then_some(()));
-            or(refused, async { drop(self.context.failure.wait().await) }).await;
+        let blocked = async {
+            let accepts_appends = || {
+                self.health.accepts_appends() && self.context.with_data_dir(id, DirAssignment::is_full) != Some(true)
+            };
+            let blocked = self.health.appends_blocked().wait_until(|| (!accepts_appends()).then_some(()));
+            or(blocked, async { drop(self.context.failure.wait().await) }).await;
             Err(ErrorCode::KafkaStorageError)
         };
-        let others = async {
+        let expire_others = async {
             loop {
                 self.context.io.sleep(EXPIRY_INTERVAL).await;
                 self.expire_queued();
             }
         };
-        or(room, or(late, or(refused, others))).await
+        or(space, or(timeout, or(blocked, expire_others))).await
     }
 }

@@ -18,11 +18,11 @@ use std::time::Duration;
 use futures_lite::future;
 
 use super::Appended;
-use crate::io::local::Bell;
-use crate::io::{BYTES_PER_COST, Instant, Io, Pace, TURN};
+use crate::io::local::Notify;
+use crate::io::{BYTES_PER_COST, Instant, Io, TIME_SLICE, YieldBudget};
 use crate::log::PartitionId;
 use crate::protocol::{ErrorCode, Uuid};
-use crate::record::{Rejected, Scratch, Validated, Verdict, validate_in_turns};
+use crate::record::{DetachedValidated, Rejected, Scratch, Validated, validate_yielding};
 use crate::shard::Shard;
 use crate::shard::message::{Origin, Produce, ProducePart, Produced};
 use crate::shard::partition::BatchRules;
@@ -30,71 +30,71 @@ use crate::shard::reply::ReplyTo;
 
 /// Minimum time allowed for a slow path validation, even past the request's deadline. Otherwise, with many large
 /// batches queued, each would time out just before it finished.
-const LEAST_CHECK: Duration = Duration::from_secs(5);
+const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
 
 /// A produce request being processed, with the per-partition results so far.
-pub(super) struct Gathering {
+pub(super) struct InFlightProduce {
     pub(super) produce: Produce,
     reply: Cell<Option<ReplyTo>>,
     results: RefCell<Vec<Option<Appended>>>,
-    left: Cell<usize>,
+    remaining: Cell<usize>,
     /// When the request left the queue.
-    begun: Instant,
+    started_at: Instant,
 }
 
-impl Gathering {
-    fn new(produce: Produce, reply: ReplyTo, begun: Instant) -> Rc<Gathering> {
-        let left = Cell::new(produce.parts.len());
+impl InFlightProduce {
+    fn new(produce: Produce, reply: ReplyTo, started_at: Instant) -> Rc<InFlightProduce> {
+        let remaining = Cell::new(produce.parts.len());
         let results = RefCell::new(produce.parts.iter().map(|_| None).collect());
-        Rc::new(Gathering { produce, reply: Cell::new(Some(reply)), results, left, begun })
+        Rc::new(InFlightProduce { produce, reply: Cell::new(Some(reply)), results, remaining, started_at })
     }
 }
 
 /// A batch validation in progress.
-type Check = Pin<Box<dyn Future<Output = Checked>>>;
+type PendingValidation = Pin<Box<dyn Future<Output = ValidationOutcome>>>;
 
 /// The outcome of a batch validation.
-struct Checked {
-    verdict: Result<Verdict, Rejected>,
+struct ValidationOutcome {
+    verdict: Result<DetachedValidated, Rejected>,
     /// CPU cost of the validation, in [`YieldBudget`] units.
     cost: usize,
     scratch: Scratch,
 }
 
 /// One partition's batch waiting on the slow path.
-struct Late {
-    of: Rc<Gathering>,
+struct SlowBatch {
+    request: Rc<InFlightProduce>,
     part: usize,
     /// The partly completed validation, if it was kept.
-    check: Option<Check>,
+    check: Option<PendingValidation>,
 }
 
 /// FIFO queue of produce requests waiting to be validated and appended.
 #[derive(Default)]
-pub(crate) struct Queue {
+pub(crate) struct ProduceQueue {
     /// The queued requests, each with its reply channel and arrival time.
     pub(crate) produces: RefCell<VecDeque<(Produce, ReplyTo, Instant)>>,
-    pub(crate) bell: Bell,
+    pub(crate) notify: Notify,
     pub(crate) scratch: RefCell<Scratch>,
 }
 
 /// Per-connection queues of batches that are too large or too slow to validate for the main produce queue.
 #[derive(Default)]
-pub(crate) struct Lane {
-    late: RefCell<BTreeMap<Origin, VecDeque<Late>>>,
+pub(crate) struct SlowPath {
+    queues: RefCell<BTreeMap<Origin, VecDeque<SlowBatch>>>,
     /// Number of batches on the slow path, per connection and partition.
     waiting: RefCell<BTreeMap<(Origin, PartitionId), usize>>,
-    bell: Bell,
+    notify: Notify,
     scratch: RefCell<Option<Scratch>>,
 }
 
-impl Lane {
-    fn holds(&self, origin: Origin, id: PartitionId) -> bool {
+impl SlowPath {
+    fn contains(&self, origin: Origin, id: PartitionId) -> bool {
         self.waiting.borrow().contains_key(&(origin, id))
     }
 
     /// Returns true if the connection has any batch on the slow path.
-    fn holds_any(&self, origin: Origin) -> bool {
+    fn contains_origin(&self, origin: Origin) -> bool {
         let first = PartitionId { topic_id: Uuid::ZERO, partition: i32::MIN };
         self.waiting.borrow().range((origin, first)..).next().is_some_and(|((other, _), _)| *other == origin)
     }
@@ -103,42 +103,43 @@ impl Lane {
         self.waiting.borrow().is_empty()
     }
 
-    fn push(&self, late: Late) {
-        let (origin, id) = (late.of.produce.origin, late.of.produce.parts[late.part].id);
+    fn push(&self, batch: SlowBatch) {
+        let (origin, id) = (batch.request.produce.origin, batch.request.produce.parts[batch.part].id);
         *self.waiting.borrow_mut().entry((origin, id)).or_default() += 1;
-        self.late.borrow_mut().entry(origin).or_default().push_back(late);
-        self.bell.ring();
+        self.queues.borrow_mut().entry(origin).or_default().push_back(batch);
+        self.notify.notify();
     }
 
     /// Pops the oldest batch of the connection that follows `last` in round-robin order.
-    fn next(&self, last: Origin) -> Option<Late> {
-        let mut late = self.late.borrow_mut();
-        let behind = late.range((Bound::Excluded(last), Bound::Unbounded)).next();
-        let origin = *behind.or_else(|| late.iter().next())?.0;
-        let of_origin = late.get_mut(&origin).expect("the connection was just found in the map");
-        let next = of_origin.pop_front().expect("a connection's slow path queue is removed when it becomes empty");
-        if of_origin.is_empty() {
-            late.remove(&origin);
+    fn next(&self, last: Origin) -> Option<SlowBatch> {
+        let mut queues = self.queues.borrow_mut();
+        let following = queues.range((Bound::Excluded(last), Bound::Unbounded)).next();
+        let origin = *following.or_else(|| queues.iter().next())?.0;
+        let queue = queues.get_mut(&origin).expect("the connection was just found in the map");
+        let next = queue.pop_front().expect("a connection's slow path queue is removed when it becomes empty");
+        if queue.is_empty() {
+            queues.remove(&origin);
         }
         Some(next)
     }
 
     /// Removes and returns the batches whose request deadline has passed.
-    fn take_expired(&self, now: Instant) -> Vec<Late> {
+    fn take_expired(&self, now: Instant) -> Vec<SlowBatch> {
         let mut expired = Vec::new();
-        self.late.borrow_mut().retain(|_, of_origin| {
-            let is_over = |late: &Late| late.of.produce.deadline <= now;
-            let (over, left): (VecDeque<_>, _) = std::mem::take(of_origin).into_iter().partition(is_over);
-            expired.extend(over);
-            *of_origin = left;
-            !of_origin.is_empty()
+        self.queues.borrow_mut().retain(|_, queue| {
+            let is_expired = |batch: &SlowBatch| batch.request.produce.deadline <= now;
+            let (timed_out, remaining): (VecDeque<_>, _) = std::mem::take(queue).into_iter().partition(is_expired);
+            expired.extend(timed_out);
+            *queue = remaining;
+            !queue.is_empty()
         });
         expired
     }
 
-    fn passed(&self, origin: Origin, id: PartitionId) {
+    fn finish(&self, origin: Origin, id: PartitionId) {
         let mut waiting = self.waiting.borrow_mut();
-        let count = waiting.get_mut(&(origin, id)).expect("a batch leaving the slow path must have been counted on entry");
+        let count =
+            waiting.get_mut(&(origin, id)).expect("a batch leaving the slow path must have been counted on entry");
         *count -= 1;
         if *count == 0 {
             waiting.remove(&(origin, id));
@@ -148,112 +149,125 @@ impl Lane {
 
 impl Shard {
     /// Task that validates and appends queued produce requests. Never returns.
-    pub(in crate::shard) async fn append_produces(self: &Rc<Shard>) {
-        let pace = Pace::new(&self.context.io);
+    pub(in crate::shard) async fn run_produce_queue(self: &Rc<Shard>) {
+        let yield_budget = YieldBudget::new(&self.context.io);
         loop {
-            let (produce, reply, came) = self.queue.bell.until(|| self.queue.produces.borrow_mut().pop_front()).await;
-            let of = Gathering::new(produce, reply, self.stats.count_wait(came));
-            if of.produce.parts.is_empty() {
-                self.answer_if_whole(&of);
+            let (produce, reply, arrived_at) =
+                self.queue.notify.wait_until(|| self.queue.produces.borrow_mut().pop_front()).await;
+            let request = InFlightProduce::new(produce, reply, self.stats.record_queue_time(arrived_at));
+            if request.produce.parts.is_empty() {
+                self.respond_if_complete(&request);
             }
-            for part in 0..of.produce.parts.len() {
-                pace.spend(1 + of.produce.parts[part].records.len() / BYTES_PER_COST).await;
-                let cost = self.take_part(&of, part).await;
-                pace.spend(cost).await;
+            for part in 0..request.produce.parts.len() {
+                yield_budget.spend(1 + request.produce.parts[part].records.len() / BYTES_PER_COST).await;
+                let cost = self.process_part(&request, part).await;
+                yield_budget.spend(cost).await;
             }
         }
     }
 
     /// Validates and appends one partition's batch, or moves it to the slow path. Returns the CPU cost beyond that
     /// already charged for its wire size.
-    async fn take_part(self: &Rc<Shard>, of: &Rc<Gathering>, part: usize) -> usize {
-        let asked = &of.produce.parts[part];
-        if self.lane.holds(of.produce.origin, asked.id) {
-            self.lane.push(Late { of: of.clone(), part, check: None });
+    async fn process_part(self: &Rc<Shard>, request: &Rc<InFlightProduce>, part: usize) -> usize {
+        let input = &request.produce.parts[part];
+        if self.slow_path.contains(request.produce.origin, input.id) {
+            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
             return 0;
         }
-        let rules = match self.rules_for(asked) {
+        let rules = match self.rules_for(input) {
             Ok(rules) => rules,
-            Err(refusal) => {
-                self.settle_part(of, part, (refusal, None));
+            Err(rejection) => {
+                self.complete_part(request, part, (rejection, None));
                 return 0;
             }
         };
         let now_ms = self.context.io.wall_clock_ms();
-        if asked.records.len() > self.context.largest_batch {
+        if input.records.len() > self.context.max_batch_bytes {
             // An oversized batch has to wait for a dedicated journal file.
-            self.lane.push(Late { of: of.clone(), part, check: None });
+            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
             return 0;
         }
-        if !rules.checks_at_once(asked) && self.lane.holds_any(of.produce.origin) {
+        if !rules.is_cheap_to_validate(input) && self.slow_path.contains_origin(request.produce.origin) {
             // A connection with a batch on the slow path probably sends more of the same, so skip the attempt.
-            self.lane.push(Late { of: of.clone(), part, check: None });
+            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
             return 0;
         }
-        if rules.checks_at_once(asked) {
-            let result = rules.validate(asked, of.produce.version, now_ms, &mut self.queue.scratch.borrow_mut());
-            let appended = self.judge_and_append(of, part, result).await;
-            self.settle_part(of, part, appended);
+        if rules.is_cheap_to_validate(input) {
+            let result = rules.validate(input, request.produce.version, now_ms, &mut self.queue.scratch.borrow_mut());
+            let appended = self.append_or_reject(request, part, result).await;
+            self.complete_part(request, part, appended);
             return 0;
         }
         let scratch = self.queue.scratch.take();
-        let mut check = check(&self.context.io, rules, asked, of.produce.version, now_ms, scratch);
+        let mut check = check(&self.context.io, rules, input, request.produce.version, now_ms, scratch);
         match future::poll_once(&mut check).await {
             None => {
                 // A partial validation holds memory. Keep it only if this batch is next; otherwise restart it later.
-                let check = self.lane.is_empty().then_some(check);
-                self.lane.push(Late { of: of.clone(), part, check });
-                TURN
+                let check = self.slow_path.is_empty().then_some(check);
+                self.slow_path.push(SlowBatch { request: request.clone(), part, check });
+                TIME_SLICE
             }
-            Some(Checked { verdict, cost, scratch }) => {
+            Some(ValidationOutcome { verdict, cost, scratch }) => {
                 *self.queue.scratch.borrow_mut() = scratch;
-                let result = verdict.map(|verdict| verdict.attach(&asked.records));
-                let appended = self.judge_and_append(of, part, result).await;
-                self.settle_part(of, part, appended);
+                let result = verdict.map(|verdict| verdict.attach(&input.records));
+                let appended = self.append_or_reject(request, part, result).await;
+                self.complete_part(request, part, appended);
                 cost
             }
         }
     }
 
     /// Task that validates and appends the batches on the slow path. Never returns.
-    pub(in crate::shard) async fn append_late(self: Rc<Shard>) {
+    pub(in crate::shard) async fn run_slow_path(self: Rc<Shard>) {
         let mut last = Origin::default();
         loop {
-            let Late { of, part, check: begun } = self.lane.bell.until(|| self.lane.next(last)).await;
-            let asked = &of.produce.parts[part];
-            last = of.produce.origin;
-            let begun = match begun {
+            let SlowBatch { request, part, check: validation } =
+                self.slow_path.notify.wait_until(|| self.slow_path.next(last)).await;
+            let input = &request.produce.parts[part];
+            last = request.produce.origin;
+            let validation = match validation {
                 Some(check) => Ok(check),
-                None => self.rules_for(asked).map(|rules| {
-                    let scratch = self.lane.scratch.take().unwrap_or_default();
-                    check(&self.context.io, rules, asked, of.produce.version, self.context.io.wall_clock_ms(), scratch)
+                None => self.rules_for(input).map(|rules| {
+                    let scratch = self.slow_path.scratch.take().unwrap_or_default();
+                    check(
+                        &self.context.io,
+                        rules,
+                        input,
+                        request.produce.version,
+                        self.context.io.wall_clock_ms(),
+                        scratch,
+                    )
                 }),
             };
-            let appended = match begun {
-                Err(refusal) => (refusal, None),
-                Ok(check) => match self.in_time(&of, check).await {
-                    Some(Checked { verdict, scratch, .. }) => {
-                        *self.lane.scratch.borrow_mut() = Some(scratch);
-                        let result = verdict.map(|verdict| verdict.attach(&asked.records));
-                        self.judge_and_append(&of, part, result).await
+            let appended = match validation {
+                Err(rejection) => (rejection, None),
+                Ok(check) => match self.validate_with_timeout(&request, check).await {
+                    Some(ValidationOutcome { verdict, scratch, .. }) => {
+                        *self.slow_path.scratch.borrow_mut() = Some(scratch);
+                        let result = verdict.map(|verdict| verdict.attach(&input.records));
+                        self.append_or_reject(&request, part, result).await
                     }
                     // The request has timed out. Abandon the validation so that other batches can proceed.
-                    None => (self.refuse_for_now(asked, ErrorCode::RequestTimedOut), None),
+                    None => (self.reject_retriable(input, ErrorCode::RequestTimedOut), None),
                 },
             };
-            self.lane.passed(last, asked.id);
-            self.settle_part(&of, part, appended);
+            self.slow_path.finish(last, input.id);
+            self.complete_part(&request, part, appended);
         }
     }
 
     /// Runs a validation to completion. Returns `None` if it times out.
-    async fn in_time(&self, of: &Gathering, check: Check) -> Option<Checked> {
-        let until = of.produce.deadline.max(self.context.io.now() + LEAST_CHECK);
-        let late = async {
+    async fn validate_with_timeout(
+        &self,
+        request: &InFlightProduce,
+        check: PendingValidation,
+    ) -> Option<ValidationOutcome> {
+        let until = request.produce.deadline.max(self.context.io.now() + MIN_VALIDATION_TIME);
+        let timeout = async {
             self.context.io.sleep_until(until).await;
             None
         };
-        future::or(async { Some(check.await) }, late).await
+        future::or(async { Some(check.await) }, timeout).await
     }
 
     /// Fails with `REQUEST_TIMED_OUT` the requests in the queue and on the slow path whose deadline has passed.
@@ -262,93 +276,104 @@ impl Shard {
             return;
         }
         let now = self.context.io.now();
-        let is_over = |(produce, ..): &(Produce, ReplyTo, Instant)| produce.deadline <= now;
-        if self.queue.produces.borrow().iter().any(is_over) {
+        let is_expired = |(produce, ..): &(Produce, ReplyTo, Instant)| produce.deadline <= now;
+        if self.queue.produces.borrow().iter().any(is_expired) {
             let queued = self.queue.produces.take();
-            let (over, left): (VecDeque<_>, _) = queued.into_iter().partition(is_over);
-            *self.queue.produces.borrow_mut() = left;
-            for (produce, reply, came) in over {
-                let of = Gathering::new(produce, reply, self.stats.count_wait(came));
-                (0..of.produce.parts.len()).for_each(|part| self.expire_part(&of, part));
+            let (timed_out, remaining): (VecDeque<_>, _) = queued.into_iter().partition(is_expired);
+            *self.queue.produces.borrow_mut() = remaining;
+            for (produce, reply, arrived_at) in timed_out {
+                let request = InFlightProduce::new(produce, reply, self.stats.record_queue_time(arrived_at));
+                (0..request.produce.parts.len()).for_each(|part| self.expire_part(&request, part));
             }
         }
-        for Late { of, part, .. } in self.lane.take_expired(now) {
-            self.lane.passed(of.produce.origin, of.produce.parts[part].id);
-            self.expire_part(&of, part);
+        for SlowBatch { request, part, .. } in self.slow_path.take_expired(now) {
+            self.slow_path.finish(request.produce.origin, request.produce.parts[part].id);
+            self.expire_part(&request, part);
         }
     }
 
-    fn expire_part(&self, of: &Gathering, part: usize) {
-        let refusal = self.refuse_for_now(&of.produce.parts[part], ErrorCode::RequestTimedOut);
-        self.settle_part(of, part, (refusal, None));
+    fn expire_part(&self, request: &InFlightProduce, part: usize) {
+        let rejection = self.reject_retriable(&request.produce.parts[part], ErrorCode::RequestTimedOut);
+        self.complete_part(request, part, (rejection, None));
     }
 
     /// Returns the validation rules for a batch, or an error result if its partition cannot accept appends.
     fn rules_for(&self, part: &ProducePart) -> Result<BatchRules, Produced> {
         let rules = match self.context.partitions.borrow().get(&part.id) {
-            Some(partition) if partition.leads_in().is_some() && !self.health.takes_appends() => {
+            Some(partition) if partition.epoch_if_leader().is_some() && !self.health.accepts_appends() => {
                 Err(ErrorCode::KafkaStorageError)
             }
             Some(partition) => partition.batch_rules(),
             None => Err(ErrorCode::NotLeaderOrFollower),
         };
         // Record the rejection, so that no later batch of this producer is accepted before this one is retried.
-        rules.map_err(|refusal| self.refuse_for_now(part, refusal))
+        rules.map_err(|rejection| self.reject_retriable(part, rejection))
     }
 
-    async fn judge_and_append(
+    async fn append_or_reject(
         self: &Rc<Shard>,
-        of: &Gathering,
+        request: &InFlightProduce,
         part: usize,
         result: Result<Validated<'_>, Rejected>,
     ) -> Appended {
-        let asked = &of.produce.parts[part];
+        let input = &request.produce.parts[part];
         match result {
-            Ok(batch) => self.append(&of.produce, asked, batch).await,
+            Ok(batch) => self.append(&request.produce, input, batch).await,
             Err(rejected) => {
                 let partitions = self.context.partitions.borrow();
-                let refused = partitions.get(&asked.id).map(|partition| partition.refused(rejected));
-                (refused.unwrap_or(Produced::refused(ErrorCode::NotLeaderOrFollower)), None)
+                let rejection = partitions.get(&input.id).map(|partition| partition.rejected(rejected));
+                (rejection.unwrap_or(Produced::rejected(ErrorCode::NotLeaderOrFollower)), None)
             }
         }
     }
 
-    fn settle_part(&self, of: &Gathering, part: usize, appended: Appended) {
+    fn complete_part(&self, request: &InFlightProduce, part: usize, appended: Appended) {
         if self.cluster.is_some()
             && matches!(appended.0.error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut)
         {
-            self.note_hindered(of.produce.parts[part].id);
+            self.report_disk_problem(request.produce.parts[part].id);
         }
-        let previous = of.results.borrow_mut()[part].replace(appended);
+        let previous = request.results.borrow_mut()[part].replace(appended);
         assert!(previous.is_none(), "each batch of a produce request must get exactly one result");
-        of.left.set(of.left.get() - 1);
-        self.answer_if_whole(of);
+        request.remaining.set(request.remaining.get() - 1);
+        self.respond_if_complete(request);
     }
 
-    fn answer_if_whole(&self, of: &Gathering) {
-        if of.left.get() > 0 {
+    fn respond_if_complete(&self, request: &InFlightProduce) {
+        if request.remaining.get() > 0 {
             return;
         }
-        let all = of.results.take().into_iter().map(|result| result.expect("every partition of a completed produce request must have a result"));
+        let all = request
+            .results
+            .take()
+            .into_iter()
+            .map(|result| result.expect("every partition of a completed produce request must have a result"));
         let (results, ends): (Vec<Produced>, Vec<_>) = all.unzip();
-        self.stats.count_append(of.begun);
-        let reply = of.reply.take().expect("a produce request must complete only once");
-        self.answer_when_durable(&of.produce, results, ends, reply);
+        self.stats.record_append_time(request.started_at);
+        let reply = request.reply.take().expect("a produce request must complete only once");
+        self.respond_when_durable(&request.produce, results, ends, reply);
     }
 }
 
 /// Returns a future that validates one partition's batch, yielding periodically.
-fn check(io: &Io, rules: BatchRules, part: &ProducePart, version: i16, now_ms: i64, mut scratch: Scratch) -> Check {
-    let (pace, records) = (Pace::new(io), part.records.clone());
+fn check(
+    io: &Io,
+    rules: BatchRules,
+    part: &ProducePart,
+    version: i16,
+    now_ms: i64,
+    mut scratch: Scratch,
+) -> PendingValidation {
+    let (yield_budget, records) = (YieldBudget::new(io), part.records.clone());
     Box::pin(async move {
         let cost = Cell::new(0);
         let work = async |bytes: usize| {
             let more = bytes.div_ceil(BYTES_PER_COST);
             cost.set(cost.get() + more);
-            pace.spend(more).await;
+            yield_budget.spend(more).await;
         };
         let append = rules.append(version, now_ms);
-        let result = validate_in_turns(&records, &rules.topic, &append, &mut scratch, &work).await;
-        Checked { verdict: result.map(Validated::detach), cost: cost.get(), scratch }
+        let result = validate_yielding(&records, &rules.topic, &append, &mut scratch, &work).await;
+        ValidationOutcome { verdict: result.map(Validated::detach), cost: cost.get(), scratch }
     })
 }

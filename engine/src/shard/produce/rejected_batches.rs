@@ -13,72 +13,73 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::limits::PRODUCER_NOTE_BYTES;
-use crate::log::producers::cache::{Place, ProducerMemory, Remembers};
-use crate::log::producers::state::Incoming;
+use crate::limits::PRODUCER_ADMISSION_BYTES;
+use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
+use crate::log::producers::state::IncomingBatch;
 use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
 
 /// Maximum number of batches after a rejected one that get a retriable error. Further ones are reported as out of
 /// order, because the log may really have lost their predecessors.
-const IN_FLIGHT_BEHIND: u8 = 4;
+const MAX_HELD_BACK: u8 = 4;
 
 /// Tracks, per producer, the first batch that a partition rejected with a retriable error, so that later batches cannot
 /// overtake its retry.
-pub(crate) struct Refusals {
-    refused: Rc<RefCell<Refused>>,
+pub(crate) struct Rejections {
+    rejected: Rc<RefCell<RejectedSequences>>,
     memory: ProducerMemory,
 }
 
 /// Maps a producer id to its epoch, the lowest rejected sequence, the number of later batches seen since, and its slot
 /// in the producer state memory.
 #[derive(Default)]
-struct Refused(BTreeMap<i64, (i16, i32, u8, Place)>);
+struct RejectedSequences(BTreeMap<i64, (i16, i32, u8, LruHandle)>);
 
-impl Remembers for RefCell<Refused> {
-    fn forget(&self, producer_id: i64) -> (Place, usize) {
-        let (.., place) = self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a rejection entry");
-        (place, PRODUCER_NOTE_BYTES)
+impl ProducerStore for RefCell<RejectedSequences> {
+    fn evict(&self, producer_id: i64) -> (LruHandle, usize) {
+        let (.., slot) =
+            self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a rejection entry");
+        (slot, PRODUCER_ADMISSION_BYTES)
     }
 }
 
-impl Refusals {
+impl Rejections {
     /// Creates an empty tracker. Entries are charged to `memory` and may be evicted when it is full.
-    pub(crate) fn new(memory: ProducerMemory) -> Refusals {
-        Refusals { refused: Rc::default(), memory }
+    pub(crate) fn new(memory: ProducerMemory) -> Rejections {
+        Rejections { rejected: Rc::default(), memory }
     }
 
     /// Records a rejected batch that the producer will resend.
-    pub(crate) fn note(&mut self, producer_id: i64, epoch: i16, first_sequence: i32) {
+    pub(crate) fn record(&mut self, producer_id: i64, epoch: i16, first_sequence: i32) {
         if producer_id < 0 || first_sequence == NO_SEQUENCE {
             return;
         }
-        let known = self.refused.borrow().0.get(&producer_id).copied();
+        let known = self.rejected.borrow().0.get(&producer_id).copied();
         let sequence = match known {
             Some((known, sequence, ..)) if known == epoch => sequence.min(first_sequence),
             _ => first_sequence,
         };
-        let place = match known {
-            Some((.., place)) => {
-                self.memory.used(place, false, PRODUCER_NOTE_BYTES, PRODUCER_NOTE_BYTES);
-                place
+        let slot = match known {
+            Some((.., slot)) => {
+                self.memory.touch(slot, false, PRODUCER_ADMISSION_BYTES, PRODUCER_ADMISSION_BYTES);
+                slot
             }
-            None => self.memory.enter(&self.refused, producer_id, false, PRODUCER_NOTE_BYTES),
+            None => self.memory.register(&self.rejected, producer_id, false, PRODUCER_ADMISSION_BYTES),
         };
-        self.refused.borrow_mut().0.insert(producer_id, (epoch, sequence, 0, place));
-        self.memory.keep_to_bound();
+        self.rejected.borrow_mut().0.insert(producer_id, (epoch, sequence, 0, slot));
+        self.memory.evict_to_limit();
     }
 
     /// Returns the error for `batch` if it would overtake a rejected batch of the same producer, otherwise `None`.
-    pub(crate) fn hold_back(&mut self, batch: &Incoming) -> Option<ErrorCode> {
-        let mut refused = self.refused.borrow_mut();
-        let (epoch, sequence, behind, _) = refused.0.get_mut(&batch.producer_id)?;
+    pub(crate) fn hold_back(&mut self, batch: &IncomingBatch) -> Option<ErrorCode> {
+        let mut rejected = self.rejected.borrow_mut();
+        let (epoch, sequence, held_back, _) = rejected.0.get_mut(&batch.producer_id)?;
         if *epoch != batch.epoch || batch.first_sequence <= *sequence {
             return None;
         }
-        *behind = behind.saturating_add(1);
+        *held_back = held_back.saturating_add(1);
         // Clients retry on `NOT_ENOUGH_REPLICAS` and know that the batch was not stored.
-        Some(if *behind <= IN_FLIGHT_BEHIND {
+        Some(if *held_back <= MAX_HELD_BACK {
             ErrorCode::NotEnoughReplicas
         } else {
             ErrorCode::OutOfOrderSequenceNumber
@@ -86,16 +87,20 @@ impl Refusals {
     }
 
     /// Clears the producer's entry after one of its batches was accepted.
-    pub(crate) fn settled(&mut self, producer_id: i64) {
-        if let Some((.., place)) = self.refused.borrow_mut().0.remove(&producer_id) {
-            self.memory.leave(place, PRODUCER_NOTE_BYTES);
+    pub(crate) fn clear(&mut self, producer_id: i64) {
+        if let Some((.., slot)) = self.rejected.borrow_mut().0.remove(&producer_id) {
+            self.memory.unregister(slot, PRODUCER_ADMISSION_BYTES);
         }
     }
 }
 
-impl Drop for Refusals {
+impl Drop for Rejections {
     fn drop(&mut self) {
-        self.refused.borrow().0.values().for_each(|(.., place)| self.memory.leave(*place, PRODUCER_NOTE_BYTES));
+        self.rejected
+            .borrow()
+            .0
+            .values()
+            .for_each(|(.., slot)| self.memory.unregister(*slot, PRODUCER_ADMISSION_BYTES));
     }
 }
 
@@ -104,26 +109,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_overtakes_what_was_refused() {
-        let batch = |producer_id, epoch, first_sequence| Incoming {
+    fn later_batches_cannot_overtake_a_rejected_batch() {
+        let batch = |producer_id, epoch, first_sequence| IncomingBatch {
             producer_id,
             epoch,
             first_sequence,
             last_sequence: first_sequence,
             transactional: false,
         };
-        let mut refusals = Refusals::new(ProducerMemory::default());
-        refusals.note(7, 0, 3);
-        refusals.note(7, 0, 5);
-        refusals.note(-1, -1, NO_SEQUENCE);
-        for _ in 0..IN_FLIGHT_BEHIND {
-            assert_eq!(refusals.hold_back(&batch(7, 0, 5)), Some(ErrorCode::NotEnoughReplicas));
+        let mut rejections = Rejections::new(ProducerMemory::default());
+        rejections.record(7, 0, 3);
+        rejections.record(7, 0, 5);
+        rejections.record(-1, -1, NO_SEQUENCE);
+        for _ in 0..MAX_HELD_BACK {
+            assert_eq!(rejections.hold_back(&batch(7, 0, 5)), Some(ErrorCode::NotEnoughReplicas));
         }
-        assert_eq!(refusals.hold_back(&batch(7, 0, 5)), Some(ErrorCode::OutOfOrderSequenceNumber));
-        assert!(refusals.hold_back(&batch(7, 0, 3)).is_none(), "the retry of the rejected batch must be accepted");
-        assert!(refusals.hold_back(&batch(7, 1, 5)).is_none(), "a new producer epoch must not be held back");
-        assert!(refusals.hold_back(&batch(8, 0, 5)).is_none());
-        refusals.settled(7);
-        assert!(refusals.hold_back(&batch(7, 0, 5)).is_none());
+        assert_eq!(rejections.hold_back(&batch(7, 0, 5)), Some(ErrorCode::OutOfOrderSequenceNumber));
+        assert!(rejections.hold_back(&batch(7, 0, 3)).is_none(), "the retry of the rejected batch must be accepted");
+        assert!(rejections.hold_back(&batch(7, 1, 5)).is_none(), "a new producer epoch must not be held back");
+        assert!(rejections.hold_back(&batch(8, 0, 5)).is_none());
+        rejections.clear(7);
+        assert!(rejections.hold_back(&batch(7, 0, 5)).is_none());
     }
 }

@@ -14,21 +14,22 @@ use crate::shard::Shard;
 use crate::shard::message::{
     ActiveProducer, MarkerPart, PartitionId, Produced, Reply, Verification, VerifyTransaction,
 };
-use crate::shard::partition::Awaited;
+use crate::shard::partition::CommitTarget;
 use crate::shard::purgatory::PendingProduce;
 use crate::shard::reply::ReplyTo;
 
 impl Shard {
-    pub(in crate::shard) fn verify_transaction(&self, wanted: &VerifyTransaction) -> Result<Verification, ErrorCode> {
-        match self.context.partitions.borrow_mut().get_mut(&wanted.id).filter(|partition| partition.serves()) {
-            Some(partition) => Ok(partition.verify_transaction(wanted)),
+    pub(in crate::shard) fn verify_transaction(&self, request: &VerifyTransaction) -> Result<Verification, ErrorCode> {
+        match self.context.partitions.borrow_mut().get_mut(&request.id).filter(|partition| partition.is_active_leader())
+        {
+            Some(partition) => Ok(partition.verify_transaction(request)),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }
     }
 
     pub(in crate::shard) fn describe_producers(&self, id: &PartitionId) -> Result<Vec<ActiveProducer>, ErrorCode> {
         // Followers respond too: `kafka-transactions find-hanging` queries every replica on a broker.
-        match self.context.partitions.borrow().get(id).filter(|partition| partition.is_held()) {
+        match self.context.partitions.borrow().get(id).filter(|partition| partition.is_assigned()) {
             Some(partition) => Ok(partition.log.borrow_mut().producers().active()),
             None => Err(ErrorCode::NotLeaderOrFollower),
         }
@@ -40,51 +41,52 @@ impl Shard {
         for part in &parts {
             ends.push(self.append_marker(part).await);
         }
-        let result = |end: &Result<Awaited, ErrorCode>| Produced::refused(end.err().unwrap_or(ErrorCode::None));
+        let result = |end: &Result<CommitTarget, ErrorCode>| Produced::rejected(end.err().unwrap_or(ErrorCode::None));
         let (results, waiting) = (ends.iter().map(result).collect(), ends.iter().map(Result::is_ok).collect());
-        let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, errors);
+        let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, markers_reply);
         for (index, end) in ends.into_iter().enumerate() {
             if let Ok(awaited) = end {
-                self.settle_when_durable(awaited, &pending, index);
+                self.complete_when_durable(awaited, &pending, index);
             }
         }
     }
 
     /// Appends one marker, waiting for journal space if needed. Returns the position that must be committed before
     /// replying.
-    async fn append_marker(&self, part: &MarkerPart) -> Result<Awaited, ErrorCode> {
+    async fn append_marker(&self, part: &MarkerPart) -> Result<CommitTarget, ErrorCode> {
         loop {
             self.context.leads_in(part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
-            if !self.health.takes_own_appends() {
-                self.note_hindered(part.id);
+            if !self.health.accepts_internal_appends() {
+                self.report_disk_problem(part.id);
                 return Err(ErrorCode::KafkaStorageError);
             }
             if self.coordinators.is_appending(part.id) {
                 self.context.io.sleep(APPENDING_PAUSE).await;
                 continue;
             }
-            if self.context.journal.has_room(MARKER_SIZE) {
+            if self.context.journal.has_capacity(MARKER_SIZE) {
                 break;
             }
-            if !self.house.wait_for_room(MARKER_SIZE, self.context.io.now() + MARKER_ROOM_WAIT).await {
-                self.note_hindered(part.id);
+            if !self.housekeeper.wait_for_journal_space(MARKER_SIZE, self.context.io.now() + MARKER_SPACE_TIMEOUT).await
+            {
+                self.report_disk_problem(part.id);
             }
         }
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
         let end = partition.append_marker(&self.context.journal, part, self.context.io.wall_clock_ms())?;
-        self.tell_followers(partition);
+        self.notify_followers(partition);
         drop(partitions);
-        self.coordinators.coordinator_sees_marker(part.id, part.marker.producer_id, part.marker.committed);
+        self.coordinators.notify_coordinator_of_marker(part.id, part.marker.producer_id, part.marker.committed);
         Ok(end)
     }
 }
 
 /// How long a marker waits for journal space before rechecking leadership and disk state.
-const MARKER_ROOM_WAIT: Duration = Duration::from_secs(5);
+const MARKER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval of a marker that is waiting for a coordinator to finish appending to the same partition.
 const APPENDING_PAUSE: Duration = Duration::from_millis(1);
 
-fn errors(results: Vec<Produced>) -> Reply {
+fn markers_reply(results: Vec<Produced>) -> Reply {
     Reply::WriteMarkers(results.into_iter().map(|result| result.error).collect())
 }

@@ -9,28 +9,29 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::limits::PRODUCER_NOTE_BYTES;
-use crate::log::producers::cache::{Place, ProducerMemory, Remembers};
+use crate::limits::PRODUCER_ADMISSION_BYTES;
+use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
 use crate::protocol::ErrorCode;
-use crate::shard::message::{Guard, VerifyTransaction};
+use crate::shard::message::{VerificationGuard, VerifyTransaction};
 
 struct Entry {
-    guard: Guard,
+    guard: VerificationGuard,
     epoch: i16,
     /// The lowest sequence number for which verification was requested. Later batches must not overtake that one.
     lowest_sequence: i32,
     bumps_epoch: bool,
-    place: Place,
+    slot: LruHandle,
 }
 
 /// Outstanding guards by producer id.
 #[derive(Default)]
 struct Entries(BTreeMap<i64, Entry>);
 
-impl Remembers for RefCell<Entries> {
-    fn forget(&self, producer_id: i64) -> (Place, usize) {
-        let entry = self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a verification entry");
-        (entry.place, PRODUCER_NOTE_BYTES)
+impl ProducerStore for RefCell<Entries> {
+    fn evict(&self, producer_id: i64) -> (LruHandle, usize) {
+        let entry =
+            self.borrow_mut().0.remove(&producer_id).expect("an evicted producer must have a verification entry");
+        (entry.slot, PRODUCER_ADMISSION_BYTES)
     }
 }
 
@@ -38,64 +39,64 @@ impl Remembers for RefCell<Entries> {
 pub(crate) struct Verifications {
     entries: Rc<RefCell<Entries>>,
     memory: ProducerMemory,
-    given: u64,
+    issued: u64,
     /// Number of guards issued in earlier leader epochs. Guards up to this number are stale.
-    given_before: u64,
+    issued_before_epoch: u64,
 }
 
 impl Drop for Verifications {
     fn drop(&mut self) {
-        self.entries.borrow().0.values().for_each(|entry| self.memory.leave(entry.place, PRODUCER_NOTE_BYTES));
+        self.entries.borrow().0.values().for_each(|entry| self.memory.unregister(entry.slot, PRODUCER_ADMISSION_BYTES));
     }
 }
 
 impl Verifications {
     /// Creates an empty set of guards. Entries are charged to `memory` and may be evicted when it is full.
     pub(crate) fn new(memory: ProducerMemory) -> Verifications {
-        Verifications { entries: Rc::default(), memory, given: 0, given_before: 0 }
+        Verifications { entries: Rc::default(), memory, issued: 0, issued_before_epoch: 0 }
     }
 
     /// Returns the producer's guard, issuing one if needed. Concurrent requests of a producer share the same guard.
-    pub(crate) fn begin(&mut self, wanted: &VerifyTransaction) -> Guard {
-        let id = wanted.producer_id;
-        if self.entries.borrow().0.get(&id).is_some_and(|entry| entry.epoch < wanted.epoch) {
+    pub(crate) fn begin(&mut self, request: &VerifyTransaction) -> VerificationGuard {
+        let id = request.producer_id;
+        if self.entries.borrow().0.get(&id).is_some_and(|entry| entry.epoch < request.epoch) {
             self.remove(id);
         }
         if !self.entries.borrow().0.contains_key(&id) {
-            self.given += 1;
+            self.issued += 1;
             let entry = Entry {
-                guard: Guard(self.given),
-                epoch: wanted.epoch,
-                lowest_sequence: wanted.first_sequence,
-                bumps_epoch: wanted.bumps_epoch,
-                place: self.memory.enter(&self.entries, id, false, PRODUCER_NOTE_BYTES),
+                guard: VerificationGuard(self.issued),
+                epoch: request.epoch,
+                lowest_sequence: request.first_sequence,
+                bumps_epoch: request.bumps_epoch,
+                slot: self.memory.register(&self.entries, id, false, PRODUCER_ADMISSION_BYTES),
             };
             self.entries.borrow_mut().0.insert(id, entry);
         }
         let guard = {
             let mut entries = self.entries.borrow_mut();
             let entry = entries.0.get_mut(&id).expect("the verification entry exists or was just inserted");
-            if wanted.epoch == entry.epoch {
-                entry.lowest_sequence = entry.lowest_sequence.min(wanted.first_sequence);
+            if request.epoch == entry.epoch {
+                entry.lowest_sequence = entry.lowest_sequence.min(request.first_sequence);
             }
-            self.memory.used(entry.place, false, PRODUCER_NOTE_BYTES, PRODUCER_NOTE_BYTES);
+            self.memory.touch(entry.slot, false, PRODUCER_ADMISSION_BYTES, PRODUCER_ADMISSION_BYTES);
             entry.guard
         };
-        self.memory.keep_to_bound();
+        self.memory.evict_to_limit();
         guard
     }
 
     /// Invalidates every guard issued so far.
-    pub(crate) fn void_all(&mut self) {
-        self.given_before = self.given;
+    pub(crate) fn invalidate_all(&mut self) {
+        self.issued_before_epoch = self.issued;
         std::mem::take(&mut self.entries.borrow_mut().0)
             .values()
-            .for_each(|entry| self.memory.leave(entry.place, PRODUCER_NOTE_BYTES));
+            .for_each(|entry| self.memory.unregister(entry.slot, PRODUCER_ADMISSION_BYTES));
     }
 
     fn remove(&mut self, producer_id: i64) {
         if let Some(entry) = self.entries.borrow_mut().0.remove(&producer_id) {
-            self.memory.leave(entry.place, PRODUCER_NOTE_BYTES);
+            self.memory.unregister(entry.slot, PRODUCER_ADMISSION_BYTES);
         }
     }
 
@@ -110,10 +111,10 @@ impl Verifications {
         &self,
         producer_id: i64,
         first_sequence: i32,
-        guard: Option<Guard>,
+        guard: Option<VerificationGuard>,
         known: bool,
     ) -> Result<(), ErrorCode> {
-        if guard.is_some_and(|Guard(number)| number <= self.given_before) {
+        if guard.is_some_and(|VerificationGuard(number)| number <= self.issued_before_epoch) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         let entries = self.entries.borrow();
@@ -127,15 +128,15 @@ impl Verifications {
     }
 
     /// Consumes the producer's guard after its transaction has opened.
-    pub(crate) fn opened(&mut self, producer_id: i64) {
+    pub(crate) fn on_transaction_opened(&mut self, producer_id: i64) {
         self.remove(producer_id);
     }
 
     /// Invalidates the guard of the transaction that a marker has ended, or of an earlier one. If the epoch was
     /// `bumped`, a guard with the marker's epoch belongs to the next transaction and is kept.
-    pub(crate) fn ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
-        let is_over = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
-        if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| is_over(entry.epoch)) {
+    pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
+        let has_ended = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
+        if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| has_ended(entry.epoch)) {
             self.remove(producer_id);
         }
     }
@@ -147,46 +148,54 @@ mod tests {
     use crate::log::PartitionId;
     use crate::protocol::Uuid;
 
-    fn wants(first_sequence: i32) -> VerifyTransaction {
+    fn request(first_sequence: i32) -> VerifyTransaction {
         let id = PartitionId { topic_id: Uuid([1; 16]), partition: 0 };
         VerifyTransaction { id, producer_id: 7, epoch: 0, first_sequence, bumps_epoch: true }
     }
 
     #[test]
-    fn a_guard_is_good_until_the_transaction_opens_or_ends() {
+    fn guard_is_valid_until_transaction_opens() {
         let mut verifications = Verifications::new(ProducerMemory::default());
         assert_eq!(verifications.check(7, 0, None, true), Err(ErrorCode::InvalidTxnState));
-        let guard = verifications.begin(&wants(0));
-        assert_eq!(verifications.begin(&wants(3)), guard);
+        let guard = verifications.begin(&request(0));
+        assert_eq!(verifications.begin(&request(3)), guard);
         assert_eq!(verifications.check(7, 0, Some(guard), false), Ok(()));
-        verifications.opened(7);
+        verifications.on_transaction_opened(7);
         assert_eq!(verifications.check(7, 0, Some(guard), false), Err(ErrorCode::InvalidTxnState));
-        let next = verifications.begin(&wants(0));
+        let next = verifications.begin(&request(0));
         assert_ne!(next, guard);
         assert_eq!(verifications.check(7, 0, Some(guard), false), Err(ErrorCode::InvalidTxnState));
     }
 
     #[test]
-    fn a_marker_voids_the_guards_of_its_transaction_and_not_of_the_next() {
+    fn marker_invalidates_only_guards_of_its_transaction() {
         let mut verifications = Verifications::new(ProducerMemory::default());
-        let guard = Some(verifications.begin(&wants(0)));
-        verifications.ended(7, 0, true);
-        assert_eq!(verifications.check(7, 0, guard, true), Ok(()), "the previous transaction's marker must not invalidate the guard");
-        verifications.ended(7, 1, true);
+        let guard = Some(verifications.begin(&request(0)));
+        verifications.on_transaction_ended(7, 0, true);
+        assert_eq!(
+            verifications.check(7, 0, guard, true),
+            Ok(()),
+            "the previous transaction's marker must not invalidate the guard"
+        );
+        verifications.on_transaction_ended(7, 1, true);
         assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState));
-        let guard = Some(verifications.begin(&wants(0)));
-        verifications.ended(7, 0, false);
-        assert_eq!(verifications.check(7, 0, guard, true), Err(ErrorCode::InvalidTxnState), "in transaction version 1, a marker of the same epoch must invalidate the guard");
-        let old = verifications.begin(&wants(0));
-        let next = verifications.begin(&VerifyTransaction { epoch: 1, ..wants(0) });
+        let guard = Some(verifications.begin(&request(0)));
+        verifications.on_transaction_ended(7, 0, false);
+        assert_eq!(
+            verifications.check(7, 0, guard, true),
+            Err(ErrorCode::InvalidTxnState),
+            "in transaction version 1, a marker of the same epoch must invalidate the guard"
+        );
+        let old = verifications.begin(&request(0));
+        let next = verifications.begin(&VerifyTransaction { epoch: 1, ..request(0) });
         assert_ne!(old, next);
         assert_eq!(verifications.check(7, 0, Some(old), true), Err(ErrorCode::InvalidTxnState));
     }
 
     #[test]
-    fn a_batch_that_came_twice_does_not_hold_up_the_next_transaction() {
+    fn duplicate_batch_does_not_block_next_transaction() {
         let mut verifications = Verifications::new(ProducerMemory::default());
-        let version_1 = |first_sequence| VerifyTransaction { bumps_epoch: false, ..wants(first_sequence) };
+        let version_1 = |first_sequence| VerifyTransaction { bumps_epoch: false, ..request(first_sequence) };
         // A duplicate from a completed transaction. The coordinator rejects it, but its guard remains.
         verifications.begin(&version_1(0));
         let guard = Some(verifications.begin(&version_1(3)));
@@ -194,19 +203,19 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_epoch_has_a_batch_sent_again_and_fails_no_transaction() {
+    fn guard_from_old_leader_epoch_gets_retriable_error() {
         let mut verifications = Verifications::new(ProducerMemory::default());
-        let before = Some(verifications.begin(&wants(0)));
-        verifications.void_all();
-        let after = Some(verifications.begin(&wants(0)));
+        let before = Some(verifications.begin(&request(0)));
+        verifications.invalidate_all();
+        let after = Some(verifications.begin(&request(0)));
         assert_eq!(verifications.check(7, 0, before, true), Err(ErrorCode::NotLeaderOrFollower));
         assert_eq!(verifications.check(7, 0, after, true), Ok(()));
     }
 
     #[test]
-    fn no_batch_overtakes_the_first_that_asked() {
+    fn batch_cannot_overtake_first_verified_batch() {
         let mut verifications = Verifications::new(ProducerMemory::default());
-        let guard = Some(verifications.begin(&wants(4)));
+        let guard = Some(verifications.begin(&request(4)));
         assert_eq!(verifications.check(7, 4, guard, true), Ok(()));
         assert_eq!(verifications.check(7, 4, guard, false), Err(ErrorCode::OutOfOrderSequenceNumber));
         assert_eq!(verifications.check(7, 5, guard, false), Err(ErrorCode::OutOfOrderSequenceNumber));

@@ -7,180 +7,200 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::links::Upstream;
-use super::log_reset::Mending;
+use super::links::LeaderLink;
+use super::log_reset::LogReset;
 use super::view;
-use crate::io::{BYTES_PER_COST, Pace};
+use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::partition::replication;
 use crate::log::{Log, PartitionId};
 use crate::protocol::ErrorCode;
 use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
-use crate::replication::message::{Answer, Append, Hindrance};
+use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 
 /// The next step in handling an append from the leader.
-enum Next {
+enum NextStep {
     Done,
     /// Evaluate the append again, since the log has changed.
     Again,
     /// Wait until there is space for this many bytes, then evaluate the append again.
     Wait(usize),
-    Answer(Answer),
+    Respond(AppendResponse),
 }
 
 impl Shard {
     /// Applies an append from the leader, or responds with the reason for rejecting it. Accepted batches are
     /// acknowledged once they are durable.
-    pub(super) async fn take_append(
+    pub(super) async fn handle_append(
         self: &Rc<Shard>,
-        upstream: &Rc<Upstream>,
+        leader_link: &Rc<LeaderLink>,
         id: PartitionId,
         append: &Append,
         chunks: &[Bytes],
-        pace: &Pace,
+        yield_budget: &YieldBudget,
     ) {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
-        upstream.stats.received_bytes.add(bytes as u64);
-        pace.spend(1 + bytes / BYTES_PER_COST).await;
-        let patience = self.cluster().patience.retry;
-        let deadline = self.context.io.now() + patience;
+        leader_link.stats.received_bytes.add(bytes as u64);
+        yield_budget.spend(1 + bytes / BYTES_PER_COST).await;
+        let timeout = self.cluster().timeouts.retry;
+        let deadline = self.context.io.now() + timeout;
         loop {
-            match self.judge_append(upstream, id, append, chunks) {
-                Next::Done => return,
-                Next::Again => {}
-                Next::Answer(answer) => return upstream.answer(id, answer),
-                Next::Wait(_) if self.context.io.now() < upstream.hurries_until.get() => {
-                    return upstream.answer(id, append.refused(Hindrance::NotReady));
+            match self.try_append(leader_link, id, append, chunks) {
+                NextStep::Done => return,
+                NextStep::Again => {}
+                NextStep::Respond(response) => return leader_link.response(id, response),
+                NextStep::Wait(_) if self.context.io.now() < leader_link.no_wait_until.get() => {
+                    return leader_link.response(id, append.rejected(AppendError::NotReady));
                 }
-                Next::Wait(size) => match self.wait_for_all(id, size, deadline).await {
+                NextStep::Wait(size) => match self.wait_for_capacity(id, size, deadline).await {
                     Ok(()) => {}
                     // The disk is only slow. The leader decides whether this follower lags too much.
-                    Err(ErrorCode::RequestTimedOut) => upstream.hurries_until.set(self.context.io.now() + patience),
-                    Err(_) => return upstream.answer(id, append.refused(Hindrance::Storage)),
+                    Err(ErrorCode::RequestTimedOut) => leader_link.no_wait_until.set(self.context.io.now() + timeout),
+                    Err(_) => return leader_link.response(id, append.rejected(AppendError::Storage)),
                 },
             }
         }
     }
 
-    fn judge_append(
+    fn try_append(
         self: &Rc<Shard>,
-        upstream: &Rc<Upstream>,
+        leader_link: &Rc<LeaderLink>,
         id: PartitionId,
         append: &Append,
         chunks: &[Bytes],
-    ) -> Next {
-        let not_ready = Next::Answer(append.refused(Hindrance::NotReady));
+    ) -> NextStep {
+        let not_ready = NextStep::Respond(append.rejected(AppendError::NotReady));
         let mut partitions = self.context.partitions.borrow_mut();
         let Some(partition) = partitions.get_mut(&id) else { return not_ready };
-        let Some(it) = partition.replicated.as_mut().filter(|it| it.is_held && !it.is_being_mended) else {
+        let Some(replicated) =
+            partition.replicated.as_mut().filter(|replicated| replicated.is_assigned && !replicated.is_resetting)
+        else {
             return not_ready;
         };
         let log = partition.log.borrow();
         // A log that has lost records must not report its position to a leader until the lost part has been truncated,
         // where that is allowed.
-        let mut has_lost_some = log.is_suspended() || log.first_damage().is_some();
+        let mut has_lost_some = log.is_suspended() || log.first_corrupt_offset().is_some();
         if planted!(AckPastHole) {
             has_lost_some = log.is_suspended();
         }
-        if it.replica.is_unknown_to_leaders() && has_lost_some {
-            if it.replica.may_give_up_log() {
-                let at = log.first_damage().unwrap_or(log.log_end_offset());
-                self.begin_to_mend(id, it, Mending::Cut { at, or_anew: append.log_start });
+        if replicated.replica.is_unknown_to_leaders() && has_lost_some {
+            if replicated.replica.may_discard_log() {
+                let at = log.first_corrupt_offset().unwrap_or(log.log_end_offset());
+                self.spawn_log_reset(id, replicated, LogReset::Truncate { at, fallback_start: append.log_start });
             }
             return not_ready;
         }
-        let step = it.replica.on_append(upstream.broker(), append, view(&log));
+        let step = replicated.replica.on_append(leader_link.broker(), append, view(&log));
         drop(log);
-        if it.replica.leader() == Some(upstream.broker()) {
-            (it.upstream, it.leaders_high_watermark) = (Some(upstream.clone()), append.high_watermark);
+        if replicated.replica.leader() == Some(leader_link.broker()) {
+            (replicated.leader_link, replicated.leader_high_watermark) =
+                (Some(leader_link.clone()), append.high_watermark);
         }
-        let mut mend = |mending| {
-            self.begin_to_mend(id, it, mending);
-            Next::Answer(append.refused(Hindrance::NotReady))
+        let mut start_reset = |reset| {
+            self.spawn_log_reset(id, replicated, reset);
+            NextStep::Respond(append.rejected(AppendError::NotReady))
         };
         let (next, from) = match step {
-            Step::Done => (Next::Done, None),
-            Step::Answer(answer) => (Next::Answer(answer), None),
-            Step::Cut(at) => (mend(Mending::Cut { at, or_anew: append.log_start }), None),
-            Step::Empty(start) => (mend(Mending::Empty(start)), None),
-            Step::Inherit(bounds) => (mend(Mending::Inherit(bounds)), None),
+            Step::Done => (NextStep::Done, None),
+            Step::Respond(response) => (NextStep::Respond(response), None),
+            Step::Truncate(at) => (start_reset(LogReset::Truncate { at, fallback_start: append.log_start }), None),
+            Step::Empty(start) => (start_reset(LogReset::Empty(start)), None),
+            Step::Inherit(bounds) => (start_reset(LogReset::Inherit(bounds)), None),
             Step::Contradicts(at) => {
                 // This can happen if the leader's disk was restored from a copy; this log is then the one to keep. No
                 // simulated fault may cause it.
-                let (name, leader) = (&partition.name, upstream.broker());
-                let what = format!("broker {leader} leads {name} but is missing committed records from offset {at} onward \
-                     (replication invariant S2: committed records are never truncated)");
-                debug_assert!(false, "{what}");
+                let (name, leader) = (&partition.name, leader_link.broker());
+                let violation = format!(
+                    "broker {leader} leads {name} but is missing committed records from offset {at} onward \
+                     (replication invariant S2: committed records are never truncated)"
+                );
+                debug_assert!(false, "{violation}");
                 tracing::error!(
-                    "{what}; this replica keeps those records and stops following. If that broker's disk was \
+                    "{violation}; this replica keeps those records and stops following. If that broker's disk was \
                      restored from a copy, see `corelog cluster mark-restored`"
                 );
-                (Next::Answer(append.refused(Hindrance::Storage)), None)
+                (NextStep::Respond(append.rejected(AppendError::Storage)), None)
             }
-            Step::Take(from) => (Next::Again, Some(from)),
+            Step::Append(from) => (NextStep::Again, Some(from)),
         };
-        self.follow_up(partition);
+        self.propagate_replica_state(partition);
         match (from, next) {
-            (Some(from), _) => self.append_copies(partition, from, append, chunks),
-            (None, Next::Done) => self.follow_start(partition, append),
+            (Some(from), _) => self.append_from_leader(partition, from, append, chunks),
+            (None, NextStep::Done) => self.follow_log_start(partition, append),
             (None, next) => next,
         }
     }
 
     /// Appends the leader's batches starting at offset `from`, until all are written or space runs out.
-    fn append_copies(&self, partition: &Partition, from: i64, append: &Append, chunks: &[Bytes]) -> Next {
-        let (mut log, home) = (partition.log.borrow_mut(), partition.home());
+    fn append_from_leader(&self, partition: &Partition, from: i64, append: &Append, chunks: &[Bytes]) -> NextStep {
+        let (mut log, assignment) = (partition.log.borrow_mut(), partition.data_dir());
         assert_eq!(from, log.log_end_offset(), "{}: a follower must append at its log end offset", partition.name);
-        let all =
-            chunks.iter().flat_map(|chunk| batches(chunk)).map(|batch| batch.expect("a leader must send complete batches"));
+        let all = chunks
+            .iter()
+            .flat_map(|chunk| batches(chunk))
+            .map(|batch| batch.expect("a leader must send complete batches"));
         let mut all = all.filter(|batch| batch.base_offset() >= from).peekable();
         while log.log_end_offset() < append.to {
             let (end, filler) = (log.log_end_offset(), &mut Vec::new());
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
                 let gap_end = all.peek().map_or(append.to, BatchView::base_offset);
-                assert!(gap_end <= append.bounds.holes, "{}: offset gaps may occur only in the compacted part of a log", partition.name);
+                assert!(
+                    gap_end <= append.bounds.holes,
+                    "{}: offset gaps may occur only in the compacted part of a log",
+                    partition.name
+                );
                 *filler = replication::filler(gap_end - end);
                 BatchView::parse(filler).expect("a filler batch must parse")
             });
             let size = batch.total_size();
             // Like the leader, accept coordinator records and markers on a full disk. Otherwise no group could commit
             // offsets and no transaction could complete.
-            let is_own = partition.is_internal() || batch.attributes().is_control();
-            let is_full = !self.health.takes_appends() || home.is_full();
-            if log.is_broken() || is_full && !(is_own && self.health.takes_own_appends()) {
+            let is_internal = partition.is_internal() || batch.attributes().is_control();
+            let is_full = !self.health.accepts_appends() || assignment.is_full();
+            if log.is_broken() || is_full && !(is_internal && self.health.accepts_internal_appends()) {
                 // Still follow the leader's log start offset, which may be the only way to free space.
-                self.give_up_before(&mut log, append.log_start);
-                return Next::Answer(append.refused(Hindrance::Storage));
+                self.delete_before(&mut log, append.log_start);
+                return NextStep::Respond(append.rejected(AppendError::Storage));
             }
-            let has_room = is_full || home.has_room(size) && self.store.tails.has_memory();
-            if !(has_room && self.context.journal.has_room(size) && log.has_direct_room()) {
-                return if is_full { Next::Answer(append.refused(Hindrance::NotReady)) } else { Next::Wait(size) };
+            let has_space = is_full || assignment.has_quota(size) && self.store.tails.has_memory();
+            if !(has_space && self.context.journal.has_capacity(size) && log.has_bypass_capacity()) {
+                return if is_full {
+                    NextStep::Respond(append.rejected(AppendError::NotReady))
+                } else {
+                    NextStep::Wait(size)
+                };
             }
-            log.append_copy(&self.context.journal, &batch, append.epoch);
-            home.fill(if is_full { 0 } else { size });
+            log.append_as_follower(&self.context.journal, &batch, append.epoch);
+            assignment.consume_quota(if is_full { 0 } else { size });
         }
-        assert_eq!(log.log_end_offset(), append.to, "{}: after an append, the log must end at the append's end offset", partition.name);
-        Next::Again
+        assert_eq!(
+            log.log_end_offset(),
+            append.to,
+            "{}: after an append, the log must end at the append's end offset",
+            partition.name
+        );
+        NextStep::Again
     }
 
-    fn give_up_before(&self, log: &mut Log, start: i64) {
+    fn delete_before(&self, log: &mut Log, start: i64) {
         let start = start.min(log.committed_end());
-        if start > log.start_to_be() && self.context.takes_log_starts() && !self.context.failure.is_set() {
+        if start > log.pending_start_offset() && self.context.accepts_log_starts() && !self.context.failure.is_set() {
             log.advance_start(&self.context.journal, start);
         }
     }
 
     /// Advances the log start offset to the leader's, but not past the local committed end (replication R19: log start
     /// <= high watermark). Until it gets there, empty appends are rejected so that the leader repeats them.
-    fn follow_start(&self, partition: &Partition, append: &Append) -> Next {
+    fn follow_log_start(&self, partition: &Partition, append: &Append) -> NextStep {
         let mut log = partition.log.borrow_mut();
-        self.give_up_before(&mut log, append.log_start);
-        if log.start_to_be() < append.log_start && append.is_empty() {
-            Next::Answer(append.refused(Hindrance::NotReady))
+        self.delete_before(&mut log, append.log_start);
+        if log.pending_start_offset() < append.log_start && append.is_empty() {
+            NextStep::Respond(append.rejected(AppendError::NotReady))
         } else {
-            Next::Done
+            NextStep::Done
         }
     }
 }

@@ -16,57 +16,57 @@ use bytes::Bytes;
 use super::links::{Frame, Link};
 use super::throttles::Throttles;
 use super::view;
-use crate::io::{BYTES_PER_COST, Pace, RateLimiter};
+use crate::io::{BYTES_PER_COST, RateLimiter, YieldBudget};
 use crate::log::PartitionId;
-use crate::log::partition::reader::Found;
+use crate::log::partition::reader::ReadOutcome;
 use crate::record::batch::batches;
-use crate::replication::Process;
-use crate::replication::message::{Answer, Append, Message};
+use crate::replication::BrokerIncarnation;
+use crate::replication::message::{Append, AppendResponse, Message};
 use crate::shard::Shard;
 
 /// Target size of a frame of appends, in bytes. The next frame is built only when less than this is queued.
 const FRAME_BYTES: usize = 1 << 20;
 /// Bytes counted for each append in addition to its batches.
-const APPEND_BYTES: usize = 128;
+const APPEND_OVERHEAD_BYTES: usize = 128;
 /// Bytes read from a segment at a time for a follower that is catching up. A read starts only when less than this is
 /// queued.
-const PIECE_BYTES: usize = 512 << 10;
+const CATCH_UP_READ_BYTES: usize = 512 << 10;
 /// Delay before a failed log read for a follower is retried.
-const READ_RETRY: Duration = Duration::from_secs(1);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A throttled read covers this much time at the configured rate, or at least one batch.
 const THROTTLE_STEP: Duration = Duration::from_millis(250);
 /// Maximum pause after a throttled send, however low the rate.
-const LONGEST_THROTTLE: Duration = Duration::from_secs(10);
+const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
 
 /// A leader partition's link to one follower, with the throttles that apply to it.
-pub(super) struct Outlet {
+pub(super) struct FollowerLink {
     pub link: Rc<Link>,
     throttles: Throttles,
     /// This partition's contribution to the link's lag metric, in offsets.
     lag: Cell<i64>,
 }
 
-impl Outlet {
-    pub(super) fn new(link: Rc<Link>, throttles: Throttles) -> Outlet {
-        Outlet { link, throttles, lag: Cell::new(0) }
+impl FollowerLink {
+    pub(super) fn new(link: Rc<Link>, throttles: Throttles) -> FollowerLink {
+        FollowerLink { link, throttles, lag: Cell::new(0) }
     }
 
     /// Updates the lag metric: the follower now trails by `lag` offsets.
-    pub(super) fn count_lag(&self, lag: i64) {
+    pub(super) fn set_lag(&self, lag: i64) {
         self.link.stats.lag.add(lag - self.lag.replace(lag));
     }
 }
 
-impl Drop for Outlet {
+impl Drop for FollowerLink {
     fn drop(&mut self) {
-        self.count_lag(0);
+        self.set_lag(0);
     }
 }
 
 /// The outcome of trying to send a partition's next batches from memory.
-enum Sent {
+enum SendOutcome {
     Nothing,
     Bytes(usize),
     NotInMemory,
@@ -75,38 +75,38 @@ enum Sent {
 impl Shard {
     /// Sends in-memory batches of the link's due partitions, for as long as the connection lasts.
     pub(super) async fn send_from_memory(&self, link: &Link) -> io::Result<()> {
-        let pace = Pace::new(&self.context.io);
+        let yield_budget = YieldBudget::new(&self.context.io);
         loop {
-            link.due.any().await;
-            link.room(FRAME_BYTES).await;
+            link.due.wait_non_empty().await;
+            link.wait_for_capacity(FRAME_BYTES).await;
             let (mut appends, mut bytes, mut cost) = (Vec::new(), 0, 0);
             while bytes < FRAME_BYTES
                 && let Some(id) = link.due.pop()
             {
                 cost += 1;
                 match self.add_from_memory(link, id, FRAME_BYTES - bytes, &mut appends) {
-                    Sent::Nothing => {}
-                    Sent::Bytes(added) => {
-                        bytes += APPEND_BYTES + added;
+                    SendOutcome::Nothing => {}
+                    SendOutcome::Bytes(added) => {
+                        bytes += APPEND_OVERHEAD_BYTES + added;
                         link.due.push(id);
                     }
-                    Sent::NotInMemory => link.behind.push(id),
+                    SendOutcome::NotInMemory => link.catching_up.push(id),
                 }
             }
             self.push_appends(link, appends);
-            pace.spend(cost + bytes / BYTES_PER_COST).await;
+            yield_budget.spend(cost + bytes / BYTES_PER_COST).await;
         }
     }
 
-    fn add_from_memory(&self, link: &Link, id: PartitionId, max_bytes: usize, appends: &mut Appends) -> Sent {
-        let Some((offsets, throttles)) = self.to_send(link, id) else { return Sent::Nothing };
+    fn add_from_memory(&self, link: &Link, id: PartitionId, max_bytes: usize, appends: &mut Appends) -> SendOutcome {
+        let Some((offsets, throttles)) = self.to_send(link, id) else { return SendOutcome::Nothing };
         let chunks = match offsets.is_empty() {
             true => Some(Vec::new()),
-            false if throttles.of_leader || throttles.of_follower => None,
-            false => self.context.partitions.borrow()[&id].log.borrow().copy_from_memory(offsets.clone(), max_bytes),
+            false if throttles.leader_side || throttles.follower_side => None,
+            false => self.context.partitions.borrow()[&id].log.borrow().read_for_follower(offsets.clone(), max_bytes),
         };
-        let Some(chunks) = chunks else { return Sent::NotInMemory };
-        self.add_append(link, id, offsets, chunks, appends).map_or(Sent::NotInMemory, Sent::Bytes)
+        let Some(chunks) = chunks else { return SendOutcome::NotInMemory };
+        self.add_append(link, id, offsets, chunks, appends).map_or(SendOutcome::NotInMemory, SendOutcome::Bytes)
     }
 
     /// Returns the offsets to send to the follower next and the throttles that apply, or `None` if nothing is to be
@@ -135,8 +135,9 @@ impl Shard {
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id).expect("a partition with batches to send must exist");
         let (log, bytes) = (partition.log.borrow(), chunks.iter().map(Bytes::len).sum());
-        let end = if offsets.is_empty() { offsets.end } else { log.end_of_copy(offsets.clone(), &chunks)? };
-        let replica = &mut partition.replicated.as_mut().expect("a leader partition must have replication state").replica;
+        let end = if offsets.is_empty() { offsets.end } else { log.covered_end_offset(offsets.clone(), &chunks)? };
+        let replica =
+            &mut partition.replicated.as_mut().expect("a leader partition must have replication state").replica;
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
@@ -160,12 +161,14 @@ impl Shard {
     /// Sends batches from segments for partitions whose follower is catching up, for as long as the connection lasts.
     pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
         loop {
-            link.behind.any().await;
-            link.room(PIECE_BYTES).await;
-            let Some(id) = link.behind.pop() else { continue };
-            if let Err(why) = self.send_piece(link, id).await {
-                tracing::error!(partition = %id, follower = link.broker, "failed to read the log for a follower that is catching up; will retry: {why}");
-                self.with_replica(id, |it, _| it.replica.rest(link.broker, self.context.io.now() + READ_RETRY));
+            link.catching_up.wait_non_empty().await;
+            link.wait_for_capacity(CATCH_UP_READ_BYTES).await;
+            let Some(id) = link.catching_up.pop() else { continue };
+            if let Err(error) = self.send_piece(link, id).await {
+                tracing::error!(partition = %id, follower = link.broker, "failed to read the log for a follower that is catching up; will retry: {error}");
+                self.with_replica(id, |it, _| {
+                    it.replica.pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
+                });
             }
             self.context.io.yield_now().await;
         }
@@ -174,66 +177,84 @@ impl Shard {
     async fn send_piece(&self, link: &Link, id: PartitionId) -> io::Result<()> {
         let now = self.context.io.now();
         let Some((offsets, throttles)) = self.to_send(link, id) else { return Ok(()) };
-        let (log, epoch) =
-            self.context.partitions.borrow().get(&id).map(|it| (it.log.clone(), it.leads_in())).expect("a partition with batches to send must exist");
+        let (log, epoch) = self
+            .context
+            .partitions
+            .borrow()
+            .get(&id)
+            .map(|it| (it.log.clone(), it.epoch_if_leader()))
+            .expect("a partition with batches to send must exist");
         let end = offsets.end.min(log.borrow().durable_end_offset());
-        let limits = self.limits(link, throttles);
+        let rate_limits = self.rate_limits(link, throttles);
         // Not durable yet, or throttled. The next tick queues the partition again.
         if end <= offsets.start
-            || limits.iter().any(|(limiter, rate)| now < limiter.get().ready_at_capped(*rate, LONGEST_THROTTLE))
+            || rate_limits.iter().any(|(limiter, rate)| now < limiter.get().ready_at_capped(*rate, MAX_THROTTLE_DELAY))
         {
             return Ok(());
         }
-        let most =
-            limits.iter().map(|(_, rate)| (rate * THROTTLE_STEP.as_secs_f64()) as usize).fold(PIECE_BYTES, usize::min);
-        let found = self.fetcher.read_log(&log, offsets.start, end, most, true).await;
+        let max_bytes = rate_limits
+            .iter()
+            .map(|(_, rate)| (rate * THROTTLE_STEP.as_secs_f64()) as usize)
+            .fold(CATCH_UP_READ_BYTES, usize::min);
+        let found = self.fetcher.read_log(&log, offsets.start, end, max_bytes, true).await;
         let is_same = self.context.leads_in(id) == epoch;
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
             return Ok(());
         }
-        let damaged = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
-        let Found::Batches(chunks) = found? else { return Err(damaged()) };
+        let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
+        let ReadOutcome::Batches(chunks) = found? else { return Err(corrupt()) };
         let mut appends = Vec::new();
-        let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(damaged)?;
+        let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(corrupt)?;
         self.push_appends(link, appends);
         // Each send restarts the limiters, so an idle link earns no credit for a burst.
         let mut restarted = RateLimiter::new(now);
         restarted.record(bytes as u64);
-        limits.iter().for_each(|(limiter, _)| limiter.set(restarted));
+        rate_limits.iter().for_each(|(limiter, _)| limiter.set(restarted));
         Ok(())
     }
 
     /// Returns each applicable throttle's state and this link's share of its rate, in bytes per second.
-    fn limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
+    fn rate_limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
         let image = self.context.image();
         let rate = |broker, name, links: usize| {
             (image.values_of(broker, &self.context.settings).number(name) as f64 / links as f64).max(1.0)
         };
-        let of_leader = || {
+        let leader_limit = || {
             (
                 &self.cluster().throttled,
                 rate(self.context.settings.node_id, "leader.replication.throttled.rate", self.context.shards),
             )
         };
-        let of_follower = || {
+        let follower_limit = || {
             let links =
                 self.context.shards.max(image.brokers.get(&link.broker).map_or(1, |broker| broker.shards as usize));
             (&link.throttled, rate(link.broker, "follower.replication.throttled.rate", links))
         };
-        throttles.of_leader.then(of_leader).into_iter().chain(throttles.of_follower.then(of_follower)).collect()
+        throttles
+            .leader_side
+            .then(leader_limit)
+            .into_iter()
+            .chain(throttles.follower_side.then(follower_limit))
+            .collect()
     }
 
     /// Handles a follower's response to an append.
-    pub(super) fn take_answer(&self, link: &Link, from: Process, id: PartitionId, answer: &Answer) {
-        let patience = self.cluster().patience;
+    pub(super) fn handle_follower_response(
+        &self,
+        link: &Link,
+        from: BrokerIncarnation,
+        id: PartitionId,
+        response: &AppendResponse,
+    ) {
+        let timeouts = self.cluster().timeouts;
         self.with_replica(id, |it, log| {
-            if matches!(answer, Answer::Fenced(epoch) if *epoch > it.replica.epoch()) {
-                self.note_outdated_image();
+            if matches!(response, AppendResponse::Fenced(epoch) if *epoch > it.replica.epoch()) {
+                self.mark_image_stale();
             }
-            it.replica.on_answer(self.context.io.now(), from, answer, log, patience);
+            it.replica.on_response(self.context.io.now(), from, response, log, timeouts);
         });
-        if matches!(answer, Answer::Mismatch(..)) {
+        if matches!(response, AppendResponse::Mismatch(..)) {
             link.due.push(id);
         }
     }

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use futures_lite::future::or;
 
-use super::rpc::{Question, Verdict};
-use super::{Cluster, process_of};
-use crate::io::local::{self, Bell, Line};
-use crate::io::{Class, Instant, Pace, RateLimiter, Stream};
-use crate::link::connection::{self, CONNECT_PAUSE, Channel, FRAME_BYTES, Opening, Outbox, Route};
+use super::rpc::{RpcRequest, RpcResponse};
+use super::{Cluster, incarnation_of};
+use crate::io::local::{self, FifoLock, Notify};
+use crate::io::{Class, Instant, RateLimiter, Stream, YieldBudget};
+use crate::link::connection::{self, Channel, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
 use crate::log::PartitionId;
@@ -27,40 +27,40 @@ use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Broker;
 use crate::metadata::partitions::NO_LEADER;
 use crate::protocol::Uuid;
-use crate::replication::Process;
-use crate::replication::message::{Answer, Message};
+use crate::replication::BrokerIncarnation;
+use crate::replication::message::{AppendResponse, Message};
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::PeerStats;
 
 /// A follower stops reading appends and sending keep-alives while this many bytes of its responses are unsent.
-const UNSENT_ANSWER_BYTES: usize = 1 << 20;
+const MAX_UNSENT_RESPONSE_BYTES: usize = 1 << 20;
 /// How long a live broker must be unreachable before a warning is logged. The warning repeats every `WARNING_INTERVAL`.
-const UNREACHED: Duration = Duration::from_secs(10);
-const WARNING_PAUSE: Duration = Duration::from_mins(1);
+const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(10);
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The body of a message between shards of different brokers.
 pub(super) enum Frame {
     Replication(Message),
     /// An inter-broker request, with a correlation id that the response echoes.
-    Question(u64, Question),
-    Verdict(u64, Option<Verdict>),
+    Request(u64, RpcRequest),
+    Response(u64, Option<RpcResponse>),
 }
-variants!(Frame { 1 => Replication(message), 2 => Question(number, question), 3 => Verdict(number, verdict) });
+variants!(Frame { 1 => Replication(message), 2 => Request(number, rpc), 3 => Response(number, rpc_response) });
 
 /// FIFO queue of partitions, without duplicates.
 #[derive(Default)]
-pub(super) struct Turns {
+pub(super) struct PartitionQueue {
     order: RefCell<VecDeque<PartitionId>>,
     all: RefCell<BTreeSet<PartitionId>>,
-    bell: Bell,
+    notify: Notify,
 }
 
-impl Turns {
+impl PartitionQueue {
     pub(super) fn push(&self, id: PartitionId) {
         if self.all.borrow_mut().insert(id) {
             self.order.borrow_mut().push_back(id);
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
@@ -68,8 +68,8 @@ impl Turns {
         self.all.borrow_mut().take(&self.order.borrow_mut().pop_front()?)
     }
 
-    pub(super) async fn any(&self) {
-        self.bell.until(|| (!self.order.borrow().is_empty()).then_some(())).await;
+    pub(super) async fn wait_non_empty(&self) {
+        self.notify.wait_until(|| (!self.order.borrow().is_empty()).then_some(())).await;
     }
 }
 
@@ -79,20 +79,20 @@ pub(super) struct Link {
     shard: usize,
     /// The broker to connect to. `None` once the remote shard no longer exists.
     target: RefCell<Option<Target>>,
-    retargeted: Bell,
+    retargeted: Notify,
     is_up: Cell<bool>,
     pub outbox: Outbox,
     /// Orders the tasks that wait for capacity in the outbox.
-    senders: Line,
+    senders: FifoLock,
     pub stats: Arc<PeerStats>,
     /// Leader partitions that may have something to send from memory. The next field holds those that must read from
     /// segments.
-    pub due: Turns,
-    pub behind: Turns,
+    pub due: PartitionQueue,
+    pub catching_up: PartitionQueue,
     /// Rate limiter for the remote broker's `follower.replication.throttled.rate`.
     pub throttled: Cell<RateLimiter>,
-    asked: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
-    last_number: Cell<u64>,
+    in_flight: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
+    last_correlation_id: Cell<u64>,
 }
 
 /// The registered incarnation, address and shard count of a remote broker.
@@ -111,19 +111,22 @@ impl Target {
 }
 
 impl Link {
-    fn process(&self) -> Option<Process> {
-        self.target.borrow().as_ref().map(|target| Process { broker: self.broker, incarnation: target.incarnation })
+    fn peer(&self) -> Option<BrokerIncarnation> {
+        self.target
+            .borrow()
+            .as_ref()
+            .map(|target| BrokerIncarnation { broker: self.broker, incarnation: target.incarnation })
     }
 
     /// Waits until fewer than `bytes` are queued for sending. Waiters are served in FIFO order, so that new produce
     /// traffic cannot starve followers that are catching up.
-    pub(super) async fn room(&self, bytes: usize) {
-        let _turn = self.senders.turn().await;
-        self.outbox.below(bytes).await;
+    pub(super) async fn wait_for_capacity(&self, bytes: usize) {
+        let _guard = self.senders.lock().await;
+        self.outbox.wait_until_below(bytes).await;
     }
 
     /// Queues a partition for sending. Does nothing while disconnected, because a new connection probes all partitions.
-    pub(super) fn note_due(&self, id: PartitionId) {
+    pub(super) fn schedule_send(&self, id: PartitionId) {
         if self.is_up.get() {
             self.due.push(id);
         }
@@ -131,47 +134,49 @@ impl Link {
 }
 
 /// An incoming connection from a shard of another broker, which sends appends and inter-broker requests.
-pub(super) struct Upstream {
+pub(super) struct LeaderLink {
     from: Sender,
     route: Route,
     pub stats: Arc<PeerStats>,
     /// Until this time, appends that find no space are rejected instead of waiting. Set after a wait times out, because
     /// a waiting append blocks the whole connection.
-    pub hurries_until: Cell<Instant>,
+    pub no_wait_until: Cell<Instant>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
-    answers: RefCell<Vec<(PartitionId, Answer)>>,
-    bell: Bell,
+    responses: RefCell<Vec<(PartitionId, AppendResponse)>>,
+    notify: Notify,
 }
 
-impl Upstream {
+impl LeaderLink {
     pub(super) fn broker(&self) -> i32 {
         self.from.node_id
     }
 
     /// Queues a response, to be sent in one frame with any others queued before the next yield. Dropped if the
     /// connection is closed.
-    pub(super) fn answer(&self, id: PartitionId, answer: Answer) {
+    pub(super) fn response(&self, id: PartitionId, response: AppendResponse) {
         if !self.is_replaced.get() {
-            self.answers.borrow_mut().push((id, answer));
-            self.bell.ring();
+            self.responses.borrow_mut().push((id, response));
+            self.notify.notify();
         }
     }
 
-    fn end(&self) {
+    fn close(&self) {
         self.is_replaced.set(true);
-        self.bell.ring();
+        self.notify.notify();
     }
 }
 
 impl Cluster {
     /// Notifies the `former` leader of a partition that a newer leader epoch exists.
-    pub(super) fn fence(&self, former: i32, id: PartitionId, answer: Answer) {
-        let upstreams = self.upstreams.borrow();
-        let mut of_former = upstreams.range((former, 0)..=(former, usize::MAX)).map(|(_, upstream)| upstream);
-        if let Some(upstream) = of_former.find(|it| owner(id, it.route.from_shards as usize) == it.route.from as usize)
+    pub(super) fn fence(&self, former: i32, id: PartitionId, response: AppendResponse) {
+        let leader_links = self.leader_links.borrow();
+        let mut former_links =
+            leader_links.range((former, 0)..=(former, usize::MAX)).map(|(_, leader_link)| leader_link);
+        if let Some(leader_link) =
+            former_links.find(|it| owner(id, it.route.from_shards as usize) == it.route.from as usize)
         {
-            upstream.answer(id, answer);
+            leader_link.response(id, response);
         }
     }
 }
@@ -190,19 +195,19 @@ impl Shard {
             broker,
             shard,
             target: RefCell::new(Some(Target::of(known, shard)?)),
-            retargeted: Bell::default(),
+            retargeted: Notify::default(),
             is_up: Cell::new(false),
             outbox: Outbox::default(),
-            senders: Line::default(),
+            senders: FifoLock::default(),
             stats: self.context.io.stats().replication.peer(broker),
-            due: Turns::default(),
-            behind: Turns::default(),
+            due: PartitionQueue::default(),
+            catching_up: PartitionQueue::default(),
             throttled: Cell::default(),
-            asked: RefCell::default(),
-            last_number: Cell::new(0),
+            in_flight: RefCell::default(),
+            last_correlation_id: Cell::new(0),
         });
         links.insert((broker, shard), link.clone());
-        self.context.io.spawn(Class::Replication, self.clone().keep_linked(link.clone()));
+        self.context.io.spawn(Class::Replication, self.clone().run_link(link.clone()));
         Some(link)
     }
 
@@ -211,9 +216,9 @@ impl Shard {
     pub(in crate::shard) fn retarget_links(&self, image: &MetadataImage) {
         self.cluster().links.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
-            let asks_in_vain = image.is_fenced(*broker) && !link.asked.borrow().is_empty();
-            if link.target.replace(target.clone()) != target || asks_in_vain {
-                link.retargeted.ring();
+            let has_stuck_requests = image.is_fenced(*broker) && !link.in_flight.borrow().is_empty();
+            if link.target.replace(target.clone()) != target || has_stuck_requests {
+                link.retargeted.notify();
             }
             target.is_some()
         });
@@ -223,16 +228,16 @@ impl Shard {
     /// [`crate::node::Core::is_isolated`].
     pub(crate) fn is_isolated(&self) -> bool {
         let (cluster, now) = (self.cluster(), self.context.io.now());
-        let (contacts, links) = (cluster.presence.contacts.borrow(), cluster.links.borrow());
-        let is_heard = |link: &Rc<Link>| link.process().is_some_and(|process| contacts.hears(now, process));
+        let (contacts, links) = (cluster.lease_state.contacts.borrow(), cluster.links.borrow());
+        let in_contact = |link: &Rc<Link>| link.peer().is_some_and(|peer| contacts.is_in_contact(now, peer));
         !contacts.has_controller(now)
             && !links.is_empty()
-            && !links.values().any(is_heard)
-            && cluster.upstreams.borrow().is_empty()
+            && !links.values().any(in_contact)
+            && cluster.leader_links.borrow().is_empty()
     }
 
     /// Returns true if a leader change is likely soon, because contact with a broker or the controller is being lost;
-    /// see [`crate::node::Core::after_failover`].
+    /// see [`crate::node::Core::wait_for_failover`].
     pub(crate) fn expects_failover(&self, image: &MetadataImage, within: Duration) -> bool {
         let (cluster, now) = (self.cluster(), self.context.io.now());
         let mut lost = cluster.lost.borrow_mut();
@@ -242,19 +247,19 @@ impl Shard {
         // The controller measures the lease from the broker's last heartbeat, which may be up to one interval before or
         // after its last keep-alive.
         let margin = (within + cluster.timing.heartbeat).min(cluster.timing.lease / 3);
-        let is_losing = |process: Process| {
-            !image.is_fenced(process.broker) && cluster.presence.contacts.borrow().is_losing(now, process, margin)
+        let is_losing = |peer: BrokerIncarnation| {
+            !image.is_fenced(peer.broker) && cluster.lease_state.contacts.borrow().is_near_expiry(now, peer, margin)
         };
         // A broker that resumes after a pause may have newer metadata waiting unread in its sockets.
-        let may_be_behind = !cluster.presence.contacts.borrow().has_controller(now);
+        let may_be_behind = !cluster.lease_state.contacts.borrow().has_controller(now);
         may_be_behind
             || !lost.is_empty()
-            || cluster.links.borrow().values().filter_map(|link| link.process()).any(is_losing)
+            || cluster.links.borrow().values().filter_map(|link| link.peer()).any(is_losing)
     }
 
     /// Returns the broker id and shard index of a partition's leader. Partitions with the same result can share one
     /// request.
-    pub(in crate::shard) fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
+    pub(in crate::shard) fn leader_shard(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
         let leader = image.partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
         let other = image.brokers.get(&leader).filter(|broker| broker.id != self.context.settings.node_id);
         (leader, owner(id, other.map_or(self.context.shards, |broker| broker.shards as usize)))
@@ -262,16 +267,16 @@ impl Shard {
 
     /// Sends a request to the shard that leads a partition, on this or another broker. The receiver yields no reply if
     /// there is no leader or the connection is lost; the request may still have been executed.
-    pub(crate) fn ask_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+    pub(crate) fn send_to_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         let leader = self.context.image().partition(id.topic_id, id.partition).map_or(NO_LEADER, |state| state.leader);
         match self.cluster.is_none() || leader == self.context.settings.node_id {
-            true => self.ask(owner(id, self.context.shards), request),
-            false => self.ask_broker(leader, id, request),
+            true => self.send_request(owner(id, self.context.shards), request),
+            false => self.send_to_broker(leader, id, request),
         }
     }
 
     /// Sends a request to the shard of another broker that owns partition `id`.
-    pub(in crate::shard) fn ask_broker(
+    pub(in crate::shard) fn send_to_broker(
         self: &Rc<Shard>,
         broker: i32,
         id: PartitionId,
@@ -279,37 +284,36 @@ impl Shard {
     ) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
         if let Some(link) = self.link_for(&self.context.image(), broker, id) {
-            link.last_number.update(|number| number + 1);
-            link.asked.borrow_mut().insert(link.last_number.get(), sender);
-            link.outbox.push(self.cluster().own, &Frame::Question(link.last_number.get(), Question::of(request)));
+            link.last_correlation_id.update(|number| number + 1);
+            link.in_flight.borrow_mut().insert(link.last_correlation_id.get(), sender);
+            link.outbox
+                .push(self.cluster().own, &Frame::Request(link.last_correlation_id.get(), RpcRequest::of(request)));
         }
         receiver
     }
 
-    async fn keep_linked(self: Rc<Shard>, link: Rc<Link>) {
-        let mut next_warning = self.context.io.now() + UNREACHED;
+    async fn run_link(self: Rc<Shard>, link: Rc<Link>) {
+        let mut next_warning = self.context.io.now() + UNREACHABLE_WARNING_DELAY;
         loop {
-            let (seen, began) = (link.retargeted.rings(), self.context.io.now());
-            let Some(target) = link.target.borrow().clone() else { return drop(link.asked.take()) };
+            let (seen, began) = (link.retargeted.generation(), self.context.io.now());
+            let Some(target) = link.target.borrow().clone() else { return drop(link.in_flight.take()) };
             let retargeted = || async {
-                link.retargeted.rung_since(seen).await;
+                link.retargeted.notified_since(seen).await;
                 Ok(())
             };
-            let ended = or(retargeted(), self.use_link(&link, &target)).await;
+            let ended = or(retargeted(), self.run_connection(&link, &target)).await;
             tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "outgoing replication connection closed");
             if link.is_up.replace(false) {
                 self.cluster().lost.borrow_mut().insert(link.broker, (target.incarnation, self.context.io.now()));
             }
-            let is_heard = self
-                .cluster()
-                .presence
-                .contacts
-                .borrow()
-                .hears(self.context.io.now(), Process { broker: link.broker, incarnation: target.incarnation });
-            if is_heard || self.context.image().is_fenced(link.broker) {
-                next_warning = next_warning.max(self.context.io.now() + UNREACHED);
+            let in_contact = self.cluster().lease_state.contacts.borrow().is_in_contact(
+                self.context.io.now(),
+                BrokerIncarnation { broker: link.broker, incarnation: target.incarnation },
+            );
+            if in_contact || self.context.image().is_fenced(link.broker) {
+                next_warning = next_warning.max(self.context.io.now() + UNREACHABLE_WARNING_DELAY);
             } else if let Some(error) = ended.err().filter(|_| self.context.io.now() >= next_warning) {
-                next_warning = self.context.io.now() + WARNING_PAUSE;
+                next_warning = self.context.io.now() + WARNING_INTERVAL;
                 let (broker, address) = (link.broker, &target.address);
                 tracing::warn!(
                     "cannot reach broker {broker} at {address} ({error}) although the controller considers \
@@ -317,12 +321,12 @@ impl Shard {
                 );
             }
             link.outbox.clear();
-            link.asked.take();
-            or(async { drop(retargeted().await) }, self.context.io.sleep_until(began + CONNECT_PAUSE)).await;
+            link.in_flight.take();
+            or(async { drop(retargeted().await) }, self.context.io.sleep_until(began + RECONNECT_DELAY)).await;
         }
     }
 
-    async fn use_link(self: &Rc<Shard>, link: &Rc<Link>, target: &Target) -> io::Result<()> {
+    async fn run_connection(self: &Rc<Shard>, link: &Rc<Link>, target: &Target) -> io::Result<()> {
         let own = self.cluster().own;
         let route = Route {
             from: self.context.number as u32,
@@ -330,14 +334,15 @@ impl Shard {
             to: link.shard as u32,
             to_shards: target.shards,
         };
-        let opening = Opening { to: link.broker, channel: Channel::Shards(route) };
-        let stream =
-            Closing(connection::open(&self.context.io, &self.cluster().trust, &target.address, own, opening).await?);
+        let opening = Preamble { to: link.broker, channel: Channel::Shards(route) };
+        let stream = ShutdownOnDrop(
+            connection::open(&self.context.io, &self.cluster().trust, &target.address, own, opening).await?,
+        );
         let send = async {
             self.probe_all(link).await;
             or(self.send_from_memory(link), self.send_from_segments(link)).await
         };
-        let read = self.read_answers(link, &stream.0, target.incarnation);
+        let read = self.read_responses(link, &stream.0, target.incarnation);
         or(read, or(send, link.outbox.write_to(&self.context.io, &stream.0, || own))).await
     }
 
@@ -346,12 +351,12 @@ impl Shard {
     async fn probe_all(&self, link: &Rc<Link>) {
         assert!(!link.is_up.get(), "a link must have at most one connection");
         link.is_up.set(true);
-        let goes_by_it = |it: &super::Replicated| it.followers.iter().any(|follower| Rc::ptr_eq(&follower.link, link));
+        let uses_link = |it: &super::Replicated| it.followers.iter().any(|follower| Rc::ptr_eq(&follower.link, link));
         let ids: Vec<PartitionId> = {
             let partitions = self.context.partitions.borrow();
             partitions
                 .iter()
-                .filter(|(_, it)| it.replicated.as_deref().is_some_and(goes_by_it))
+                .filter(|(_, it)| it.replicated.as_deref().is_some_and(uses_link))
                 .map(|(id, _)| *id)
                 .collect()
         };
@@ -359,27 +364,38 @@ impl Shard {
             self.with_replica(id, |it, log| it.replica.on_link_broken(link.broker, log));
             link.due.push(id);
         };
-        Pace::new(&self.context.io).map(ids, probe).await;
+        YieldBudget::new(&self.context.io).map(ids, probe).await;
     }
 
-    async fn read_answers(&self, link: &Link, stream: &Stream, incarnation: Uuid) -> io::Result<()> {
-        let (cluster, pace) = (self.cluster(), Pace::new(&self.context.io));
-        let most_bytes = |from: Sender| (from.incarnation == incarnation).then_some(FRAME_BYTES);
+    async fn read_responses(&self, link: &Link, stream: &Stream, incarnation: Uuid) -> io::Result<()> {
+        let (cluster, yield_budget) = (self.cluster(), YieldBudget::new(&self.context.io));
+        let max_bytes = |from: Sender| (from.incarnation == incarnation).then_some(MAX_FRAME_BYTES);
         loop {
-            let (from, frame, _) = connection::read(&self.context.io, stream, most_bytes).await?;
+            let (from, frame, _) = connection::read(&self.context.io, stream, max_bytes).await?;
             match frame {
-                Frame::Replication(Message::Answers(answers)) => {
-                    pace.map(answers, |(id, answer)| self.take_answer(link, process_of(from), id, &answer)).await;
-                    self.store.started.ring();
+                Frame::Replication(Message::Responses(responses)) => {
+                    yield_budget
+                        .map(responses, |(id, response)| {
+                            self.handle_follower_response(link, incarnation_of(from), id, &response)
+                        })
+                        .await;
+                    self.store.log_start_advanced.notify();
                 }
                 Frame::Replication(Message::KeepAlive) => {
-                    cluster.presence.contacts.borrow_mut().on_keep_alive(self.context.io.now(), process_of(from));
+                    cluster
+                        .lease_state
+                        .contacts
+                        .borrow_mut()
+                        .on_keep_alive(self.context.io.now(), incarnation_of(from));
                 }
-                Frame::Verdict(number, verdict) => {
-                    let asked = link.asked.borrow_mut().remove(&number);
-                    asked.zip(verdict).into_iter().for_each(|(to, verdict)| to.send(verdict.into_reply()));
+                Frame::Response(number, rpc_response) => {
+                    let reply_to = link.in_flight.borrow_mut().remove(&number);
+                    reply_to
+                        .zip(rpc_response)
+                        .into_iter()
+                        .for_each(|(to, rpc_response)| to.send(rpc_response.into_reply()));
                 }
-                Frame::Replication(Message::Appends(_)) | Frame::Question(..) => return Err(wrong_way()),
+                Frame::Replication(Message::Appends(_)) | Frame::Request(..) => return Err(wrong_direction()),
             }
         }
     }
@@ -388,37 +404,39 @@ impl Shard {
 /// Incoming connections.
 impl Shard {
     /// Serves a connection opened by a shard of another broker until it closes.
-    pub(crate) async fn serve_upstream(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
-        let (cluster, stream, key) = (self.cluster(), Closing(stream), (from.node_id, route.from as usize));
-        let (hurries_until, is_replaced, outbox, answers, bell) = Default::default();
+    pub(crate) async fn serve_leader_link(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
+        let (cluster, stream, key) = (self.cluster(), ShutdownOnDrop(stream), (from.node_id, route.from as usize));
+        let (no_wait_until, is_replaced, outbox, responses, notify) = Default::default();
         let stats = self.context.io.stats().replication.peer(from.node_id);
-        let upstream = Rc::new(Upstream { from, route, stats, hurries_until, is_replaced, outbox, answers, bell });
-        cluster.upstreams.borrow_mut().insert(key, upstream.clone()).into_iter().for_each(|older| older.end());
-        let write = upstream.outbox.write_to(&self.context.io, &stream.0, || cluster.own);
-        let ended = or(self.send_answers(&upstream), or(self.read_upstream(&upstream, &stream.0), write)).await;
+        let leader_link =
+            Rc::new(LeaderLink { from, route, stats, no_wait_until, is_replaced, outbox, responses, notify });
+        cluster.leader_links.borrow_mut().insert(key, leader_link.clone()).into_iter().for_each(|older| older.close());
+        let write = leader_link.outbox.write_to(&self.context.io, &stream.0, || cluster.own);
+        let ended =
+            or(self.send_responses(&leader_link), or(self.read_leader_link(&leader_link, &stream.0), write)).await;
         tracing::debug!(broker = from.node_id, shard = route.from, ?ended, "incoming replication connection closed");
-        if !upstream.is_replaced.get() {
+        if !leader_link.is_replaced.get() {
             cluster.lost.borrow_mut().insert(from.node_id, (from.incarnation, self.context.io.now()));
         }
-        upstream.end();
-        cluster.upstreams.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &upstream));
+        leader_link.close();
+        cluster.leader_links.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &leader_link));
     }
 
     /// Sends queued responses and periodic keep-alives. Responses are flushed before each keep-alive, so that a
     /// keep-alive never overtakes a fencing response.
-    async fn send_answers(&self, upstream: &Upstream) -> io::Result<()> {
+    async fn send_responses(&self, leader_link: &LeaderLink) -> io::Result<()> {
         let (cluster, push) =
-            (self.cluster(), |message| upstream.outbox.push(self.cluster().own, &Frame::Replication(message)));
+            (self.cluster(), |message| leader_link.outbox.push(self.cluster().own, &Frame::Replication(message)));
         let flush = || {
-            if !upstream.answers.borrow().is_empty() {
-                push(Message::Answers(upstream.answers.take()));
+            if !leader_link.responses.borrow().is_empty() {
+                push(Message::Responses(leader_link.responses.take()));
             }
         };
-        let answer = async {
+        let respond = async {
             loop {
-                let has_news = || upstream.is_replaced.get() || !upstream.answers.borrow().is_empty();
-                upstream.bell.until(|| has_news().then_some(())).await;
-                if upstream.is_replaced.get() {
+                let has_work = || leader_link.is_replaced.get() || !leader_link.responses.borrow().is_empty();
+                leader_link.notify.wait_until(|| has_work().then_some(())).await;
+                if leader_link.is_replaced.get() {
                     return Ok(());
                 }
                 flush();
@@ -426,52 +444,56 @@ impl Shard {
         };
         let keep_alive = async {
             loop {
-                upstream.outbox.below(UNSENT_ANSWER_BYTES).await;
+                leader_link.outbox.wait_until_below(MAX_UNSENT_RESPONSE_BYTES).await;
                 flush();
                 push(Message::KeepAlive);
                 self.context.io.sleep(cluster.timing.heartbeat).await;
             }
         };
-        or(answer, keep_alive).await
+        or(respond, keep_alive).await
     }
 
-    async fn read_upstream(self: &Rc<Shard>, upstream: &Rc<Upstream>, stream: &Stream) -> io::Result<()> {
-        let (pace, is_own) = (Pace::new(&self.context.io), |id| owner(id, self.context.shards) == self.context.number);
-        let most_bytes = |from: Sender| (from == upstream.from).then_some(FRAME_BYTES);
+    async fn read_leader_link(self: &Rc<Shard>, leader_link: &Rc<LeaderLink>, stream: &Stream) -> io::Result<()> {
+        let (yield_budget, is_own) =
+            (YieldBudget::new(&self.context.io), |id| owner(id, self.context.shards) == self.context.number);
+        let max_bytes = |from: Sender| (from == leader_link.from).then_some(MAX_FRAME_BYTES);
         loop {
-            upstream.outbox.below(UNSENT_ANSWER_BYTES).await;
-            match connection::read(&self.context.io, stream, most_bytes).await?.1 {
+            leader_link.outbox.wait_until_below(MAX_UNSENT_RESPONSE_BYTES).await;
+            match connection::read(&self.context.io, stream, max_bytes).await?.1 {
                 Frame::Replication(Message::Appends(appends)) => {
                     for (id, (append, chunks)) in appends {
-                        self.take_append(upstream, id, &append, &chunks, &pace).await;
+                        self.handle_append(leader_link, id, &append, &chunks, &yield_budget).await;
                     }
                 }
-                Frame::Question(number, question) => {
+                Frame::Request(number, rpc) => {
                     let request =
-                        question.into_request(&self.context.image()).filter(|request| request.names_only(is_own));
-                    let (reply, own, upstream) =
-                        (request.map(|it| self.ask(self.context.number, it)), self.cluster().own, upstream.clone());
+                        rpc.into_request(&self.context.image()).filter(|request| request.all_partitions(is_own));
+                    let (reply, own, leader_link) = (
+                        request.map(|it| self.send_request(self.context.number, it)),
+                        self.cluster().own,
+                        leader_link.clone(),
+                    );
                     self.context.io.spawn(Class::Foreground, async move {
                         let reply = if let Some(reply) = reply { reply.await } else { None };
-                        upstream.outbox.push(own, &Frame::Verdict(number, reply.map(Verdict::of)));
+                        leader_link.outbox.push(own, &Frame::Response(number, reply.map(RpcResponse::of)));
                     });
                 }
-                Frame::Replication(Message::Answers(_) | Message::KeepAlive) | Frame::Verdict(..) => {
-                    return Err(wrong_way());
+                Frame::Replication(Message::Responses(_) | Message::KeepAlive) | Frame::Response(..) => {
+                    return Err(wrong_direction());
                 }
             }
         }
     }
 }
 
-fn wrong_way() -> io::Error {
+fn wrong_direction() -> io::Error {
     io::Error::other("received a replication message that is only valid in the opposite direction")
 }
 
 /// Shuts the socket down on drop, so that the connection closes even if the kernel still has a read pending on it.
-struct Closing(Stream);
+struct ShutdownOnDrop(Stream);
 
-impl Drop for Closing {
+impl Drop for ShutdownOnDrop {
     fn drop(&mut self) {
         self.0.shutdown();
     }

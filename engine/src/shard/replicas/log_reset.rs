@@ -21,87 +21,90 @@ use crate::metadata::MetadataDelta;
 use crate::shard::Shard;
 
 /// Delay before a failed truncation or reset of a follower's log may be retried.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A change that a follower must make to its log before it can continue replicating.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Mending {
+pub(super) enum LogReset {
     /// Truncate the log to `at`. If that fails and the log may be discarded, empty it and restart at `fallback_start`.
-    Cut {
+    Truncate {
         at: i64,
-        or_anew: i64,
+        fallback_start: i64,
     },
     Empty(i64),
     Inherit(CompactionBounds),
 }
 
 impl Shard {
-    pub(super) fn begin_to_mend(self: &Rc<Shard>, id: PartitionId, it: &mut Replicated, mending: Mending) {
-        assert!(!it.is_being_mended && !it.replica.leads(), "{id}: only a follower's log may be reset, and by one task at a time");
-        it.is_being_mended = true;
-        let (shard, may_give_up) = (self.clone(), it.replica.may_give_up_log());
+    pub(super) fn spawn_log_reset(self: &Rc<Shard>, id: PartitionId, replicated: &mut Replicated, reset: LogReset) {
+        assert!(
+            !replicated.is_resetting && !replicated.replica.is_leader(),
+            "{id}: only a follower's log may be reset, and by one task at a time"
+        );
+        replicated.is_resetting = true;
+        let (shard, may_discard) = (self.clone(), replicated.replica.may_discard_log());
         self.context.io.spawn(Class::Replication, async move {
             let Some(log) = shard.context.partitions.borrow().get(&id).map(|partition| partition.log.clone()) else {
                 return;
             };
-            if let Err(error) = shard.mend(&log, mending, may_give_up).await {
-                tracing::error!(partition = %id, "failed to align the follower's log with its leader ({mending:?}); replication of this \
+            if let Err(error) = shard.reset_log(&log, reset, may_discard).await {
+                tracing::error!(partition = %id, "failed to align the follower's log with its leader ({reset:?}); replication of this \
                      partition will be retried: {error}");
-                shard.context.io.sleep(RETRY).await;
+                shard.context.io.sleep(RETRY_DELAY).await;
             }
             // An image being applied may already have skipped this partition, so wait for it and then update the role.
-            shard.applies.idle().await;
-            shard.with_replica(id, |it, _| it.is_being_mended = false);
-            shard.take_role(&shard.context.image(), id);
+            shard.apply_queue.idle().await;
+            shard.with_replica(id, |replicated, _| replicated.is_resetting = false);
+            shard.update_role(&shard.context.image(), id);
             shard.coordinators.open_coordinators(&shard.context.image(), &MetadataDelta::default());
         });
     }
 
-    async fn mend(self: &Rc<Shard>, log: &SharedLog, mending: Mending, may_give_up: bool) -> io::Result<()> {
-        if self.context.is_over() {
+    async fn reset_log(self: &Rc<Shard>, log: &SharedLog, reset: LogReset, may_discard: bool) -> io::Result<()> {
+        if self.context.is_shutting_down() {
             return Ok(());
         }
         let id = log.borrow().id;
-        match mending {
-            Mending::Cut { at, or_anew } => match self.truncator.truncate_one(id, at).await {
-                Ok(_) if may_give_up && log.borrow().is_suspended() => {
+        match reset {
+            LogReset::Truncate { at, fallback_start } => match self.truncator.truncate_one(id, at).await {
+                Ok(_) if may_discard && log.borrow().is_suspended() => {
                     log.borrow_mut().accept_loss();
-                    self.house.have_checkpointed(log).await
+                    self.housekeeper.wait_for_checkpoint(log).await
                 }
                 Ok(_) => Ok(()),
-                Err(_) if may_give_up && !self.context.is_over() => self.empty(log, or_anew).await,
+                Err(_) if may_discard && !self.context.is_shutting_down() => self.empty_log(log, fallback_start).await,
                 Err(error) => Err(io::Error::other(error.name())),
             },
-            Mending::Empty(start) => self.empty(log, start).await,
-            Mending::Inherit(bounds) => {
+            LogReset::Empty(start) => self.empty_log(log, start).await,
+            LogReset::Inherit(bounds) => {
                 log.borrow_mut().set_bounds(bounds);
                 if planted!(BoundsNotCheckpointed) {
-                    self.store.watched.touch(log, &mut log.borrow_mut());
+                    self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
                     return Ok(());
                 }
-                self.house.have_checkpointed(log).await
+                self.housekeeper.wait_for_checkpoint(log).await
             }
         }
     }
 
-    async fn empty(self: &Rc<Shard>, log: &SharedLog, start: i64) -> io::Result<()> {
+    async fn empty_log(self: &Rc<Shard>, log: &SharedLog, start: i64) -> io::Result<()> {
         let id = log.borrow().id;
         let guard = Log::try_begin(log, Activity::Reset).expect("no activity excludes a reset");
-        self.store.drained.until(|| (!self.compactor.is_compacting(id)).then_some(())).await;
-        self.store.watched.touch(log, &mut log.borrow_mut());
-        let emptied = truncation::empty(&self.truncator.means_of_cut(id), log, start).await;
+        self.store.drained.wait_until(|| (!self.compactor.is_compacting(id)).then_some(())).await;
+        self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
+        let emptied = truncation::reset(&self.truncator.truncation_context(id), log, start).await;
         drop(guard);
-        if emptied.as_ref().is_err_and(|error| DiskFault::of(error) == DiskFault::Flush) {
+        if emptied.as_ref().is_err_and(|error| DiskFault::classify(error) == DiskFault::Flush) {
             self.context.failure.set("a flush failed while a follower's log was being emptied".to_owned());
         }
         emptied?;
         tracing::info!(partition = %id, start, "discarded this replica's log; it now begins empty at the given offset");
-        if let Some(it) =
+        if let Some(replicated) =
             self.context.partitions.borrow_mut().get_mut(&id).and_then(|partition| partition.replicated.as_mut())
         {
-            it.replica.on_emptied(view(&log.borrow()));
+            replicated.replica.on_emptied(view(&log.borrow()));
         }
-        self.store.watched.count(&mut log.borrow_mut());
-        self.house.have_checkpointed(log).await
+        self.store.dirty_logs.update_size(&mut log.borrow_mut());
+        self.housekeeper.wait_for_checkpoint(log).await
     }
 }

@@ -13,27 +13,27 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use crate::io::fault::DiskFault;
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
-use crate::log::maintenance::repair::{self, Extent, Finding};
+use crate::log::maintenance::repair::{self, RangeStatus, RepairRegion};
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, Found};
+use crate::log::partition::reader::{self, ReadOutcome};
 use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
-use crate::shard::message::{Reply, Request, RunOf};
+use crate::shard::message::{RepairRange, Reply, Request};
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// How long to wait for one replica to send a checksum range.
-const COPY_PATIENCE: Duration = Duration::from_secs(1);
+const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a reader waits for a repair.
-const READER_PATIENCE: Duration = Duration::from_secs(10);
+const READER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long an internal reader (a coordinator or share partition) waits for other replicas to return and repair a
 /// corrupt range. After that it skips the range permanently.
-pub(in crate::shard) const REPAIR_PATIENCE: Duration = Duration::from_mins(1);
+pub(in crate::shard) const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum number of queued repairs. A disk with more corrupt ranges than this should be replaced.
-const MOST_WAITING: usize = 1_000;
+const MAX_PENDING_REPAIRS: usize = 1_000;
 
 /// Repairs corrupt ranges with data from other replicas, and serves such data to them. Idle on a single node.
 pub(crate) struct Repairs {
@@ -41,9 +41,9 @@ pub(crate) struct Repairs {
     store: Rc<LogStore>,
     router: Upcall<dyn RequestRouter>,
     /// The partitions and offsets at which corruption is waiting to be repaired.
-    wanted: RefCell<BTreeSet<(PartitionId, i64)>>,
+    pending: RefCell<BTreeSet<(PartitionId, i64)>>,
     /// Notified when a repair is queued or finished.
-    bell: Bell,
+    notify: Notify,
 }
 
 impl Repairs {
@@ -52,64 +52,64 @@ impl Repairs {
             context: context.clone(),
             store: store.clone(),
             router: router.clone(),
-            wanted: RefCell::default(),
-            bell: Bell::default(),
+            pending: RefCell::default(),
+            notify: Notify::default(),
         }
     }
 
     /// Queues a repair of the checksum range that contains `offset`, and waits until it has been attempted or the wait
     /// times out.
-    pub(in crate::shard) async fn have_repaired(&self, id: PartitionId, offset: i64) {
-        let Repairs { wanted, bell, .. } = self;
-        if wanted.borrow().len() < MOST_WAITING && wanted.borrow_mut().insert((id, offset)) {
-            bell.ring();
+    pub(in crate::shard) async fn wait_for_repair(&self, id: PartitionId, offset: i64) {
+        let Repairs { pending, notify, .. } = self;
+        if pending.borrow().len() < MAX_PENDING_REPAIRS && pending.borrow_mut().insert((id, offset)) {
+            notify.notify();
         }
-        let tried = bell.until(|| (!wanted.borrow().contains(&(id, offset))).then_some(()));
-        or(tried, self.context.io.sleep(READER_PATIENCE)).await;
+        let tried = notify.wait_until(|| (!pending.borrow().contains(&(id, offset))).then_some(()));
+        or(tried, self.context.io.sleep(READER_TIMEOUT)).await;
     }
 
     /// Task that performs queued repairs. Works round-robin, because readers keep requeuing a range that cannot be
     /// repaired. Never returns.
-    pub(in crate::shard) async fn keep_repairing(self: Rc<Self>) {
-        let (Repairs { wanted, bell, .. }, mut last) = (&*self, None);
+    pub(in crate::shard) async fn run_repairs(self: Rc<Self>) {
+        let (Repairs { pending, notify, .. }, mut last) = (&*self, None);
         loop {
             let next = || {
-                let wanted = wanted.borrow();
-                wanted.iter().find(|place| Some(**place) > last).or(wanted.first()).copied()
+                let pending = pending.borrow();
+                pending.iter().find(|key| Some(**key) > last).or(pending.first()).copied()
             };
-            let (id, offset) = bell.until(next).await;
+            let (id, offset) = notify.wait_until(next).await;
             match self.repair(id, offset).await {
                 Ok(()) => {}
-                Err(error) if DiskFault::of(&error) == DiskFault::Flush => {
+                Err(error) if DiskFault::classify(&error) == DiskFault::Flush => {
                     self.context.failure.set("a flush failed while a segment was being repaired".to_owned());
                 }
                 Err(error) => tracing::error!(partition = %id, offset, "failed to repair corrupt records: {error}"),
             }
-            wanted.borrow_mut().remove(&(id, offset));
+            pending.borrow_mut().remove(&(id, offset));
             last = Some((id, offset));
-            bell.ring();
+            notify.notify();
         }
     }
 
     async fn repair(&self, id: PartitionId, offset: i64) -> io::Result<()> {
         // Repair a log even while it is being reset: its truncation may be waiting for this repair.
         let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
-        let Some(log) = log.filter(|_| !self.context.is_over()) else { return Ok(()) };
+        let Some(log) = log.filter(|_| !self.context.is_shutting_down()) else { return Ok(()) };
         let mut last = None;
         // A missing range is filled from its start, one piece per iteration.
         loop {
-            match repair::examine(&self.context.io, &self.store.opened, &log, offset).await? {
-                Finding::Whole => return Ok(()),
-                Finding::Unknown => return Err(io::Error::other("no index entry describes the corrupt range")),
-                Finding::Damaged(extent) if last.as_ref() == Some(&extent) => {
+            match repair::examine(&self.context.io, &self.store.open_segments, &log, offset).await? {
+                RangeStatus::Intact => return Ok(()),
+                RangeStatus::Unknown => return Err(io::Error::other("no index entry describes the corrupt range")),
+                RangeStatus::Corrupt(extent) if last.as_ref() == Some(&extent) => {
                     return Err(io::Error::other("the range is still corrupt after being rewritten"));
                 }
-                Finding::Damaged(extent) => self.rewrite_from_others(&log, last.insert(extent)).await?,
+                RangeStatus::Corrupt(extent) => self.rewrite_from_replicas(&log, last.insert(extent)).await?,
             }
         }
     }
 
-    async fn rewrite_from_others(&self, log: &SharedLog, extent: &Extent) -> io::Result<()> {
+    async fn rewrite_from_replicas(&self, log: &SharedLog, extent: &RepairRegion) -> io::Result<()> {
         let id = log.borrow().id;
         let (image, own) = (self.context.image(), self.context.settings.node_id);
         let replicas = image.partition(id.topic_id, id.partition).map(|state| state.replicas.clone());
@@ -118,27 +118,33 @@ impl Repairs {
         for broker in others {
             let Some(bytes) = self.copy_from(broker, id, extent).await else { continue };
             let offsets = &extent.offsets;
-            if repair::rewrite(&self.context.io, (&self.store.opened, &self.store.places), log, offsets.start, &bytes)
-                .await?
+            if repair::rewrite(
+                &self.context.io,
+                (&self.store.open_segments, &self.store.open_files),
+                log,
+                offsets.start,
+                &bytes,
+            )
+            .await?
             {
                 tracing::warn!(partition = %id, ?offsets, from = broker, "repaired corrupt records from another replica");
-                self.context.io.stats().replication.repaired_runs.add(1);
+                self.context.io.stats().replication.repaired_ranges.add(1);
                 return Ok(());
             }
         }
         Err(io::Error::other("no reachable replica has an identical copy of the range"))
     }
 
-    async fn copy_from(&self, broker: i32, id: PartitionId, extent: &Extent) -> Option<Vec<u8>> {
+    async fn copy_from(&self, broker: i32, id: PartitionId, extent: &RepairRegion) -> Option<Vec<u8>> {
         let bytes = if extent.crc.is_some() { extent.bytes() } else { extent.bytes().min(DISK_READ_BYTES as u64) };
-        let wanted =
-            RunOf { id, base_offset: extent.offsets.start, end_offset: extent.offsets.end, bytes: bytes as u32 };
-        let late = async {
-            self.context.io.sleep(COPY_PATIENCE).await;
+        let range =
+            RepairRange { id, base_offset: extent.offsets.start, end_offset: extent.offsets.end, bytes: bytes as u32 };
+        let timeout = async {
+            self.context.io.sleep(COPY_TIMEOUT).await;
             None
         };
-        match or(self.router.get().ask_broker(broker, id, Request::CopyRun(wanted)), late).await? {
-            Reply::CopyRun(chunks) => Some(chunks.concat()),
+        match or(self.router.get().ask_broker(broker, id, Request::CopyRange(range)), timeout).await? {
+            Reply::CopyRange(chunks) => Some(chunks.concat()),
             _ => None,
         }
     }
@@ -146,18 +152,28 @@ impl Repairs {
     fn log_to_copy(&self, id: PartitionId) -> Option<SharedLog> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id)?;
-        partition.replicated.as_ref().filter(|it| it.is_held && !it.is_being_mended).map(|_| partition.log.clone())
+        partition.replicated.as_ref().filter(|it| it.is_assigned && !it.is_resetting).map(|_| partition.log.clone())
     }
 
     /// Reads the batches that another replica needs for a repair. Local corruption in that range is not repaired first,
     /// because the two replicas would wait for each other.
-    pub(in crate::shard) async fn copy_run(&self, RunOf { id, base_offset, end_offset, bytes }: RunOf) -> Vec<Bytes> {
+    pub(in crate::shard) async fn copy_range(
+        &self,
+        RepairRange { id, base_offset, end_offset, bytes }: RepairRange,
+    ) -> Vec<Bytes> {
         let (mut chunks, mut next, mut left) = (Vec::new(), base_offset, bytes as usize);
         while left > 0
             && let Some(log) = self.log_to_copy(id).filter(|log| end_offset <= log.borrow().durable_end_offset())
-            && let Ok(Found::Batches(read)) =
-                reader::read(&self.context.io, &log, &self.store.opened, next, end_offset, left, chunks.is_empty())
-                    .await
+            && let Ok(ReadOutcome::Batches(read)) = reader::read(
+                &self.context.io,
+                &log,
+                &self.store.open_segments,
+                next,
+                end_offset,
+                left,
+                chunks.is_empty(),
+            )
+            .await
             && let Some(last) = read.last().and_then(|chunk| batches(chunk).flatten().last())
         {
             next = last.last_offset() + 1;

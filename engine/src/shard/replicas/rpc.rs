@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use crate::coordinator::share_state::{
-    ShareAction, SharePartitionKey, ShareRead, ShareRefusal, ShareReply, ShareRequest, ShareSummary,
+    ShareAction, SharePartitionKey, ShareRead, ShareReply, ShareRequest, ShareStateError, ShareSummary,
 };
 use crate::coordinator::transaction::state::Partitions;
 use crate::coordinator::transaction::{TransactionReply, TransactionRequest};
@@ -17,10 +17,10 @@ use crate::metadata::MetadataImage;
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
 use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
-use crate::shard::message::{EndTransactionMarker, MarkerPart, Reply, Request, RunOf, SharesOf};
+use crate::shard::message::{EndTransactionMarker, MarkerPart, RepairRange, Reply, Request, SharePartitionIds};
 
 /// The subset of shard requests that can be sent to another broker.
-pub(super) enum Question {
+pub(super) enum RpcRequest {
     WriteMarkers(Vec<MarkerPart>),
     AddPartitions {
         at: PartitionId,
@@ -31,43 +31,43 @@ pub(super) enum Question {
         verify_only: bool,
     },
     ShareState(PartitionId, ShareRequest),
-    ShareForget(SharesOf),
-    CopyRun(RunOf),
+    ShareInvalidate(SharePartitionIds),
+    CopyRange(RepairRange),
 }
-variants!(Question {
+variants!(RpcRequest {
     1 => WriteMarkers(parts),
     2 => AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
     3 => ShareState(at, request),
-    4 => ShareForget(of),
-    5 => CopyRun(run),
+    4 => ShareInvalidate(of),
+    5 => CopyRange(range),
 });
 
 /// The response to an `RpcRequest`.
-pub(super) enum Verdict {
+pub(super) enum RpcResponse {
     WriteMarkers(Vec<ErrorCode>),
     Partitions(Vec<(String, i32, ErrorCode)>),
     ShareState(ShareReply),
-    Refused(ErrorCode),
-    ShareForget,
-    CopyRun(Vec<Bytes>),
+    Rejected(ErrorCode),
+    ShareInvalidate,
+    CopyRange(Vec<Bytes>),
 }
-variants!(Verdict {
+variants!(RpcResponse {
     1 => WriteMarkers(errors),
     2 => Partitions(results),
     3 => ShareState(reply),
-    4 => Refused(error),
-    5 => ShareForget,
-    6 => CopyRun(chunks),
+    4 => Rejected(error),
+    5 => ShareInvalidate,
+    6 => CopyRange(chunks),
 });
 
-impl Question {
+impl RpcRequest {
     /// Converts a shard request to its wire form.
     ///
     /// # Panics
     /// If this kind of request is never sent between brokers.
-    pub(super) fn of(request: Request) -> Question {
+    pub(super) fn of(request: Request) -> RpcRequest {
         match request {
-            Request::WriteMarkers(parts) => Question::WriteMarkers(parts),
+            Request::WriteMarkers(parts) => RpcRequest::WriteMarkers(parts),
             Request::Coordinate(
                 at,
                 coordinator::Request::Transaction(TransactionRequest::AddPartitions {
@@ -77,10 +77,10 @@ impl Question {
                     bumps_epoch,
                     verify_only,
                 }),
-            ) => Question::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
-            Request::Coordinate(at, coordinator::Request::Share(request)) => Question::ShareState(at, request),
-            Request::ShareForget(of) => Question::ShareForget(of),
-            Request::CopyRun(run) => Question::CopyRun(run),
+            ) => RpcRequest::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
+            Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
+            Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
+            Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
     }
@@ -89,8 +89,8 @@ impl Question {
     /// contain yet: the coordinator would consider that partition deleted and write no marker to it.
     pub(super) fn into_request(self, image: &MetadataImage) -> Option<Request> {
         Some(match self {
-            Question::WriteMarkers(parts) => Request::WriteMarkers(parts),
-            Question::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only } => {
+            RpcRequest::WriteMarkers(parts) => Request::WriteMarkers(parts),
+            RpcRequest::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only } => {
                 for (name, indexes) in &partitions {
                     image.partition(image.topic(name)?.id, indexes.last().copied().unwrap_or(0))?;
                 }
@@ -103,38 +103,38 @@ impl Question {
                 };
                 Request::Coordinate(at, coordinator::Request::Transaction(request))
             }
-            Question::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
-            Question::ShareForget(of) => Request::ShareForget(of),
-            Question::CopyRun(run) => Request::CopyRun(run),
+            RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
+            RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
+            RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }
 }
 
-impl Verdict {
-    pub(super) fn of(reply: Reply) -> Verdict {
+impl RpcResponse {
+    pub(super) fn of(reply: Reply) -> RpcResponse {
         match reply {
-            Reply::WriteMarkers(errors) => Verdict::WriteMarkers(errors),
+            Reply::WriteMarkers(errors) => RpcResponse::WriteMarkers(errors),
             Reply::Coordinate(coordinator::Reply::Transaction(TransactionReply::Partitions(results))) => {
-                Verdict::Partitions(results)
+                RpcResponse::Partitions(results)
             }
-            Reply::Coordinate(coordinator::Reply::Share(reply)) => Verdict::ShareState(reply),
-            Reply::Coordinate(coordinator::Reply::Refused(error)) => Verdict::Refused(error),
-            Reply::ShareForget => Verdict::ShareForget,
-            Reply::CopyRun(chunks) => Verdict::CopyRun(chunks),
+            Reply::Coordinate(coordinator::Reply::Share(reply)) => RpcResponse::ShareState(reply),
+            Reply::Coordinate(coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
+            Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
+            Reply::CopyRange(chunks) => RpcResponse::CopyRange(chunks),
             other => unreachable!("not a reply to an inter-broker request: {other:?}"),
         }
     }
 
     pub(super) fn into_reply(self) -> Reply {
         match self {
-            Verdict::WriteMarkers(errors) => Reply::WriteMarkers(errors),
-            Verdict::Partitions(results) => {
+            RpcResponse::WriteMarkers(errors) => Reply::WriteMarkers(errors),
+            RpcResponse::Partitions(results) => {
                 Reply::Coordinate(coordinator::Reply::Transaction(TransactionReply::Partitions(results)))
             }
-            Verdict::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
-            Verdict::Refused(error) => Reply::Coordinate(coordinator::Reply::Refused(error)),
-            Verdict::ShareForget => Reply::ShareForget,
-            Verdict::CopyRun(chunks) => Reply::CopyRun(chunks),
+            RpcResponse::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
+            RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
+            RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
+            RpcResponse::CopyRange(chunks) => Reply::CopyRange(chunks),
         }
     }
 }
@@ -142,8 +142,8 @@ impl Verdict {
 fields!(MarkerPart { id, marker, bumped });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
 fields!(Producer { id, epoch });
-fields!(RunOf { id, base_offset, end_offset, bytes });
-fields!(SharesOf { group, ids });
+fields!(RepairRange { id, base_offset, end_offset, bytes });
+fields!(SharePartitionIds { group, ids });
 fields!(ShareRequest { key, action });
 fields!(SharePartitionKey { group, topic_id, partition });
 variants!(ShareAction {
@@ -158,4 +158,4 @@ fields!(ShareRead { state_epoch, start_offset, batches });
 fields!(ShareSummary { state_epoch, leader_epoch, start_offset });
 fields!(ReadBatch { first_offset, last_offset, delivery_state, delivery_count });
 fields!(WrittenBatch { first_offset, last_offset, delivery_state, delivery_count });
-sent_as!(ShareRefusal: ErrorCode, |refusal| refusal.0, |error| Some(ShareRefusal(error, "The share coordinator rejected the request.")));
+sent_as!(ShareStateError: ErrorCode, |rejection| rejection.0, |error| Some(ShareStateError(error, "The share coordinator rejected the request.")));

@@ -10,8 +10,8 @@ use crate::metadata::image::Topic;
 /// Which throttle rates apply to an out-of-sync follower: the leader's, the follower's, or both.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Throttles {
-    pub of_leader: bool,
-    pub of_follower: bool,
+    pub leader_side: bool,
+    pub follower_side: bool,
 }
 
 /// Caches the parsed throttle lists of the most recently queried topic. The lists can have thousands of entries, and a
@@ -19,41 +19,41 @@ pub(super) struct Throttles {
 #[derive(Default)]
 pub(super) struct ThrottledReplicas {
     topic: Weak<Topic>,
-    leaders: List,
-    followers: List,
+    leaders: ReplicaList,
+    followers: ReplicaList,
 }
 
 impl ThrottledReplicas {
-    pub(super) fn of(&mut self, topic: &Arc<Topic>, partition: i32, leader: i32, follower: i32) -> Throttles {
+    pub(super) fn get(&mut self, topic: &Arc<Topic>, partition: i32, leader: i32, follower: i32) -> Throttles {
         if self.topic.as_ptr() != Arc::as_ptr(topic) {
             self.topic = Arc::downgrade(topic);
-            self.leaders = List::of(&topic.configs, "leader.replication.throttled.replicas");
-            self.followers = List::of(&topic.configs, "follower.replication.throttled.replicas");
+            self.leaders = ReplicaList::parse(&topic.configs, "leader.replication.throttled.replicas");
+            self.followers = ReplicaList::parse(&topic.configs, "follower.replication.throttled.replicas");
         }
         Throttles {
-            of_leader: self.leaders.names(partition, leader),
-            of_follower: self.followers.names(partition, follower),
+            leader_side: self.leaders.contains(partition, leader),
+            follower_side: self.followers.contains(partition, follower),
         }
     }
 }
 
 #[derive(Default)]
-struct List {
+struct ReplicaList {
     has_all: bool,
     replicas: BTreeSet<(i32, i32)>,
 }
 
-impl List {
-    fn of(configs: &BTreeMap<String, String>, name: &str) -> List {
+impl ReplicaList {
+    fn parse(configs: &BTreeMap<String, String>, name: &str) -> ReplicaList {
         let text = configs.get(name).map_or("", |text| text.trim());
         let replica = |element: &str| {
             let (partition, broker) = element.split_once(':')?;
             partition.parse().ok().zip(broker.parse().ok())
         };
-        List { has_all: text == "*", replicas: list(text).filter_map(replica).collect() }
+        ReplicaList { has_all: text == "*", replicas: list(text).filter_map(replica).collect() }
     }
 
-    fn names(&self, partition: i32, broker: i32) -> bool {
+    fn contains(&self, partition: i32, broker: i32) -> bool {
         self.has_all || self.replicas.contains(&(partition, broker))
     }
 }
@@ -64,17 +64,17 @@ mod tests {
     use crate::protocol::Uuid;
 
     #[test]
-    fn the_lists_are_those_of_the_newest_image() {
+    fn cached_lists_follow_config_changes() {
         let set = |topic: &mut Arc<Topic>, side: &str, list: &str| {
             Arc::make_mut(topic).configs.insert(format!("{side}.replication.throttled.replicas"), list.to_owned());
         };
         let mut topic =
             Arc::new(Topic { name: "t".into(), id: Uuid::ZERO, partitions: Vec::new(), configs: BTreeMap::new() });
         let mut lists = ThrottledReplicas::default();
-        assert_eq!(lists.of(&topic, 4, 1, 2), Throttles::default());
+        assert_eq!(lists.get(&topic, 4, 1, 2), Throttles::default());
         set(&mut topic, "leader", "3:2, 4:1");
-        assert_eq!(lists.of(&topic, 4, 1, 2), Throttles { of_leader: true, of_follower: false });
+        assert_eq!(lists.get(&topic, 4, 1, 2), Throttles { leader_side: true, follower_side: false });
         set(&mut topic, "follower", "*");
-        assert_eq!(lists.of(&topic, 3, 1, 2), Throttles { of_leader: false, of_follower: true });
+        assert_eq!(lists.get(&topic, 3, 1, 2), Throttles { leader_side: false, follower_side: true });
     }
 }

@@ -6,56 +6,57 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::{GroupRules, Shares, State};
-use crate::io::Pace;
+use crate::io::YieldBudget;
 use crate::protocol::ErrorCode;
 use crate::record::{BatchView, batches, control};
 use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareAwait};
 use crate::shard::purgatory::PendingAwait;
-use crate::shard::replicas::repairs::REPAIR_PATIENCE;
-use crate::sharing::partition::{Fetched, Rules, Span};
+use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
+use crate::sharing::partition::{FetchedBatches, SharePartitionConfig, Span};
 
 /// Maximum reads of one share partition per request, when the next offsets turn out to be deleted or corrupt.
-const READS_AT_ONCE: usize = 16;
+const MAX_READ_ATTEMPTS: usize = 16;
 
 impl Shares {
     /// Acquires the available records of the requested share partitions for a member, in request order, without waiting
     /// for more.
-    pub(in crate::shard) async fn acquire_shares(self: &Rc<Self>, wanted: ShareAcquire) -> Vec<ShareAcquired> {
-        let group = self.share_rules(&wanted.group);
-        let pace = Pace::new(&self.context.io);
-        let can_acquire = pace.map(&wanted.ids, |id| self.can_acquire(*id, &wanted.group, &group.rules)).await;
+    pub(in crate::shard) async fn acquire_shares(self: &Rc<Self>, request: ShareAcquire) -> Vec<ShareAcquired> {
+        let group = self.share_rules(&request.group);
+        let yield_budget = YieldBudget::new(&self.context.io);
+        let can_acquire =
+            yield_budget.map(&request.ids, |id| self.can_acquire(*id, &request.group, &group.rules)).await;
         let acquirable = can_acquire.into_iter().filter(|can| *can).count();
-        let each = wanted.max_bytes / acquirable.max(1);
-        let mut reads: Vec<Result<Option<Found>, ErrorCode>> = Vec::with_capacity(wanted.ids.len());
+        let bytes_per_partition = request.max_bytes / acquirable.max(1);
+        let mut reads: Vec<Result<Option<ShareLogRead>, ErrorCode>> = Vec::with_capacity(request.ids.len());
         let mut bytes = 0;
-        for id in &wanted.ids {
-            pace.spend(1).await;
-            let read = self.read_share(*id, &wanted.group, &group, each, bytes == 0).await;
-            bytes += read.as_ref().ok().and_then(Option::as_ref).map_or(0, Found::bytes);
+        for id in &request.ids {
+            yield_budget.spend(1).await;
+            let read = self.read_share(*id, &request.group, &group, bytes_per_partition, bytes == 0).await;
+            bytes += read.as_ref().ok().and_then(Option::as_ref).map_or(0, ShareLogRead::bytes);
             reads.push(read);
         }
-        let is_full = |read: &Result<Option<Found>, ErrorCode>| match read {
+        let is_full = |read: &Result<Option<ShareLogRead>, ErrorCode>| match read {
             Ok(found) => found.as_ref().is_some_and(|found| found.has_more),
             Err(_) => true,
         };
-        let is_enough = bytes >= wanted.min_bytes || reads.iter().any(is_full);
-        let mut left = wanted.max_records;
-        let give = |(id, read): (&PartitionId, Result<Option<Found>, ErrorCode>)| match read {
-            Err(error) => ShareAcquired::Refused(error),
+        let is_enough = bytes >= request.min_bytes || reads.iter().any(is_full);
+        let mut left = request.max_records;
+        let acquire = |(id, read): (&PartitionId, Result<Option<ShareLogRead>, ErrorCode>)| match read {
+            Err(error) => ShareAcquired::Rejected(error),
             Ok(Some(found)) if is_enough => {
-                let given = self.give_out(*id, &wanted, &group.rules, found, left);
-                if let ShareAcquired::Records { acquired, .. } = &given {
-                    left -= acquired.iter().map(|run| run.span.last - run.span.first + 1).sum::<i64>();
+                let result = self.acquire_records(*id, &request, &group.rules, found, left);
+                if let ShareAcquired::Records { acquired, .. } = &result {
+                    left -= acquired.iter().map(|range| range.span.last - range.span.first + 1).sum::<i64>();
                 }
-                given
+                result
             }
             Ok(Some(found)) => ShareAcquired::TooFew(found.offset, found.end_offset()),
             Ok(None) => ShareAcquired::Nothing,
         };
-        pace.map(wanted.ids.iter().zip(reads), give).await
+        yield_budget.map(request.ids.iter().zip(reads), acquire).await
     }
 
-    fn can_acquire(&self, id: PartitionId, group: &str, rules: &Rules) -> bool {
+    fn can_acquire(&self, id: PartitionId, group: &str, rules: &SharePartitionConfig) -> bool {
         self.with_active(id, group, |machine| machine.can_acquire(rules)).unwrap_or(false)
     }
 
@@ -67,16 +68,16 @@ impl Shares {
         rules: &GroupRules,
         max_bytes: usize,
         at_least_one: bool,
-    ) -> Result<Option<Found>, ErrorCode> {
+    ) -> Result<Option<ShareLogRead>, ErrorCode> {
         // Retry after skipping offsets that were deleted or are corrupt.
-        for _ in 0..READS_AT_ONCE {
+        for _ in 0..MAX_READ_ATTEMPTS {
             let Some((load, offset)) = self.share_offset(id, group, &rules.rules)? else { return Ok(None) };
             let from = ReadFrom::new(id, offset, max_bytes);
             let read = self.fetcher.read_part(&from, rules.read_committed, max_bytes, at_least_one).await;
             match read.error {
                 ErrorCode::None => {
                     let visible_end = if rules.read_committed { read.last_stable_offset } else { read.high_watermark };
-                    return Ok(Some(Found::new((load, offset), read, visible_end)));
+                    return Ok(Some(ShareLogRead::new((load, offset), read, visible_end)));
                 }
                 ErrorCode::OffsetOutOfRange => {
                     let start = self
@@ -87,7 +88,7 @@ impl Shares {
                         .map(|partition| partition.log.borrow().log_start_offset());
                     let Some(start) = start.filter(|start| *start > offset) else {
                         // The offset is beyond the log end, so there is nothing to read yet.
-                        return Ok(Some(Found { load, offset, ..Found::default() }));
+                        return Ok(Some(ShareLogRead { load, offset, ..ShareLogRead::default() }));
                     };
                     self.with_active(id, group, |machine| machine.log_start_moved(start));
                 }
@@ -111,10 +112,10 @@ impl Shares {
     fn may_be_repaired(&self, id: PartitionId, group: &str, offset: i64) -> bool {
         let now = self.context.io.now();
         let since = self.with(id, group, |entry| {
-            entry.damage.take_if(|(at, _)| *at != offset);
-            entry.damage.get_or_insert((offset, now)).1
+            entry.corruption.take_if(|(at, _)| *at != offset);
+            entry.corruption.get_or_insert((offset, now)).1
         });
-        self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_PATIENCE)
+        self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_TIMEOUT)
     }
 
     /// Returns the share partition's load id and next fetch offset, or `None` if nothing can be acquired now. Starts
@@ -123,20 +124,20 @@ impl Shares {
         self: &Rc<Self>,
         id: PartitionId,
         group: &str,
-        rules: &Rules,
+        rules: &SharePartitionConfig,
     ) -> Result<Option<(u64, i64)>, ErrorCode> {
         if self
             .context
             .partitions
             .borrow()
             .get(&id)
-            .is_none_or(|it| !it.serves() || it.check_shown() != ErrorCode::None)
+            .is_none_or(|it| !it.is_active_leader() || it.check_offsets_available() != ErrorCode::None)
         {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         let now = self.context.io.now();
         let found = self.with(id, group, |entry| {
-            entry.used = now;
+            entry.last_used = now;
             match &entry.state {
                 State::Loading => Ok(None),
                 State::Active(machine) => {
@@ -147,7 +148,7 @@ impl Shares {
         });
         match found {
             Some(Err(error)) => {
-                self.forget_one(id, group);
+                self.unload(id, group);
                 Err(error)
             }
             Some(Ok(offset)) => Ok(offset),
@@ -158,32 +159,32 @@ impl Shares {
         }
     }
 
-    fn give_out(
+    fn acquire_records(
         &self,
         id: PartitionId,
-        wanted: &ShareAcquire,
-        rules: &Rules,
-        found: Found,
+        request: &ShareAcquire,
+        rules: &SharePartitionConfig,
+        found: ShareLogRead,
         max_records: i64,
     ) -> ShareAcquired {
-        let fetched = Fetched {
+        let fetched = FetchedBatches {
             offset: found.offset,
             batches: &found.batches,
             hidden: &found.hidden,
             max_records,
-            batch_size: wanted.batch_size,
-            connection: wanted.connection,
+            batch_size: request.batch_size,
+            connection: request.connection,
         };
-        let now_ms = self.context.io.now().next_ms();
-        let acquired = self.with(id, &wanted.group, |entry| match &mut entry.state {
+        let now_ms = self.context.io.now().ceil_ms();
+        let acquired = self.with(id, &request.group, |entry| match &mut entry.state {
             // Ignore a read made before a reload: the start offset may be very different now.
             State::Active(machine) if entry.load == found.load => {
-                Some((machine.acquire(now_ms, &wanted.member, rules, &fetched), machine.next_deadline_ms()))
+                Some((machine.acquire(now_ms, &request.member, rules, &fetched), machine.next_deadline_ms()))
             }
             _ => None,
         });
         let Some(Some((acquired, deadline_ms))) = acquired else { return ShareAcquired::Nothing };
-        self.expect(deadline_ms);
+        self.schedule_expiry(deadline_ms);
         let (Some(first), Some(last)) = (acquired.first(), acquired.last()) else {
             return ShareAcquired::Records { records: Vec::new(), acquired };
         };
@@ -194,10 +195,10 @@ impl Shares {
     /// Registers `pending` to complete when one of the share partitions may have records to acquire.
     pub(in crate::shard) async fn wait_for_shares(&self, wait: ShareAwait, pending: &Rc<PendingAwait>) {
         let group = self.share_rules(&wait.group);
-        let pace = Pace::new(&self.context.io);
+        let yield_budget = YieldBudget::new(&self.context.io);
         for (id, too_few) in &wait.parts {
-            pace.spend(1).await;
-            if pending.is_answered() {
+            yield_budget.spend(1).await;
+            if pending.is_complete() {
                 return;
             }
             let waits = self.with(*id, &wait.group, |entry| {
@@ -216,7 +217,7 @@ impl Shares {
                 }
             });
             if waits != Some(true) {
-                return pending.answer();
+                return pending.complete();
             }
         }
     }
@@ -227,13 +228,13 @@ impl Shares {
         let mut partitions = self.context.partitions.borrow_mut();
         let Some(partition) = partitions.get_mut(&id) else { return false };
         let visible = partition.visible_end(read_committed);
-        visible <= offset && partition.wait_news(visible, read_committed, pending)
+        visible <= offset && partition.register_reader(visible, read_committed, pending)
     }
 }
 
 /// Batches read from a share partition's log, not yet acquired.
 #[derive(Default)]
-struct Found {
+struct ShareLogRead {
     /// Id of the share partition load for which the read was made.
     load: u64,
     offset: i64,
@@ -244,13 +245,13 @@ struct Found {
     hidden: Vec<Span>,
 }
 
-impl Found {
-    fn new((load, offset): (u64, i64), read: ReadPart, visible_end: i64) -> Found {
+impl ShareLogRead {
+    fn new((load, offset): (u64, i64), read: ReadPart, visible_end: i64) -> ShareLogRead {
         let views = || read.records.iter().flat_map(|chunk| batches(chunk)).map_while(Result::ok);
         let hidden = hidden(views(), &read.aborted_transactions);
         let batches: Vec<Span> = views().map(|batch| span(&batch)).collect();
-        let found = Found { load, offset, has_more: false, batches, hidden, records: read.records };
-        Found { has_more: found.end_offset() < visible_end, ..found }
+        let found = ShareLogRead { load, offset, has_more: false, batches, hidden, records: read.records };
+        ShareLogRead { has_more: found.end_offset() < visible_end, ..found }
     }
 
     /// One past the last record that was read.
@@ -273,13 +274,13 @@ fn span(batch: &BatchView<'_>) -> Span {
 /// Kafka does deliver control batches. But librdkafka does not acknowledge one that arrives by itself, which stalls the
 /// partition until the delivery count limit is reached.
 fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
-    let mut to_come: Vec<(i64, i64)> = transactions.to_vec();
-    to_come.sort_unstable_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
+    let mut upcoming: Vec<(i64, i64)> = transactions.to_vec();
+    upcoming.sort_unstable_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
     let mut open = BTreeSet::new();
     let mut found = Vec::new();
     for batch in views {
-        while to_come.last().is_some_and(|(_, first_offset)| *first_offset <= batch.last_offset()) {
-            open.extend(to_come.pop().map(|(producer, _)| producer));
+        while upcoming.last().is_some_and(|(_, first_offset)| *first_offset <= batch.last_offset()) {
+            open.extend(upcoming.pop().map(|(producer, _)| producer));
         }
         if batch.attributes().is_control() {
             if matches!(control::parse_marker(&batch), Ok(Some(marker)) if !marker.committed) {
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn aborted_batches_are_found_as_readers_of_committed_records_do() {
+    fn markers_and_aborted_batches_are_hidden() {
         let log = [
             batch(0, 5, Some(7)),
             batch(5, 1, None),
@@ -356,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn only_batches_of_the_range_are_handed_out() {
+    fn slice_keeps_only_overlapping_batches() {
         let chunks = || vec![Bytes::from([batch(0, 5, None), batch(5, 5, None)].concat()), batch(10, 5, None).into()];
         let offsets = |range: (i64, i64)| {
             let kept = slice(chunks(), Span { first: range.0, last: range.1 });

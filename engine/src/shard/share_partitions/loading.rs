@@ -6,7 +6,7 @@ use super::{Entry, Shares, State};
 use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest};
 use crate::coordinator::{self, SHARE_TOPIC, partition_of};
 use crate::io::Class;
-use crate::limits::{SHARE_COORDINATOR_PATIENCE, SHARE_COORDINATOR_RETRY};
+use crate::limits::{SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
 use crate::metadata::configs::duration_ms;
 use crate::metadata::configs::resource_configs::ResourceKind;
 use crate::protocol::ErrorCode;
@@ -17,19 +17,24 @@ impl Shares {
     pub(super) fn load_share(self: &Rc<Self>, id: PartitionId, group: &str) {
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
-        let entry =
-            Entry { load, state: State::Loading, waiters: Rc::default(), used: self.context.io.now(), damage: None };
+        let entry = Entry {
+            load,
+            state: State::Loading,
+            waiters: Rc::default(),
+            last_used: self.context.io.now(),
+            corruption: None,
+        };
         let previous = self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
         assert!(previous.is_none(), "{id}: a load must not replace an existing share partition");
         let (this, group) = (self.clone(), group.to_owned());
         self.context.io.spawn(Class::Foreground, async move {
-            let state = match this.loaded_share(id, &group).await {
+            let state = match this.read_share_state(id, &group).await {
                 Ok(machine) => State::Active(machine),
                 Err(error) => {
                     // Debug level only: any member can cause this for thousands of partitions, and it receives the
                     // error.
                     tracing::debug!(partition = %id, group, error = error.name(), "failed to load share partition");
-                    State::Failed(told_to_members(error))
+                    State::Failed(to_member_error(error))
                 }
             };
             this.with(id, &group, |entry| {
@@ -45,13 +50,13 @@ impl Shares {
         });
     }
 
-    async fn loaded_share(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<SharePartition, ErrorCode> {
+    async fn read_share_state(self: &Rc<Self>, id: PartitionId, group: &str) -> Result<SharePartition, ErrorCode> {
         let leader_epoch = {
             let partitions = self.context.partitions.borrow();
             partitions.get(&id).ok_or(ErrorCode::UnknownTopicOrPartition)?.leader_epoch()
         };
-        let read = match self.ask_share_coordinator(id, group, || ShareAction::Read { leader_epoch }).await? {
-            ShareReply::Read(result) => result.map_err(|refusal| refusal.0)?,
+        let read = match self.call_share_coordinator(id, group, || ShareAction::Read { leader_epoch }).await? {
+            ShareReply::Read(result) => result.map_err(|rejection| rejection.0)?,
             other => unreachable!("unexpected share coordinator reply to a read: {other:?}"),
         };
         tracing::debug!(partition = %id, group, leader_epoch, ?read, "read share partition state");
@@ -78,7 +83,7 @@ impl Shares {
             current_leader_epoch: -1,
             timestamp,
             read_committed: false,
-            of_any_replica: false,
+            allow_follower: false,
         };
         let listed = self.fetcher.list_offset(&part(timestamp)).await;
         match listed.error {
@@ -90,16 +95,16 @@ impl Shares {
     }
 
     /// Sends a request to a share partition's coordinator, retrying retriable errors until a timeout.
-    pub(super) async fn ask_share_coordinator(
+    pub(super) async fn call_share_coordinator(
         self: &Rc<Self>,
         id: PartitionId,
         group: &str,
         action: impl Fn() -> ShareAction,
     ) -> Result<ShareReply, ErrorCode> {
         let key = SharePartitionKey { group: group.into(), topic_id: id.topic_id, partition: id.partition };
-        let until = self.context.io.now() + SHARE_COORDINATOR_PATIENCE;
+        let until = self.context.io.now() + SHARE_COORDINATOR_TIMEOUT;
         loop {
-            let error = match self.ask_share_coordinator_once(&key, action()).await {
+            let error = match self.call_share_coordinator_once(&key, action()).await {
                 Err(error) if error.retriable() && self.context.io.now() < until => error,
                 result => return result,
             };
@@ -108,7 +113,7 @@ impl Shares {
         }
     }
 
-    async fn ask_share_coordinator_once(
+    async fn call_share_coordinator_once(
         self: &Rc<Self>,
         key: &SharePartitionKey,
         action: ShareAction,
@@ -120,14 +125,14 @@ impl Shares {
         let request = coordinator::Request::Share(ShareRequest { key: key.clone(), action });
         match self.router.get().ask_leader(at, Request::Coordinate(at, request)).await {
             Some(Reply::Coordinate(coordinator::Reply::Share(reply))) => Ok(reply),
-            Some(Reply::Coordinate(coordinator::Reply::Refused(error))) => Err(error),
+            Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
             _ => Err(ErrorCode::CoordinatorNotAvailable),
         }
     }
 }
 
 /// Maps an error from the share coordinator to the error returned to share group members.
-pub(super) fn told_to_members(error: ErrorCode) -> ErrorCode {
+pub(super) fn to_member_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NotCoordinator | ErrorCode::CoordinatorNotAvailable | ErrorCode::CoordinatorLoadInProgress => {
             ErrorCode::CoordinatorNotAvailable

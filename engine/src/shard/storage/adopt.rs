@@ -10,7 +10,7 @@ use super::LogStore;
 use crate::log::journal::commit_group::Entry;
 use crate::log::maintenance::truncation;
 use crate::log::partition::directory;
-use crate::log::recovery::Piece;
+use crate::log::recovery::ReplayStep;
 use crate::log::segment::chunk::batches_in;
 use crate::log::{Log, PartitionId};
 use crate::record::batch::batches;
@@ -29,13 +29,13 @@ impl Adopter {
 
     /// Adopts the batches, truncations and corrupt ranges that recovery found after the drained end offset of partition
     /// `id`.
-    pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<Piece>) -> io::Result<()> {
+    pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
         for piece in pieces {
             match piece {
-                Piece::Cut(at) => self.adopt_cut(id, at).await?,
-                Piece::Damaged(end) => self.adopt_damage(id, end).await,
-                Piece::Bytes(entry, bytes) => self.adopt_bytes(id, &entry, &bytes).await?,
-                Piece::Extent(entry, extent) => {
+                ReplayStep::Truncate(at) => self.adopt_truncation(id, at).await?,
+                ReplayStep::Corrupt(end) => self.adopt_corruption(id, end).await,
+                ReplayStep::Bytes(entry, bytes) => self.adopt_bytes(id, &entry, &bytes).await?,
+                ReplayStep::Extent(entry, extent) => {
                     let log = self
                         .context
                         .partitions
@@ -46,14 +46,14 @@ impl Adopter {
                         .clone();
                     // Check that the directory belongs to this partition. Otherwise the batches would not be found and
                     // would be permanently marked as lost.
-                    directory::check(&self.context.io, &log).await?;
+                    directory::check_ownership(&self.context.io, &log).await?;
                     let dir = log.borrow().dir().clone();
                     match extent.read(&self.context.io, &dir, id).await? {
                         Some(bytes) => {
                             self.adopt_bytes(id, &entry, &batches_in(&bytes, entry.base_offset..entry.end_offset))
                                 .await?
                         }
-                        None => self.adopt_damage(id, entry.end_offset).await,
+                        None => self.adopt_corruption(id, entry.end_offset).await,
                     }
                 }
             }
@@ -65,28 +65,29 @@ impl Adopter {
     }
 
     /// Replays a journaled truncation to `at`, which lies below the log's checkpointed end offset.
-    async fn adopt_cut(&self, id: PartitionId, at: i64) -> io::Result<()> {
-        let log = self.context.partitions.borrow().get(&id).expect("the partition of an adopted log must exist").log.clone();
-        truncation::end_segments(&self.context.io, &self.store.opened, &log, at).await?;
-        self.store.watched.touch(&log, &mut log.borrow_mut());
+    async fn adopt_truncation(&self, id: PartitionId, at: i64) -> io::Result<()> {
+        let log =
+            self.context.partitions.borrow().get(&id).expect("the partition of an adopted log must exist").log.clone();
+        truncation::replay_truncation(&self.context.io, &self.store.open_segments, &log, at).await?;
+        self.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
         Ok(())
     }
 
     /// Marks the offsets from the log's durable end up to `end` as corrupt. First waits for the records adopted earlier
     /// to become durable, so that the range excludes them.
-    async fn adopt_damage(&self, id: PartitionId, end: i64) {
-        self.context.journal.idle_or(&self.context.failure).await;
+    async fn adopt_corruption(&self, id: PartitionId, end: i64) {
+        self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         self.with_log(id, |log| {
             let range = log.durable_end_offset()..end;
             tracing::error!(partition = %id, ?range, "the journal is corrupt; this broker has lost the records in this offset range");
-            log.mark_damaged(end);
+            log.mark_corrupt(end);
         });
     }
 
     /// Appends recovered batches to the journal. They are appended one at a time if together they exceed a journal
     /// file, which happens when the old journal had larger files.
     async fn adopt_bytes(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
-        if bytes.len() <= self.context.largest_batch {
+        if bytes.len() <= self.context.max_batch_bytes {
             return self.adopt_whole(id, entry, bytes).await;
         }
         let mut position = 0;
@@ -101,29 +102,29 @@ impl Adopter {
     }
 
     async fn adopt_whole(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
-        if !self.context.journal.has_room(bytes.len()) {
+        if !self.context.journal.has_capacity(bytes.len()) {
             let failed = async {
                 drop(self.context.failure.wait().await);
                 Ok(())
             };
-            futures_lite::future::or(self.context.journal.room_at_start(bytes.len()), failed).await?;
+            futures_lite::future::or(self.context.journal.wait_for_capacity_at_startup(bytes.len()), failed).await?;
         }
         if !self.context.failure.is_set() {
-            self.with_log(id, |log| log.adopt(&self.context.journal, entry, bytes));
+            self.with_log(id, |log| log.replay(&self.context.journal, entry, bytes));
         }
         Ok(())
     }
 
-    pub(in crate::shard) fn with_log(&self, id: PartitionId, act: impl FnOnce(&mut Log)) {
+    pub(in crate::shard) fn with_log(&self, id: PartitionId, action: impl FnOnce(&mut Log)) {
         let partitions = self.context.partitions.borrow();
-        act(&mut partitions.get(&id).expect("the partition of an adopted log must exist").log.borrow_mut());
+        action(&mut partitions.get(&id).expect("the partition of an adopted log must exist").log.borrow_mut());
     }
 
-    pub(crate) fn journal_files_made(&self) -> usize {
-        self.context.journal.files_made()
+    pub(crate) fn journal_files_created(&self) -> usize {
+        self.context.journal.files_created()
     }
 
-    pub(crate) fn take_free_files(&self, files: Vec<crate::io::File>) {
+    pub(crate) fn add_free_journal_files(&self, files: Vec<crate::io::File>) {
         self.context.journal.add_free(files);
     }
 }

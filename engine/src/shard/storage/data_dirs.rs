@@ -11,16 +11,16 @@ use std::rc::Rc;
 
 use super::max_disk::MaxDisk;
 use crate::io::Io;
-use crate::limits::full_below;
-use crate::shard::message::{DirRoom, DirUse};
+use crate::limits::disk_full_threshold;
+use crate::shard::message::{DirUsage, QuotaGrant};
 
 /// The location of a partition directory found at startup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct FoundDir {
     /// Index of the data directory.
     pub data_dir: usize,
     /// True if the directory has the partition's alternate name instead of `<topic>-<partition>`.
-    pub is_other: bool,
+    pub has_alternate_name: bool,
 }
 
 struct DataDir {
@@ -29,11 +29,11 @@ struct DataDir {
     partitions: Cell<usize>,
     free_bytes: Cell<u64>,
     /// Bytes that producers may still append to this directory through this shard.
-    room: Cell<u64>,
+    quota: Cell<u64>,
     /// Size of the largest batch waiting for quota, in bytes.
-    wanted: Cell<u64>,
+    requested_bytes: Cell<u64>,
     /// True if a wait for quota has timed out since the last grant.
-    is_short: Cell<bool>,
+    is_starved: Cell<bool>,
     /// True if the disk has no free space and none is about to be freed.
     is_full: Cell<bool>,
 }
@@ -42,19 +42,19 @@ struct DataDir {
 pub(crate) struct DataDirs {
     all: Vec<Rc<DataDir>>,
     /// Number of leading entries of `all` that accept new partitions. The remaining directories are being evacuated.
-    lasting: usize,
+    active_count: usize,
     /// Index of the directory that this shard prefers on a tie, so that the shards' first partitions land in different
     /// directories.
     first: usize,
 }
 
 /// A partition's assignment to a data directory. Counts towards that directory's partitions until dropped.
-pub(crate) struct Home {
+pub(crate) struct DirAssignment {
     number: usize,
     dir: Rc<DataDir>,
 }
 
-impl Home {
+impl DirAssignment {
     /// Returns the index of the data directory.
     pub(crate) fn number(&self) -> usize {
         self.number
@@ -71,54 +71,62 @@ impl Home {
     }
 
     /// Returns true if a batch of `size` bytes fits into the remaining quota.
-    pub(crate) fn has_room(&self, size: usize) -> bool {
-        self.dir.room.get() >= size as u64
+    pub(crate) fn has_quota(&self, size: usize) -> bool {
+        self.dir.quota.get() >= size as u64
     }
 
     /// Requests quota for `size` bytes. Returns true if a wait for quota has timed out since the last grant, in which
     /// case the caller should not wait.
-    pub(crate) fn is_short_of(&self, size: usize) -> bool {
-        self.want_room(size);
-        self.dir.is_short.get()
+    pub(crate) fn is_starved_for(&self, size: usize) -> bool {
+        self.request_quota(size);
+        self.dir.is_starved.get()
     }
 
     /// Records that a wait for quota timed out.
-    pub(crate) fn note_short(&self) {
-        self.dir.is_short.set(true);
+    pub(crate) fn mark_starved(&self) {
+        self.dir.is_starved.set(true);
     }
 
     /// Requests quota for a batch of `size` bytes. Other batches may use up the grant, so a caller that is still
     /// waiting must repeat the request.
-    pub(crate) fn want_room(&self, size: usize) {
-        self.dir.wanted.update(|wanted| wanted.max(size as u64));
+    pub(crate) fn request_quota(&self, size: usize) {
+        self.dir.requested_bytes.update(|requested_bytes| requested_bytes.max(size as u64));
     }
 
     /// Deducts an appended batch of `size` bytes from the quota.
-    pub(crate) fn fill(&self, size: usize) {
-        self.dir.room.update(|room| room.checked_sub(size as u64).expect("an appended batch must fit into the disk quota"));
+    pub(crate) fn consume_quota(&self, size: usize) {
+        self.dir
+            .quota
+            .update(|quota| quota.checked_sub(size as u64).expect("an appended batch must fit into the disk quota"));
     }
 }
 
-impl Drop for Home {
+impl Drop for DirAssignment {
     fn drop(&mut self) {
         let partitions = self.dir.partitions.get();
-        self.dir.partitions.set(partitions.checked_sub(1).expect("every assigned partition must be counted in its data directory"));
+        self.dir
+            .partitions
+            .set(partitions.checked_sub(1).expect("every assigned partition must be counted in its data directory"));
     }
 }
 
 impl DataDirs {
     /// Creates the state for the directories at `paths`. Their free space is not known yet.
-    pub(crate) fn new(paths: &[PathBuf], lasting: usize, shard: usize) -> DataDirs {
+    pub(crate) fn new(paths: &[PathBuf], active_count: usize, shard: usize) -> DataDirs {
         let dir = |path: &PathBuf| DataDir {
             path: path.clone(),
             partitions: Cell::default(),
             free_bytes: Cell::new(1),
-            room: Cell::default(),
-            wanted: Cell::default(),
-            is_short: Cell::default(),
+            quota: Cell::default(),
+            requested_bytes: Cell::default(),
+            is_starved: Cell::default(),
             is_full: Cell::default(),
         };
-        DataDirs { all: paths.iter().map(|path| Rc::new(dir(path))).collect(), lasting, first: shard % lasting }
+        DataDirs {
+            all: paths.iter().map(|path| Rc::new(dir(path))).collect(),
+            active_count,
+            first: shard % active_count,
+        }
     }
 
     /// Returns the number of data directories.
@@ -132,8 +140,8 @@ impl DataDirs {
     }
 
     /// Returns true unless the directory with index `number` is being evacuated.
-    pub(crate) fn lasts(&self, number: usize) -> bool {
-        number < self.lasting
+    pub(crate) fn is_active(&self, number: usize) -> bool {
+        number < self.active_count
     }
 
     /// Returns the path of the directory with index `number`.
@@ -142,34 +150,36 @@ impl DataDirs {
     }
 
     /// Assigns a partition to the directory with index `number`.
-    pub(crate) fn home(&self, number: usize) -> Home {
+    pub(crate) fn assign(&self, number: usize) -> DirAssignment {
         let dir = self.all[number].clone();
         dir.partitions.set(dir.partitions.get() + 1);
-        Home { number, dir }
+        DirAssignment { number, dir }
     }
 
     /// Assigns a new partition to the directory with the most free space per partition.
-    pub(crate) fn roomiest(&self) -> Home {
-        let crowd = |number: usize| {
+    pub(crate) fn least_loaded(&self) -> DirAssignment {
+        let load = |number: usize| {
             let dir = &self.all[number];
             (dir.partitions.get() + 1) as f64 / dir.free_bytes.get().max(1) as f64
         };
-        let in_turn = (0..self.lasting).map(|at| (self.first + at) % self.lasting);
-        let roomiest = in_turn.min_by(|one, other| crowd(*one).total_cmp(&crowd(*other)));
-        self.home(roomiest.expect("at least one data directory must accept partitions"))
+        let candidates = (0..self.active_count).map(|at| (self.first + at) % self.active_count);
+        let least_loaded = candidates.min_by(|one, other| load(*one).total_cmp(&load(*other)));
+        self.assign(least_loaded.expect("at least one data directory must accept partitions"))
     }
 
     /// Chooses the destination for a partition of `bytes` whose disk is being evacuated: the same as for a new
     /// partition, or the directory with the most free space if it might not fit there. The bytes count as used until
     /// free space is next measured.
-    pub(crate) fn roomiest_for(&self, bytes: u64) -> Home {
+    pub(crate) fn least_loaded_for(&self, bytes: u64) -> DirAssignment {
         let free = |number: &usize| self.all[*number].free_bytes.get();
-        let mut home = self.roomiest();
-        if free(&home.number) < bytes + full_below(u64::MAX) {
-            home = self.home((0..self.lasting).max_by_key(free).expect("at least one data directory must accept partitions"));
+        let mut assignment = self.least_loaded();
+        if free(&assignment.number) < bytes + disk_full_threshold(u64::MAX) {
+            assignment = self.assign(
+                (0..self.active_count).max_by_key(free).expect("at least one data directory must accept partitions"),
+            );
         }
-        home.dir.free_bytes.update(|free| free.saturating_sub(bytes));
-        home
+        assignment.dir.free_bytes.update(|free| free.saturating_sub(bytes));
+        assignment
     }
 
     /// Checks that a partition of `bytes` fits into directory `number` without the disk usage limit forcing any
@@ -177,25 +187,25 @@ impl DataDirs {
     ///
     /// # Errors
     /// `ENOSPC` if it does not fit, or the error from querying the free space.
-    pub(crate) async fn check_room(
+    pub(crate) async fn check_space(
         &self,
         io: &Io,
         number: usize,
         bytes: u64,
-        bound: Option<MaxDisk>,
+        limit: Option<MaxDisk>,
     ) -> io::Result<()> {
         let space = io.disk_space(self.path(number)).await?;
         let used = space.bytes.saturating_sub(space.bytes_available);
-        let most = bound.map_or(space.bytes, |bound| bound.low_water_of(space.bytes));
-        let room = most.saturating_sub(used).min(space.bytes_available);
-        match room >= bytes + full_below(space.bytes) {
+        let max_used = limit.map_or(space.bytes, |limit| limit.low_water_of(space.bytes));
+        let available = max_used.saturating_sub(used).min(space.bytes_available);
+        match available >= bytes + disk_full_threshold(space.bytes) {
             true => Ok(()),
             false => Err(io::Error::from_raw_os_error(libc::ENOSPC)),
         }
     }
 
     /// Measures the free space of each directory, for placing new partitions.
-    pub(crate) async fn look(&self, io: &Io) {
+    pub(crate) async fn refresh_free_space(&self, io: &Io) {
         for dir in &self.all {
             if let Ok(space) = io.disk_space(&dir.path).await {
                 dir.free_bytes.set(space.bytes_available);
@@ -205,25 +215,25 @@ impl DataDirs {
 
     /// Releases half of each directory's quota. Returns, per directory, the remaining quota and the size of the largest
     /// waiting batch.
-    pub(super) fn give_room_back(&self) -> Vec<DirUse> {
+    pub(super) fn release_quota(&self) -> Vec<DirUsage> {
         let of_dir = |dir: &Rc<DataDir>| {
-            dir.room.update(|room| room / 2);
-            DirUse { room: dir.room.get(), wanted: dir.wanted.take(), ..DirUse::default() }
+            dir.quota.update(|quota| quota / 2);
+            DirUsage { quota: dir.quota.get(), requested: dir.requested_bytes.take(), ..DirUsage::default() }
         };
         self.all.iter().map(of_dir).collect()
     }
 
     /// Adds the granted quota to each directory. Returns true if any directory has just become full.
-    pub(super) fn take_room(&self, rooms: &[DirRoom]) -> bool {
-        assert_eq!(rooms.len(), self.all.len(), "a quota grant must cover every data directory");
-        let mut has_run_full = false;
-        for (dir, DirRoom { more, is_full, free_bytes }) in self.all.iter().zip(rooms) {
-            dir.room.update(|room| room + more);
-            dir.is_short.update(|is_short| is_short && *more == 0);
+    pub(super) fn add_quota(&self, grants: &[QuotaGrant]) -> bool {
+        assert_eq!(grants.len(), self.all.len(), "a quota grant must cover every data directory");
+        let mut became_full = false;
+        for (dir, QuotaGrant { extra_bytes: more, is_full, free_bytes }) in self.all.iter().zip(grants) {
+            dir.quota.update(|quota| quota + more);
+            dir.is_starved.update(|is_starved| is_starved && *more == 0);
             free_bytes.iter().for_each(|free_bytes| dir.free_bytes.set(*free_bytes));
-            has_run_full |= !dir.is_full.replace(*is_full) && *is_full;
+            became_full |= !dir.is_full.replace(*is_full) && *is_full;
         }
-        has_run_full
+        became_full
     }
 
     /// Returns true if every data directory is full.
@@ -237,12 +247,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_partitions_are_spread_by_the_room_that_there_is() {
+    fn new_partitions_are_spread_by_free_space() {
         let dirs = DataDirs::new(&["/a".into(), "/b".into(), "/c".into(), "/to-be-emptied".into()], 3, 4);
         let spread = |count: usize| {
-            let homes: Vec<Home> = (0..count).map(|_| dirs.roomiest()).collect();
-            let at = |number| homes.iter().filter(|home| home.number() == number).count();
-            ([at(0), at(1), at(2)], homes[0].number())
+            let assignments: Vec<DirAssignment> = (0..count).map(|_| dirs.least_loaded()).collect();
+            let at = |number| assignments.iter().filter(|assignment| assignment.number() == number).count();
+            ([at(0), at(1), at(2)], assignments[0].number())
         };
         assert_eq!(spread(9), ([3, 3, 3], 1), "shard 4 must start with directory 1 of 3");
         assert_eq!(spread(1).0.iter().sum::<usize>(), 1, "dropped assignments must not be counted");
@@ -251,10 +261,10 @@ mod tests {
     }
 
     #[test]
-    fn a_partition_whose_disk_is_emptied_goes_where_it_fits() {
+    fn evacuated_partition_goes_where_it_fits() {
         let dirs = DataDirs::new(&["/a".into(), "/b".into(), "/to-be-emptied".into()], 2, 0);
         dirs.all.iter().zip([30, 13]).for_each(|(dir, free)| dir.free_bytes.set(free << 30));
-        let _crowd: Vec<Home> = (0..9).map(|_| dirs.home(0)).collect();
-        assert_eq!([16, 10, 10].map(|size| dirs.roomiest_for(size << 30).number()), [0, 1, 0]);
+        let _existing: Vec<DirAssignment> = (0..9).map(|_| dirs.assign(0)).collect();
+        assert_eq!([16, 10, 10].map(|size| dirs.least_loaded_for(size << 30).number()), [0, 1, 0]);
     }
 }

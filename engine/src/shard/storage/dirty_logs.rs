@@ -11,7 +11,7 @@ use crate::log::partition::{DirtyList, SharedLog};
 
 /// The logs of a shard that need to be drained, pruned or checkpointed.
 #[derive(Default)]
-pub(crate) struct Watched {
+pub(crate) struct DirtyLogs {
     /// Logs with undrained records or with segments to delete. Examined in every housekeeping round.
     busy: RefCell<Vec<SharedLog>>,
     /// Logs marked dirty since the last checkpoint.
@@ -20,16 +20,16 @@ pub(crate) struct Watched {
     bytes: Cell<u64>,
 }
 
-impl Watched {
+impl DirtyLogs {
     /// Starts tracking a log whose current state is in no checkpoint yet.
     pub(crate) fn add(&self, shared: &SharedLog) {
-        self.touch(shared, &mut shared.borrow_mut());
+        self.mark_dirty(shared, &mut shared.borrow_mut());
     }
 
     /// Adds a log to both lists unless it is in them already. `log` must be the borrowed contents of `shared`.
-    pub(crate) fn touch(&self, shared: &SharedLog, log: &mut Log) {
-        for (place, list) in [(DirtyList::Housekeeping, &self.busy), (DirtyList::Checkpoint, &self.changed)] {
-            if log.join_list(place) {
+    pub(crate) fn mark_dirty(&self, shared: &SharedLog, log: &mut Log) {
+        for (index, list) in [(DirtyList::Housekeeping, &self.busy), (DirtyList::Checkpoint, &self.changed)] {
+            if log.join_list(index) {
                 list.borrow_mut().push(shared.clone());
             }
         }
@@ -40,14 +40,14 @@ impl Watched {
         let mut busy = self.busy.borrow_mut();
         busy.retain(|log| {
             let mut log = log.borrow_mut();
-            self.count(&mut log);
+            self.update_size(&mut log);
             log.retain_in_list(DirtyList::Housekeeping)
         });
         busy.clone()
     }
 
     /// Updates the log's contribution to the total segment bytes.
-    pub(crate) fn count(&self, log: &mut Log) {
+    pub(crate) fn update_size(&self, log: &mut Log) {
         self.bytes.set(log.recount_stored_bytes(self.bytes.get()));
     }
 
@@ -68,14 +68,14 @@ impl Watched {
     }
 
     /// Drops the logs of deleted topics from both lists.
-    pub(super) fn forget_gone(&self) {
+    pub(super) fn remove_deleted(&self) {
         for list in [&self.busy, &self.changed] {
             list.borrow_mut().retain(|log| !log.borrow().is_deleted());
         }
     }
 
     /// Returns true if the log has changed but is not in the `changed` list, so the next checkpoint would miss it.
-    pub(super) fn misses(log: &Log) -> bool {
-        log.is_changed() && !log.is_deleted() && !log.is_listed(DirtyList::Checkpoint)
+    pub(super) fn is_untracked(log: &Log) -> bool {
+        log.needs_checkpoint() && !log.is_deleted() && !log.is_listed(DirtyList::Checkpoint)
     }
 }

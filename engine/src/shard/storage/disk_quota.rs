@@ -15,27 +15,27 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::LogStore;
-use super::data_dirs::Home;
+use super::data_dirs::DirAssignment;
 use super::disk_errors::DiskHealth;
-use super::housekeeping::House;
-use super::max_disk::{MaxDiskEnforcer, Watch};
-use crate::io::local::Bell;
-use crate::io::{DiskSpace, Pace};
-use crate::limits::full_below;
+use super::housekeeping::Housekeeper;
+use super::max_disk::{LimitStates, MaxDiskEnforcer};
+use crate::io::local::Notify;
+use crate::io::{DiskSpace, YieldBudget};
+use crate::limits::disk_full_threshold;
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
-use crate::shard::message::{DirRoom, DirUse, DiskReply, DiskRequest};
+use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant};
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// Interval between disk usage checks.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between disk usage checks while a batch is waiting for quota.
-const LOOK_INTERVAL_OF_SHORT: Duration = Duration::from_millis(50);
+const STARVED_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One shard's disk usage: the total size of its records in bytes, and details per data directory.
-pub(super) struct ShardUse {
+pub(super) struct ShardUsage {
     pub(super) bytes: u64,
-    data_dirs: Vec<DirUse>,
+    data_dirs: Vec<DirUsage>,
 }
 
 /// Usage of one filesystem, summed over all shards.
@@ -46,36 +46,37 @@ pub(crate) struct Disk {
     /// False if the free space could not be measured, in which case `space` is a placeholder.
     is_known: bool,
     /// Bytes of deleted segments whose files have not been removed yet.
-    pub(super) going: u64,
+    pub(super) pending_deletion: u64,
     /// Bytes that the journals will write to this disk even if no more records arrive.
-    to_come: u64,
+    pending_writes: u64,
     /// Quota granted to the shards and not used yet, in bytes.
-    pub(super) promised: u64,
+    pub(super) granted: u64,
     /// True if a batch is waiting for quota on this disk.
-    pub(crate) is_wanted: bool,
+    pub(crate) has_waiters: bool,
 }
 
 impl Disk {
     /// Returns the bytes of this disk that producers may not use.
-    pub(super) fn left(&self) -> u64 {
-        full_below(self.space.bytes)
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        disk_full_threshold(self.space.bytes)
     }
 
     /// Returns the bytes available to producers, ignoring `--max-disk`. Negative if other writers have used part of the
     /// reserved space.
-    fn for_producers(&self) -> i64 {
-        self.space.bytes_available as i64 - self.to_come as i64 - self.left() as i64
+    fn available_to_producers(&self) -> i64 {
+        self.space.bytes_available as i64 - self.pending_writes as i64 - self.reserved_bytes() as i64
     }
 
     /// Returns the bytes to free so that the space available to producers is as large as the reserved space.
-    pub(super) fn lacking(&self) -> u64 {
-        (self.left() as i64 - self.for_producers().max(0)).max(0) as u64
+    pub(super) fn shortfall(&self) -> u64 {
+        (self.reserved_bytes() as i64 - self.available_to_producers().max(0)).max(0) as u64
     }
 
     /// Returns true if almost no space is left for producers. The threshold is higher if the disk `was_full`, to avoid
     /// flapping.
-    pub(super) fn is_spent(&self, was_full: bool) -> bool {
-        self.for_producers() <= (if was_full { self.left() / 4 } else { self.left() / 8 }) as i64
+    pub(super) fn is_exhausted(&self, was_full: bool) -> bool {
+        self.available_to_producers()
+            <= (if was_full { self.reserved_bytes() / 4 } else { self.reserved_bytes() / 8 }) as i64
     }
 }
 
@@ -84,13 +85,13 @@ pub(crate) struct DiskQuota {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
-    house: Rc<House>,
+    house: Rc<Housekeeper>,
     max_disk_enforcer: MaxDiskEnforcer,
     router: Upcall<dyn RequestRouter>,
     /// Notified when the shard is granted disk quota.
-    room_bell: Bell,
+    quota_granted: Notify,
     /// Notified on shard 0 when any shard needs more quota.
-    short_bell: Bell,
+    quota_needed: Notify,
 }
 
 impl DiskQuota {
@@ -98,7 +99,7 @@ impl DiskQuota {
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
         health: &Rc<DiskHealth>,
-        house: &Rc<House>,
+        house: &Rc<Housekeeper>,
         max_disk_enforcer: MaxDiskEnforcer,
         router: &Upcall<dyn RequestRouter>,
     ) -> DiskQuota {
@@ -109,145 +110,164 @@ impl DiskQuota {
             house: house.clone(),
             max_disk_enforcer,
             router: router.clone(),
-            room_bell: Bell::default(),
-            short_bell: Bell::default(),
+            quota_granted: Notify::default(),
+            quota_needed: Notify::default(),
         }
     }
 
     /// Notified each time this shard receives its quota from shard 0.
-    pub(in crate::shard) fn quota_granted(&self) -> &Bell {
-        &self.room_bell
+    pub(in crate::shard) fn quota_granted(&self) -> &Notify {
+        &self.quota_granted
     }
 
     /// Task that periodically measures disk usage and grants quota to all shards. Runs only on shard 0.
-    pub(in crate::shard) async fn deal_out_disks(self: Rc<Self>) {
+    pub(in crate::shard) async fn run_disk_quota(self: Rc<Self>) {
         if self.context.number != 0 {
             return;
         }
-        let mut watch = Watch::default();
-        while !self.context.is_over() {
-            let seen = self.short_bell.rings();
-            let uses = self.ask_for_uses().await;
-            let disks = self.look_at_disks(&uses).await;
-            let (within_bound, are_full) = self.max_disk_enforcer.keep_to_bound(&mut watch, &uses, &disks).await;
-            let is_short = !self.deal_out(&disks, &uses, within_bound, &are_full).await;
-            let interval = if is_short { LOOK_INTERVAL_OF_SHORT } else { LOOK_INTERVAL };
-            or(self.context.io.sleep(interval), self.short_bell.rung_since(seen)).await;
+        let mut states = LimitStates::default();
+        while !self.context.is_shutting_down() {
+            let seen = self.quota_needed.generation();
+            let usages = self.collect_usage().await;
+            let disks = self.measure_disks(&usages).await;
+            let (below_limit, are_full) =
+                self.max_disk_enforcer.enforce_disk_limits(&mut states, &usages, &disks).await;
+            let is_starved = !self.distribute_quota(&disks, &usages, below_limit, &are_full).await;
+            let interval = if is_starved { STARVED_CHECK_INTERVAL } else { CHECK_INTERVAL };
+            or(self.context.io.sleep(interval), self.quota_needed.notified_since(seen)).await;
         }
     }
 
     /// Grants quota to the shards. Each gets enough for its waiting batch, or an even share of half the free space if
     /// that is more; the other half is held back for later requests. A full disk yields no quota. Returns false if a
     /// waiting batch could not be given enough.
-    async fn deal_out(&self, disks: &[Disk], uses: &[ShardUse], mut within_bound: u64, are_full: &[bool]) -> bool {
-        let mut rooms = vec![vec![DirRoom::default(); self.store.data_dirs.len()]; self.context.shards];
-        let (mut is_enough, of_bound) =
-            (true, within_bound / (2 * self.context.shards * self.store.data_dirs.len()) as u64);
+    async fn distribute_quota(
+        &self,
+        disks: &[Disk],
+        usages: &[ShardUsage],
+        mut below_limit: u64,
+        are_full: &[bool],
+    ) -> bool {
+        let mut grants = vec![vec![QuotaGrant::default(); self.store.data_dirs.len()]; self.context.shards];
+        let (mut is_enough, limit_share) =
+            (true, below_limit / (2 * self.context.shards * self.store.data_dirs.len()) as u64);
         for disk in disks {
-            let mut free = (disk.for_producers().max(0) as u64).saturating_sub(disk.promised);
-            let even = (free / (2 * self.context.shards * disk.data_dirs.len()) as u64).min(of_bound);
+            let mut free = (disk.available_to_producers().max(0) as u64).saturating_sub(disk.granted);
+            let even = (free / (2 * self.context.shards * disk.data_dirs.len()) as u64).min(limit_share);
             for (shard, number) in
                 (0..self.context.shards).flat_map(|shard| disk.data_dirs.iter().map(move |dir| (shard, *dir)))
             {
-                let (wanted, is_full) = (uses[shard].data_dirs[number].lacking(), are_full[number]);
-                let most = free.min(within_bound);
-                let more = if wanted <= most { even.max(wanted).min(most) } else { 0 };
-                is_enough &= more >= wanted || is_full;
-                (free, within_bound) = (free - more, within_bound - more);
+                let (requested, is_full) = (usages[shard].data_dirs[number].shortfall(), are_full[number]);
+                let available = free.min(below_limit);
+                let more = if requested <= available { even.max(requested).min(available) } else { 0 };
+                is_enough &= more >= requested || is_full;
+                (free, below_limit) = (free - more, below_limit - more);
                 let free_bytes = disk.is_known.then_some(disk.space.bytes_available);
-                rooms[shard][number] = DirRoom { more, is_full, free_bytes };
+                grants[shard][number] = QuotaGrant { extra_bytes: more, is_full, free_bytes };
             }
         }
-        for (shard, rooms) in rooms.into_iter().enumerate() {
-            self.router.ask_of_disk(shard, DiskRequest::Room(rooms)).await;
+        for (shard, grants) in grants.into_iter().enumerate() {
+            self.router.ask_of_disk(shard, DiskRequest::Grant(grants)).await;
         }
         is_enough
     }
 
-    async fn ask_for_uses(&self) -> Vec<ShardUse> {
-        let mut uses = Vec::with_capacity(self.context.shards);
+    async fn collect_usage(&self) -> Vec<ShardUsage> {
+        let mut usages = Vec::with_capacity(self.context.shards);
         for shard in 0..self.context.shards {
-            uses.push(match self.router.ask_of_disk(shard, DiskRequest::Use).await {
-                DiskReply::Use { bytes, data_dirs } => ShardUse { bytes, data_dirs },
+            usages.push(match self.router.ask_of_disk(shard, DiskRequest::Usage).await {
+                DiskReply::Usage { bytes, data_dirs } => ShardUsage { bytes, data_dirs },
                 // That shard is shutting down.
-                _ => ShardUse { bytes: 0, data_dirs: vec![DirUse::default(); self.store.data_dirs.len()] },
+                _ => ShardUsage { bytes: 0, data_dirs: vec![DirUsage::default(); self.store.data_dirs.len()] },
             });
         }
-        uses
+        usages
     }
 
     /// Measures the disks that hold the data directories. Several directories may share one disk.
-    async fn look_at_disks(&self, uses: &[ShardUse]) -> Vec<Disk> {
+    async fn measure_disks(&self, usages: &[ShardUsage]) -> Vec<Disk> {
         let mut disks: BTreeMap<u64, Disk> = BTreeMap::new();
         for number in 0..self.store.data_dirs.len() {
             let path = self.store.data_dirs.path(number);
             let found = self.context.io.disk_space(path).await;
             let is_known = found.is_ok();
             let space = found.unwrap_or_else(|error| {
-                tracing::warn!("failed to measure the free disk space of {}; assuming that space is available: {error}", path.display());
+                tracing::warn!(
+                    "failed to measure the free disk space of {}; assuming that space is available: {error}",
+                    path.display()
+                );
                 // Assume unlimited space. If the disk is full, the next write will report it.
                 let bytes = i64::MAX as u64;
                 DiskSpace { id: u64::MAX - number as u64, bytes, bytes_available: bytes, files_available: u64::MAX }
             });
-            let new =
-                Disk { data_dirs: Vec::new(), space, is_known, going: 0, to_come: 0, promised: 0, is_wanted: false };
+            let new = Disk {
+                data_dirs: Vec::new(),
+                space,
+                is_known,
+                pending_deletion: 0,
+                pending_writes: 0,
+                granted: 0,
+                has_waiters: false,
+            };
             let disk = disks.entry(space.id).or_insert(new);
             disk.data_dirs.push(number);
-            for of_dir in uses.iter().map(|of_shard| of_shard.data_dirs[number]) {
-                disk.going += of_dir.going;
-                disk.to_come += of_dir.to_come;
-                disk.promised += of_dir.room;
-                disk.is_wanted |= of_dir.lacking() > 0;
+            for dir_usage in usages.iter().map(|shard_usage| shard_usage.data_dirs[number]) {
+                disk.pending_deletion += dir_usage.pending_deletion;
+                disk.pending_writes += dir_usage.pending_writes;
+                disk.granted += dir_usage.quota;
+                disk.has_waiters |= dir_usage.shortfall() > 0;
             }
         }
         disks.into_values().collect()
     }
 
     /// Handles a disk usage or quota request from another shard, usually shard 0.
-    pub(in crate::shard) async fn answer_of_disk(&self, request: DiskRequest) -> DiskReply {
+    pub(in crate::shard) async fn handle_disk_request(&self, request: DiskRequest) -> DiskReply {
         match request {
-            DiskRequest::Use => self.disk_use().await,
-            DiskRequest::Room(rooms) => {
-                if self.store.data_dirs.take_room(&rooms) {
+            DiskRequest::Usage => self.disk_usage().await,
+            DiskRequest::Grant(grants) => {
+                if self.store.data_dirs.add_quota(&grants) {
                     // Wake the batches waiting for quota so that they are rejected: the disk is full.
-                    self.health.appends_blocked().ring();
+                    self.health.appends_blocked().notify();
                 }
-                self.room_bell.ring();
-                DiskReply::Taken
+                self.quota_granted.notify();
+                DiskReply::Done
             }
-            DiskRequest::Short => {
-                self.short_bell.ring();
-                DiskReply::Taken
+            DiskRequest::QuotaNeeded => {
+                self.quota_needed.notify();
+                DiskReply::Done
             }
-            DiskRequest::Oldest(data_dirs) => DiskReply::Oldest(self.max_disk_enforcer.oldest_in(&data_dirs).await),
-            DiskRequest::GiveUp { data_dirs, newest_s, bytes } => {
-                DiskReply::GivenUp(self.max_disk_enforcer.give_up_in(&data_dirs, newest_s, bytes).await)
+            DiskRequest::Oldest(data_dirs) => {
+                DiskReply::Oldest(self.max_disk_enforcer.oldest_segment_time(&data_dirs).await)
+            }
+            DiskRequest::DeleteOldest { data_dirs, newest_s, bytes } => {
+                DiskReply::Deleted(self.max_disk_enforcer.delete_segments_in(&data_dirs, newest_s, bytes).await)
             }
         }
     }
 
-    async fn disk_use(&self) -> DiskReply {
-        let (busy, leaving) = (self.store.watched.busy(), self.house.leaving());
-        let bytes = self.store.watched.bytes() + self.store.tails.undrained_total().bytes() as u64;
-        let mut data_dirs = self.store.data_dirs.give_room_back();
-        data_dirs[self.store.journal_dir].to_come += self.context.journal.unmade_bytes();
-        let pace = Pace::new(&self.context.io);
+    async fn disk_usage(&self) -> DiskReply {
+        let (busy, deleting) = (self.store.dirty_logs.busy(), self.house.deleting());
+        let bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
+        let mut data_dirs = self.store.data_dirs.release_quota();
+        data_dirs[self.store.journal_dir].pending_writes += self.context.journal.remaining_growth_bytes();
+        let yield_budget = YieldBudget::new(&self.context.io);
         for log in busy {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             let log = log.borrow();
             let Some(number) = self.data_dir_of(log.id) else { continue };
-            data_dirs[number].going += log.given_up_bytes();
-            data_dirs[number].to_come += log.undrained_bytes() as u64;
+            data_dirs[number].pending_deletion += log.deletable_bytes();
+            data_dirs[number].pending_writes += log.undrained_bytes() as u64;
         }
-        for (id, log) in leaving {
+        for (id, log) in deleting {
             let Some(number) = self.data_dir_of(id) else { continue };
-            data_dirs[number].going += log.borrow().unremoved_bytes();
+            data_dirs[number].pending_deletion += log.borrow().unremoved_bytes();
         }
-        DiskReply::Use { bytes, data_dirs }
+        DiskReply::Usage { bytes, data_dirs }
     }
 
     /// Returns the index of the partition's data directory.
     fn data_dir_of(&self, id: PartitionId) -> Option<usize> {
-        self.context.at_home(id, Home::number)
+        self.context.with_data_dir(id, DirAssignment::number)
     }
 }

@@ -13,45 +13,45 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::LogStore;
-use super::dirty_logs::Watched;
-use super::disk_errors::{DiskHealth, LACK_PAUSE};
-use super::journal_bypass::PastJournal;
+use super::dirty_logs::DirtyLogs;
+use super::disk_errors::{DiskHealth, RETRY_DELAY};
+use super::journal_bypass::JournalBypass;
 use super::removal::Removal;
 use crate::io::buffer::trim_pool;
-use crate::io::fault::{DiskFault, Lack};
-use crate::io::local::Bell;
-use crate::io::{Class, Instant, Pace, TURN};
+use crate::io::fault::{DiskFault, Exhausted};
+use crate::io::local::Notify;
+use crate::io::{Class, Instant, TIME_SLICE, YieldBudget};
 use crate::limits::{
-    COPIES_FORWARD, DRAIN_BYTES, JOURNAL_FILES, POOL_TRIM_INTERVAL, PRODUCERS_FORGOTTEN_AT_ONCE, SEGMENTS_OF_IDLE_LOGS,
-    TAIL_BUFFERS_AT_ONCE,
+    DRAIN_BYTES, JOURNAL_FILES, MAX_FORWARD_COPIES, MAX_IDLE_DRAINS_PER_CHECKPOINT, POOL_TRIM_INTERVAL,
+    PRODUCER_EXPIRY_BATCH, TAIL_EVICTION_BATCH,
 };
 use crate::log::PartitionId;
 use crate::log::maintenance::prune;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::{SharedLog, drain};
 use crate::log::recovery::checkpoint::{Checkpoint, ReplayStart};
-use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::shard::context::{ShardContext, logs};
 
 /// Interval between checks that the journal and metadata log files have not been deleted externally.
-pub(crate) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A log with fewer undrained bytes than this is copied forward into the current journal file instead of being drained.
 /// That costs one write for many logs, rather than two writes and a flush for each.
 const COPY_FORWARD_BYTES: usize = 16 << 10;
 /// Interval between scans for expired producers. One eighth of `producer.id.expiration.ms` is used if that is shorter.
 const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
 /// Time slice for deleting old files. The journal absorbs incoming records in the meantime.
-const REMOVAL_TURN: Duration = Duration::from_millis(50);
+const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
 
 /// Drains logs to segments, writes checkpoints, and releases the files that a checkpoint makes obsolete.
-pub(crate) struct House {
+pub(crate) struct Housekeeper {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
-    past_journal: Rc<PastJournal>,
+    journal_bypass: Rc<JournalBypass>,
     removal: Rc<Removal>,
     /// Notified when there may be something to drain or to checkpoint.
-    bell: Bell,
+    notify: Notify,
     /// True while a round of drains and checkpoints is in progress.
     is_busy: Cell<bool>,
     /// The checkpoint files. `None` while a checkpoint is being written.
@@ -60,56 +60,56 @@ pub(crate) struct House {
     checkpointed: Cell<u64>,
     /// Sequence number of the last checkpoint started. The next two fields hold the numbers of the last durable
     /// checkpoint and of the last requested one.
-    begun: Cell<u64>,
-    durable: Cell<u64>,
-    wanted: Cell<u64>,
+    last_started: Cell<u64>,
+    last_durable: Cell<u64>,
+    last_requested: Cell<u64>,
     /// The first journal file that recovery from the last checkpoint replays. Earlier files may have been reused.
     replay_from: Cell<u64>,
     /// A checkpoint is forced after this many journal bytes, because recovery holds them in memory.
-    most_replayed: u64,
+    max_replay_bytes: u64,
     /// Logs with obsolete files (expired segments, or segments replaced by compaction), which can be deleted after the
     /// next checkpoint.
     outdated: RefCell<Vec<SharedLog>>,
     /// Logs whose obsolete files are being deleted right now.
-    leaving: RefCell<Vec<SharedLog>>,
+    deleting: RefCell<Vec<SharedLog>>,
     /// When to next retry draining the logs whose segment files are unwritable.
-    broken_due: Cell<Instant>,
+    broken_retry_at: Cell<Instant>,
 }
 
-impl House {
+impl Housekeeper {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
         health: &Rc<DiskHealth>,
-        past_journal: &Rc<PastJournal>,
+        journal_bypass: &Rc<JournalBypass>,
         removal: &Rc<Removal>,
         checkpoint: Checkpoint,
-        most_replayed: u64,
-    ) -> House {
-        House {
+        max_replay_bytes: u64,
+    ) -> Housekeeper {
+        Housekeeper {
             context: context.clone(),
             store: store.clone(),
             health: health.clone(),
-            past_journal: past_journal.clone(),
+            journal_bypass: journal_bypass.clone(),
             removal: removal.clone(),
-            bell: Bell::default(),
+            notify: Notify::default(),
             is_busy: Cell::default(),
             checkpoint: RefCell::new(Some(checkpoint)),
             checkpointed: Cell::default(),
-            begun: Cell::default(),
-            durable: Cell::default(),
-            wanted: Cell::default(),
+            last_started: Cell::default(),
+            last_durable: Cell::default(),
+            last_requested: Cell::default(),
             replay_from: Cell::default(),
-            most_replayed,
+            max_replay_bytes,
             outdated: RefCell::default(),
-            leaving: RefCell::default(),
-            broken_due: Cell::default(),
+            deleting: RefCell::default(),
+            broken_retry_at: Cell::default(),
         }
     }
 
     /// Requests a housekeeping round without waiting for the timer.
     pub(in crate::shard) fn wake(&self) {
-        self.bell.ring();
+        self.notify.notify();
     }
 
     /// True while a housekeeping round drains logs, writes a checkpoint or deletes files.
@@ -124,69 +124,73 @@ impl House {
 
     /// The housekeeping task. Drains logs with a large backlog promptly, and writes a checkpoint covering all logs when
     /// the journal fills up. Runs until the shard fails or stops.
-    pub(in crate::shard) async fn keep_house(self: &Rc<Self>) {
-        let (mut next_expiration, mut next_trim, mut next_look) =
+    pub(in crate::shard) async fn run_housekeeping(self: &Rc<Self>) {
+        let (mut next_expiration, mut next_trim, mut next_file_check) =
             (self.context.io.now(), self.context.io.now(), self.context.io.now());
         loop {
-            let (seen, began) = (self.bell.rings(), self.context.io.now());
+            let (seen, began) = (self.notify.generation(), self.context.io.now());
             // Keep running during shutdown while bypass writes are in flight: they may be waiting for journal space.
-            if self.context.failure.is_set() || self.context.stopping.get() && self.past_journal.is_idle() {
+            if self.context.failure.is_set() || self.context.stopping.get() && self.journal_bypass.is_idle() {
                 return;
             }
-            if self.context.io.now() >= next_look {
-                next_look = self.context.io.now() + LOOK_INTERVAL;
-                self.look_for_journal();
+            if self.context.io.now() >= next_file_check {
+                next_file_check = self.context.io.now() + FILE_CHECK_INTERVAL;
+                self.check_journal_exists();
             }
             self.is_busy.set(true);
             if self.context.io.now() >= next_expiration {
-                next_expiration = self.context.io.now() + self.forget_silent_producers();
+                next_expiration = self.context.io.now() + self.expire_producers();
             }
             // Do not drain unless the startup reserve is secured, or the drain could use the disk space that the next
             // startup needs.
-            let has_kept_room = !self.health.is_disk_full() && !self.health.reserve().is_outgrown();
-            let has_room = has_kept_room || self.health.keep_reserve().await;
-            if has_room {
+            let has_reserve = !self.health.is_disk_full() && !self.health.reserve().needs_growth();
+            let has_space = has_reserve || self.health.ensure_startup_reserve().await;
+            if has_space {
                 self.drain_large().await;
                 self.drain_for_memory().await;
             } else {
-                self.context.io.sleep(LACK_PAUSE).await;
+                self.context.io.sleep(RETRY_DELAY).await;
             }
             let old = self.forget_old_segments();
             self.outdated.borrow_mut().extend(old);
-            let fills = self.past_journal.has_many_extents()
+            let is_journal_filling = self.journal_bypass.has_many_extents()
                 || self.context.journal.has_full_large_file()
                 || self.context.journal.files_in_use() > JOURNAL_FILES / 4
-                || self.context.journal.written_bytes() - self.checkpointed.get() > self.most_replayed;
-            let may_go = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
-            let is_wanted = self.durable.get() < self.wanted.get();
-            if (fills && has_room || may_go || is_wanted) && self.try_checkpoint(may_go).await {
+                || self.context.journal.written_bytes() - self.checkpointed.get() > self.max_replay_bytes;
+            let can_delete = self.outdated.borrow().iter().any(|log| !log.borrow().is_running(Activity::Compact));
+            let is_requested = self.last_durable.get() < self.last_requested.get();
+            if (is_journal_filling && has_space || can_delete || is_requested) && self.try_checkpoint(can_delete).await
+            {
                 // Give deletion as much time as the drains took, so that it keeps up with file creation.
-                self.remove_outdated(self.context.io.now().since(began).max(REMOVAL_TURN)).await;
+                self.remove_outdated(self.context.io.now().since(began).max(REMOVAL_TIME_SLICE)).await;
             }
             self.is_busy.set(false);
-            self.store.drained.ring();
-            self.tidy_memory(&mut next_trim).await;
-            futures_lite::future::or(self.bell.rung_since(seen), self.context.io.sleep(Duration::from_millis(500)))
-                .await;
+            self.store.drained.notify();
+            self.release_unused_memory(&mut next_trim).await;
+            futures_lite::future::or(
+                self.notify.notified_since(seen),
+                self.context.io.sleep(Duration::from_millis(500)),
+            )
+            .await;
         }
     }
 
     /// Fails the shard if its journal or checkpoint files were deleted. Writes to an unlinked file still succeed, but
     /// the data would be lost when the process exits.
-    fn look_for_journal(&self) {
-        let is_there =
-            self.context.journal.is_there() && self.checkpoint.borrow().as_ref().is_none_or(Checkpoint::is_there);
-        if !is_there {
+    fn check_journal_exists(&self) {
+        let exists =
+            self.context.journal.files_exist() && self.checkpoint.borrow().as_ref().is_none_or(Checkpoint::files_exist);
+        if !exists {
             self.context.failure.set("journal files were deleted while the broker was running".to_owned());
         }
     }
 
     /// Expires producers that have been idle for `producer.id.expiration.ms`. Returns the delay until the next check.
-    fn forget_silent_producers(&self) -> Duration {
+    fn expire_producers(&self) -> Duration {
         let image = self.context.image();
         let expiration_ms = image.broker_values(&self.context.settings).number("producer.id.expiration.ms");
         let expiration = Duration::from_millis(u64::try_from(expiration_ms).unwrap_or(u64::MAX));
-        match self.store.producers.forget_silent(expiration, PRODUCERS_FORGOTTEN_AT_ONCE) {
+        match self.store.producers.expire_idle(expiration, PRODUCER_EXPIRY_BATCH) {
             true => Duration::ZERO,
             false => PRODUCER_EXPIRATION_CHECK.min(expiration / 8),
         }
@@ -194,71 +198,71 @@ impl House {
 
     /// Attempts a checkpoint and returns true if it was written. `frees_space` means that it will allow old segments to
     /// be deleted.
-    async fn try_checkpoint(self: &Rc<Self>, makes_room: bool) -> bool {
-        let made = self.make_checkpoint(makes_room).await;
+    async fn try_checkpoint(self: &Rc<Self>, frees_space: bool) -> bool {
+        let made = self.make_checkpoint(frees_space).await;
         let is_made = made.is_ok();
         match made {
-            Ok(drained) => self.health.judge("a write to a segment", drained).await,
-            Err(error) => self.health.judge("a checkpoint", Err(error)).await,
+            Ok(drained) => self.health.handle_io_error("a write to a segment", drained).await,
+            Err(error) => self.health.handle_io_error("a checkpoint", Err(error)).await,
         }
         is_made
     }
 
     /// Requests a checkpoint and waits until one that includes the log's current state is durable. The log's obsolete
     /// files are deleted afterwards.
-    pub(in crate::shard) async fn have_checkpointed(&self, log: &SharedLog) -> io::Result<()> {
-        let wanted = self.begun.get() + 1;
-        self.store.watched.touch(log, &mut log.borrow_mut());
-        self.wanted.set(wanted);
+    pub(in crate::shard) async fn wait_for_checkpoint(&self, log: &SharedLog) -> io::Result<()> {
+        let target = self.last_started.get() + 1;
+        self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
+        self.last_requested.set(target);
         self.outdated.borrow_mut().push(log.clone());
-        self.bell.ring();
-        let written = self.store.drained.until(|| (self.durable.get() >= wanted).then_some(Ok(())));
+        self.notify.notify();
+        let written = self.store.drained.wait_until(|| (self.last_durable.get() >= target).then_some(Ok(())));
         futures_lite::future::or(written, async { Err(io::Error::other(self.context.failure.wait().await)) }).await
     }
 
     /// Drops the segments below each log's start offset from its segment list. Returns the logs that had any.
     pub(in crate::shard) fn forget_old_segments(&self) -> Vec<SharedLog> {
-        let mut logs = self.store.watched.busy();
+        let mut logs = self.store.dirty_logs.busy();
         logs.retain(|log| {
             let mut state = log.borrow_mut();
             // The segment list must not change while compaction is working on it.
-            let bytes = if state.is_running(Activity::Compact) { None } else { state.forget_old_segments() };
+            let bytes = if state.is_running(Activity::Compact) { None } else { state.drop_old_segments() };
             let Some(bytes) = bytes else { return false };
             // Mark the log dirty again: the last checkpoint may have seen no change in it because its files were being
             // deleted at the time.
-            self.store.watched.touch(log, &mut state);
-            self.context.io.stats().housekeeping.given_up_bytes.add(bytes);
+            self.store.dirty_logs.mark_dirty(log, &mut state);
+            self.context.io.stats().housekeeping.deleted_bytes.add(bytes);
             true
         });
         logs
     }
 
     /// Returns the logs with dropped segments whose files may still exist.
-    pub(super) fn leaving(&self) -> BTreeMap<PartitionId, SharedLog> {
-        let (outdated, leaving) = (self.outdated.borrow(), self.leaving.borrow());
-        outdated.iter().chain(leaving.iter()).map(|log| (log.borrow().id, log.clone())).collect()
+    pub(super) fn deleting(&self) -> BTreeMap<PartitionId, SharedLog> {
+        let (outdated, deleting) = (self.outdated.borrow(), self.deleting.borrow());
+        outdated.iter().chain(deleting.iter()).map(|log| (log.borrow().id, log.clone())).collect()
     }
 
     /// Deletes the files made obsolete by the last checkpoint, for at most `time_slice`. The next round continues with
     /// the rest.
-    async fn remove_outdated(&self, turn: Duration) {
-        let (leaving, until) = (self.outdated.take(), self.context.io.now() + turn);
-        assert!(self.leaving.borrow().is_empty(), "two rounds of file deletion must not overlap");
-        self.leaving.replace(leaving.clone());
-        for log in leaving {
+    async fn remove_outdated(&self, time_slice: Duration) {
+        let (deleting, until) = (self.outdated.take(), self.context.io.now() + time_slice);
+        assert!(self.deleting.borrow().is_empty(), "two rounds of file deletion must not overlap");
+        self.deleting.replace(deleting.clone());
+        for log in deleting {
             if self.context.io.now() >= until || !self.remove_unknown_files(&log, until).await {
                 self.outdated.borrow_mut().push(log);
             }
         }
-        self.leaving.take();
+        self.deleting.take();
         if self.context.io.now() >= until {
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
     /// Deletes a log's obsolete files for one time slice, and leaves the rest to housekeeping.
     pub(in crate::shard) async fn prune(&self, log: &SharedLog) {
-        if !self.remove_unknown_files(log, self.context.io.now() + REMOVAL_TURN).await {
+        if !self.remove_unknown_files(log, self.context.io.now() + REMOVAL_TIME_SLICE).await {
             self.outdated.borrow_mut().push(log.clone());
         }
     }
@@ -266,17 +270,17 @@ impl House {
     /// Deletes the files of segments that are no longer part of the log. Returns false if they cannot be deleted yet,
     /// or if some remain at `until`. A failed deletion only wastes space, and is retried after the next restart.
     async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
-        self.store.opened.forget(log.borrow().id);
+        self.store.open_segments.invalidate(log.borrow().id);
         let bytes = log.borrow().unremoved_bytes();
-        let removed = prune::remove_unknown_files(&self.context.io, log, until).await;
+        let removed = prune::remove_orphan_files(&self.context.io, log, until).await;
         if !matches!(removed, Ok(false)) {
             log.borrow_mut().on_pruned(bytes);
         }
         // Pruning may have changed the log's state by discarding the remains of a truncation.
-        if log.borrow().is_changed() {
-            self.store.watched.touch(log, &mut log.borrow_mut());
+        if log.borrow().needs_checkpoint() {
+            self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
         }
-        self.store.drained.ring();
+        self.store.drained.notify();
         removed.unwrap_or_else(|error| {
             let id = log.borrow().id;
             tracing::warn!(partition = %id, "failed to delete old segment files; will retry after the next restart: {error}");
@@ -286,14 +290,14 @@ impl House {
 
     /// Deletes obsolete files left over from before the last restart.
     pub(in crate::shard) async fn remove_leftovers(self: Rc<Self>) {
-        let pace = Pace::new(&self.context.io);
+        let yield_budget = YieldBudget::new(&self.context.io);
         let all = logs(&self.context.partitions.borrow());
         for log in all {
-            if self.context.is_over() {
+            if self.context.is_shutting_down() {
                 return;
             }
             // Yield for every log: listing a directory blocks the core, and the disk may be slow.
-            pace.spend(TURN).await;
+            yield_budget.spend(TIME_SLICE).await;
             self.prune(&log).await;
         }
     }
@@ -301,28 +305,28 @@ impl House {
     /// Drains, a few at a time, the logs with a large backlog and those whose pinned producer state prevents new
     /// transactions from opening.
     async fn drain_large(self: &Rc<Self>) {
-        let (is_due, is_full) = (self.broken_are_due(), self.store.producers.is_full_of_pinned());
-        let wants = |log: &SharedLog| {
+        let (is_due, is_full) = (self.is_broken_retry_due(), self.store.producers.is_pinned_limit_reached());
+        let needs_drain = |log: &SharedLog| {
             let log = log.borrow();
-            let wants = log.undrained_bytes() >= DRAIN_BYTES || (is_full && log.holds_producers());
-            if log.is_broken() { is_due } else { wants }
+            let needs_drain = log.undrained_bytes() >= DRAIN_BYTES || (is_full && log.has_undrained_markers());
+            if log.is_broken() { is_due } else { needs_drain }
         };
-        let large: Vec<_> = self.store.watched.busy().into_iter().filter(wants).collect();
+        let large: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(needs_drain).collect();
         let result = self.drain_all(large).await;
-        self.health.judge("a write to a segment", result).await;
+        self.health.handle_io_error("a write to a segment", result).await;
     }
 
     /// Drains logs whose records have been only in the journal for longer than the segment roll time, so that
     /// compaction and retention can process them.
-    pub(in crate::shard) async fn drain_late(self: &Rc<Self>) {
+    pub(in crate::shard) async fn drain_overdue(self: &Rc<Self>) {
         let now_s = self.context.io.wall_clock_s();
-        let is_late = |log: &SharedLog| log.borrow().is_late_for_segment(now_s);
-        let late: Vec<SharedLog> = self.store.watched.busy().into_iter().filter(is_late).collect();
-        if !late.is_empty() && !self.health.is_disk_full() {
-            let result = self.drain_all(late).await;
+        let is_overdue = |log: &SharedLog| log.borrow().is_drain_overdue(now_s);
+        let overdue: Vec<SharedLog> = self.store.dirty_logs.busy().into_iter().filter(is_overdue).collect();
+        if !overdue.is_empty() && !self.health.is_disk_full() {
+            let result = self.drain_all(overdue).await;
             // A shutdown may be waiting for this drain after the housekeeping task has exited.
-            self.store.drained.ring();
-            self.health.judge("a write to a segment", result).await;
+            self.store.drained.notify();
+            self.health.handle_io_error("a write to a segment", result).await;
         }
     }
 
@@ -331,7 +335,7 @@ impl House {
         if self.store.tails.undrained_total().waiting() <= self.store.tails.undrained_limit() / 2 {
             return;
         }
-        let mut all = self.store.watched.busy();
+        let mut all = self.store.dirty_logs.busy();
         all.retain(|log| !log.borrow().is_broken() && log.borrow().undrained_bytes() > 0);
         all.sort_by_cached_key(|log| std::cmp::Reverse(log.borrow().undrained_bytes()));
         let mut left = self.store.tails.undrained_total().waiting();
@@ -343,17 +347,17 @@ impl House {
         let few = few.count();
         all.truncate(few);
         let result = self.drain_all(all).await;
-        self.health.judge("a write to a segment", result).await;
+        self.health.handle_io_error("a write to a segment", result).await;
     }
 
     /// Frees memory that is no longer needed: state of removed partitions, excess tail cache and pooled buffers.
-    async fn tidy_memory(&self, next_trim: &mut Instant) {
+    async fn release_unused_memory(&self, next_trim: &mut Instant) {
         if planted!(RemovedTopicKeepsTail) {
             self.removal.take_deletion_flag();
         }
         if self.removal.take_deletion_flag() {
-            self.store.watched.forget_gone();
-            self.store.tails.forget_gone_tails().await;
+            self.store.dirty_logs.remove_deleted();
+            self.store.tails.evict_removed_tails().await;
         }
         self.store.tails.evict_all().await;
         if self.context.io.now() >= *next_trim {
@@ -364,10 +368,10 @@ impl House {
 
     /// Returns true if it is time to retry the logs whose segment files were unwritable, and then schedules the next
     /// retry.
-    fn broken_are_due(&self) -> bool {
-        let is_due = self.context.io.now() >= self.broken_due.get();
+    fn is_broken_retry_due(&self) -> bool {
+        let is_due = self.context.io.now() >= self.broken_retry_at.get();
         if is_due {
-            self.broken_due.set(self.context.io.now() + LACK_PAUSE);
+            self.broken_retry_at.set(self.context.io.now() + RETRY_DELAY);
         }
         is_due
     }
@@ -375,30 +379,30 @@ impl House {
     /// Drains the given logs, a few at a time. Returns the first error that is not confined to a single log.
     async fn drain_all(self: &Rc<Self>, list: Vec<SharedLog>) -> io::Result<()> {
         let drain = |this: Rc<Self>, log: SharedLog| async move {
-            let result = drain::drain(&this.context.io, &log, &this.store.places).await;
-            this.store.tails.evict(TAIL_BUFFERS_AT_ONCE);
-            this.give_up_old(&log, None);
-            this.health.judge_log(&log, result)
+            let result = drain::drain(&this.context.io, &log, &this.store.open_files).await;
+            this.store.tails.evict(TAIL_EVICTION_BATCH);
+            this.apply_retention(&log, None);
+            this.health.handle_log_io_error(&log, result)
         };
-        self.on_each(list, self.store.descriptors.drains, drain).await.map(drop)
+        self.for_each_log(list, self.store.descriptors.drains, drain).await.map(drop)
     }
 
     /// Runs `work` on each log, at most `concurrency` at a time, and returns the results in list order. If any fails,
     /// returns the first error after all have finished.
-    async fn on_each<T, F>(
+    async fn for_each_log<T, F>(
         self: &Rc<Self>,
         list: Vec<SharedLog>,
-        at_once: usize,
+        concurrency: usize,
         work: impl Fn(Rc<Self>, SharedLog) -> F,
     ) -> io::Result<Vec<T>>
     where
         T: 'static,
         F: Future<Output = io::Result<T>> + 'static,
     {
-        let (ended, running) = (Bell::default(), Rc::new(Cell::new(0)));
+        let (ended, running) = (Notify::default(), Rc::new(Cell::new(0)));
         let results = Rc::new(RefCell::new(BTreeMap::new()));
         for (index, log) in list.into_iter().enumerate() {
-            ended.until(|| (running.get() < at_once).then_some(())).await;
+            ended.wait_until(|| (running.get() < concurrency).then_some(())).await;
             running.set(running.get() + 1);
             let task = work(self.clone(), log);
             let (ended, running, results) = (ended.clone(), running.clone(), results.clone());
@@ -406,10 +410,10 @@ impl House {
                 let result = task.await;
                 results.borrow_mut().insert(index, result);
                 running.set(running.get() - 1);
-                ended.ring();
+                ended.notify();
             });
         }
-        ended.until(|| (running.get() == 0).then_some(())).await;
+        ended.wait_until(|| (running.get() == 0).then_some(())).await;
         results.take().into_values().collect()
     }
 
@@ -418,27 +422,29 @@ impl House {
     /// segments to be deleted.
     ///
     /// The inner result is the error, if any, that prevented draining.
-    async fn make_checkpoint(self: &Rc<Self>, makes_room: bool) -> io::Result<io::Result<()>> {
+    async fn make_checkpoint(self: &Rc<Self>, frees_space: bool) -> io::Result<io::Result<()>> {
         let target = self.context.journal.current_file_sequence();
         let behind = |log: &SharedLog| log.borrow().oldest_journal_file().is_some_and(|oldest| oldest < target);
-        let late: Vec<_> = self.store.watched.busy().into_iter().filter(behind).collect();
-        self.context.journal.keep_for_copies(self.store.tails.undrained_total().broken());
-        let mut tired = 0;
+        let overdue: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(behind).collect();
+        self.context.journal.reserve_for_copies(self.store.tails.undrained_total().broken());
+        let mut forced_drains = 0;
         let mut is_copied = |log: &SharedLog| {
             let log = log.borrow();
             let is_small = log.undrained_bytes() < COPY_FORWARD_BYTES;
-            let is_tired = is_small && log.copies() >= COPIES_FORWARD && tired < SEGMENTS_OF_IDLE_LOGS;
-            tired += usize::from(is_tired);
-            log.is_broken() || is_small && !is_tired
+            let force_drain = is_small
+                && log.forward_copies() >= MAX_FORWARD_COPIES
+                && forced_drains < MAX_IDLE_DRAINS_PER_CHECKPOINT;
+            forced_drains += usize::from(force_drain);
+            log.is_broken() || is_small && !force_drain
         };
-        let (small, large): (Vec<_>, Vec<_>) = late.into_iter().partition(|log| is_copied(log));
+        let (small, large): (Vec<_>, Vec<_>) = overdue.into_iter().partition(|log| is_copied(log));
         let mut drained = self.drain_all(large).await;
         let rest = self.copy_forward(small, target).await;
         if drained.is_ok() {
             drained = self.drain_all(rest).await;
         }
         let drained = match drained {
-            Err(error) if DiskFault::lack(&error) != Some(Lack::Space) => return Err(error),
+            Err(error) if DiskFault::exhausted(&error) != Some(Exhausted::Space) => return Err(error),
             drained => drained,
         };
         if planted!(RecycleBeforeSegmentFlush) {
@@ -446,8 +452,9 @@ impl House {
         }
         let replay_from = self.oldest_needed_file().map_or(target, |oldest| oldest.min(target));
         let written = self.write_checkpoint(replay_from).await;
-        let lacks_space = written.as_ref().is_err_and(|error| DiskFault::lack(error) == Some(Lack::Space));
-        match lacks_space && makes_room && self.health.reserve().lend().await? {
+        let is_out_of_space =
+            written.as_ref().is_err_and(|error| DiskFault::exhausted(error) == Some(Exhausted::Space));
+        match is_out_of_space && frees_space && self.health.reserve().lend().await? {
             true => self.write_checkpoint(replay_from).await?,
             false => written?,
         }
@@ -458,44 +465,44 @@ impl House {
     /// Returns the oldest journal file with data that is not yet in a segment. Includes commit groups still in flight,
     /// and records appended since the logs were drained.
     fn oldest_needed_file(&self) -> Option<u64> {
-        let logs = self.store.watched.busy();
+        let logs = self.store.dirty_logs.busy();
         let needed = logs.iter().filter_map(|log| log.borrow().oldest_journal_file());
-        needed.chain(self.context.journal.oldest_unsettled_file()).min()
+        needed.chain(self.context.journal.oldest_unapplied_file()).min()
     }
 
     /// Appends to the journal again the records that the `small` logs have in files before `target`. Returns the logs
     /// that did not fit.
     async fn copy_forward(&self, small: Vec<SharedLog>, target: u64) -> Vec<SharedLog> {
-        let mut without_room = Vec::new();
+        let mut not_copied = Vec::new();
         // Copy at most one file's worth. Otherwise many slowly growing logs would be copied over and over.
         let mut left = self.context.journal.file_bytes() as usize;
         for log in small {
-            let (chunks, cut) = (log.borrow().chunks_before_file(target), log.borrow().cut_number());
+            let (chunks, truncations) = (log.borrow().chunks_before_file(target), log.borrow().truncation_count());
             let mut copied = true;
             for chunk in chunks {
                 let is_too_much = chunk.bytes.len() > left && !log.borrow().is_broken();
-                copied = copied && !is_too_much && self.has_room_to_copy(&log, chunk.bytes.len()).await;
+                copied = copied && !is_too_much && self.has_space_to_copy(&log, chunk.bytes.len()).await;
                 // Do not bring back records that were truncated in the meantime.
-                if copied && log.borrow().cut_number() == cut {
+                if copied && log.borrow().truncation_count() == truncations {
                     log.borrow_mut().copy_forward(&self.context.journal, &chunk);
                     left = left.saturating_sub(chunk.bytes.len());
                 }
             }
             if !copied {
-                without_room.push(log);
+                not_copied.push(log);
             }
         }
         // This planted bug can only show while journal writes are in flight.
-        if planted!(SnapshotHoldsCutOffBatch) {
-            return without_room;
+        if planted!(SnapshotHoldsBatchPastEnd) {
+            return not_copied;
         }
-        self.context.journal.idle_or(&self.context.failure).await;
-        without_room
+        self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
+        not_copied
     }
 
     /// Returns true if the journal has space to copy `len` bytes of the log forward. A log with an unwritable segment
     /// waits longer and may use extra journal files, because without the copy no later journal file could be reused.
-    async fn has_room_to_copy(&self, log: &SharedLog, len: usize) -> bool {
+    async fn has_space_to_copy(&self, log: &SharedLog, len: usize) -> bool {
         let mut is_broken = log.borrow().is_broken();
         if planted!(UnwritablePartitionPinsJournal) {
             is_broken = false;
@@ -505,17 +512,17 @@ impl House {
                 self.context.failure.wait().await;
                 false
             };
-            return futures_lite::future::or(failed, self.context.journal.has_room_soon(len)).await;
+            return futures_lite::future::or(failed, self.context.journal.has_capacity_soon(len)).await;
         }
-        let room = async {
-            self.context.journal.room_for_copy(len).await;
+        let space = async {
+            self.context.journal.wait_for_copy_capacity(len).await;
             true
         };
-        let late = async {
-            self.context.io.sleep(LACK_PAUSE).await;
+        let timeout = async {
+            self.context.io.sleep(RETRY_DELAY).await;
             false
         };
-        futures_lite::future::or(room, late).await
+        futures_lite::future::or(space, timeout).await
     }
 
     /// Flushes the drained segments and records that in a checkpoint frame. `replay_from` is the first journal file
@@ -530,34 +537,41 @@ impl House {
         } else {
             // The logs may now consider state checkpointed that was never written. Make the next checkpoint a full
             // snapshot in new files.
-            checkpoint.begin_anew();
+            checkpoint.close_generation();
         }
         *self.checkpoint.borrow_mut() = Some(checkpoint);
         result
     }
 
     async fn write_checkpoint_to(self: &Rc<Self>, checkpoint: &mut Checkpoint, replay_from: u64) -> io::Result<()> {
-        assert!(replay_from >= self.replay_from.get(), "a checkpoint must not depend on a journal file that was already released");
+        assert!(
+            replay_from >= self.replay_from.get(),
+            "a checkpoint must not depend on a journal file that was already released"
+        );
         // Evaluate this before any await. A journal file started in the meantime is replayed anyway, whereas recovery
         // would report an expected but missing file as data loss.
         let is_end = replay_from > self.context.journal.current_file_sequence();
-        let all = checkpoint.wants_snapshot();
-        self.begun.update(|begun| begun + 1);
+        let all = checkpoint.needs_snapshot();
+        self.last_started.update(|last_started| last_started + 1);
         let written = self.context.journal.written_bytes();
         let removed = self.removal.uncheckpointed();
-        let changed = if all { logs(&self.context.partitions.borrow()) } else { self.store.watched.changed() };
+        let changed = if all { logs(&self.context.partitions.borrow()) } else { self.store.dirty_logs.changed() };
         let (mut records, mut open) = (Vec::with_capacity(changed.len()), Vec::new());
-        let pace = Pace::new(&self.context.io);
+        let yield_budget = YieldBudget::new(&self.context.io);
         for log in &changed {
-            pace.spend(1).await;
-            assert!(!Watched::misses(&log.borrow()), "{}: a changed log must be in the dirty set, or the next checkpoint would miss it", log.borrow().id);
-            match drain::flushed(log, all) {
+            yield_budget.spend(1).await;
+            assert!(
+                !DirtyLogs::is_untracked(&log.borrow()),
+                "{}: a changed log must be in the dirty set, or the next checkpoint would miss it",
+                log.borrow().id
+            );
+            match drain::state_if_flushed(log, all) {
                 Some(record) => records.push(record),
                 None => open.push(log.clone()),
             }
         }
         let flush = |this: Rc<Self>, log| async move { this.flush(&log, all).await };
-        records.extend(self.on_each(open, self.store.descriptors.flushes, flush).await?);
+        records.extend(self.for_each_log(open, self.store.descriptors.flushes, flush).await?);
         // Another task's flush of one of these segments may have failed meanwhile. A flush that succeeds after a failed
         // one does not prove durability.
         if self.context.failure.is_set() {
@@ -568,7 +582,7 @@ impl House {
             file_sequence: replay_from,
             last_sequence: self.context.journal.last_sequence(),
             is_end,
-            clock_s: self.context.steady_clock.right_s(),
+            clock_s: self.context.steady_clock.trusted_s(),
         };
         if all {
             checkpoint.write_snapshot(start, records.iter()).await?;
@@ -577,62 +591,65 @@ impl House {
         }
         self.removal.mark_checkpointed(removed.len());
         changed.iter().for_each(|log| log.borrow_mut().on_checkpoint());
-        self.store.watched.on_checkpoint();
+        self.store.dirty_logs.on_checkpoint();
         self.checkpointed.set(written);
-        assert!(self.durable.get() < self.begun.get(), "checkpoints must become durable in the order they began");
-        self.durable.set(self.begun.get());
+        assert!(
+            self.last_durable.get() < self.last_started.get(),
+            "checkpoints must become durable in the order they began"
+        );
+        self.last_durable.set(self.last_started.get());
         self.replay_from.set(replay_from);
         Ok(())
     }
 
-    async fn flush(&self, log: &SharedLog, whole: bool) -> io::Result<LogRecord> {
+    async fn flush(&self, log: &SharedLog, whole: bool) -> io::Result<LogCheckpoint> {
         loop {
-            let seen = self.store.drained.rings();
+            let seen = self.store.drained.generation();
             let flushed = drain::flush(&self.context.io, log, whole).await;
-            if let Some(record) = self.health.fail_at_once("a checkpoint", flushed)? {
-                self.store.drained.ring();
+            if let Some(record) = self.health.fail_if_fatal("a checkpoint", flushed)? {
+                self.store.drained.notify();
                 return Ok(record);
             }
-            self.store.drained.rung_since(seen).await;
+            self.store.drained.notified_since(seen).await;
         }
     }
 
     pub(in crate::shard) async fn stop_cleanly(self: &Rc<Self>) -> io::Result<()> {
-        self.look_for_journal();
+        self.check_journal_exists();
         if self.context.failure.is_set() {
             return Err(io::Error::other("the disk has failed"));
         }
         assert!(self.context.stopping.get(), "appends must be stopped before the final drain");
-        let busy = self.store.watched.busy();
+        let busy = self.store.dirty_logs.busy();
         for log in &busy {
             // Wait for any file deletion or truncation in progress. A truncation appends part of the log to the journal
             // again.
             let is_free = self
                 .store
                 .drained
-                .until(|| (!log.borrow().is_draining() && !log.borrow().is_being_cut()).then_some(()));
+                .wait_until(|| (!log.borrow().is_draining() && !log.borrow().is_truncating()).then_some(()));
             futures_lite::future::or(is_free, async { drop(self.context.failure.wait().await) }).await;
         }
         self.drain_all(busy).await?;
-        self.context.journal.idle_or(&self.context.failure).await;
+        self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         if self.oldest_needed_file().is_some() {
             return Err(io::Error::other("some records could not be written from the journal to their segments"));
         }
-        let trim = |this: Rc<Self>, log: SharedLog| async move { drain::trim(&log, &this.store.places).await };
+        let trim = |this: Rc<Self>, log: SharedLog| async move { drain::trim(&log, &this.store.open_files).await };
         let open = logs(&self.context.partitions.borrow()).into_iter().filter(|log| log.borrow().has_open_segment());
-        self.on_each(open.collect(), self.store.descriptors.flushes, trim).await?;
+        self.for_each_log(open.collect(), self.store.descriptors.flushes, trim).await?;
         self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
     }
 
     /// Waits until the journal has space for `len` bytes, even if the disk is full. Returns false on timeout or disk
     /// failure.
-    pub(in crate::shard) async fn wait_for_room(&self, len: usize, deadline: Instant) -> bool {
-        self.bell.ring();
-        let room = async {
-            self.context.journal.room(len).await;
+    pub(in crate::shard) async fn wait_for_journal_space(&self, len: usize, deadline: Instant) -> bool {
+        self.notify.notify();
+        let space = async {
+            self.context.journal.wait_for_capacity(len).await;
             true
         };
-        let late = async {
+        let timeout = async {
             self.context.io.sleep_until(deadline).await;
             false
         };
@@ -640,23 +657,23 @@ impl House {
             self.context.failure.wait().await;
             false
         };
-        or(room, or(late, failed)).await
+        or(space, or(timeout, failed)).await
     }
 
     /// Advances a log's start offset as its retention settings require. With `now_ms` of `None`, only the size limit
     /// applies. If the journal is full, a later call retries.
-    pub(in crate::shard) fn give_up_old(&self, log: &SharedLog, now_ms: Option<i64>) {
+    pub(in crate::shard) fn apply_retention(&self, log: &SharedLog, now_ms: Option<i64>) {
         let mut state = log.borrow_mut();
         if state.is_deleted() {
             return;
         }
-        let start = state.start_to_keep(now_ms).filter(|_| self.context.takes_log_starts());
+        let start = state.retention_start_offset(now_ms).filter(|_| self.context.accepts_log_starts());
         if let Some(start) = start {
             tracing::debug!(partition = %state.id, start, "retention advanced the log start offset");
             state.advance_start(&self.context.journal, start);
         }
-        if state.is_changed() {
-            self.store.watched.touch(log, &mut state);
+        if state.needs_checkpoint() {
+            self.store.dirty_logs.mark_dirty(log, &mut state);
         }
     }
 

@@ -14,35 +14,35 @@ use crate::shard::context::ShardContext;
 
 /// State of the journal bypass: large batches are written directly to their segments, and the journal records only
 /// their location.
-pub(crate) struct PastJournal {
+pub(crate) struct JournalBypass {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
     /// Batches of at least this many bytes bypass the journal.
-    least_batch: usize,
+    min_batch_bytes: usize,
     /// Maximum bytes that may bypass the journal between two checkpoints. Beyond that, large batches go through the
     /// journal until the next checkpoint.
-    most_bytes: u64,
+    max_bytes: u64,
     /// Bytes that have bypassed the journal since the last checkpoint.
     bytes: Cell<u64>,
     /// Number of logs with a direct segment write in progress.
     writers: Cell<usize>,
 }
 
-impl PastJournal {
+impl JournalBypass {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
         health: &Rc<DiskHealth>,
-        least_batch: usize,
-        most_bytes: u64,
-    ) -> PastJournal {
-        PastJournal {
+        min_batch_bytes: usize,
+        max_bytes: u64,
+    ) -> JournalBypass {
+        JournalBypass {
             context: context.clone(),
             store: store.clone(),
             health: health.clone(),
-            least_batch,
-            most_bytes,
+            min_batch_bytes,
+            max_bytes,
             bytes: Cell::default(),
             writers: Cell::default(),
         }
@@ -50,7 +50,7 @@ impl PastJournal {
 
     /// True if a batch of `size` bytes is large enough to bypass the journal and the byte limit is not reached.
     pub(in crate::shard) fn accepts_batch(&self, size: usize) -> bool {
-        size >= self.least_batch && self.may_have_extents()
+        size >= self.min_batch_bytes && self.can_bypass_journal()
     }
 
     /// Counts `bytes` that bypassed the journal against the limit.
@@ -66,39 +66,44 @@ impl PastJournal {
     /// Makes the log's appends bypass the journal, and spawns a writer task that runs until no batch is pending. Does
     /// nothing if the bypass is already active.
     pub(in crate::shard) fn open_direct(self: &Rc<Self>, log: &SharedLog) {
-        if !log.borrow_mut().open_direct() {
+        if !log.borrow_mut().start_bypass() {
             return;
         }
         // Mark the log dirty now: its writer may create a segment before any of its commit groups is durable.
-        self.store.watched.touch(log, &mut log.borrow_mut());
+        self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
         self.writers.set(self.writers.get() + 1);
         let (this, log) = (self.clone(), log.clone());
         self.context.io.spawn(Class::Foreground, async move {
-            let may_go_on = || this.may_have_extents();
-            let result =
-                direct::write_waiting(&this.context.io, &log, &this.context.journal, &this.store.places, may_go_on)
-                    .await;
+            let can_continue = || this.can_bypass_journal();
+            let result = direct::write_queued(
+                &this.context.io,
+                &log,
+                &this.context.journal,
+                &this.store.open_files,
+                can_continue,
+            )
+            .await;
             assert!(this.writers.get() > 0, "a direct segment writer must be counted until it exits");
             this.writers.set(this.writers.get() - 1);
-            this.store.drained.ring();
+            this.store.drained.notify();
             if result.is_err()
-                && let Err(error) = this.health.judge_log(&log, result)
+                && let Err(error) = this.health.handle_log_io_error(&log, result)
             {
-                this.health.judge("a write to a segment", Err(error)).await;
+                this.health.handle_io_error("a write to a segment", Err(error)).await;
             }
         });
     }
 
     /// Returns true if more bytes may bypass the journal before the next checkpoint.
-    fn may_have_extents(&self) -> bool {
-        self.bytes.get() < self.most_bytes
+    fn can_bypass_journal(&self) -> bool {
+        self.bytes.get() < self.max_bytes
     }
 
     /// Recounts the bytes that bypassed the journal, and returns true if recovery would have to read enough of them to
     /// justify a checkpoint.
     pub(super) fn has_many_extents(&self) -> bool {
-        let bytes: u64 = self.store.watched.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
+        let bytes: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
         self.bytes.set(bytes);
-        bytes >= self.most_bytes / 4
+        bytes >= self.max_bytes / 4
     }
 }

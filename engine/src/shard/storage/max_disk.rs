@@ -8,8 +8,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::LogStore;
-use super::disk_quota::{Disk, ShardUse};
-use crate::io::{DiskSpace, Instant, Pace};
+use super::disk_quota::{Disk, ShardUsage};
+use crate::io::{DiskSpace, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::shard::context::{ShardContext, logs};
@@ -33,12 +33,12 @@ impl MaxDisk {
     /// # Errors
     /// A message for the operator if the limit is too small.
     pub(crate) fn check(self, journal_bytes: u64) -> Result<(), String> {
-        let least = journal_bytes / LOW_WATER_PERCENT * 100;
+        let min_limit = journal_bytes / LOW_WATER_PERCENT * 100;
         match self {
-            MaxDisk::Bytes(most) if most <= least => Err(format!(
+            MaxDisk::Bytes(limit) if limit <= min_limit => Err(format!(
                 "--max-disk is {}MiB, but the journals of all cores already need {}MiB; set --max-disk well \
                  above that, or reduce --journal",
-                most >> 20,
+                limit >> 20,
                 journal_bytes >> 20
             )),
             _ => Ok(()),
@@ -59,38 +59,38 @@ const LOW_WATER_PERCENT: u64 = 90;
 /// The limit counts as reached when no more than this percentage of it remains.
 const FULL_PERCENT: u64 = 1;
 /// Pause between deletions on a disk, because a filesystem may be slow to report freed space.
-const PATIENCE: Duration = Duration::from_secs(10);
+const DELETION_COOLDOWN: Duration = Duration::from_secs(10);
 
 /// State kept between disk usage checks: one entry for the broker-wide limit, followed by one per disk.
 #[derive(Default)]
-pub(super) struct Watch(Vec<Standing>);
+pub(super) struct LimitStates(Vec<LimitState>);
 
 #[derive(Default, Clone, Copy)]
-struct Standing {
+struct LimitState {
     is_full: bool,
-    patient_until: Instant,
+    cooldown_until: Instant,
 }
 
 /// A disk usage limit and the usage counted against it, in bytes.
-struct Bounded<'a> {
+struct LimitUsage<'a> {
     used: u64,
-    most: u64,
+    limit: u64,
     /// The part of `used` that is already pending deletion.
-    going: u64,
+    pending_deletion: u64,
     /// The disk that the limit applies to. `None` for the broker-wide limit.
     disk: Option<&'a Disk>,
 }
 
-impl Bounded<'_> {
-    fn of_disk(bound: Option<MaxDisk>, disk: &Disk) -> Bounded<'_> {
-        let (used, most) = match bound {
+impl LimitUsage<'_> {
+    fn of_disk(max_disk: Option<MaxDisk>, disk: &Disk) -> LimitUsage<'_> {
+        let (used, limit) = match max_disk {
             Some(MaxDisk::Percent(percent)) => {
                 let DiskSpace { bytes, bytes_available, .. } = disk.space;
                 (bytes - bytes_available, bytes / 100 * u64::from(percent))
             }
             _ => (0, u64::MAX),
         };
-        Bounded { used, most, going: disk.going, disk: Some(disk) }
+        LimitUsage { used, limit, pending_deletion: disk.pending_deletion, disk: Some(disk) }
     }
 }
 
@@ -131,60 +131,67 @@ impl MaxDiskEnforcer {
 
     /// Deletes old segments where the limit or a disk's capacity is nearly reached. Returns the bytes that may still be
     /// granted to producers under a byte limit, and for each data directory whether it is full.
-    pub(super) async fn keep_to_bound(&self, watch: &mut Watch, uses: &[ShardUse], disks: &[Disk]) -> (u64, Vec<bool>) {
-        let (going, promised) = disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.going, sum.1 + disk.promised));
-        let used = uses.iter().map(|of_shard| of_shard.bytes).sum::<u64>() + going + self.journal_bytes;
-        let most = if let Some(MaxDisk::Bytes(most)) = self.max_disk { most } else { u64::MAX };
-        let all = Bounded { used, most, going, disk: None };
-        watch.0.resize(1 + disks.len(), Standing::default());
-        let (mut are_full, mut has_given_up) = (vec![false; self.store.data_dirs.len()], false);
-        let of_disks = disks.iter().map(|disk| Bounded::of_disk(self.max_disk, disk));
-        for (bounded, standing) in std::iter::once(all).chain(of_disks).zip(&mut watch.0) {
-            has_given_up |= self.keep_one_to_bound(&bounded, standing, has_given_up).await;
-            let data_dirs = bounded.disk.map_or_else(|| self.store.data_dirs.numbers(), |disk| disk.data_dirs.clone());
-            data_dirs.into_iter().for_each(|number| are_full[number] |= standing.is_full);
+    pub(super) async fn enforce_disk_limits(
+        &self,
+        states: &mut LimitStates,
+        usages: &[ShardUsage],
+        disks: &[Disk],
+    ) -> (u64, Vec<bool>) {
+        let (pending_deletion, granted) =
+            disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.pending_deletion, sum.1 + disk.granted));
+        let used =
+            usages.iter().map(|shard_usage| shard_usage.bytes).sum::<u64>() + pending_deletion + self.journal_bytes;
+        let limit = if let Some(MaxDisk::Bytes(limit)) = self.max_disk { limit } else { u64::MAX };
+        let all = LimitUsage { used, limit, pending_deletion, disk: None };
+        states.0.resize(1 + disks.len(), LimitState::default());
+        let (mut are_full, mut has_deleted) = (vec![false; self.store.data_dirs.len()], false);
+        let disk_usages = disks.iter().map(|disk| LimitUsage::of_disk(self.max_disk, disk));
+        for (usage, state) in std::iter::once(all).chain(disk_usages).zip(&mut states.0) {
+            has_deleted |= self.enforce_disk_limit(&usage, state, has_deleted).await;
+            let data_dirs = usage.disk.map_or_else(|| self.store.data_dirs.numbers(), |disk| disk.data_dirs.clone());
+            data_dirs.into_iter().for_each(|number| are_full[number] |= state.is_full);
         }
-        (most.saturating_sub(used).saturating_sub(promised), are_full)
+        (limit.saturating_sub(used).saturating_sub(granted), are_full)
     }
 
     /// Enforces one limit, and returns true if it deleted segments. Deletes nothing if `already_deleted` is set,
     /// because the space just freed for another limit has not been measured yet.
-    async fn keep_one_to_bound(&self, bounded: &Bounded<'_>, standing: &mut Standing, have_others_gone: bool) -> bool {
-        let Bounded { used, most, going, disk } = *bounded;
-        let excess = used.saturating_sub(going).saturating_sub(most / 100 * LOW_WATER_PERCENT);
-        let is_wanted = standing.is_full || disk.is_some_and(|disk| disk.is_wanted);
+    async fn enforce_disk_limit(&self, usage: &LimitUsage<'_>, state: &mut LimitState, already_deleted: bool) -> bool {
+        let LimitUsage { used, limit, pending_deletion, disk } = *usage;
+        let excess = used.saturating_sub(pending_deletion).saturating_sub(limit / 100 * LOW_WATER_PERCENT);
+        let has_waiters = state.is_full || disk.is_some_and(|disk| disk.has_waiters);
         // Other programs may have filled the disk while the broker is below its limit. In that case, delete old records
         // only when new ones need the space.
-        let is_due = self.max_disk.is_some() && is_wanted;
-        let lacking = disk.filter(|_| is_due).map_or(0, |disk| disk.lacking().saturating_sub(going));
-        let bytes = excess.max(lacking);
-        let may_give_up = bytes > 0 && !have_others_gone && self.context.io.now() >= standing.patient_until;
+        let is_due = self.max_disk.is_some() && has_waiters;
+        let shortfall = disk.filter(|_| is_due).map_or(0, |disk| disk.shortfall().saturating_sub(pending_deletion));
+        let bytes = excess.max(shortfall);
+        let may_delete = bytes > 0 && !already_deleted && self.context.io.now() >= state.cooldown_until;
         let data_dirs = disk.map_or_else(|| self.store.data_dirs.numbers(), |disk| disk.data_dirs.clone());
-        let has_given_up = may_give_up && self.give_up_oldest(&data_dirs, bytes).await;
-        if has_given_up && disk.is_some() {
+        let has_deleted = may_delete && self.delete_oldest_segments(&data_dirs, bytes).await;
+        if has_deleted && disk.is_some() {
             // Only per-disk limits need the pause. The broker-wide count reflects a deletion immediately.
-            standing.patient_until = self.context.io.now() + PATIENCE;
+            state.cooldown_until = self.context.io.now() + DELETION_COOLDOWN;
         }
-        let something_goes =
-            going > 0 || has_given_up || have_others_gone || self.context.io.now() < standing.patient_until;
-        let is_at_bound = most.saturating_sub(used) <= most / 100 * FULL_PERCENT;
-        let is_spent = is_at_bound || is_wanted && disk.is_some_and(|disk| disk.is_spent(standing.is_full));
-        let is_full = is_spent && (standing.is_full || !something_goes);
-        if std::mem::replace(&mut standing.is_full, is_full) != is_full {
-            self.tell_whether_full(bounded, &data_dirs, is_full, is_at_bound);
+        let is_freeing =
+            pending_deletion > 0 || has_deleted || already_deleted || self.context.io.now() < state.cooldown_until;
+        let is_at_limit = limit.saturating_sub(used) <= limit / 100 * FULL_PERCENT;
+        let is_exhausted = is_at_limit || has_waiters && disk.is_some_and(|disk| disk.is_exhausted(state.is_full));
+        let is_full = is_exhausted && (state.is_full || !is_freeing);
+        if std::mem::replace(&mut state.is_full, is_full) != is_full {
+            self.log_full_state(usage, &data_dirs, is_full, is_at_limit);
         }
-        has_given_up
+        has_deleted
     }
 
-    fn tell_whether_full(&self, bounded: &Bounded<'_>, data_dirs: &[usize], is_full: bool, is_at_bound: bool) {
+    fn log_full_state(&self, usage: &LimitUsage<'_>, data_dirs: &[usize], is_full: bool, is_at_limit: bool) {
         let paths: Vec<_> =
             data_dirs.iter().map(|number| self.store.data_dirs.path(*number).display().to_string()).collect();
-        let (data_dirs, Bounded { used, most, disk, .. }) = (paths.join(", "), bounded);
-        match (is_full, is_at_bound) {
+        let (data_dirs, LimitUsage { used, limit, disk, .. }) = (paths.join(", "), usage);
+        match (is_full, is_at_limit) {
             (true, true) => tracing::error!(
                 data_dirs,
                 used,
-                most,
+                limit,
                 "--max-disk is reached and no segment can be deleted; rejecting produce requests until space \
                  is available. The remaining data is in active segments or in topics exempt from deletion. \
                  Delete topics or records, raise --max-disk, or reduce segment.bytes so that segments become \
@@ -192,7 +199,7 @@ impl MaxDiskEnforcer {
             ),
             (true, false) => tracing::error!(
                 data_dirs,
-                left = disk.map_or(0, Disk::left),
+                left = disk.map_or(0, Disk::reserved_bytes),
                 "the disk is full except for the space reserved for coordinators and journals; rejecting \
                  produce requests to its partitions until space is available. Delete topics or records, \
                  shorten their retention, or set --max-disk to prevent this"
@@ -203,7 +210,7 @@ impl MaxDiskEnforcer {
 
     /// Deletes the oldest segments in `data_dirs`, across all shards, until `bytes` are released. Returns true if any
     /// segment was deleted.
-    async fn give_up_oldest(&self, data_dirs: &[usize], mut bytes: u64) -> bool {
+    async fn delete_oldest_segments(&self, data_dirs: &[usize], mut bytes: u64) -> bool {
         let mut has_any = false;
         while bytes > 0 {
             let mut oldest = Vec::with_capacity(self.context.shards);
@@ -218,9 +225,9 @@ impl MaxDiskEnforcer {
             let Some((_, shard)) = oldest.first().copied() else { break };
             // Stop where another shard's oldest segment would be next.
             let newest_s = oldest.get(1).map_or(u32::MAX, |next| next.0);
-            let request = DiskRequest::GiveUp { data_dirs: data_dirs.to_vec(), newest_s, bytes };
+            let request = DiskRequest::DeleteOldest { data_dirs: data_dirs.to_vec(), newest_s, bytes };
             match self.router.ask_of_disk(shard, request).await {
-                DiskReply::GivenUp(given_up) if given_up > 0 => bytes = bytes.saturating_sub(given_up),
+                DiskReply::Deleted(released) if released > 0 => bytes = bytes.saturating_sub(released),
                 _ => break,
             }
             has_any = true;
@@ -230,36 +237,36 @@ impl MaxDiskEnforcer {
 
     /// Returns the last append time of this shard's oldest deletable segment in `data_dirs`, in seconds since the Unix
     /// epoch.
-    pub(super) async fn oldest_in(&self, data_dirs: &[usize]) -> Option<u32> {
+    pub(super) async fn oldest_segment_time(&self, data_dirs: &[usize]) -> Option<u32> {
         self.candidates(data_dirs).await.into_iter().map(|candidate| candidate.received_s).min()
     }
 
     /// Deletes this shard's oldest segments in `data_dirs` until `bytes` are released, sparing those with records
     /// received after `newest_s`. Returns the bytes released.
-    pub(super) async fn give_up_in(&self, data_dirs: &[usize], newest_s: u32, bytes: u64) -> u64 {
+    pub(super) async fn delete_segments_in(&self, data_dirs: &[usize], newest_s: u32, bytes: u64) -> u64 {
         let mut candidates = self.candidates(data_dirs).await;
         candidates.retain(|candidate| candidate.received_s <= newest_s);
         candidates.sort_by_key(|candidate| (candidate.received_s, candidate.log.borrow().id, candidate.end_offset));
-        self.give_up_segments(candidates, bytes).await
+        self.delete_candidates(candidates, bytes).await
     }
 
     /// Returns the deletable segments in `data_dirs`. Only sealed segments qualify, never a log's active segment.
     async fn candidates(&self, data_dirs: &[usize]) -> Vec<Candidate> {
-        let is_there = |partition: &Partition| data_dirs.contains(&partition.home().number());
-        let may_go = |id: PartitionId| {
+        let is_in_dirs = |partition: &Partition| data_dirs.contains(&partition.data_dir().number());
+        let is_deletable = |id: PartitionId| {
             let partitions = self.context.partitions.borrow();
-            partitions.get(&id).is_some_and(|partition| partition.may_give_up() && is_there(partition))
+            partitions.get(&id).is_some_and(|partition| partition.allows_disk_limit_deletion() && is_in_dirs(partition))
         };
-        let (pace, mut found) = (Pace::new(&self.context.io), Vec::new());
+        let (yield_budget, mut found) = (YieldBudget::new(&self.context.io), Vec::new());
         let all = logs(&self.context.partitions.borrow());
         for log in all {
-            pace.spend(1).await;
+            yield_budget.spend(1).await;
             let state = log.borrow();
-            if state.is_deleted() || !may_go(state.id) {
+            if state.is_deleted() || !is_deletable(state.id) {
                 continue;
             }
             let segments = state.segments().iter().filter(|segment| segment.sealed && segment.size > 0);
-            found.extend(segments.filter(|segment| segment.end_offset > state.start_to_be()).map(|segment| {
+            found.extend(segments.filter(|segment| segment.end_offset > state.pending_start_offset()).map(|segment| {
                 Candidate {
                     received_s: segment.received_s,
                     bytes: segment.size,
@@ -272,23 +279,23 @@ impl MaxDiskEnforcer {
     }
 
     /// Advances log start offsets past `candidates` until at least `bytes` are released. Returns the bytes released.
-    async fn give_up_segments(&self, candidates: Vec<Candidate>, bytes: u64) -> u64 {
-        let mut given_up = 0;
-        for Candidate { received_s, bytes: of_segment, end_offset, log } in candidates {
-            if given_up >= bytes || !self.context.takes_log_starts() {
+    async fn delete_candidates(&self, candidates: Vec<Candidate>, bytes: u64) -> u64 {
+        let mut released = 0;
+        for Candidate { received_s, bytes: segment_bytes, end_offset, log } in candidates {
+            if released >= bytes || !self.context.accepts_log_starts() {
                 break;
             }
             let mut state = log.borrow_mut();
-            if state.is_deleted() || end_offset <= state.start_to_be() || end_offset > state.committed_end() {
+            if state.is_deleted() || end_offset <= state.pending_start_offset() || end_offset > state.committed_end() {
                 continue;
             }
             let until_ms = i64::from(received_s) * 1000;
-            tracing::warn!(partition = %state.id, end_offset, bytes = of_segment, until_ms, "deleting the records before end_offset to stay within --max-disk");
+            tracing::warn!(partition = %state.id, end_offset, bytes = segment_bytes, until_ms, "deleting the records before end_offset to stay within --max-disk");
             state.advance_start(&self.context.journal, end_offset);
-            self.store.watched.touch(&log, &mut state);
-            self.store.watched.count(&mut state);
-            given_up += of_segment;
+            self.store.dirty_logs.mark_dirty(&log, &mut state);
+            self.store.dirty_logs.update_size(&mut state);
+            released += segment_bytes;
         }
-        given_up
+        released
     }
 }

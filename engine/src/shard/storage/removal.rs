@@ -23,8 +23,8 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::LogStore;
-use crate::io::fault::{DiskFault, Lack, despite_lacks};
-use crate::io::local::Bell;
+use crate::io::fault::{DiskFault, Exhausted, retry_on_exhaustion};
+use crate::io::local::Notify;
 use crate::io::{Class, Io};
 use crate::log::PartitionId;
 use crate::log::partition::{SharedLog, directory};
@@ -33,10 +33,10 @@ use crate::protocol::Uuid;
 use crate::shard::context::ShardContext;
 
 /// Name prefix of a directory that is pending deletion.
-pub(crate) const DOOMED: &str = "@doomed-";
+pub(crate) const PENDING_DELETE_PREFIX: &str = "@doomed-";
 
 /// Maximum number of in-memory batches of a deleted log that are freed before yielding.
-const CHUNKS_AT_ONCE: usize = 10_000;
+const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 
 /// Outstanding cleanup work for removed partitions.
 pub(crate) struct Removal {
@@ -45,13 +45,13 @@ pub(crate) struct Removal {
     /// Removed partitions that the latest checkpoint still lists.
     removed: RefCell<Vec<PartitionId>>,
     /// True if the tail cache may still hold batches of removed partitions.
-    has_gone: Cell<bool>,
+    has_stale_tails: Cell<bool>,
     /// Names of topics whose directories are being renamed.
-    leaving: RefCell<BTreeSet<String>>,
-    left: Bell,
+    renaming: RefCell<BTreeSet<String>>,
+    rename_done: Notify,
     /// Directories to be unlinked.
-    doomed: RefCell<VecDeque<PathBuf>>,
-    bell: Bell,
+    to_delete: RefCell<VecDeque<PathBuf>>,
+    notify: Notify,
 }
 
 impl Removal {
@@ -60,11 +60,11 @@ impl Removal {
             context: context.clone(),
             store: store.clone(),
             removed: RefCell::default(),
-            has_gone: Cell::default(),
-            leaving: RefCell::default(),
-            left: Bell::default(),
-            doomed: RefCell::default(),
-            bell: Bell::default(),
+            has_stale_tails: Cell::default(),
+            renaming: RefCell::default(),
+            rename_done: Notify::default(),
+            to_delete: RefCell::default(),
+            notify: Notify::default(),
         }
     }
 
@@ -80,7 +80,7 @@ impl Removal {
 
     /// True if a partition was deleted since the last call. The tail cache may still hold its batches.
     pub(super) fn take_deletion_flag(&self) -> bool {
-        self.has_gone.take()
+        self.has_stale_tails.take()
     }
 
     /// Renames the directories of `logs`, which belong to the deleted `topics`, and queues them for deletion.
@@ -92,107 +92,118 @@ impl Removal {
         logs: Vec<(PartitionId, SharedLog)>,
         max_wait: Option<Duration>,
     ) -> io::Result<()> {
-        let Some(max_wait) = max_wait else { return self.set_all_aside(logs).await };
+        let Some(max_wait) = max_wait else { return self.rename_all_for_deletion(logs).await };
         let (this, image) = (self.clone(), self.context.image());
         let names: Vec<String> = topics.iter().filter_map(|id| Some(image.topics.get(id)?.name.clone())).collect();
-        let is_stuck = !self.leaving.borrow().is_empty();
-        self.leaving.borrow_mut().extend(names.clone());
+        let is_stuck = !self.renaming.borrow().is_empty();
+        self.renaming.borrow_mut().extend(names.clone());
         self.context.io.spawn(Class::Foreground, async move {
-            match this.set_all_aside(logs).await {
-                Ok(()) => names.iter().for_each(|name| drop(this.leaving.borrow_mut().take(name))),
+            match this.rename_all_for_deletion(logs).await {
+                Ok(()) => names.iter().for_each(|name| drop(this.renaming.borrow_mut().take(name))),
                 Err(error) => this.context.failure.set(format!("disk error while deleting a topic: {error}")),
             }
-            this.left.ring();
+            this.rename_done.notify();
         });
         if !is_stuck {
-            let left = self.left.until(|| self.leaving.borrow().is_empty().then_some(()));
-            or(left, self.context.io.sleep(max_wait)).await;
+            let rename_done = self.rename_done.wait_until(|| self.renaming.borrow().is_empty().then_some(()));
+            or(rename_done, self.context.io.sleep(max_wait)).await;
         }
         Ok(())
     }
 
     /// Waits until no directory of a deleted topic still uses the name of one of `topics`.
-    pub(in crate::shard) async fn names_are_free(&self, topics: impl Iterator<Item = &Arc<Topic>>) -> io::Result<()> {
+    pub(in crate::shard) async fn wait_for_free_names(
+        &self,
+        topics: impl Iterator<Item = &Arc<Topic>>,
+    ) -> io::Result<()> {
         for topic in topics {
-            let is_free = || (!self.leaving.borrow().contains(&topic.name)).then_some(Ok(()));
-            or(self.left.until(is_free), async { Err(io::Error::other(self.context.failure.wait().await)) }).await?;
+            let is_free = || (!self.renaming.borrow().contains(&topic.name)).then_some(Ok(()));
+            or(self.rename_done.wait_until(is_free), async {
+                Err(io::Error::other(self.context.failure.wait().await))
+            })
+            .await?;
         }
         Ok(())
     }
 
-    async fn set_all_aside(&self, logs: Vec<(PartitionId, SharedLog)>) -> io::Result<()> {
-        let (mut doomed, mut changed) = (Vec::with_capacity(logs.len()), BTreeSet::new());
+    async fn rename_all_for_deletion(&self, logs: Vec<(PartitionId, SharedLog)>) -> io::Result<()> {
+        let (mut to_delete, mut changed) = (Vec::with_capacity(logs.len()), BTreeSet::new());
         for (id, log) in logs {
             loop {
                 // Check on every iteration: trimming of the active segment may start while this task yields.
-                self.store.drained.until(|| (!log.borrow().is_draining()).then_some(())).await;
-                if !log.borrow_mut().drop_chunks(CHUNKS_AT_ONCE) {
+                self.store.drained.wait_until(|| (!log.borrow().is_draining()).then_some(())).await;
+                if !log.borrow_mut().drop_chunks(MAX_CHUNKS_PER_SLICE) {
                     break;
                 }
                 self.context.io.yield_now().await;
             }
-            self.store.opened.forget(id);
+            self.store.open_segments.invalidate(id);
             self.removed.borrow_mut().push(id);
-            self.has_gone.set(true);
-            if !self.despite_lacks(async || directory::is_logs_own(&self.context.io, &log).await).await? {
+            self.has_stale_tails.set(true);
+            if !self.retry_on_exhaustion(async || directory::is_owned_by_log(&self.context.io, &log).await).await? {
                 continue;
             }
             let dir = log.borrow().dir().to_path_buf();
             let renamed = dir.with_file_name(format!("{id}-delete"));
-            match self.despite_lacks(async || set_aside(&self.context.io, &dir, &renamed).await).await {
-                Ok(is_there) => {
-                    changed.insert(dir.parent().expect("a partition directory must have a parent data directory").to_owned());
-                    doomed.extend(is_there.then_some(renamed));
+            match self.retry_on_exhaustion(async || rename_for_deletion(&self.context.io, &dir, &renamed).await).await {
+                Ok(exists) => {
+                    changed.insert(
+                        dir.parent().expect("a partition directory must have a parent data directory").to_owned(),
+                    );
+                    to_delete.extend(exists.then_some(renamed));
                 }
                 Err(error) => {
                     if planted!(StuckDirectoryIsDiskFailure) {
                         return Err(error);
                     }
-                    tell_left(&dir, &error);
+                    warn_not_deleted(&dir, &error);
                 }
             }
         }
         if !changed.is_empty() {
             for data_dir in &changed {
-                self.despite_lacks(async || self.context.io.sync_dir(data_dir).await).await?;
+                self.retry_on_exhaustion(async || self.context.io.sync_dir(data_dir).await).await?;
             }
             if planted!(ChangeWaitsForUnlinks) {
-                for dir in std::mem::take(&mut doomed) {
+                for dir in std::mem::take(&mut to_delete) {
                     directory::remove(&self.context.io, &dir).await?;
                 }
             }
-            self.doomed.borrow_mut().extend(doomed);
-            self.bell.ring();
+            self.to_delete.borrow_mut().extend(to_delete);
+            self.notify.notify();
         }
         Ok(())
     }
 
     /// Task that unlinks renamed directories. A failure only wastes space and is retried at the next startup. Never
     /// returns.
-    pub(in crate::shard) async fn unlink_doomed(self: Rc<Self>) {
+    pub(in crate::shard) async fn delete_pending(self: Rc<Self>) {
         loop {
-            let dir: PathBuf = self.bell.until(|| self.doomed.borrow_mut().pop_front()).await;
-            if let Err(error) = self.despite_lacks(async || directory::remove(&self.context.io, &dir).await).await {
-                tell_left(&dir, &error);
+            let dir: PathBuf = self.notify.wait_until(|| self.to_delete.borrow_mut().pop_front()).await;
+            if let Err(error) = self.retry_on_exhaustion(async || directory::remove(&self.context.io, &dir).await).await
+            {
+                warn_not_deleted(&dir, &error);
             }
         }
     }
 
-    /// Runs `work`, retrying on resource exhaustion; see [`fault::despite_lacks`].
-    async fn despite_lacks<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
-        despite_lacks(&self.context.io, "the removal of a partition", work).await
+    /// Runs `work`, retrying on resource exhaustion; see [`fault::retry_on_exhaustion`].
+    async fn retry_on_exhaustion<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
+        retry_on_exhaustion(&self.context.io, "the removal of a partition", work).await
     }
 }
 
-fn tell_left(dir: &Path, error: &io::Error) {
+fn warn_not_deleted(dir: &Path, error: &io::Error) {
     tracing::warn!("failed to delete {} ({error}); will retry at the next startup", dir.display());
 }
 
 /// Renames a partition directory for later deletion, which frees its name, and returns true. If the disk is too full
 /// even for a rename, deletes the directory immediately and returns false.
-async fn set_aside(io: &Io, dir: &Path, doomed: &Path) -> io::Result<bool> {
-    match io.rename(dir, doomed).await {
-        Err(error) if DiskFault::lack(&error) == Some(Lack::Space) => directory::remove(io, dir).await.map(|()| false),
+async fn rename_for_deletion(io: &Io, dir: &Path, to_delete: &Path) -> io::Result<bool> {
+    match io.rename(dir, to_delete).await {
+        Err(error) if DiskFault::exhausted(&error) == Some(Exhausted::Space) => {
+            directory::remove(io, dir).await.map(|()| false)
+        }
         renamed => renamed.map(|()| true),
     }
 }
@@ -201,16 +212,16 @@ async fn set_aside(io: &Io, dir: &Path, doomed: &Path) -> io::Result<bool> {
 pub(crate) async fn remove_partition_dir(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
     // Use a random name. A descriptive one could collide with a directory that failed to be deleted, or exceed the file
     // name length limit.
-    let doomed = data_dir.join(format!("{DOOMED}{:016x}", io.random_u64()));
-    match set_aside(io, dir, &doomed).await? {
-        true => finish(io, data_dir, &doomed).await,
+    let to_delete = data_dir.join(format!("{PENDING_DELETE_PREFIX}{:016x}", io.random_u64()));
+    match rename_for_deletion(io, dir, &to_delete).await? {
+        true => delete_renamed(io, data_dir, &to_delete).await,
         false => io.sync_dir(data_dir).await,
     }
 }
 
 /// Deletes a renamed directory. Makes the rename durable first, so that a crash cannot bring back a partial directory
 /// under the old name.
-pub(crate) async fn finish(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
+pub(crate) async fn delete_renamed(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
     io.sync_dir(data_dir).await?;
     directory::remove(io, dir).await
 }

@@ -9,15 +9,15 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use crate::accounts::{Accounts, Class as Memory, Reservation};
-use crate::limits::{IDLE_PART_OF_TAILS, TAIL_BUFFERS_AT_ONCE};
+use crate::limits::{TAIL_EVICTION_BATCH, TAIL_IDLE_MEMORY_DIVISOR};
 use crate::log::PartitionId;
 use crate::log::partition::tail_cache::TailCache;
 use crate::log::partition::undrained::UndrainedTotal;
+use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::shard::context::ShardContext;
 
 /// Number of tail cache chunks examined before yielding.
-const CHUNKS_AT_ONCE: usize = 10_000;
+const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 
 /// Keeps the tail cache within its memory budget and counts the bytes that are not yet drained to segments.
 pub(crate) struct Tails {
@@ -25,19 +25,21 @@ pub(crate) struct Tails {
     cache: RefCell<TailCache>,
     /// Total bytes not yet written to segments. Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
-    most_undrained: usize,
+    max_undrained: usize,
     /// Memory reservations for the undrained batches and for the rest of the cache.
-    held: RefCell<[Reservation; 2]>,
+    reservations: RefCell<[Reservation; 2]>,
 }
 
 impl Tails {
     pub(crate) fn new(context: &Rc<ShardContext>) -> Tails {
         Tails {
             context: context.clone(),
-            cache: RefCell::new(TailCache::new(of_tails(&context.accounts))),
+            cache: RefCell::new(TailCache::new(tail_budget(&context.memory_budget))),
             undrained: UndrainedTotal::default(),
-            most_undrained: context.accounts.limit(Memory::Undrained),
-            held: RefCell::new([Memory::Undrained, Memory::TailCache].map(|class| context.accounts.nothing(class))),
+            max_undrained: context.memory_budget.limit(Memory::Undrained),
+            reservations: RefCell::new(
+                [Memory::Undrained, Memory::TailCache].map(|class| context.memory_budget.empty_reservation(class)),
+            ),
         }
     }
 
@@ -48,7 +50,7 @@ impl Tails {
 
     /// The number of undrained bytes at which appends start to wait.
     pub(in crate::shard) fn undrained_limit(&self) -> usize {
-        self.most_undrained
+        self.max_undrained
     }
 
     /// The memory that the tail cache holds, in bytes.
@@ -58,18 +60,18 @@ impl Tails {
 
     /// Adds a durable buffer to the cache. `ends` lists the partition and end offset of each entry in the buffer.
     pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, ends: Vec<(PartitionId, i64)>) {
-        self.cache.borrow_mut().note(buffer, ends);
+        self.cache.borrow_mut().insert(buffer, ends);
     }
 
     /// Evicts drained batches while the tail cache is over budget, examining at most `max_buffers` buffers.
-    pub(in crate::shard) fn evict(&self, most: usize) {
+    pub(in crate::shard) fn evict(&self, max_buffers: usize) {
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
-        cache.set_budget(of_tails(&self.context.accounts));
-        let evicted = cache.evict(most, |id| partitions.get(&id).map(|partition| partition.log.clone()));
+        cache.set_budget(tail_budget(&self.context.memory_budget));
+        let evicted = cache.evict(max_buffers, |id| partitions.get(&id).map(|partition| partition.log.clone()));
         self.context.io.stats().housekeeping.evicted_bytes.add(evicted as u64);
         drop(cache);
-        self.count_tails();
+        self.update_tail_memory();
     }
 
     /// Calls [`Shard::evict`] repeatedly, yielding in between, until the cache is within budget or all buffers were
@@ -77,24 +79,24 @@ impl Tails {
     pub(super) async fn evict_all(&self) {
         let mut left = self.cache.borrow().len();
         while left > 0 {
-            self.evict(TAIL_BUFFERS_AT_ONCE);
-            left = left.saturating_sub(TAIL_BUFFERS_AT_ONCE);
+            self.evict(TAIL_EVICTION_BATCH);
+            left = left.saturating_sub(TAIL_EVICTION_BATCH);
             if self.cache.borrow().is_within_budget() {
                 return;
             }
             self.context.io.yield_now().await;
         }
-        self.count_tails();
+        self.update_tail_memory();
     }
 
     /// Drops the cached batches of removed partitions, yielding periodically.
-    pub(super) async fn forget_gone_tails(&self) {
+    pub(super) async fn evict_removed_tails(&self) {
         let mut from = Some(0);
         while let Some(next) = from {
             from = {
                 let partitions = self.context.partitions.borrow();
-                let is_gone = |id| !partitions.contains_key(&id);
-                self.cache.borrow_mut().forget_gone(next, CHUNKS_AT_ONCE, is_gone)
+                let is_removed = |id| !partitions.contains_key(&id);
+                self.cache.borrow_mut().purge_deleted(next, MAX_CHUNKS_PER_SLICE, is_removed)
             };
             self.context.io.yield_now().await;
         }
@@ -102,23 +104,23 @@ impl Tails {
 
     /// Reports tail memory usage to the memory budget. The limits are enforced elsewhere, by append backpressure and
     /// cache eviction.
-    fn count_tails(&self) {
+    fn update_tail_memory(&self) {
         let undrained = self.undrained.bytes();
-        let [of_undrained, of_cache] = &mut *self.held.borrow_mut();
-        of_undrained.hold(undrained + self.undrained.direct());
-        of_cache.hold(self.cache.borrow().bytes().saturating_sub(undrained));
+        let [undrained_memory, cache_memory] = &mut *self.reservations.borrow_mut();
+        undrained_memory.force_resize(undrained + self.undrained.direct());
+        cache_memory.force_resize(self.cache.borrow().bytes().saturating_sub(undrained));
     }
 
     /// Returns true if undrained records are within their memory limit. Logs with an unwritable segment may
     /// additionally use the tail cache's budget.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
-        undrained < self.most_undrained || undrained == 0
+        undrained < self.max_undrained || undrained == 0
     }
 
     /// Bytes that count against [`Tails::has_memory`].
     pub(super) fn undrained(&self) -> usize {
-        let beyond_cache = self.undrained.broken().saturating_sub(self.context.accounts.limit(Memory::TailCache));
+        let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
         self.undrained.waiting() + self.undrained.direct() + beyond_cache
     }
 }
@@ -126,7 +128,7 @@ impl Tails {
 /// Returns the byte budget for tails: the tail cache and undrained limits, plus part of the memory that other classes
 /// leave idle. The borrowed part is capped at the tail cache limit, because on a core with very little memory only that
 /// limit shrinks, and the other limits overstate what is available.
-fn of_tails(accounts: &Accounts) -> usize {
-    let own = accounts.limit(Memory::TailCache);
-    own + accounts.limit(Memory::Undrained) + (accounts.idle_bytes() / IDLE_PART_OF_TAILS).min(own)
+fn tail_budget(memory_budget: &MemoryBudget) -> usize {
+    let own = memory_budget.limit(Memory::TailCache);
+    own + memory_budget.limit(Memory::Undrained) + (memory_budget.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own)
 }

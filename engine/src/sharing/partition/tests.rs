@@ -1,6 +1,6 @@
 use super::*;
 
-const RULES: Rules = Rules { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000 };
+const CONFIG: SharePartitionConfig = SharePartitionConfig { max_deliveries: 3, max_in_flight: 100, lock_ms: 1000 };
 
 fn span(first: i64, last: i64) -> Span {
     Span { first, last }
@@ -23,8 +23,9 @@ fn acquire_as(
     max_records: i64,
 ) -> Vec<(i64, i64, i16)> {
     let (offset, batches) = (state.next_fetch_offset(), spans(batches));
-    let fetched = Fetched { offset, batches: &batches, hidden: &[], max_records, batch_size: 100, connection: 7 };
-    let acquired = state.acquire(now_ms, member, &RULES, &fetched);
+    let fetched =
+        FetchedBatches { offset, batches: &batches, hidden: &[], max_records, batch_size: 100, connection: 7 };
+    let acquired = state.acquire(now_ms, member, &CONFIG, &fetched);
     acquired.iter().map(|run| (run.span.first, run.span.last, run.deliveries)).collect()
 }
 
@@ -40,12 +41,12 @@ fn try_acknowledge(
     state: &mut SharePartition,
     member: &str,
     acknowledgements: &[Acknowledgement],
-) -> Result<Option<Write>, ErrorCode> {
-    state.acknowledge(member, &RULES, acknowledgements).map_err(|refusal| refusal.0)
+) -> Result<Option<StateWrite>, ErrorCode> {
+    state.acknowledge(member, &CONFIG, acknowledgements).map_err(|api_error| api_error.0)
 }
 
 /// Returns a write's batches as (first offset, last offset, state, delivery count).
-fn batches(write: &Write) -> Vec<(i64, i64, i8, i16)> {
+fn batches(write: &StateWrite) -> Vec<(i64, i64, i8, i16)> {
     let batch = |batch: &write_share_group_state::StateBatch| {
         (batch.first_offset, batch.last_offset, batch.delivery_state, batch.delivery_count)
     };
@@ -56,36 +57,42 @@ fn batches(write: &Write) -> Vec<(i64, i64, i8, i16)> {
 fn acknowledge(state: &mut SharePartition, first: i64, last: i64, kinds: &[i8]) -> Vec<(i64, i64, i8, i16)> {
     let write = try_acknowledge(state, "m", &[acknowledgement(first, last, kinds)]);
     let write = write.expect("the member owns the records").expect("the acknowledgement produces a write");
-    state.written(write.number);
+    state.on_write_succeeded(write.number);
     batches(&write)
 }
 
 #[test]
-fn accepted_records_move_the_start_when_they_are_durable() {
+fn start_offset_advances_after_durable_accept() {
     let mut state = new();
     assert_eq!(acquire(&mut state, &[(0, 4), (5, 9)]), [(0, 9, 1)]);
     assert_eq!((state.next_fetch_offset(), state.start), (10, 0));
-    let write =
-        try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]).expect("the member owns the records").expect("the acknowledgement produces a write");
+    let write = try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])])
+        .expect("the member owns the records")
+        .expect("the acknowledgement produces a write");
     assert_eq!((batches(&write), write.start_offset, write.state_epoch), (vec![(0, 9, 2, 1)], 0, 1));
     assert_eq!(state.start, 0, "the start offset waits for the write");
     assert!(!state.is_idle());
     let again = try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]);
     assert_eq!(again, Err(ErrorCode::InvalidRecordState), "records with a write in progress cannot be acknowledged");
-    state.written(write.number);
+    state.on_write_succeeded(write.number);
     assert_eq!((state.start, state.next_fetch_offset()), (10, 10));
     assert!(state.is_idle());
-    assert_eq!(try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]), Ok(None), "acknowledgements below the start offset are ignored");
+    assert_eq!(
+        try_acknowledge(&mut state, "m", &[acknowledgement(0, 9, &[1])]),
+        Ok(None),
+        "acknowledgements below the start offset are ignored"
+    );
 }
 
 #[test]
-fn a_failed_write_takes_everything_back() {
+fn failed_write_rolls_back() {
     let mut state = new();
     acquire(&mut state, &[(0, 9)]);
-    let write =
-        try_acknowledge(&mut state, "m", &[acknowledgement(2, 5, &[1, 2, 3, 0])]).expect("the member owns the records").expect("the acknowledgement produces a write");
+    let write = try_acknowledge(&mut state, "m", &[acknowledgement(2, 5, &[1, 2, 3, 0])])
+        .expect("the member owns the records")
+        .expect("the acknowledgement produces a write");
     assert_eq!(batches(&write), [(2, 2, 2, 1), (3, 3, 0, 1), (4, 5, 4, 1)]);
-    state.failed(write.number);
+    state.on_write_failed(write.number);
     assert_eq!((state.start, state.next_fetch_offset()), (0, 10));
     assert_eq!(
         acknowledge(&mut state, 0, 9, &[1]),
@@ -95,17 +102,19 @@ fn a_failed_write_takes_everything_back() {
 }
 
 #[test]
-fn released_records_are_given_out_one_by_one_and_at_last_given_up() {
+fn released_records_are_redelivered_then_archived() {
     let mut state = new();
     acquire(&mut state, &[(0, 4)]);
     acknowledge(&mut state, 1, 2, &[2]);
     assert_eq!(state.next_fetch_offset(), 1);
     assert_eq!(acquire_as(&mut state, 0, "n", &[(0, 4)], 1000), [(1, 1, 2), (2, 2, 2)]);
-    let not_his = try_acknowledge(&mut state, "m", &[acknowledgement(0, 4, &[1])]);
-    assert_eq!(not_his, Err(ErrorCode::InvalidRecordState));
+    let not_owner = try_acknowledge(&mut state, "m", &[acknowledgement(0, 4, &[1])]);
+    assert_eq!(not_owner, Err(ErrorCode::InvalidRecordState));
     let release = |state: &mut SharePartition, kind| {
-        let write = try_acknowledge(state, "n", &[acknowledgement(1, 2, &[kind])]).expect("the member owns the records").expect("the acknowledgement produces a write");
-        state.written(write.number);
+        let write = try_acknowledge(state, "n", &[acknowledgement(1, 2, &[kind])])
+            .expect("the member owns the records")
+            .expect("the acknowledgement produces a write");
+        state.on_write_succeeded(write.number);
         batches(&write)
     };
     assert_eq!(release(&mut state, 2), [(1, 2, 0, 2)]);
@@ -117,38 +126,39 @@ fn released_records_are_given_out_one_by_one_and_at_last_given_up() {
 }
 
 #[test]
-fn locks_end_and_a_member_that_leaves_gives_back_its_deliveries() {
+fn lock_expiry_counts_delivery_but_leaving_does_not() {
     let mut state = new();
     acquire_as(&mut state, 0, "m", &[(0, 4)], 1000);
     acquire_as(&mut state, 500, "n", &[(5, 9)], 1000);
     assert_eq!(state.next_deadline_ms(), Some(1000));
-    assert_eq!(state.expire(999, &RULES), None);
-    let late = state.expire(1000, &RULES).expect("the first lock has expired");
-    assert_eq!(batches(&late), [(0, 4, 0, 1)]);
+    assert_eq!(state.expire(999, &CONFIG), None);
+    let expired = state.expire(1000, &CONFIG).expect("the first lock has expired");
+    assert_eq!(batches(&expired), [(0, 4, 0, 1)]);
     assert_eq!(state.next_fetch_offset(), 10, "redelivery waits for the write");
     assert_eq!(state.next_deadline_ms(), Some(1500));
-    state.failed(late.number);
+    state.on_write_failed(expired.number);
     assert_eq!(state.next_fetch_offset(), 0, "expired records become available even if the write fails");
-    let left = state.release("n", None, &RULES).expect("the member had acquired records");
+    let left = state.release("n", None, &CONFIG).expect("the member had acquired records");
     assert_eq!(batches(&left), [(5, 9, 0, 0)]);
-    state.written(left.number);
-    assert_eq!(state.release("n", None, &RULES), None);
+    state.on_write_succeeded(left.number);
+    assert_eq!(state.release("n", None, &CONFIG), None);
     assert_eq!(acquire(&mut state, &[(0, 9)]), [(0, 4, 2), (5, 9, 1)]);
 }
 
 #[test]
-fn acknowledgements_of_what_was_never_given_out_change_nothing() {
+fn invalid_acknowledgements_change_nothing() {
     let mut state = new();
-    let refused = |state: &mut SharePartition, first, last, kinds: &[i8]| {
-        try_acknowledge(state, "m", &[acknowledgement(first, last, kinds)]).expect_err("the acknowledgement is rejected")
+    let rejected = |state: &mut SharePartition, first, last, kinds: &[i8]| {
+        try_acknowledge(state, "m", &[acknowledgement(first, last, kinds)])
+            .expect_err("the acknowledgement is rejected")
     };
-    assert_eq!(refused(&mut state, 0, 3, &[1]), ErrorCode::InvalidRecordState);
+    assert_eq!(rejected(&mut state, 0, 3, &[1]), ErrorCode::InvalidRecordState);
     acquire(&mut state, &[(2, 5)]);
     assert_eq!(state.start, 2);
-    assert_eq!(refused(&mut state, 2, 6, &[1]), ErrorCode::InvalidRequest);
-    assert_eq!(refused(&mut state, 6, 7, &[1]), ErrorCode::InvalidRequest);
-    assert_eq!(refused(&mut state, 2, 5, &[4]), ErrorCode::InvalidRequest);
-    assert_eq!(refused(&mut state, 2, 5, &[]), ErrorCode::InvalidRequest);
+    assert_eq!(rejected(&mut state, 2, 6, &[1]), ErrorCode::InvalidRequest);
+    assert_eq!(rejected(&mut state, 6, 7, &[1]), ErrorCode::InvalidRequest);
+    assert_eq!(rejected(&mut state, 2, 5, &[4]), ErrorCode::InvalidRequest);
+    assert_eq!(rejected(&mut state, 2, 5, &[]), ErrorCode::InvalidRequest);
     // The first range is valid and the second is not, so neither is applied.
     let half = [acknowledgement(2, 3, &[1]), acknowledgement(4, 9, &[1])];
     assert_eq!(try_acknowledge(&mut state, "m", &half), Err(ErrorCode::InvalidRequest));
@@ -158,36 +168,43 @@ fn acknowledgements_of_what_was_never_given_out_change_nothing() {
 }
 
 #[test]
-fn most_records_end_with_a_batch_and_batches_are_grouped() {
+fn acquisition_aligns_to_batch_boundaries() {
     let mut state = new();
     let log = spans(&[(0, 4), (5, 9), (10, 14), (15, 19)]);
-    let fetched = Fetched { offset: 0, batches: &log, hidden: &[], max_records: 7, batch_size: 5, connection: 7 };
-    let acquired = state.acquire(0, "m", &RULES, &fetched);
+    let fetched =
+        FetchedBatches { offset: 0, batches: &log, hidden: &[], max_records: 7, batch_size: 5, connection: 7 };
+    let acquired = state.acquire(0, "m", &CONFIG, &fetched);
     let got: Vec<_> = acquired.iter().map(|run| run.span).collect();
     assert_eq!(got, spans(&[(0, 4), (5, 9)]));
     assert_eq!(state.next_fetch_offset(), 10);
-    let fetched =
-        Fetched { offset: 10, batches: &log[2..], hidden: &[], max_records: 100, batch_size: 100, connection: 7 };
-    assert_eq!(state.acquire(0, "m", &RULES, &fetched).len(), 1);
-    let fetched = Fetched { max_records: 0, ..fetched };
-    assert_eq!(state.acquire(0, "m", &RULES, &fetched), []);
+    let fetched = FetchedBatches {
+        offset: 10,
+        batches: &log[2..],
+        hidden: &[],
+        max_records: 100,
+        batch_size: 100,
+        connection: 7,
+    };
+    assert_eq!(state.acquire(0, "m", &CONFIG, &fetched).len(), 1);
+    let fetched = FetchedBatches { max_records: 0, ..fetched };
+    assert_eq!(state.acquire(0, "m", &CONFIG, &fetched), []);
 }
 
 #[test]
-fn in_flight_records_are_bounded_but_what_came_back_is_given_out() {
+fn in_flight_limit_allows_redelivery() {
     let mut state = new();
     acquire(&mut state, &[(0, 99)]);
-    assert!(!state.can_acquire(&RULES));
+    assert!(!state.can_acquire(&CONFIG));
     acknowledge(&mut state, 50, 50, &[2]);
-    assert!(state.can_acquire(&RULES));
+    assert!(state.can_acquire(&CONFIG));
     assert_eq!(acquire(&mut state, &[(0, 99)]), [(50, 50, 2)]);
-    assert!(!state.can_acquire(&RULES));
+    assert!(!state.can_acquire(&CONFIG));
     acknowledge(&mut state, 0, 0, &[1]);
-    assert!(state.can_acquire(&RULES), "advancing the start offset frees in-flight capacity");
+    assert!(state.can_acquire(&CONFIG), "advancing the start offset frees in-flight capacity");
 }
 
 #[test]
-fn what_is_recorded_is_taken_up_again_with_its_gaps() {
+fn load_restores_state_and_gaps() {
     let batch = |first_offset, last_offset, delivery_state, delivery_count| read_share_group_state::StateBatch {
         first_offset,
         last_offset,
@@ -206,7 +223,7 @@ fn what_is_recorded_is_taken_up_again_with_its_gaps() {
 }
 
 #[test]
-fn gaps_that_the_log_has_lost_are_passed_over() {
+fn offsets_missing_from_log_are_skipped() {
     let recorded =
         read_share_group_state::StateBatch { first_offset: 5, last_offset: 9, delivery_state: 0, delivery_count: 1 };
     let mut state = SharePartition::load(1, 0, true, &[recorded]);
@@ -216,7 +233,7 @@ fn gaps_that_the_log_has_lost_are_passed_over() {
 }
 
 #[test]
-fn a_log_that_begins_later_drops_what_lies_before() {
+fn advancing_log_start_drops_earlier_state() {
     let mut state = new();
     acquire(&mut state, &[(0, 9)]);
     state.log_start_moved(4);
@@ -227,26 +244,32 @@ fn a_log_that_begins_later_drops_what_lies_before() {
 }
 
 #[test]
-fn aborted_records_are_given_up_at_once() {
+fn aborted_records_are_archived() {
     let mut state = new();
     let log = spans(&[(0, 4), (5, 9), (10, 10), (11, 14)]);
     let aborted = spans(&[(0, 4), (5, 9)]);
-    let fetched =
-        Fetched { offset: 0, batches: &log, hidden: &aborted[1..], max_records: 100, batch_size: 100, connection: 7 };
-    let acquired = state.acquire(0, "m", &RULES, &fetched);
+    let fetched = FetchedBatches {
+        offset: 0,
+        batches: &log,
+        hidden: &aborted[1..],
+        max_records: 100,
+        batch_size: 100,
+        connection: 7,
+    };
+    let acquired = state.acquire(0, "m", &CONFIG, &fetched);
     let got: Vec<_> = acquired.iter().map(|run| run.span).collect();
     assert_eq!(got, spans(&[(0, 4), (10, 14)]));
     acknowledge(&mut state, 0, 4, &[1]);
     assert_eq!(state.start, 10);
     let mut state = new();
-    let fetched = Fetched { batches: &log[..2], hidden: &aborted, ..fetched };
-    assert_eq!(state.acquire(0, "m", &RULES, &fetched), []);
+    let fetched = FetchedBatches { batches: &log[..2], hidden: &aborted, ..fetched };
+    assert_eq!(state.acquire(0, "m", &CONFIG, &fetched), []);
     assert_eq!(state.start, 10, "aborted records need no acknowledgement");
 }
 
 /// Under random operations, a record has at most one owner and an accepted record is never redelivered.
 #[test]
-fn no_record_is_in_two_hands() {
+fn record_never_has_two_owners() {
     let mut bits = 11u64;
     let mut random = |below: i64| {
         bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -257,7 +280,7 @@ fn no_record_is_in_two_hands() {
         let mut state = new();
         let mut held: BTreeMap<i64, String> = BTreeMap::new();
         let mut done = std::collections::BTreeSet::new();
-        let mut pending: Vec<Write> = Vec::new();
+        let mut pending: Vec<StateWrite> = Vec::new();
         let mut now_ms = 0;
         for _ in 0..150 {
             let member = ["a", "b", "c"][random(3) as usize];
@@ -266,7 +289,7 @@ fn no_record_is_in_two_hands() {
                     let offset = state.next_fetch_offset();
                     let from = log.partition_point(|batch| batch.last < offset);
                     let batches = &log[from.min(log.len())..(from + 1 + random(4) as usize).min(log.len())];
-                    let fetched = Fetched {
+                    let fetched = FetchedBatches {
                         offset,
                         batches,
                         hidden: &[],
@@ -274,8 +297,8 @@ fn no_record_is_in_two_hands() {
                         batch_size: 1 + random(8),
                         connection: 7,
                     };
-                    for run in state.acquire(now_ms, member, &RULES, &fetched) {
-                        assert!(run.deliveries <= RULES.max_deliveries);
+                    for run in state.acquire(now_ms, member, &CONFIG, &fetched) {
+                        assert!(run.deliveries <= CONFIG.max_deliveries);
                         for at in run.span.first..=run.span.last {
                             assert_eq!(held.insert(at, member.to_owned()), None, "offset {at} is already acquired");
                             assert!(!done.contains(&at), "offset {at} was already acknowledged or archived");
@@ -283,18 +306,18 @@ fn no_record_is_in_two_hands() {
                     }
                 }
                 2 | 3 => {
-                    let his: Vec<i64> =
+                    let owned: Vec<i64> =
                         held.iter().filter(|(_, owner)| *owner == member).map(|(at, _)| *at).take(7).collect();
                     let kind = 1 + random(3) as i8;
-                    let acknowledgements: Vec<_> = his.iter().map(|at| acknowledgement(*at, *at, &[kind])).collect();
+                    let acknowledgements: Vec<_> = owned.iter().map(|at| acknowledgement(*at, *at, &[kind])).collect();
                     if let Ok(Some(write)) = try_acknowledge(&mut state, member, &acknowledgements) {
-                        his.iter().for_each(|at| drop(held.remove(at)));
+                        owned.iter().for_each(|at| drop(held.remove(at)));
                         pending.push(write);
                     }
                 }
                 4 => {
                     now_ms += random(700) as u64;
-                    if let Some(write) = state.expire(now_ms, &RULES) {
+                    if let Some(write) = state.expire(now_ms, &CONFIG) {
                         for batch in &write.batches {
                             (batch.first_offset..=batch.last_offset).for_each(|at| drop(held.remove(&at)));
                         }
@@ -307,9 +330,12 @@ fn no_record_is_in_two_hands() {
                         done.extend(batch.first_offset..=batch.last_offset);
                     }
                     let start = state.start;
-                    state.written(write.number);
+                    state.on_write_succeeded(write.number);
                     assert!(state.start >= start);
-                    assert!((start..state.start).all(|at| done.contains(&at)), "the start offset passes only completed records");
+                    assert!(
+                        (start..state.start).all(|at| done.contains(&at)),
+                        "the start offset passes only completed records"
+                    );
                 }
                 _ => {}
             }
@@ -318,36 +344,36 @@ fn no_record_is_in_two_hands() {
 }
 
 #[test]
-fn new_records_are_given_out_up_to_the_bound_on_those_in_flight() {
+fn acquisition_stops_at_in_flight_limit() {
     let mut state = new();
     let log: Vec<(i64, i64)> = (0..50).map(|batch| (batch * 10, batch * 10 + 9)).collect();
     assert_eq!(acquire(&mut state, &log), [(0, 99, 1)], "100 records may be in flight");
-    assert!(!state.can_acquire(&RULES));
+    assert!(!state.can_acquire(&CONFIG));
     acknowledge(&mut state, 0, 39, &[1]);
     assert_eq!(acquire(&mut state, &log[10..]), [(100, 139, 1)]);
 }
 
 #[test]
-fn what_a_member_got_by_another_connection_stays_its_own() {
+fn release_by_connection_keeps_other_locks() {
     let mut state = new();
-    let give = |state: &mut SharePartition, first, connection| {
+    let acquire_on = |state: &mut SharePartition, first, connection| {
         let batches = spans(&[(first, first + 4)]);
         let fetched =
-            Fetched { offset: first, batches: &batches, hidden: &[], max_records: 5, batch_size: 5, connection };
-        assert_eq!(state.acquire(0, "m", &RULES, &fetched).len(), 1);
+            FetchedBatches { offset: first, batches: &batches, hidden: &[], max_records: 5, batch_size: 5, connection };
+        assert_eq!(state.acquire(0, "m", &CONFIG, &fetched).len(), 1);
     };
-    give(&mut state, 0, 1);
-    give(&mut state, 5, 2);
-    let freed = state.release("m", Some(1), &RULES).expect("the member acquired records on connection 1");
+    acquire_on(&mut state, 0, 1);
+    acquire_on(&mut state, 5, 2);
+    let freed = state.release("m", Some(1), &CONFIG).expect("the member acquired records on connection 1");
     assert_eq!(freed.batches.iter().map(|batch| (batch.first_offset, batch.last_offset)).collect::<Vec<_>>(), [(0, 4)]);
 }
 
 #[test]
-fn where_a_new_group_begins_is_not_forgotten_before_it_is_recorded() {
+fn unpersisted_start_offset_prevents_unloading() {
     let mut state = SharePartition::load(1, 100, false, &[]);
     assert!(!state.is_idle(), "unloading would lose the unpersisted start offset");
     acquire_as(&mut state, 0, "m", &[(100, 104)], 1000);
-    let write = state.release("m", None, &RULES).expect("the member had acquired records");
-    state.written(write.number);
+    let write = state.release("m", None, &CONFIG).expect("the member had acquired records");
+    state.on_write_succeeded(write.number);
     assert!(state.is_idle());
 }

@@ -6,25 +6,26 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use engine::controller::brokers::Registration;
-use engine::controller::sessions::{Heartbeat, Timing};
+use engine::controller::sessions::{Heartbeat, SessionTiming};
 use engine::io::Instant;
 use engine::link::frame::Sender;
 use engine::log::PartitionId;
 use engine::metadata::{MetadataImage, brokers};
-use engine::replication::contacts::Contacts;
-use engine::replication::message::{Answer, Append, Hindrance, Message};
-use engine::replication::{Metadata, Patience, Process, Replica, Step};
+use engine::replication::lease::LeaderLease;
+use engine::replication::message::{Append, AppendError, AppendResponse, Message};
+use engine::replication::{BrokerIncarnation, Metadata, Replica, ReplicationTimeouts, Step};
 
+use super::checker::Checker;
 use super::disk::Disk;
-use super::judge::Judge;
-use super::net::{CONTROLLER, Content, Letter, Net};
+use super::net::{CONTROLLER, Content, Envelope, Net};
 use super::{TOPIC, ms, partitions};
-use crate::through_a_frame;
+use crate::frame_round_trip;
 
 /// Maximum number of records per append.
 const APPEND_RECORDS: i64 = 8;
 /// Short replication timeouts, so that ISRs shrink often.
-pub(super) const PATIENCE: Patience = Patience { lag: Duration::from_secs(1), retry: Duration::from_millis(200) };
+pub(super) const TIMEOUTS: ReplicationTimeouts =
+    ReplicationTimeouts { lag: Duration::from_secs(1), retry: Duration::from_millis(200) };
 
 pub(super) struct Broker {
     pub id: i32,
@@ -32,14 +33,14 @@ pub(super) struct Broker {
     pub running: Option<Running>,
     /// The last image applied before a crash. Like a voter, the broker starts from it.
     last_image: Option<Arc<MetadataImage>>,
-    pub troubles: Troubles,
+    pub faults: ActiveFaults,
     /// Whether an operator has confirmed that a missing disk is permanently lost.
     pub is_disk_replaced: bool,
 }
 
 /// The end time of each fault injected into a broker.
 #[derive(Default)]
-pub(super) struct Troubles {
+pub(super) struct ActiveFaults {
     pub pause: Instant,
     pub stalled_disk: Instant,
     pub full_disk: Instant,
@@ -47,17 +48,17 @@ pub(super) struct Troubles {
 }
 
 pub(super) struct Running {
-    pub process: Process,
+    pub process: BrokerIncarnation,
     image: Arc<MetadataImage>,
     /// Replicas by partition index.
     replicas: BTreeMap<usize, (PartitionId, Replica)>,
-    pub contacts: Contacts,
+    pub contacts: LeaderLease,
     nonce: u64,
     next_heartbeat: Instant,
     /// Reconnect time of each broken link, by peer id.
     reconnects: BTreeMap<i32, Instant>,
     /// Messages received while the broker was paused.
-    unread: Vec<Letter>,
+    unread: Vec<Envelope>,
     pub is_stopping: bool,
 }
 
@@ -69,15 +70,15 @@ impl Running {
     fn send(&self, to: i32, message: &Message, net: &mut Net) {
         let sender =
             Sender { node_id: self.process.broker, incarnation: self.process.incarnation, ..Sender::default() };
-        let (sender, message) = through_a_frame(&sender, message);
+        let (sender, message) = frame_round_trip(&sender, message);
         net.send(self.process.broker, to, Content::Frame(sender, message));
     }
 }
 
 impl Broker {
     pub(super) fn new(id: i32, partitions: usize, net: &mut Net) -> Broker {
-        let disk = Disk::blank(net.random_id(), partitions);
-        Broker { id, disk, running: None, last_image: None, troubles: Troubles::default(), is_disk_replaced: true }
+        let disk = Disk::empty(net.random_id(), partitions);
+        Broker { id, disk, running: None, last_image: None, faults: ActiveFaults::default(), is_disk_replaced: true }
     }
 
     pub(super) fn replica(&self, partition: usize) -> Option<&Replica> {
@@ -88,9 +89,9 @@ impl Broker {
         self.replica(partition)?.visible_end(self.disk.logs[partition].view())
     }
 
-    pub(super) fn takes_produce(&self, partition: usize, now: Instant) -> bool {
+    pub(super) fn accepts_produce(&self, partition: usize, now: Instant) -> bool {
         let contacts = self.running.as_ref().map(|running| &running.contacts);
-        self.replica(partition).zip(contacts).is_some_and(|(replica, contacts)| replica.takes_produce(now, contacts))
+        self.replica(partition).zip(contacts).is_some_and(|(replica, contacts)| replica.accepts_produce(now, contacts))
     }
 
     /// Returns true if the broker has the disk that its registered incarnation used.
@@ -98,15 +99,15 @@ impl Broker {
         image.incarnation(self.id).is_some_and(|registered| self.disk.incarnations.contains(&registered))
     }
 
-    pub(super) fn start(&mut self, net: &mut Net, judge: &mut Judge) {
-        let process = Process { broker: self.id, incarnation: net.random_id() };
+    pub(super) fn start(&mut self, net: &mut Net, checker: &mut Checker) {
+        let process = BrokerIncarnation { broker: self.id, incarnation: net.random_id() };
         self.disk.incarnations.push(process.incarnation);
-        self.troubles.pause = Instant::default();
+        self.faults.pause = Instant::default();
         let running = Running {
             process,
             image: Arc::default(),
             replicas: BTreeMap::new(),
-            contacts: Contacts::new(Timing::default().lease),
+            contacts: LeaderLease::new(SessionTiming::default().lease),
             nonce: 0,
             next_heartbeat: net.now,
             reconnects: BTreeMap::new(),
@@ -114,67 +115,66 @@ impl Broker {
             is_stopping: false,
         };
         assert!(self.running.replace(running).is_none(), "the broker is already running");
-        self.last_image.clone().into_iter().for_each(|image| self.apply(image, net.now, judge));
+        self.last_image.clone().into_iter().for_each(|image| self.apply(image, net.now, checker));
     }
 
     pub(super) fn crash(&mut self, net: &mut Net) {
         let Some(running) = self.running.take() else { return };
         self.last_image = Some(running.image);
         for log in &mut self.disk.logs {
-            log.durable += net.chance.below((log.records.len() - log.durable) as u64 + 1) as usize;
-            log.cut(log.durable);
+            log.durable += net.rng.below((log.records.len() - log.durable) as u64 + 1) as usize;
+            log.truncate(log.durable);
         }
     }
 
     /// Appends a record if the broker considers itself leader. Ignores the lease, because safety must not depend on it.
-    pub(super) fn produce(&mut self, partition: usize, net: &mut Net, judge: &mut Judge) -> bool {
-        let replica =
-            self.replica(partition).filter(|it| it.leader() == Some(self.id) && net.now >= self.troubles.pause);
+    pub(super) fn produce(&mut self, partition: usize, net: &mut Net, checker: &mut Checker) -> bool {
+        let replica = self.replica(partition).filter(|it| it.leader() == Some(self.id) && net.now >= self.faults.pause);
         let Some(epoch) = replica.map(Replica::epoch) else { return false };
         let log = &mut self.disk.logs[partition];
-        judge.on_append(partition, epoch, log.end(), log.append(epoch, net.chance.below(u64::MAX)));
+        checker.on_append(partition, epoch, log.end(), log.append(epoch, net.rng.below(u64::MAX)));
         true
     }
 
-    pub(super) fn receive(&mut self, letter: Letter, net: &mut Net, judge: &mut Judge) {
-        let Some(running) = &mut self.running else { return net.lose(&letter) };
+    pub(super) fn receive(&mut self, envelope: Envelope, net: &mut Net, checker: &mut Checker) {
+        let Some(running) = &mut self.running else { return net.lose(&envelope) };
         let now = net.now;
-        if now < self.troubles.pause {
-            return running.unread.push(letter);
+        if now < self.faults.pause {
+            return running.unread.push(envelope);
         }
-        match letter.content {
+        match envelope.content {
             Content::Frame(sender, message) => {
                 self.on_message(
-                    Process { broker: sender.node_id, incarnation: sender.incarnation },
+                    BrokerIncarnation { broker: sender.node_id, incarnation: sender.incarnation },
                     message,
                     net,
-                    judge,
+                    checker,
                 );
             }
             Content::Broken => {
-                running.reconnects.insert(letter.from, now + ms(50));
+                running.reconnects.insert(envelope.from, now + ms(50));
                 for (partition, (_, replica)) in &mut running.replicas {
-                    replica.on_link_broken(letter.from, self.disk.logs[*partition].view());
+                    replica.on_link_broken(envelope.from, self.disk.logs[*partition].view());
                 }
             }
             Content::Nonce(nonce, sent) => {
-                sent.into_iter().for_each(|sent| running.contacts.on_heartbeat_answered(sent, Duration::ZERO));
+                sent.into_iter().for_each(|sent| running.contacts.on_heartbeat_response(sent, Duration::ZERO));
                 if std::mem::replace(&mut running.nonce, nonce) != nonce {
                     running.next_heartbeat = now;
                 }
             }
-            Content::Image(image) if image.offset > running.image.offset && now >= self.troubles.stalled_metadata => {
-                self.apply(image, now, judge);
+            Content::Image(image) if image.offset > running.image.offset && now >= self.faults.stalled_metadata => {
+                self.apply(image, now, checker);
             }
-            Content::AlterRefused(id, change) => {
+            Content::AlterRejected(id, change) => {
                 let replica = running.replicas.get_mut(&(id.partition as usize));
-                replica.into_iter().for_each(|(_, replica)| replica.on_isr_change_refused(&change));
+                replica.into_iter().for_each(|(_, replica)| replica.on_isr_change_rejected(&change));
             }
             _ => {}
         }
     }
 
-    fn apply(&mut self, image: Arc<MetadataImage>, now: Instant, judge: &mut Judge) {
+    fn apply(&mut self, image: Arc<MetadataImage>, now: Instant, checker: &mut Checker) {
         let running = self.running.as_mut().expect("the broker is running");
         let was_registered = running.is_registered();
         running.image = image.clone();
@@ -193,89 +193,107 @@ impl Broker {
                 Metadata { image: &image, state, min_insync_replicas, allows_unclean_election: false },
                 log.view(),
             );
-            judge.on_event(partition, self.id, replica, log);
+            checker.on_event(partition, self.id, replica, log);
         }
     }
 
-    fn on_message(&mut self, from: Process, message: Message, net: &mut Net, judge: &mut Judge) {
+    fn on_message(&mut self, from: BrokerIncarnation, message: Message, net: &mut Net, checker: &mut Checker) {
         let running = self.running.as_mut().expect("the broker is running");
         match message {
             Message::KeepAlive => running.contacts.on_keep_alive(net.now, from),
-            Message::Answers(answers) => {
-                for (id, answer) in answers {
+            Message::Responses(responses) => {
+                for (id, response) in responses {
                     let (partition, log) = (id.partition as usize, &self.disk.logs[id.partition as usize]);
                     let Some((_, replica)) = running.replicas.get_mut(&partition) else { continue };
-                    replica.on_answer(net.now, from, &answer, log.view(), PATIENCE);
-                    judge.on_event(partition, self.id, replica, log);
+                    replica.on_response(net.now, from, &response, log.view(), TIMEOUTS);
+                    checker.on_event(partition, self.id, replica, log);
                 }
             }
             Message::Appends(appends) => {
-                let is_full = net.now < self.troubles.full_disk;
-                let answer = |(id, (append, batches)): (PartitionId, _)| {
-                    Some((id, self.take(id.partition as usize, from.broker, &append, batches, is_full, judge)?))
+                let is_full = net.now < self.faults.full_disk;
+                let response = |(id, (append, batches)): (PartitionId, _)| {
+                    Some((
+                        id,
+                        self.append_as_follower(
+                            id.partition as usize,
+                            from.broker,
+                            &append,
+                            batches,
+                            is_full,
+                            checker,
+                        )?,
+                    ))
                 };
-                let answers: Vec<_> = appends.into_iter().filter_map(answer).collect();
-                if !answers.is_empty() {
-                    self.running.as_ref().expect("the broker is running").send(from.broker, &Message::Answers(answers), net);
+                let responses: Vec<_> = appends.into_iter().filter_map(response).collect();
+                if !responses.is_empty() {
+                    self.running.as_ref().expect("the broker is running").send(
+                        from.broker,
+                        &Message::Responses(responses),
+                        net,
+                    );
                 }
             }
         }
     }
 
-    fn take(
+    fn append_as_follower(
         &mut self,
         partition: usize,
         leader: i32,
         append: &Append,
         chunks: Vec<Bytes>,
         is_full: bool,
-        judge: &mut Judge,
-    ) -> Option<Answer> {
+        checker: &mut Checker,
+    ) -> Option<AppendResponse> {
         let replicas = &mut self.running.as_mut().expect("the broker is running").replicas;
-        let Some((_, replica)) = replicas.get_mut(&partition) else { return Some(append.refused(Hindrance::NotReady)) };
+        let Some((_, replica)) = replicas.get_mut(&partition) else {
+            return Some(append.rejected(AppendError::NotReady));
+        };
         let (log, mut batches) = (&mut self.disk.logs[partition], Bytes::from(chunks.concat()));
         loop {
             match replica.on_append(leader, append, log.view()) {
-                Step::Cut(_) | Step::Take(_) if is_full => return Some(append.refused(Hindrance::Storage)),
-                Step::Cut(at) => {
-                    judge.on_cut(partition, replica, log, at as usize);
-                    log.cut(at as usize);
+                Step::Truncate(_) | Step::Append(_) if is_full => return Some(append.rejected(AppendError::Storage)),
+                Step::Truncate(at) => {
+                    checker.on_truncate(partition, replica, log, at as usize);
+                    log.truncate(at as usize);
                 }
-                Step::Take(from) => {
+                Step::Append(from) => {
                     assert_eq!(from, log.end(), "an append must start at the log end offset");
                     batches.advance((from - append.from) as usize * size_of::<u64>());
                     for offset in from..append.to {
-                        judge.on_append(partition, append.epoch, offset, log.append(append.epoch, batches.get_u64()));
+                        checker.on_append(partition, append.epoch, offset, log.append(append.epoch, batches.get_u64()));
                     }
                 }
-                step @ (Step::Empty(_) | Step::Inherit(_)) => unreachable!("the log start offset never advances in this test: {step:?}"),
+                step @ (Step::Empty(_) | Step::Inherit(_)) => {
+                    unreachable!("the log start offset never advances in this test: {step:?}")
+                }
                 Step::Contradicts(at) => panic!("S2: truncation at {at} is below the high watermark"),
-                Step::Answer(answer) => return Some(answer),
+                Step::Respond(response) => return Some(response),
                 Step::Done => {
-                    judge.on_event(partition, self.id, replica, log);
+                    checker.on_event(partition, self.id, replica, log);
                     return None;
                 }
             }
         }
     }
 
-    pub(super) fn tick(&mut self, net: &mut Net, judge: &mut Judge) {
-        let Some(running) = self.running.as_mut().filter(|_| net.now >= self.troubles.pause) else { return };
-        std::mem::take(&mut running.unread).into_iter().for_each(|letter| self.receive(letter, net, judge));
-        if net.now >= self.troubles.stalled_disk && net.chance.below(2) == 0 {
-            self.flush(net, judge);
+    pub(super) fn tick(&mut self, net: &mut Net, checker: &mut Checker) {
+        let Some(running) = self.running.as_mut().filter(|_| net.now >= self.faults.pause) else { return };
+        std::mem::take(&mut running.unread).into_iter().for_each(|envelope| self.receive(envelope, net, checker));
+        if net.now >= self.faults.stalled_disk && net.rng.below(2) == 0 {
+            self.flush(net, checker);
         }
         self.replicate(net);
-        self.beat(net);
+        self.send_heartbeat(net);
     }
 
-    fn flush(&mut self, net: &mut Net, judge: &mut Judge) {
-        let is_checkpoint = net.chance.below(20) == 0;
+    fn flush(&mut self, net: &mut Net, checker: &mut Checker) {
+        let is_checkpoint = net.rng.below(20) == 0;
         for (partition, (_, replica)) in &mut self.running.as_mut().expect("the broker is running").replicas {
             let log = &mut self.disk.logs[*partition];
             if std::mem::replace(&mut log.durable, log.records.len()) < log.records.len() {
                 replica.on_durable(net.now, log.view());
-                judge.on_event(*partition, self.id, replica, log);
+                checker.on_event(*partition, self.id, replica, log);
             }
             log.checkpointed = if is_checkpoint { replica.committed() } else { log.checkpointed };
         }
@@ -284,14 +302,14 @@ impl Broker {
     /// Sends the replicas' pending responses, ISR changes and appends.
     fn replicate(&mut self, net: &mut Net) {
         let (running, now) = (self.running.as_mut().expect("the broker is running"), net.now);
-        let (mut appends, mut answers) = (BTreeMap::<i32, Vec<_>>::new(), BTreeMap::<i32, Vec<_>>::new());
+        let (mut appends, mut responses) = (BTreeMap::<i32, Vec<_>>::new(), BTreeMap::<i32, Vec<_>>::new());
         for (partition, (id, replica)) in &mut running.replicas {
             let log = &self.disk.logs[*partition];
             let fences: Vec<_> = replica.fences().collect();
-            for (to, answer) in fences.into_iter().chain(replica.acknowledge(log.view())) {
-                answers.entry(to).or_default().push((*id, answer));
+            for (to, response) in fences.into_iter().chain(replica.acknowledge(log.view())) {
+                responses.entry(to).or_default().push((*id, response));
             }
-            if let Some(change) = replica.isr_change(now, log.view(), PATIENCE) {
+            if let Some(change) = replica.isr_change(now, log.view(), TIMEOUTS) {
                 net.send(self.id, CONTROLLER, Content::Alter(*id, change));
             }
             for to in running.image.brokers.keys().filter(|to| running.reconnects.get(to).is_none_or(|at| now >= *at)) {
@@ -302,14 +320,14 @@ impl Broker {
                 appends.entry(*to).or_default().push((*id, (replica.send(*to, offsets, log.view()), batches)));
             }
         }
-        answers.into_iter().for_each(|(to, answers)| running.send(to, &Message::Answers(answers), net));
+        responses.into_iter().for_each(|(to, responses)| running.send(to, &Message::Responses(responses), net));
         appends.into_iter().for_each(|(to, appends)| running.send(to, &Message::Appends(appends), net));
     }
 
-    fn beat(&mut self, net: &mut Net) {
+    fn send_heartbeat(&mut self, net: &mut Net) {
         let Some(running) = self.running.as_mut().filter(|running| net.now >= running.next_heartbeat) else { return };
         let (incarnation, is_ready) = (running.process.incarnation, running.is_registered());
-        running.next_heartbeat = net.now + if is_ready { Timing::default().heartbeat } else { ms(50) };
+        running.next_heartbeat = net.now + if is_ready { SessionTiming::default().heartbeat } else { ms(50) };
         let heartbeat =
             Heartbeat { broker: self.id, incarnation, echo: running.nonce, is_ready, is_stopping: running.is_stopping };
         net.send(self.id, CONTROLLER, Content::Heartbeat(heartbeat, net.now));
@@ -321,7 +339,7 @@ impl Broker {
         let registration = Registration {
             broker: brokers::Broker { id: self.id, incarnation, shards: 1, ..Default::default() },
             directories: [(self.disk.directory_id, self.disk.incarnations.clone())].into(),
-            doubts: Default::default(),
+            suspect_logs: Default::default(),
             is_disk_replaced: self.is_disk_replaced,
         };
         net.send(self.id, CONTROLLER, Content::Register(Box::new(registration), running.nonce));

@@ -2,7 +2,7 @@
 
 use engine::log::{CompactionBounds, LeaderEpochs};
 use engine::protocol::Uuid;
-use engine::replication::{Committed, LogView};
+use engine::replication::{LogView, StoredWatermark};
 
 #[derive(Clone)]
 pub(super) struct Disk {
@@ -14,9 +14,13 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    pub(super) fn blank(directory_id: Uuid, partitions: usize) -> Disk {
-        let log =
-            Log { records: Vec::new(), durable: 0, epochs: LeaderEpochs::default(), checkpointed: Committed::NOTHING };
+    pub(super) fn empty(directory_id: Uuid, partitions: usize) -> Disk {
+        let log = Log {
+            records: Vec::new(),
+            durable: 0,
+            epochs: LeaderEpochs::default(),
+            checkpointed: StoredWatermark::NONE,
+        };
         Disk { directory_id, incarnations: Vec::new(), logs: vec![log; partitions] }
     }
 }
@@ -27,7 +31,7 @@ pub(super) struct Log {
     pub records: Vec<(u64, u64)>,
     pub durable: usize,
     epochs: LeaderEpochs,
-    pub checkpointed: Committed,
+    pub checkpointed: StoredWatermark,
 }
 
 impl Log {
@@ -54,7 +58,7 @@ impl Log {
         digest
     }
 
-    pub(super) fn cut(&mut self, count: usize) {
+    pub(super) fn truncate(&mut self, count: usize) {
         self.records.truncate(count);
         self.durable = self.durable.min(count);
         self.epochs = self.epochs.before(count as i64);

@@ -5,8 +5,8 @@
 //! event that affects it.
 
 mod broker;
+mod checker;
 mod disk;
-mod judge;
 mod nemesis;
 mod net;
 mod quorum;
@@ -22,7 +22,7 @@ use engine::metadata::partitions::PartitionState;
 
 use crate::ms;
 use broker::Broker;
-use judge::Judge;
+use checker::Checker;
 use net::{CONTROLLER, Net};
 use quorum::Quorum;
 
@@ -40,7 +40,7 @@ struct Cluster {
     quorum: Quorum,
     /// The brokers, indexed by broker id minus 1.
     brokers: Vec<Broker>,
-    judge: Judge,
+    checker: Checker,
 }
 
 impl Cluster {
@@ -48,7 +48,7 @@ impl Cluster {
     fn new(seed: u64, brokers: i32, replicas: &[Vec<i32>], min_insync_replicas: u64) -> Cluster {
         let mut net = Net::new(seed);
         let brokers = (1..=brokers).map(|id| Broker::new(id, replicas.len(), &mut net)).collect();
-        let mut cluster = Cluster { quorum: Quorum::new(&mut net), net, brokers, judge: Judge::default() };
+        let mut cluster = Cluster { quorum: Quorum::new(&mut net), net, brokers, checker: Checker::default() };
         cluster.ids().for_each(|id| cluster.start(id));
         cluster.wait_for("brokers", ms(1_000), |it| it.ids().all(|id| !it.quorum.image().is_fenced(id)));
         let topic = NewTopic {
@@ -58,9 +58,9 @@ impl Cluster {
             assignments: (0..).zip(replicas.iter().cloned()).collect(),
             configs: vec![("min.insync.replicas".to_owned(), Some(min_insync_replicas.to_string()))],
         };
-        cluster.ask(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
+        cluster.admin_request(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
         assert_eq!(partitions(cluster.quorum.image()).count(), replicas.len());
-        cluster.wait_for("the topic", ms(1_000), Cluster::is_whole);
+        cluster.wait_for("the topic", ms(1_000), Cluster::is_healthy);
         cluster
     }
 
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     fn start(&mut self, id: i32) {
-        self.brokers[id as usize - 1].start(&mut self.net, &mut self.judge);
+        self.brokers[id as usize - 1].start(&mut self.net, &mut self.checker);
     }
 
     /// Crashes a broker. Its logs keep all durable records and a random prefix of the rest.
@@ -94,36 +94,36 @@ impl Cluster {
     }
 
     /// Reports to the controller that connections to broker `id` are refused.
-    fn refuse(&mut self, id: i32) {
+    fn report_connection_refused(&mut self, id: i32) {
         self.quorum.on_refused(id);
     }
 
     /// Produces one record to broker `id`. Returns true if the broker considers itself leader and appends it.
     fn produce(&mut self, id: i32, partition: usize) -> bool {
-        self.brokers[id as usize - 1].produce(partition, &mut self.net, &mut self.judge)
+        self.brokers[id as usize - 1].produce(partition, &mut self.net, &mut self.checker)
     }
 
     /// Sends an admin request to the controller and checks the invariants.
-    fn ask(&mut self, request: ControllerRequest) -> ControllerReply {
+    fn admin_request(&mut self, request: ControllerRequest) -> ControllerReply {
         let reply = self.quorum.decide(&request, &mut self.net);
-        self.judge.look(self.quorum.image(), &self.brokers);
+        self.checker.check(self.quorum.image(), &self.brokers);
         reply
     }
 
     fn tick(&mut self) {
         self.net.now = self.net.now + TICK;
-        while let Some(letter) = self.net.next_due() {
-            match letter.to {
-                CONTROLLER => self.quorum.receive(letter, &mut self.net),
-                id => self.brokers[id as usize - 1].receive(letter, &mut self.net, &mut self.judge),
+        while let Some(envelope) = self.net.next_due() {
+            match envelope.to {
+                CONTROLLER => self.quorum.receive(envelope, &mut self.net),
+                id => self.brokers[id as usize - 1].receive(envelope, &mut self.net, &mut self.checker),
             }
-            self.judge.look(self.quorum.image(), &self.brokers);
+            self.checker.check(self.quorum.image(), &self.brokers);
         }
         self.quorum.tick(&mut self.net);
         for broker in &mut self.brokers {
-            broker.tick(&mut self.net, &mut self.judge);
+            broker.tick(&mut self.net, &mut self.checker);
         }
-        self.judge.look(self.quorum.image(), &self.brokers);
+        self.checker.check(self.quorum.image(), &self.brokers);
     }
 
     fn run_for(&mut self, duration: Duration) {
@@ -134,27 +134,27 @@ impl Cluster {
     }
 
     /// Runs until `condition` holds and returns the elapsed time. Panics after `max`.
-    fn wait_for(&mut self, what: &str, most: Duration, has_come: impl Fn(&Cluster) -> bool) -> Duration {
+    fn wait_for(&mut self, description: &str, max: Duration, condition: impl Fn(&Cluster) -> bool) -> Duration {
         let began = self.now();
-        while !has_come(self) {
+        while !condition(self) {
             let states = || partitions(self.quorum.image()).collect::<Vec<_>>();
-            assert!(self.now().since(began) < most, "timed out waiting for {what}: {:?}", states());
+            assert!(self.now().since(began) < max, "timed out waiting for {description}: {:?}", states());
             self.tick();
         }
         self.now().since(began)
     }
 
     /// Returns true if every replica is in sync and exposes its leader's entire log to consumers.
-    fn is_whole(&self) -> bool {
+    fn is_healthy(&self) -> bool {
         partitions(self.quorum.image()).enumerate().all(|(partition, (_, state))| {
             let end = || self.broker(state.leader).disk.logs[partition].end();
-            let shows_all = |id: &i32| self.broker(*id).visible_end(partition) == Some(end());
+            let is_fully_visible = |id: &i32| self.broker(*id).visible_end(partition) == Some(end());
             let leads =
                 || self.broker(state.leader).replica(partition).is_some_and(|it| it.epoch() == state.leader_epoch);
             let is_unfenced = |id: &i32| !self.quorum.image().is_fenced(*id);
             state.replicas.iter().all(|id| state.isr.contains(id) && is_unfenced(id))
                 && leads()
-                && state.replicas.iter().all(shows_all)
+                && state.replicas.iter().all(is_fully_visible)
         })
     }
 }

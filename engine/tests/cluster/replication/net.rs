@@ -14,7 +14,7 @@ use engine::protocol::Uuid;
 use engine::replication::message::Message;
 
 use super::ms;
-use crate::chance::Chance;
+use crate::chance::Rng;
 
 /// The controller's address, used in place of a broker id.
 pub(super) const CONTROLLER: i32 = 0;
@@ -30,14 +30,14 @@ pub(super) enum Content {
     /// A broker registration and the nonce it echoes.
     Register(Box<Registration>, u64),
     Alter(PartitionId, IsrChange),
-    AlterRefused(PartitionId, IsrChange),
+    AlterRejected(PartitionId, IsrChange),
     /// The controller's nonce. A response to an unfenced broker's heartbeat also carries that heartbeat's send time.
     Nonce(u64, Option<Instant>),
     Image(Arc<MetadataImage>),
 }
 
 #[derive(Clone)]
-pub(super) struct Letter {
+pub(super) struct Envelope {
     pub from: i32,
     pub to: i32,
     pub content: Content,
@@ -45,13 +45,13 @@ pub(super) struct Letter {
 
 pub(super) struct Net {
     pub now: Instant,
-    pub chance: Chance,
+    pub rng: Rng,
     /// Messages per thousand that are delivered again up to 4 s later, even if the sender has crashed.
-    pub copies: u64,
+    pub duplicates_per_mille: u64,
     /// Selects the messages to hold back in `held`.
-    pub holds: fn(&Letter) -> bool,
-    pub held: Vec<Letter>,
-    under_way: BTreeMap<(Instant, u64), Letter>,
+    pub hold_filter: fn(&Envelope) -> bool,
+    pub held: Vec<Envelope>,
+    in_flight: BTreeMap<(Instant, u64), Envelope>,
     sent: u64,
     /// End time of each link's outage, keyed by (from, to). The next two maps hold its maximum delay and latest
     /// delivery time.
@@ -64,11 +64,11 @@ impl Net {
     pub(super) fn new(seed: u64) -> Net {
         Net {
             now: Instant::default(),
-            chance: Chance::new(seed),
-            copies: 0,
-            holds: |_| false,
+            rng: Rng::new(seed),
+            duplicates_per_mille: 0,
+            hold_filter: |_| false,
             held: Vec::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             sent: 0,
             cut_until: BTreeMap::new(),
             delay_ms: BTreeMap::new(),
@@ -77,7 +77,7 @@ impl Net {
     }
 
     pub(super) fn random_id(&mut self) -> Uuid {
-        random_id(&mut || self.chance.below(u64::MAX))
+        random_id(&mut || self.rng.below(u64::MAX))
     }
 
     /// Drops all messages from `from` to `to` for the given time.
@@ -86,53 +86,53 @@ impl Net {
     }
 
     pub(super) fn heal(&mut self) {
-        (self.cut_until, self.delay_ms, self.copies) = (BTreeMap::new(), BTreeMap::new(), 0);
+        (self.cut_until, self.delay_ms, self.duplicates_per_mille) = (BTreeMap::new(), BTreeMap::new(), 0);
     }
 
     pub(super) fn lose_all(&mut self) {
-        self.under_way.clear();
+        self.in_flight.clear();
     }
 
     pub(super) fn send(&mut self, from: i32, to: i32, content: Content) {
-        let letter = Letter { from, to, content };
-        if (self.holds)(&letter) {
-            return self.held.push(letter);
+        let envelope = Envelope { from, to, content };
+        if (self.hold_filter)(&envelope) {
+            return self.held.push(envelope);
         }
         if self.cut_until.get(&(from, to)).is_some_and(|until| self.now < *until) {
-            return self.lose(&letter);
+            return self.lose(&envelope);
         }
-        if self.chance.below(1_000) < self.copies {
-            let at = self.now + ms(self.chance.below(4_000));
-            self.post(at, letter.clone());
+        if self.rng.below(1_000) < self.duplicates_per_mille {
+            let at = self.now + ms(self.rng.below(4_000));
+            self.post(at, envelope.clone());
         }
-        let delay = ms(1 + self.chance.below(self.delay_ms.get(&(from, to)).copied().unwrap_or(1)));
+        let delay = ms(1 + self.rng.below(self.delay_ms.get(&(from, to)).copied().unwrap_or(1)));
         let last_at = self.last_at.entry((from, to)).or_default();
         *last_at = (self.now + delay).max(*last_at);
         let at = *last_at;
-        self.post(at, letter);
+        self.post(at, envelope);
     }
 
     /// Drops a message. For appends and their responses, both ends see a broken connection.
-    pub(super) fn lose(&mut self, letter: &Letter) {
-        if matches!(letter.content, Content::Frame(_, Message::Appends(_) | Message::Answers(_))) {
-            for (from, to) in [(letter.from, letter.to), (letter.to, letter.from)] {
-                self.post(self.now + ms(1), Letter { from, to, content: Content::Broken });
+    pub(super) fn lose(&mut self, envelope: &Envelope) {
+        if matches!(envelope.content, Content::Frame(_, Message::Appends(_) | Message::Responses(_))) {
+            for (from, to) in [(envelope.from, envelope.to), (envelope.to, envelope.from)] {
+                self.post(self.now + ms(1), Envelope { from, to, content: Content::Broken });
             }
         }
     }
 
     /// Delivers the held messages and stops holding new ones.
     pub(super) fn release(&mut self) {
-        self.holds = |_| false;
-        std::mem::take(&mut self.held).into_iter().for_each(|letter| self.post(self.now, letter));
+        self.hold_filter = |_| false;
+        std::mem::take(&mut self.held).into_iter().for_each(|envelope| self.post(self.now, envelope));
     }
 
-    pub(super) fn post(&mut self, at: Instant, letter: Letter) {
+    pub(super) fn post(&mut self, at: Instant, envelope: Envelope) {
         self.sent += 1;
-        self.under_way.insert((at, self.sent), letter);
+        self.in_flight.insert((at, self.sent), envelope);
     }
 
-    pub(super) fn next_due(&mut self) -> Option<Letter> {
-        self.under_way.first_entry().filter(|first| first.key().0 <= self.now).map(|first| first.remove())
+    pub(super) fn next_due(&mut self) -> Option<Envelope> {
+        self.in_flight.first_entry().filter(|first| first.key().0 <= self.now).map(|first| first.remove())
     }
 }

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use engine::controller::sessions::{Admission, Sessions, Timing};
+use engine::controller::sessions::{Admission, SessionTiming, Sessions};
 use engine::controller::{Controller, ControllerReply, ControllerRequest, Decision};
-use engine::io::Pace;
+use engine::io::YieldBudget;
 use engine::metadata::records::encode_all;
 use engine::metadata::{MetadataImage, MetadataRecord, Settings};
 use futures_lite::future::block_on;
 
-use super::net::{CONTROLLER, Content, Letter, Net};
+use super::net::{CONTROLLER, Content, Envelope, Net};
 
 pub(super) struct Quorum {
     controller: Controller,
@@ -23,8 +23,9 @@ pub(super) struct Quorum {
 
 impl Quorum {
     pub(super) fn new(net: &mut Net) -> Quorum {
-        let controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
-        let sessions = Sessions::new(net.now, Timing::default());
+        let controller =
+            Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
+        let sessions = Sessions::new(net.now, SessionTiming::default());
         let mut quorum = Quorum { controller, sessions, announced: None, entries: 0 };
         quorum.fail_over(net, false);
         quorum
@@ -39,12 +40,13 @@ impl Quorum {
         self.sessions.resign();
         if has_just_started {
             let image = self.image().clone();
-            self.controller = Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
+            self.controller =
+                Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
             self.controller.apply(&image.to_records(), image.offset).expect("the snapshot applies to an empty image");
             assert_eq!(*self.image(), image);
-            self.sessions = Sessions::new(net.now, Timing::default());
+            self.sessions = Sessions::new(net.now, SessionTiming::default());
         }
-        self.sessions.activate(net.now, self.controller.image(), net.chance.below(u64::MAX));
+        self.sessions.activate(net.now, self.controller.image(), net.rng.below(u64::MAX));
     }
 
     pub(super) fn nonce(&self) -> Option<u64> {
@@ -53,24 +55,27 @@ impl Quorum {
 
     pub(super) fn on_refused(&mut self, broker: i32) {
         let image = self.controller.image();
-        self.sessions.on_refused(image, broker, image.incarnation(broker).unwrap_or_default());
+        self.sessions.on_connection_refused(image, broker, image.incarnation(broker).unwrap_or_default());
     }
 
     /// Handles a request and applies the resulting records after encoding and decoding them.
     pub(super) fn decide(&mut self, request: &ControllerRequest, net: &mut Net) -> ControllerReply {
-        let random = &mut || net.chance.below(u64::MAX);
-        let Decision { records, reply, .. } = block_on(self.controller.handle(request, random, &Pace::default()));
+        let random = &mut || net.rng.below(u64::MAX);
+        let Decision { records, reply, .. } =
+            block_on(self.controller.handle(request, random, &YieldBudget::default()));
         if !records.is_empty() {
             let read = MetadataRecord::decode_all(encode_all(&records)).expect("encoded records decode");
             assert_eq!(read, records);
-            self.controller.apply(&read, self.image().offset + read.len() as i64).expect("the records apply to the current image");
+            self.controller
+                .apply(&read, self.image().offset + read.len() as i64)
+                .expect("the records apply to the current image");
             self.entries += 1;
             self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Image(self.image().clone())));
         }
         reply
     }
 
-    pub(super) fn receive(&mut self, Letter { from, content, .. }: Letter, net: &mut Net) {
+    pub(super) fn receive(&mut self, Envelope { from, content, .. }: Envelope, net: &mut Net) {
         let image = self.image().clone();
         match content {
             Content::Heartbeat(heartbeat, sent) => {
@@ -81,14 +86,14 @@ impl Quorum {
                 net.send(CONTROLLER, from, Content::Image(image));
             }
             Content::Register(registration, echo) => {
-                if self.sessions.admit(net.now, &image, &registration, echo) == Admission::Now {
+                if self.sessions.admit(net.now, &image, &registration, echo) == Admission::Accept {
                     self.decide(&ControllerRequest::JoinCluster(*registration), net);
                 }
             }
             Content::Alter(id, change) => {
                 let reply = self.decide(&ControllerRequest::AlterPartitions(vec![(id, change.clone())]), net);
                 if reply != ControllerReply::AlterPartitions(vec![Ok(())]) {
-                    net.send(CONTROLLER, from, Content::AlterRefused(id, change));
+                    net.send(CONTROLLER, from, Content::AlterRejected(id, change));
                 }
             }
             _ => unreachable!("the controller received a message meant for brokers"),
@@ -96,7 +101,7 @@ impl Quorum {
     }
 
     pub(super) fn tick(&mut self, net: &mut Net) {
-        while let Some(request) = self.sessions.look(net.now, self.controller.image()) {
+        while let Some(request) = self.sessions.poll(net.now, self.controller.image()) {
             let ControllerReply::Pending(Ok(pending)) = self.decide(&request, net) else { unreachable!("{request:?}") };
             self.sessions.on_pending(pending);
         }

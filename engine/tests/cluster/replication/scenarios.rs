@@ -3,16 +3,16 @@
 use engine::controller::ControllerRequest;
 use engine::controller::brokers::{Fencing, Registration};
 use engine::controller::elections::ElectionType;
-use engine::metadata::brokers::{Broker, Fence};
+use engine::metadata::brokers::{Broker, FenceReason};
 use engine::metadata::partitions::NO_LEADER;
 use engine::protocol::Uuid;
-use engine::replication::Committed;
+use engine::replication::StoredWatermark;
 
-use super::broker::PATIENCE;
+use super::broker::TIMEOUTS;
 use super::net::{CONTROLLER, Content};
 use super::{Cluster, ms};
 
-const FOR_EVER: u64 = 1_000_000;
+const FOREVER: u64 = 1_000_000;
 
 /// Starts a cluster with one partition on all brokers, led by broker 1, and commits one record.
 fn cluster(brokers: i32, min_insync_replicas: u64) -> Cluster {
@@ -30,25 +30,25 @@ impl Cluster {
     }
 
     fn produces_at(&self, id: i32) -> bool {
-        self.broker(id).takes_produce(0, self.now())
+        self.broker(id).accepts_produce(0, self.now())
     }
 
     fn kill(&mut self, id: i32) {
         self.crash(id);
-        self.refuse(id);
+        self.report_connection_refused(id);
     }
 
-    fn part(&mut self, one: i32, other: i32) {
-        self.net.cut(one, other, FOR_EVER);
-        self.net.cut(other, one, FOR_EVER);
+    fn disconnect(&mut self, one: i32, other: i32) {
+        self.net.cut(one, other, FOREVER);
+        self.net.cut(other, one, FOREVER);
     }
 
     fn wait_for_isr(&mut self, isr: &[i32]) {
         self.wait_for("an ISR", ms(5_000), |it| it.state(0).isr == isr);
     }
 
-    fn fence_of(&self, id: i32) -> Option<Fence> {
-        self.quorum.image().brokers[&id].standing.fence
+    fn fence_of(&self, id: i32) -> Option<FenceReason> {
+        self.quorum.image().brokers[&id].status.fence
     }
 
     fn wait_for_registration(&mut self, id: i32) {
@@ -62,14 +62,14 @@ impl Cluster {
     fn hold_expansion(&mut self, id: i32) {
         self.kill(id);
         self.wait_for("the broker to leave the ISR", ms(100), |it| !it.state(0).isr.contains(&id));
-        self.net.holds = |letter| matches!(letter.content, Content::Alter(..));
+        self.net.hold_filter = |envelope| matches!(envelope.content, Content::Alter(..));
         self.start(id);
         self.wait_for("a request", ms(1_000), |it| !it.net.held.is_empty());
     }
 }
 
 #[test]
-fn the_death_of_a_leader_is_one_entry_after_one_round_trip() {
+fn leader_failover_takes_one_entry_and_one_round_trip() {
     let mut cluster = cluster(3, 2);
     let entries = cluster.quorum.entries;
     cluster.kill(1);
@@ -77,33 +77,33 @@ fn the_death_of_a_leader_is_one_entry_after_one_round_trip() {
     assert_eq!((&cluster.state(0).isr[..], cluster.quorum.entries), (&[2, 3][..], entries + 1));
     cluster.commit(2);
     cluster.start(1);
-    cluster.wait_for("the broker to rejoin the ISR", ms(200), Cluster::is_whole);
+    cluster.wait_for("the broker to rejoin the ISR", ms(200), Cluster::is_healthy);
     cluster.elect(ElectionType::Preferred, 0);
     cluster.commit(1);
 }
 
 #[test]
-fn a_silent_leader_costs_its_lease_and_has_stopped_by_then() {
+fn isolated_leader_stops_before_it_is_replaced() {
     let mut cluster = cluster(3, 2);
-    [CONTROLLER, 2, 3].into_iter().for_each(|other| cluster.part(1, other));
+    [CONTROLLER, 2, 3].into_iter().for_each(|other| cluster.disconnect(1, other));
     let took = cluster.wait_for("a new leader", ms(2_050), |it| it.produces_at(2));
     assert!(took >= ms(1_700) && !cluster.produces_at(1), "{took:?}");
 }
 
 #[test]
-fn without_a_controller_brokers_go_on_that_hear_each_other() {
+fn connected_brokers_keep_serving_without_a_controller() {
     let mut cluster = cluster(3, 2);
-    cluster.net.holds = |letter| letter.from == CONTROLLER;
+    cluster.net.hold_filter = |envelope| envelope.from == CONTROLLER;
     cluster.run_for(ms(10_000));
     cluster.commit(1);
-    cluster.part(1, 3);
+    cluster.disconnect(1, 3);
     cluster.wait_for("the leader to stop", ms(2_050), |it| !it.produces_at(1));
 }
 
 #[test]
-fn a_follower_tells_a_leader_that_the_controller_cannot_reach() {
+fn follower_fences_leader_that_controller_cannot_reach() {
     let mut cluster = cluster(3, 2);
-    cluster.part(1, CONTROLLER);
+    cluster.disconnect(1, CONTROLLER);
     cluster.wait_for("a new leader", ms(2_050), |it| it.produces_at(2));
     cluster.wait_for("the old leader to stop", ms(20), |it| !it.produces_at(1));
 }
@@ -112,26 +112,26 @@ fn a_follower_tells_a_leader_that_the_controller_cannot_reach() {
 fn a_slow_follower_leaves_the_isr_but_not_below_its_minimum() {
     let mut cluster = cluster(3, 2);
     for id in [2, 3] {
-        cluster.broker_mut(id).troubles.stalled_disk = cluster.now() + ms(FOR_EVER);
+        cluster.broker_mut(id).faults.stalled_disk = cluster.now() + ms(FOREVER);
     }
     cluster.produce(1, 0);
-    cluster.run_for(PATIENCE.lag - ms(50));
+    cluster.run_for(TIMEOUTS.lag - ms(50));
     assert_eq!(cluster.state(0).isr, [1, 2, 3]);
-    cluster.run_for(PATIENCE.lag - ms(50));
+    cluster.run_for(TIMEOUTS.lag - ms(50));
     assert_eq!(cluster.state(0).isr, [1, 3]);
     // Once broker 2 catches up, it replaces the lagging broker 3 in the ISR.
-    cluster.broker_mut(2).troubles = Default::default();
+    cluster.broker_mut(2).faults = Default::default();
     cluster.wait_for_isr(&[1, 2]);
     cluster.commit(1);
 }
 
 #[test]
-fn a_follower_that_stands_leaves_the_isr_below_its_minimum_too() {
+fn stalled_follower_leaves_isr_even_below_min_isr() {
     let mut cluster = cluster(2, 2);
-    cluster.broker_mut(2).troubles.stalled_disk = cluster.now() + ms(FOR_EVER);
+    cluster.broker_mut(2).faults.stalled_disk = cluster.now() + ms(FOREVER);
     cluster.produce(1, 0);
-    cluster.wait_for("a short ISR", 3 * PATIENCE.lag, |it| it.state(0).isr == [1]);
-    cluster.broker_mut(2).troubles = Default::default();
+    cluster.wait_for("a short ISR", 3 * TIMEOUTS.lag, |it| it.state(0).isr == [1]);
+    cluster.broker_mut(2).faults = Default::default();
     cluster.wait_for_isr(&[1, 2]);
     cluster.commit(1);
 }
@@ -139,19 +139,19 @@ fn a_follower_that_stands_leaves_the_isr_below_its_minimum_too() {
 #[test]
 fn a_follower_with_a_full_disk_is_not_waited_for() {
     let mut cluster = cluster(3, 2);
-    cluster.broker_mut(3).troubles.full_disk = cluster.now() + ms(3_000);
+    cluster.broker_mut(3).faults.full_disk = cluster.now() + ms(3_000);
     cluster.produce(1, 0);
     cluster.wait_for("a commit", ms(60), |it| it.broker(1).visible_end(0) == Some(2));
     let entries = cluster.quorum.entries;
-    cluster.wait_for("the broker to rejoin the ISR", ms(3_500), Cluster::is_whole);
+    cluster.wait_for("the broker to rejoin the ISR", ms(3_500), Cluster::is_healthy);
     assert_eq!(cluster.quorum.entries, entries + 1, "the ISR must not flap while the disk is full");
 }
 
 #[test]
-fn a_broker_that_outlives_a_refusal_is_judged_by_its_lease_until_it_restarts() {
+fn spurious_connection_refusal_disables_fast_fencing_until_restart() {
     let mut cluster = cluster(3, 2);
-    cluster.broker_mut(3).troubles.pause = cluster.now() + ms(100);
-    cluster.refuse(3);
+    cluster.broker_mut(3).faults.pause = cluster.now() + ms(100);
+    cluster.report_connection_refused(3);
     cluster.wait_for_isr(&[1, 2]);
     cluster.wait_for_isr(&[1, 2, 3]);
     cluster.kill(3);
@@ -161,11 +161,11 @@ fn a_broker_that_outlives_a_refusal_is_judged_by_its_lease_until_it_restarts() {
     cluster.wait_for_registration(3);
     cluster.kill(3);
     cluster.run_for(ms(50));
-    assert_eq!(cluster.fence_of(3), Some(Fence::Refused));
+    assert_eq!(cluster.fence_of(3), Some(FenceReason::ConnectionRefused));
 }
 
 #[test]
-fn a_controller_that_was_paused_fences_nobody_for_it() {
+fn controller_pause_does_not_fence_brokers() {
     let mut cluster = cluster(3, 2);
     let entries = cluster.quorum.entries;
     cluster.net.lose_all();
@@ -176,11 +176,11 @@ fn a_controller_that_was_paused_fences_nobody_for_it() {
 }
 
 #[test]
-fn a_blank_disk_that_would_empty_a_last_seat_waits_for_an_operator() {
+fn last_electable_replica_with_empty_disk_waits_for_operator() {
     let mut cluster = cluster(1, 1);
     let own = cluster.broker(1).disk.clone();
     cluster.kill(1);
-    cluster.blank_disk(1);
+    cluster.wipe_disk(1);
     cluster.broker_mut(1).is_disk_replaced = false;
     cluster.start(1);
     cluster.run_for(ms(5_000));
@@ -194,14 +194,14 @@ fn a_blank_disk_that_would_empty_a_last_seat_waits_for_an_operator() {
 }
 
 #[test]
-fn a_registration_that_is_delayed_past_a_newer_one_costs_no_seat() {
+fn stale_registration_does_not_shrink_isr() {
     let mut cluster = cluster(1, 1);
     cluster.kill(1);
-    cluster.net.holds = |letter| matches!(letter.content, Content::Register(..));
+    cluster.net.hold_filter = |envelope| matches!(envelope.content, Content::Register(..));
     cluster.start(1);
     cluster.run_for(ms(200));
     cluster.crash(1);
-    cluster.net.holds = |_| false;
+    cluster.net.hold_filter = |_| false;
     cluster.start(1);
     cluster.commit(1);
     cluster.kill(1);
@@ -212,20 +212,20 @@ fn a_registration_that_is_delayed_past_a_newer_one_costs_no_seat() {
 }
 
 #[test]
-fn a_follower_that_has_answered_before_its_leader_knew_its_process_answers_again() {
+fn follower_responds_again_once_leader_knows_its_incarnation() {
     let mut cluster = cluster(2, 2);
-    cluster.part(2, 1);
+    cluster.disconnect(2, 1);
     cluster.kill(1);
     cluster.wait_for("a new leader", ms(100), |it| it.produces_at(2));
     // Hold the first probe of the new epoch, so that it arrives later without any link breaking.
     cluster.net.heal();
-    cluster.net.holds = |letter| matches!(letter.content, Content::Frame(..)) && letter.from == 2;
+    cluster.net.hold_filter = |envelope| matches!(envelope.content, Content::Frame(..)) && envelope.from == 2;
     cluster.kill(2);
     cluster.run_for(ms(100));
     cluster.start(2);
     cluster.wait_for("broker 2 to lead again", ms(1_000), |it| it.produces_at(2));
     cluster.run_for(ms(50));
-    cluster.broker_mut(2).troubles.stalled_metadata = cluster.now() + ms(1_000);
+    cluster.broker_mut(2).faults.stalled_metadata = cluster.now() + ms(1_000);
     cluster.start(1);
     cluster.run_for(ms(500));
     cluster.net.release();
@@ -233,10 +233,10 @@ fn a_follower_that_has_answered_before_its_leader_knew_its_process_answers_again
 }
 
 #[test]
-fn a_registration_that_is_refused_again_and_again_keeps_nobody_fenced() {
+fn repeatedly_rejected_registration_does_not_block_unfencing() {
     let mut cluster = Cluster::new(1, 2, &[vec![1], vec![2]], 1);
     [1, 2].into_iter().for_each(|id| cluster.kill(id));
-    cluster.blank_disk(1);
+    cluster.wipe_disk(1);
     cluster.broker_mut(1).is_disk_replaced = false;
     cluster.start(1);
     cluster.run_for(ms(3_000));
@@ -246,33 +246,37 @@ fn a_registration_that_is_refused_again_and_again_keeps_nobody_fenced() {
 }
 
 #[test]
-fn a_seat_is_kept_only_with_all_directories_as_the_registered_process_left_them() {
-    let (one, other, blank, old, new) = (Uuid([1; 16]), Uuid([2; 16]), Uuid([3; 16]), Uuid([4; 16]), Uuid([5; 16]));
+fn broker_stays_electable_only_with_all_directories_intact() {
+    let (one, other, empty, old, new) = (Uuid([1; 16]), Uuid([2; 16]), Uuid([3; 16]), Uuid([4; 16]), Uuid([5; 16]));
     let succeeds = |registered: &[Uuid], directories: &[(Uuid, &[Uuid])]| {
         let directories = directories.iter().map(|(id, incarnations)| (*id, incarnations.to_vec())).collect();
         let registration = Registration {
             broker: Broker::default(),
             directories,
-            doubts: Default::default(),
+            suspect_logs: Default::default(),
             is_disk_replaced: false,
         };
-        registration.succeeds(&Broker { incarnation: old, directories: registered.to_vec(), ..Broker::default() })
+        registration.is_successor_of(&Broker {
+            incarnation: old,
+            directories: registered.to_vec(),
+            ..Broker::default()
+        })
     };
-    assert!(succeeds(&[one, other], &[(one, &[old, new]), (other, &[old, new]), (blank, &[new])]));
+    assert!(succeeds(&[one, other], &[(one, &[old, new]), (other, &[old, new]), (empty, &[new])]));
     assert!(!succeeds(&[one, other], &[(one, &[old, new]), (other, &[new])]));
-    assert!(!succeeds(&[one, other], &[(one, &[old, new]), (blank, &[new])]));
+    assert!(!succeeds(&[one, other], &[(one, &[old, new]), (empty, &[new])]));
     assert!(succeeds(&[], &[(one, &[old, new])]), "a former single-node broker must stay electable");
-    assert!(!succeeds(&[], &[(blank, &[new])]));
+    assert!(!succeeds(&[], &[(empty, &[new])]));
 }
 
 /// Case (b) of the replication model: a delayed ISR expansion must not admit a broker that has since lost its disk.
 #[test]
-fn a_request_to_add_a_broker_is_not_taken_for_its_blank_successor() {
+fn delayed_isr_expansion_does_not_admit_empty_disk() {
     let mut cluster = cluster(3, 2);
     cluster.hold_expansion(3);
     cluster.kill(3);
-    cluster.blank_disk(3);
-    cluster.part(1, 3);
+    cluster.wipe_disk(3);
+    cluster.disconnect(1, 3);
     cluster.start(3);
     cluster.wait_for_registration(3);
     cluster.net.release();
@@ -282,13 +286,13 @@ fn a_request_to_add_a_broker_is_not_taken_for_its_blank_successor() {
 
 /// Case (c) of the replication model: a duplicate of a rejected ISR change must not succeed later.
 #[test]
-fn a_copy_of_a_refused_request_finds_a_newer_partition_epoch() {
+fn duplicate_of_rejected_isr_change_has_stale_epoch() {
     let mut cluster = cluster(3, 1);
     cluster.hold_expansion(3);
-    cluster.net.holds = |_| false;
-    cluster.part(1, 3);
-    cluster.broker_mut(3).troubles.pause = cluster.now() + ms(1_000);
-    cluster.refuse(3);
+    cluster.net.hold_filter = |_| false;
+    cluster.disconnect(1, 3);
+    cluster.broker_mut(3).faults.pause = cluster.now() + ms(1_000);
+    cluster.report_connection_refused(3);
     cluster.run_for(ms(500));
     cluster.commit(1);
     cluster.wait_for_registration(3);
@@ -299,10 +303,10 @@ fn a_copy_of_a_refused_request_finds_a_newer_partition_epoch() {
 
 /// Case (q) of the replication model: the leader and its follower lose power, and the leader never returns.
 #[test]
-fn a_dead_leaders_request_takes_no_seat_that_is_pending() {
+fn isr_change_from_dead_leader_keeps_pending_replica_electable() {
     let mut cluster = cluster(2, 1);
-    cluster.net.holds = |letter| matches!(letter.content, Content::Alter(..));
-    cluster.part(1, 2);
+    cluster.net.hold_filter = |envelope| matches!(envelope.content, Content::Alter(..));
+    cluster.disconnect(1, 2);
     cluster.produce(1, 0);
     cluster.wait_for("a request", ms(2_000), |it| !it.net.held.is_empty());
     cluster.crash(1);
@@ -315,23 +319,25 @@ fn a_dead_leaders_request_takes_no_seat_that_is_pending() {
 
 /// Case (a) of the replication model: a deposed leader's append reaches a just-restarted broker that led a later epoch.
 #[test]
-fn a_process_that_is_not_registered_follows_nobody() {
+fn unregistered_broker_follows_no_leader() {
     let mut cluster = cluster(3, 1);
     // Broker 2 gets a record of epoch 0 that broker 3 does not have.
-    cluster.part(1, 3);
+    cluster.disconnect(1, 3);
     cluster.produce(1, 0);
     cluster.run_for(ms(50));
-    cluster.net.holds = |letter| letter.from == 3 && matches!(letter.content, Content::Frame(..));
-    cluster.broker_mut(2).troubles.pause = cluster.now() + ms(100);
+    cluster.net.hold_filter = |envelope| envelope.from == 3 && matches!(envelope.content, Content::Frame(..));
+    cluster.broker_mut(2).faults.pause = cluster.now() + ms(100);
     cluster.kill(1);
     cluster.wait_for("broker 3 to lead", ms(100), |it| it.produces_at(3));
     cluster.run_for(ms(200));
     cluster.kill(3);
-    cluster.wait_for("broker 2 to commit the record", ms(200), |it| it.produces_at(2) && it.broker(2).visible_end(0) == Some(2));
+    cluster.wait_for("broker 2 to commit the record", ms(200), |it| {
+        it.produces_at(2) && it.broker(2).visible_end(0) == Some(2)
+    });
     // Broker 2 restarts without a checkpointed high watermark.
     cluster.crash(2);
-    cluster.broker_mut(2).disk.logs[0].checkpointed = Committed::NOTHING;
-    cluster.part(2, CONTROLLER);
+    cluster.broker_mut(2).disk.logs[0].checkpointed = StoredWatermark::NONE;
+    cluster.disconnect(2, CONTROLLER);
     cluster.start(2);
     cluster.net.release();
     cluster.run_for(ms(100));
@@ -341,12 +347,12 @@ fn a_process_that_is_not_registered_follows_nobody() {
 /// Case (n) of the replication model: a follower learns of an unclean election from an append, before the metadata
 /// arrives.
 #[test]
-fn an_unclean_leaders_append_tells_of_it_before_the_metadata() {
+fn append_announces_unclean_election_before_metadata() {
     let mut cluster = cluster(2, 1);
     cluster.kill(2);
     cluster.wait_for_isr(&[1]);
     cluster.commit(1);
-    cluster.part(1, CONTROLLER);
+    cluster.disconnect(1, CONTROLLER);
     cluster.wait_for("no leader", ms(3_000), |it| it.state(0).leader == NO_LEADER);
     cluster.net.cut(1, 2, 500);
     cluster.start(2);
@@ -359,8 +365,8 @@ fn an_unclean_leaders_append_tells_of_it_before_the_metadata() {
 impl Cluster {
     /// Fences a broker as if only brokers without a replica of this partition had echoed the nonce.
     fn fence_without_witness(&mut self, id: i32) {
-        let fencing = Fencing { brokers: [(id, Fence::Refused)].into(), ..Default::default() };
-        self.ask(ControllerRequest::FenceBrokers(fencing));
+        let fencing = Fencing { brokers: [(id, FenceReason::ConnectionRefused)].into(), ..Default::default() };
+        self.admin_request(ControllerRequest::FenceBrokers(fencing));
         self.quorum.fail_over(&mut self.net, false);
     }
 }
@@ -369,12 +375,17 @@ impl Cluster {
 #[test]
 fn planted_bugs_are_found() {
     let scenarios: [(&str, fn()); 6] = [
-        ("unclean", an_unclean_leaders_append_tells_of_it_before_the_metadata),
-        ("late registration", a_registration_that_is_delayed_past_a_newer_one_costs_no_seat),
-        ("empty successor", a_request_to_add_a_broker_is_not_taken_for_its_blank_successor),
-        ("rejected duplicate", a_copy_of_a_refused_request_finds_a_newer_partition_epoch),
-        ("dead leader's request", a_dead_leaders_request_takes_no_seat_that_is_pending),
-        ("unregistered", a_process_that_is_not_registered_follows_nobody),
+        ("unclean", append_announces_unclean_election_before_metadata),
+        ("late registration", stale_registration_does_not_shrink_isr),
+        ("empty successor", delayed_isr_expansion_does_not_admit_empty_disk),
+        ("rejected duplicate", duplicate_of_rejected_isr_change_has_stale_epoch),
+        ("dead leader's request", isr_change_from_dead_leader_keeps_pending_replica_electable),
+        ("unregistered", unregistered_broker_follows_no_leader),
     ];
-    crate::assert_found(&engine::planted::Bug::OF_REPLICATION, crate::seeds(200), super::nemesis::live, &scenarios);
+    crate::assert_found(
+        &engine::planted::Bug::REPLICATION_BUGS,
+        crate::seeds(200),
+        super::nemesis::run_seed,
+        &scenarios,
+    );
 }

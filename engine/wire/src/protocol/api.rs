@@ -20,8 +20,8 @@ struct ApiInfo {
 impl ApiKey {
     /// Returns the API with the numeric `key`, or `None` if the key is unknown.
     pub fn from_code(key: i16) -> Option<ApiKey> {
-        let place = *PLACE.get(usize::try_from(key).ok()?)?;
-        ApiKey::ALL.get(usize::from(place)).copied()
+        let index = *PLACE.get(usize::try_from(key).ok()?)?;
+        ApiKey::ALL.get(usize::from(index)).copied()
     }
 
     /// Returns the numeric API key used in request headers.
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_name_their_apis() {
+    fn api_keys_round_trip() {
         for key in i16::MIN..=i16::MAX {
             if let Some(api) = ApiKey::from_code(key) {
                 assert_eq!(api.code(), key);

@@ -90,8 +90,8 @@ impl<'a> Decoder<'a> {
     }
 
     /// Creates a decoder that fails with `TooManyElements` if the message has more than `max` array elements in total.
-    pub fn with_elements(bytes: &'a [u8], most: usize) -> Self {
-        Decoder { rest: bytes, elements_left: most }
+    pub fn with_max_elements(bytes: &'a [u8], max: usize) -> Self {
+        Decoder { rest: bytes, elements_left: max }
     }
 
     /// The bytes not yet read.
@@ -237,10 +237,10 @@ impl<'a> Decoder<'a> {
     pub(crate) fn nullable_array<T>(
         &mut self,
         flexible: bool,
-        least: usize,
+        min_element_size: usize,
         mut read: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<Option<Vec<T>>> {
-        let Some(length) = self.array_length(flexible, least)? else {
+        let Some(length) = self.array_length(flexible, min_element_size)? else {
             return Ok(None);
         };
         let mut elements = Vec::with_capacity(length);
@@ -255,18 +255,18 @@ impl<'a> Decoder<'a> {
     pub fn array<T>(
         &mut self,
         flexible: bool,
-        least: usize,
+        min_element_size: usize,
         read: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<Vec<T>> {
-        self.nullable_array(flexible, least, read)?.ok_or(DecodeError::UnexpectedNull)
+        self.nullable_array(flexible, min_element_size, read)?.ok_or(DecodeError::UnexpectedNull)
     }
 
-    fn array_length(&mut self, flexible: bool, least: usize) -> Decoded<Option<usize>> {
+    fn array_length(&mut self, flexible: bool, min_element_size: usize) -> Decoded<Option<usize>> {
         let Some(claimed) = self.length(flexible, |d| d.i32().map(i64::from))? else {
             return Ok(None);
         };
         let remaining = self.rest.len();
-        if claimed > remaining / least.max(1) {
+        if claimed > remaining / min_element_size.max(1) {
             return Err(DecodeError::ArrayTooLong { claimed, remaining });
         }
         let left = self.elements_left.checked_sub(claimed);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_are_held_against_the_bytes_there_are() {
+    fn lengths_are_validated_against_remaining_input() {
         let mut d = Decoder::new(&[0xff, 0xff]);
         assert_eq!(d.nullable_string(false), Ok(None));
         let mut d = Decoder::new(&[0xff, 0xfe]);
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_holds_a_bounded_number_of_elements() {
+    fn element_limit_applies_to_whole_message() {
         let half = MAX_ELEMENTS / 2 + 1;
         let mut one = u32::try_from(half).unwrap().to_be_bytes().to_vec();
         one.resize(4 + half, 0);

@@ -37,10 +37,10 @@ pub enum EncodeError {
 const INITIAL_CAPACITY: usize = 256;
 
 /// Shared arrays up to this encoded size are copied at each occurrence, because a separate chunk would cost as much.
-const SPLICED_BYTES: usize = 512;
+const MAX_COPIED_ARRAY_BYTES: usize = 512;
 
 /// Error messages are truncated to this many bytes, well below the protocol's string limit of 32,767.
-const ERROR_MESSAGE_BYTES: usize = 1000;
+const MAX_ERROR_MESSAGE_BYTES: usize = 1000;
 
 /// Size of a frame's length prefix in bytes.
 const FRAME_PREFIX: usize = 4;
@@ -98,11 +98,11 @@ impl Encoder {
             return Err(error);
         }
         let mut chunks = Vec::with_capacity(2 * self.spliced.len() + 1);
-        let mut cut = 0;
+        let mut consumed = 0;
         for (at, chunk) in self.spliced {
-            if at > cut {
-                chunks.push(self.small.split_to(at - cut).freeze());
-                cut = at;
+            if at > consumed {
+                chunks.push(self.small.split_to(at - consumed).freeze());
+                consumed = at;
             }
             chunks.push(chunk);
         }
@@ -284,9 +284,9 @@ impl Encoder {
             own.array(value, flexible, &write);
             own.finish_contiguous().ok()
         };
-        match value.is_shared().then(|| value.written(version, written)).flatten() {
+        match value.is_shared().then(|| value.encoded(version, written)).flatten() {
             None => self.array(value, flexible, write),
-            Some(written) if written.len() <= SPLICED_BYTES => self.small.put_slice(&written),
+            Some(written) if written.len() <= MAX_COPIED_ARRAY_BYTES => self.small.put_slice(&written),
             Some(written) => self.spliced.push((self.small.len(), written)),
         }
     }
@@ -295,8 +295,8 @@ impl Encoder {
     /// not make encoding fail.
     pub fn error_message(&mut self, value: Option<&str>, flexible: bool) {
         match value {
-            Some(long) if long.len() > ERROR_MESSAGE_BYTES => {
-                let short = &long[..long.floor_char_boundary(ERROR_MESSAGE_BYTES)];
+            Some(long) if long.len() > MAX_ERROR_MESSAGE_BYTES => {
+                let short = &long[..long.floor_char_boundary(MAX_ERROR_MESSAGE_BYTES)];
                 self.string(&format!("{short}…"), flexible);
             }
             short => self.nullable_string(short, flexible),
@@ -366,21 +366,21 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_array_is_kept_once_and_stands_wherever_it_belongs() {
+    fn shared_array_is_encoded_once() {
         for (len, chunks) in [(10, 1), (200, 6)] {
             let shared: Shared<i32> = (0..len).collect();
             let mut e = Encoder::new();
-            let places = [shared.clone(), shared.clone(), shared];
-            places.iter().for_each(|place| {
+            let occurrences = [shared.clone(), shared.clone(), shared];
+            occurrences.iter().for_each(|occurrence| {
                 e.i8(7);
-                e.shared_array(place, 0, false, |e, x| e.i32(*x));
+                e.shared_array(occurrence, 0, false, |e, x| e.i32(*x));
             });
             let found = e.finish().unwrap();
             assert_eq!(found.len(), chunks);
             assert!(chunks == 1 || found[1].as_ptr() == found[5].as_ptr());
             let mut once = Encoder::new();
             once.i8(7);
-            once.array(&places[0], false, |e, x| e.i32(*x));
+            once.array(&occurrences[0], false, |e, x| e.i32(*x));
             assert_eq!(found.concat(), once.finish_contiguous().unwrap().repeat(3));
         }
     }
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_error_is_told_at_the_end() {
+    fn finish_returns_first_error() {
         let mut e = Encoder::new();
         e.string(&"x".repeat(MAX_STRING_BYTES), true);
         e.string(&"x".repeat(MAX_STRING_BYTES + 1), true);
@@ -408,15 +408,15 @@ mod tests {
     }
 
     #[test]
-    fn an_error_message_of_any_length_can_be_told() {
+    fn long_error_message_is_truncated() {
         use crate::protocol::messages::add_raft_voter::AddRaftVoterResponse;
         let message = |text: String| AddRaftVoterResponse { error_message: Some(text.into()), ..Default::default() };
         let mut e = Encoder::new();
         message("é".repeat(MAX_STRING_BYTES)).encode(&mut e, 0);
         let bytes = e.finish_contiguous().unwrap();
-        let told = AddRaftVoterResponse::decode(&mut crate::protocol::Decoder::new(&bytes), 0).unwrap();
-        let told = told.error_message.unwrap();
-        assert!(told.starts_with("éé") && told.ends_with("é…") && told.len() > 500, "{} bytes", told.len());
+        let decoded = AddRaftVoterResponse::decode(&mut crate::protocol::Decoder::new(&bytes), 0).unwrap();
+        let decoded = decoded.error_message.unwrap();
+        assert!(decoded.starts_with("éé") && decoded.ends_with("é…") && decoded.len() > 500, "{} bytes", decoded.len());
     }
 
     #[test]

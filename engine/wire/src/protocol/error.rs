@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_retries_are_kafkas() {
+    fn names_and_retriability_match_kafka() {
         let moved = ErrorCode::from_code(6).unwrap();
         assert_eq!((moved.name(), moved.retriable()), ("NOT_LEADER_OR_FOLLOWER", true));
         let denied = ErrorCode::from_code(29).unwrap();

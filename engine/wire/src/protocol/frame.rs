@@ -26,7 +26,7 @@ pub enum FrameError {
 
 /// Returns the declared size of the first frame in `buffer`, excluding the prefix, or `None` if the prefix is
 /// incomplete. The body need not have arrived yet.
-pub fn announced_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameError> {
+pub fn declared_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameError> {
     let Some(prefix) = buffer.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
     };
@@ -41,7 +41,7 @@ pub fn announced_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameE
 /// Splits the first frame off `buffer` without copying, or returns `None` if it is incomplete. On error the buffer is
 /// unchanged.
 pub fn next_frame(buffer: &mut BytesMut, max: usize) -> Result<Option<Bytes>, FrameError> {
-    let Some(size) = announced_size(buffer, max)? else {
+    let Some(size) = declared_size(buffer, max)? else {
         return Ok(None);
     };
     if buffer.len() - PREFIX_BYTES < size {
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_out_whole_however_they_arrive() {
+    fn frames_are_reassembled_from_any_chunking() {
         let stream = [0, 0, 0, 3, b'a', b'b', b'c', 0, 0, 0, 0, 0, 0, 0, 1, b'd', 0, 0];
         for step in 1..=stream.len() {
             let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
@@ -79,12 +79,12 @@ mod tests {
     }
 
     #[test]
-    fn sizes_out_of_bounds_are_refused_at_the_fourth_byte() {
+    fn invalid_size_is_rejected_before_body_arrives() {
         let mut buffer = BytesMut::from(&[0xff, 0xff, 0xff, 0xff][..]);
         assert_eq!(next_frame(&mut buffer, 100), Err(FrameError::Negative(-1)));
         let mut buffer = BytesMut::from(&[0, 0, 0, 101][..]);
         assert_eq!(next_frame(&mut buffer, 100), Err(FrameError::TooLarge { size: 101, max: 100 }));
-        assert_eq!(announced_size(&[0, 0, 0, 100], 100), Ok(Some(100)));
-        assert_eq!(announced_size(&[0, 0, 0], 100), Ok(None));
+        assert_eq!(declared_size(&[0, 0, 0, 100], 100), Ok(Some(100)));
+        assert_eq!(declared_size(&[0, 0, 0], 100), Ok(None));
     }
 }

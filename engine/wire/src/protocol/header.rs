@@ -35,14 +35,14 @@ impl<'a> RequestHeader<'a> {
         let correlation_id = d.i32()?;
         let client_id = d.nullable_string(false)?;
         let header = RequestHeader { api_key, api_version, correlation_id, client_id };
-        if header.is_known() && api_key.request_header_version(api_version) >= 2 {
+        if header.is_supported_version() && api_key.request_header_version(api_version) >= 2 {
             d.skip_tagged_fields()?;
         }
         Ok(header)
     }
 
     /// Returns true if the codec supports the request's API version.
-    pub fn is_known(&self) -> bool {
+    pub fn is_supported_version(&self) -> bool {
         self.api_key.versions().contains(&self.api_version)
     }
 
@@ -133,18 +133,18 @@ mod tests {
     }
 
     #[test]
-    fn a_header_of_an_unknown_version_is_read_and_of_an_unknown_key_is_not() {
+    fn unknown_version_decodes_but_unknown_key_fails() {
         // ApiVersions of version 99, whose tagged fields would not parse.
         let mut d = Decoder::new(&[0, 18, 0, 99, 0, 0, 0, 1, 0xff, 0xff, 0xff]);
         let header = RequestHeader::decode(&mut d).unwrap();
-        assert!(!header.is_known());
+        assert!(!header.is_supported_version());
         assert_eq!(header.correlation_id, 1);
         let mut d = Decoder::new(&[3, 231, 0, 0, 0, 0, 0, 1, 0xff, 0xff]);
         assert_eq!(RequestHeader::decode(&mut d), Err(DecodeError::UnknownApiKey(999)));
     }
 
     #[test]
-    fn headers_are_read_as_written() {
+    fn headers_round_trip() {
         for (api_key, api_version) in [(ApiKey::Produce, 8), (ApiKey::Produce, 9), (ApiKey::ApiVersions, 4)] {
             let client_id = Some("client".into());
             let request = RequestHeader { api_key, api_version, correlation_id: -7, client_id };
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_those_of_a_kafka_broker() {
+    fn responses_match_kafka_broker() {
         use crate::protocol::messages::api_versions::{ApiVersion, ApiVersionsRequest};
         use crate::protocol::messages::{ApiVersionsResponse, MetadataRequest, MetadataResponse};
         let hex = |frame: Vec<Bytes>| -> String { frame.concat().iter().map(|byte| format!("{byte:02x}")).collect() };

@@ -44,22 +44,22 @@
 //! ```
 
 pub mod api;
+mod api_error;
 pub mod decoder;
 pub mod encoder;
 pub mod error;
 pub mod frame;
 pub mod header;
 mod message;
-mod refusal;
 pub mod types;
 pub mod value;
 
 pub use api::ApiKey;
+pub use api_error::ApiError;
 pub use decoder::{DecodeError, Decoder, MAX_ELEMENTS};
 pub use encoder::{EncodeError, Encoder};
 pub use error::ErrorCode;
 pub use frame::{FrameError, next_frame};
 pub use header::{RequestHeader, ResponseHeader, request_frame, response_frame};
 pub use message::{Message, RecordData, Request, data, messages};
-pub use refusal::Refusal;
 pub use types::{Blob, IntoStatic, Records, Shared, Str, Uuid};

@@ -121,7 +121,7 @@ pub struct Shared<T>(Arc<SharedElements<T>>);
 struct SharedElements<T> {
     elements: Vec<T>,
     /// The cached encoding, with the message version that it is for.
-    written: OnceLock<(i16, Bytes)>,
+    encoded: OnceLock<(i16, Bytes)>,
 }
 
 impl<T> Shared<T> {
@@ -132,12 +132,12 @@ impl<T> Shared<T> {
 
     /// Returns the array's encoding, calling `write` on first use. Returns `None` if `write` fails or the cached
     /// encoding is for another version.
-    pub(super) fn written(&self, version: i16, write: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
-        if let Some((known, written)) = self.0.written.get() {
-            return (*known == version).then(|| written.clone());
+    pub(super) fn encoded(&self, version: i16, write: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
+        if let Some((known, encoded)) = self.0.encoded.get() {
+            return (*known == version).then(|| encoded.clone());
         }
-        let written = write()?;
-        Some(self.0.written.get_or_init(|| (version, written)).1.clone())
+        let encoded = write()?;
+        Some(self.0.encoded.get_or_init(|| (version, encoded)).1.clone())
     }
 
     /// Returns the elements, cloning them if the array is shared.
@@ -151,7 +151,7 @@ impl<T> Shared<T> {
 
 impl<T> From<Vec<T>> for Shared<T> {
     fn from(elements: Vec<T>) -> Shared<T> {
-        Shared(Arc::new(SharedElements { elements, written: OnceLock::new() }))
+        Shared(Arc::new(SharedElements { elements, encoded: OnceLock::new() }))
     }
 }
 
@@ -226,8 +226,8 @@ impl fmt::Display for Uuid {
                 21 => (bits & 0x3) << 4,
                 _ => bits >> (122 - 6 * digit),
             };
-            let place = usize::try_from(value & 0x3f).expect("a 6-bit value fits in usize");
-            write!(f, "{}", char::from(ALPHABET[place]))?;
+            let index = usize::try_from(value & 0x3f).expect("a 6-bit value fits in usize");
+            write!(f, "{}", char::from(ALPHABET[index]))?;
         }
         Ok(())
     }
@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uuid_is_written_as_kafka_writes_it() {
+    fn uuid_text_format_matches_kafka() {
         // A topic id from a Kafka 4.1 CreateTopics response.
         let id: Uuid = "7a77XLY4TPSvHSwmaU-p1Q".parse().unwrap();
         assert_eq!(id.0[..4], [0xed, 0xae, 0xfb, 0x5c]);
@@ -287,8 +287,8 @@ mod tests {
     #[test]
     fn records_are_equal_by_their_bytes() {
         let whole = Records::Borrowed(b"abcd");
-        let cut = Records::Chunks(vec![Bytes::from_static(b"a"), Bytes::from_static(b"bcd")]);
-        assert_eq!(whole, cut);
+        let chunked = Records::Chunks(vec![Bytes::from_static(b"a"), Bytes::from_static(b"bcd")]);
+        assert_eq!(whole, chunked);
         assert_ne!(whole, Records::Borrowed(b"abce"));
         assert_eq!(whole.clone().into_static(), whole);
     }

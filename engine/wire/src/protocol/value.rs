@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_both_protocols_is_kept_as_kafka_keeps_it() {
+    fn member_metadata_encoding_matches_kafka() {
         let member = ConsumerGroupMemberMetadataValue {
             instance_id: Some("i".into()),
             rack_id: None,
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_classic_group_is_kept_as_kafka_keeps_it() {
+    fn classic_group_encoding_matches_kafka() {
         let member = MemberMetadata {
             member_id: "m".into(),
             group_instance_id: Some("gi".into()),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offset_is_kept_as_kafka_keeps_it() {
+    fn offset_commit_encoding_matches_kafka() {
         let offset = OffsetCommitValue {
             offset: 77,
             leader_epoch: 3,
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_kept_as_kafka_keeps_it() {
+    fn transaction_encoding_matches_kafka() {
         let partitions = PartitionsSchema { topic: "t".into(), partition_ids: vec![0, 2] };
         let transaction = TransactionLogValue {
             producer_id: 1000,
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_unknown_versions_and_with_bytes_too_many_are_refused() {
+    fn rejects_unknown_versions_and_trailing_bytes() {
         let unknown = DecodeError::UnsupportedVersion { name: "OffsetCommitValue", version: 5 };
         assert_eq!(decode_value::<OffsetCommitValue>(&[0, 5, 0]), Err(unknown));
         let long = [0, 1, 0, 1, b'g', 0, 1, b't', 0, 0, 0, 2, 9];

@@ -45,7 +45,7 @@ pub(super) const PARTITION_LEADER_EPOCH: usize = 12;
 pub(super) const MAGIC_AT: usize = 16;
 pub(super) const CRC: usize = 17;
 /// Below this size in bytes, recomputing a CRC is faster than combining existing CRCs.
-pub const WORTH_COMBINING: usize = 2048;
+pub const MIN_CRC_COMBINE_BYTES: usize = 2048;
 pub(super) const ATTRIBUTES: usize = 21;
 pub(super) const LAST_OFFSET_DELTA: usize = 23;
 pub(super) const BASE_TIMESTAMP: usize = 27;
@@ -223,9 +223,9 @@ impl<'a> BatchView<'a> {
 
     /// Returns the CRC-32C of the entire batch, including the fields that the stored CRC omits. Assumes that the stored
     /// CRC is correct.
-    pub fn crc_of_all(&self) -> u32 {
+    pub fn full_crc(&self) -> u32 {
         let (head, covered) = self.bytes.split_at(ATTRIBUTES);
-        if covered.len() < WORTH_COMBINING {
+        if covered.len() < MIN_CRC_COMBINE_BYTES {
             return crc32c::crc32c(self.bytes);
         }
         let crc = concatenated(crc32c::crc32c(head), self.crc(), covered.len());
@@ -324,17 +324,17 @@ impl<'a> BatchView<'a> {
     pub async fn first_record(
         &self,
         scratch: &mut Scratch,
-        wanted: impl Fn(i64, i64) -> bool,
-        work: &impl AsyncFn(usize),
+        predicate: impl Fn(i64, i64) -> bool,
+        on_progress: &impl AsyncFn(usize),
     ) -> Option<(i64, i64)> {
         let codec = self.attributes().codec()?;
         let mut stream = scratch.stream(codec, self.records_section(), usize::MAX, None).ok()?;
-        let mut told = 0;
+        let mut reported = 0;
         for _ in 0..self.record_count() {
-            let record = next_record(&mut stream, &mut told, work).await.ok()?;
+            let record = next_record(&mut stream, &mut reported, on_progress).await.ok()?;
             let timestamp = self.base_timestamp().wrapping_add(record.timestamp_delta);
             let offset = self.base_offset().wrapping_add(i64::from(record.offset_delta));
-            if wanted(timestamp, offset) {
+            if predicate(timestamp, offset) {
                 return Some((timestamp, offset));
             }
         }
@@ -407,8 +407,7 @@ pub(crate) fn set_max_timestamp_and_type(batch: &mut [u8], timestamp_type: Times
 
 /// Sets length and CRC from the bytes of a batch whose other fields are complete.
 pub(super) fn seal(batch: &mut [u8]) {
-    let length = i32::try_from(batch.len() - LOG_OVERHEAD)
-        .expect("a batch's length must fit in an int32");
+    let length = i32::try_from(batch.len() - LOG_OVERHEAD).expect("a batch's length must fit in an int32");
     put(batch, BATCH_LENGTH, length.to_be_bytes());
     set_crc(batch);
 }

@@ -6,7 +6,7 @@
 use super::batch::{
     self, Attributes, BatchView, HEADER_SIZE, MAGIC, NO_PRODUCER_EPOCH, NO_PRODUCER_ID, NO_SEQUENCE, NO_TIMESTAMP,
 };
-use super::compression::{Codec, compress, compress_in_turns};
+use super::compression::{Codec, compress, compress_yielding};
 use super::record::Record;
 use super::varint::{put_varint, put_varlong, varlong_size};
 
@@ -56,7 +56,7 @@ impl BatchBuilder {
 
     /// Creates an empty builder with the base offset, leader epoch, producer and attributes of `batch`, but no delete
     /// horizon.
-    pub(super) fn like(batch: &BatchView<'_>, codec: Codec) -> Self {
+    pub(super) fn from_header(batch: &BatchView<'_>, codec: Codec) -> Self {
         let attributes = batch.attributes().without_delete_horizon();
         let (id, epoch, sequence) = (batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
         let builder = Self { attributes, partition_leader_epoch: batch.partition_leader_epoch(), ..Self::new() };
@@ -206,10 +206,10 @@ impl BatchBuilder {
     }
 
     /// Like [`BatchBuilder::finish`], but reports compression work in bytes to `on_progress`, which may yield.
-    pub(super) async fn finish_in_turns(&self, work: &impl AsyncFn(usize)) -> Vec<u8> {
+    pub(super) async fn finish_yielding(&self, on_progress: &impl AsyncFn(usize)) -> Vec<u8> {
         let mut out = vec![0; HEADER_SIZE];
-        compress_in_turns(self.codec, self.level, &self.records, &mut out, work).await;
-        self.head(&mut out);
+        compress_yielding(self.codec, self.level, &self.records, &mut out, on_progress).await;
+        self.write_header(&mut out);
         out
     }
 
@@ -218,11 +218,11 @@ impl BatchBuilder {
         let at = out.len();
         out.resize(at + HEADER_SIZE, 0);
         compress(self.codec, self.level, &self.records, out);
-        self.head(&mut out[at..]);
+        self.write_header(&mut out[at..]);
     }
 
     /// Fills in the header of a batch whose records are already in `bytes`.
-    fn head(&self, bytes: &mut [u8]) {
+    fn write_header(&self, bytes: &mut [u8]) {
         let attributes = self.attributes.with_codec(self.codec);
         batch::put(bytes, batch::BASE_OFFSET, self.base_offset.to_be_bytes());
         batch::put(bytes, batch::PARTITION_LEADER_EPOCH, self.partition_leader_epoch.to_be_bytes());

@@ -88,10 +88,10 @@ pub enum CompressionError {
 /// Maximum number of bytes produced by one decompression step.
 const WINDOW: usize = 32 * 1024;
 /// Maximum size of a buffer that is kept for reuse between batches. Larger buffers are freed.
-const RETAINED: usize = 1024 * 1024;
+const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 /// Maximum size of a zstd context that is kept for reuse between batches. Large enough for the common compression
 /// levels.
-const RETAINED_CONTEXT: usize = 16 * 1024 * 1024;
+const MAX_RETAINED_CONTEXT_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum decompressed size of a Snappy block, which must be decompressed in one step. Xerial chunks hold 32 KiB, but
 /// a raw block holds an entire batch.
 const MAX_SNAPPY_BLOCK: usize = 64 * 1024 * 1024;
@@ -99,10 +99,10 @@ const MAX_SNAPPY_BLOCK: usize = 64 * 1024 * 1024;
 const SNAPPY_MAX_EXPANSION: usize = 22;
 
 /// The highest zstd level at which the encoder may choose its own table sizes, which then total tens of MB.
-const MOST_FOR_ITS_OWN_TABLES: i32 = 9;
+const ZSTD_MAX_UNCAPPED_LEVEL: i32 = 9;
 /// Base-2 logarithm of zstd's window and table sizes at high levels. The defaults take up to 800 MB when the input size
 /// is unknown. A batch larger than the window just compresses slightly worse.
-const LARGEST_TABLES: u32 = 20;
+const ZSTD_MAX_TABLE_LOG: u32 = 20;
 
 const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const XERIAL_HEADER: usize = 16;
@@ -138,11 +138,11 @@ impl Scratch {
         cap: usize,
         copy: Option<Encoder>,
     ) -> Result<Stream<'a>, CompressionError> {
-        if self.block.capacity() > RETAINED {
+        if self.block.capacity() > MAX_RETAINED_BYTES {
             self.block = Vec::new();
         }
         // A frame with a large window leaves a large context.
-        if self.zstd.as_ref().is_some_and(|context| context.sizeof() > RETAINED_CONTEXT) {
+        if self.zstd.as_ref().is_some_and(|context| context.sizeof() > MAX_RETAINED_CONTEXT_BYTES) {
             self.zstd = None;
         }
         self.window.resize(WINDOW, 0);
@@ -187,22 +187,22 @@ pub fn decompress(
 }
 
 /// Like [`decompress`], but reports the bytes produced by each step to `on_progress`, which may yield.
-pub(super) async fn decompress_in_turns(
+pub(super) async fn decompress_yielding(
     codec: Codec,
     input: &[u8],
     cap: usize,
     scratch: &mut Scratch,
     out: &mut Vec<u8>,
-    work: &impl AsyncFn(usize),
+    on_progress: &impl AsyncFn(usize),
 ) -> Result<(), CompressionError> {
     out.clear();
-    if out.capacity() > RETAINED {
+    if out.capacity() > MAX_RETAINED_BYTES {
         *out = Vec::new();
     }
     let mut stream = scratch.stream(codec, input, cap, None)?;
     while stream.fill()? {
         out.extend_from_slice(&stream.window[..stream.filled]);
-        work(stream.filled).await;
+        on_progress(stream.filled).await;
     }
     Ok(())
 }
@@ -216,18 +216,18 @@ pub fn compress(codec: Codec, level: i32, input: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Like [`compress`], but reports the work of each step, in bytes, to `on_progress`, which may yield.
-pub(super) async fn compress_in_turns(
+pub(super) async fn compress_yielding(
     codec: Codec,
     level: i32,
     input: &[u8],
     out: &mut Vec<u8>,
-    work: &impl AsyncFn(usize),
+    on_progress: &impl AsyncFn(usize),
 ) {
     let mut encoder = Encoder::new(codec, level, std::mem::take(out), usize::MAX, Some(input.len()));
     for part in input.chunks(WINDOW) {
         encoder.write(part);
         // Compression is several times slower than decompression.
-        work(part.len() * 4).await;
+        on_progress(part.len() * 4).await;
     }
     *out = encoder.finish().expect("an encoder without a size limit cannot overflow");
 }
@@ -236,11 +236,11 @@ pub(super) async fn compress_in_turns(
 pub(super) struct Encoder(Writer);
 
 enum Writer {
-    Plain(Bounded),
-    Gzip(flate2::write::GzEncoder<Bounded>),
-    Snappy { block: Vec<u8>, out: Bounded },
-    Lz4(FrameEncoder<Bounded>),
-    Zstd(zstd::stream::write::Encoder<'static, Bounded>),
+    Plain(LimitedBuffer),
+    Gzip(flate2::write::GzEncoder<LimitedBuffer>),
+    Snappy { block: Vec<u8>, out: LimitedBuffer },
+    Lz4(FrameEncoder<LimitedBuffer>),
+    Zstd(zstd::stream::write::Encoder<'static, LimitedBuffer>),
 }
 
 const INFALLIBLE: &str = "a write to memory does not fail";
@@ -248,8 +248,8 @@ const INFALLIBLE: &str = "a write to memory does not fail";
 impl Encoder {
     /// Creates an encoder that appends to `out`, up to a total length of `max` bytes. `size` is the total input size,
     /// if known.
-    pub(super) fn new(codec: Codec, level: i32, out: Vec<u8>, most: usize, size: Option<usize>) -> Self {
-        let mut out = Bounded { bytes: out, most, is_over: false };
+    pub(super) fn new(codec: Codec, level: i32, out: Vec<u8>, max: usize, size: Option<usize>) -> Self {
+        let mut out = LimitedBuffer { bytes: out, max, overflowed: false };
         Self(match codec {
             Codec::None => Writer::Plain(out),
             Codec::Gzip => {
@@ -276,10 +276,12 @@ impl Encoder {
                 let encoder = zstd::stream::write::Encoder::new(out, level);
                 let mut encoder = encoder.expect("creating a zstd encoder fails only when out of memory");
                 // If zstd knows that the input is small, it initialises small tables instead of hundreds of KB.
-                encoder.set_pledged_src_size(size.map(|size| size as u64)).expect("the zstd input size is set before any data is written");
-                if level > MOST_FOR_ITS_OWN_TABLES {
+                encoder
+                    .set_pledged_src_size(size.map(|size| size as u64))
+                    .expect("the zstd input size is set before any data is written");
+                if level > ZSTD_MAX_UNCAPPED_LEVEL {
                     let tables = [CParameter::WindowLog, CParameter::HashLog, CParameter::ChainLog];
-                    let set = tables.into_iter().try_for_each(|table| encoder.set_parameter(table(LARGEST_TABLES)));
+                    let set = tables.into_iter().try_for_each(|table| encoder.set_parameter(table(ZSTD_MAX_TABLE_LOG)));
                     set.expect("zstd must accept the configured table sizes");
                 }
                 Writer::Zstd(encoder)
@@ -321,34 +323,35 @@ impl Encoder {
                 out
             }
         };
-        (!out.is_over).then_some(out.bytes)
+        (!out.overflowed).then_some(out.bytes)
     }
 }
 
-fn compress_block(block: &mut Vec<u8>, out: &mut Bounded) {
-    let compressed = snap::raw::Encoder::new().compress_vec(block).expect("a 32 KiB block is within Snappy's input size limit");
+fn compress_block(block: &mut Vec<u8>, out: &mut LimitedBuffer) {
+    let compressed =
+        snap::raw::Encoder::new().compress_vec(block).expect("a 32 KiB block is within Snappy's input size limit");
     out.put(&(compressed.len() as u32).to_be_bytes());
     out.put(&compressed);
     block.clear();
 }
 
 /// An output buffer with a size limit. Once the limit is exceeded, it sets a flag and discards further writes.
-struct Bounded {
+struct LimitedBuffer {
     bytes: Vec<u8>,
-    most: usize,
-    is_over: bool,
+    max: usize,
+    overflowed: bool,
 }
 
-impl Bounded {
+impl LimitedBuffer {
     fn put(&mut self, bytes: &[u8]) {
-        self.is_over |= bytes.len() > self.most.saturating_sub(self.bytes.len());
-        if !self.is_over {
+        self.overflowed |= bytes.len() > self.max.saturating_sub(self.bytes.len());
+        if !self.overflowed {
             self.bytes.extend_from_slice(bytes);
         }
     }
 }
 
-impl Write for Bounded {
+impl Write for LimitedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.put(bytes);
         Ok(bytes.len())
@@ -409,13 +412,13 @@ impl Stream<'_> {
 
     /// Skips up to `n` bytes within the current window, refilling it first if it is empty. Returns the number of bytes
     /// left to skip.
-    pub(super) fn pass_some(&mut self, n: u64) -> Result<u64, StreamError> {
+    pub(super) fn skip_buffered(&mut self, n: u64) -> Result<u64, StreamError> {
         if self.at == self.filled {
             self.refill()?;
         }
-        let passed = n.min((self.filled - self.at) as u64);
-        self.at += passed as usize;
-        Ok(n - passed)
+        let skipped = n.min((self.filled - self.at) as u64);
+        self.at += skipped as usize;
+        Ok(n - skipped)
     }
 
     fn refill(&mut self) -> Result<(), StreamError> {

@@ -13,7 +13,7 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 const ONE: u32 = 1 << 31;
 
 /// Entry n is `x^(8 · 2^n)`: the factor that shifts a CRC past 2^n appended bytes.
-const BEHIND_BYTES: [u32; 64] = {
+const SHIFT_FACTORS: [u32; 64] = {
     let mut powers = [0; 64];
     // x⁸.
     powers[0] = ONE >> 8;
@@ -43,7 +43,7 @@ pub fn concatenated(first: u32, second: u32, second_len: usize) -> u32 {
     let mut moved = first;
     let mut rest = second_len;
     while rest != 0 {
-        moved = product(BEHIND_BYTES[rest.trailing_zeros() as usize], moved);
+        moved = product(SHIFT_FACTORS[rest.trailing_zeros() as usize], moved);
         rest &= rest - 1;
     }
     moved ^ second
@@ -55,13 +55,13 @@ mod tests {
     use crc32c::crc32c;
 
     #[test]
-    fn a_concatenation_has_the_crc_of_all_its_bytes() {
+    fn combined_crc_matches_direct_crc() {
         let bytes: Vec<u8> = (0..200_000u32).map(|n| (n.wrapping_mul(n) >> 7) as u8).collect();
         for end in [0, 1, 21, 61, 4096, 65_536, 65_557, 199_999, 200_000] {
-            for cut in [0, 1, 20, 21, 4095, 4096, 100_000] {
-                let (first, second) = bytes[..end].split_at(cut.min(end));
+            for split in [0, 1, 20, 21, 4095, 4096, 100_000] {
+                let (first, second) = bytes[..end].split_at(split.min(end));
                 let crc = concatenated(crc32c(first), crc32c(second), second.len());
-                assert_eq!(crc, crc32c(&bytes[..end]), "{end} bytes split at {cut}");
+                assert_eq!(crc, crc32c(&bytes[..end]), "{end} bytes split at {split}");
             }
         }
     }

@@ -28,7 +28,7 @@ const LAST_LITERALS: usize = 5;
 /// Minimum distance in bytes from the start of the last match to the end of a full block.
 const MATCH_LIMIT: usize = 12;
 /// Minimum number of bytes after non-final literals: a match offset, a token and the final literals.
-const LEAST_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
+const MIN_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
 
 /// Decompresses an LZ4 frame one block at a time.
@@ -36,7 +36,7 @@ pub(super) struct Lz4Reader<'a> {
     input: &'a [u8],
     flags: u8,
     /// Maximum decompressed size of a block, in bytes.
-    most: usize,
+    max_block_size: usize,
     content_size: Option<u64>,
     produced: u64,
     content: XxHash32,
@@ -72,13 +72,13 @@ impl<'a> Lz4Reader<'a> {
         if checksum != (XxHash32::oneshot(0, described) >> 8) as u8 {
             return Err(invalid());
         }
-        let most = 1 << (8 + 2 * (descriptor >> 4));
+        let max_block_size = 1 << (8 + 2 * (descriptor >> 4));
         block.clear();
         let content = XxHash32::with_seed(0);
         Ok(Lz4Reader {
             input: rest,
             flags,
-            most,
+            max_block_size,
             content_size,
             produced: 0,
             content,
@@ -99,15 +99,15 @@ impl<'a> Lz4Reader<'a> {
         self.block.clear();
         let size = u32::from_le_bytes(take(&mut self.input)?);
         if size == 0 {
-            let is_whole = self.flags & CONTENT_CHECKSUM == 0
+            let checksum_ok = self.flags & CONTENT_CHECKSUM == 0
                 || u32::from_le_bytes(take(&mut self.input)?) == self.content.finish_32();
-            let is_all = self.content_size.is_none_or(|size| size == self.produced) && self.input.is_empty();
+            let size_ok = self.content_size.is_none_or(|size| size == self.produced) && self.input.is_empty();
             self.ended = true;
-            return if is_whole && is_all { Ok(()) } else { Err(invalid()) };
+            return if checksum_ok && size_ok { Ok(()) } else { Err(invalid()) };
         }
         let len = (size & !IS_PLAIN) as usize;
         // Java treats an empty block as the end mark.
-        if len == 0 || len > self.most {
+        if len == 0 || len > self.max_block_size {
             return Err(invalid());
         }
         let (bytes, rest) = self.input.split_at_checked(len).ok_or_else(invalid)?;
@@ -120,10 +120,10 @@ impl<'a> Lz4Reader<'a> {
         if size & IS_PLAIN != 0 {
             self.plain = bytes;
         } else {
-            let unpacked = unpacked_size(bytes, self.most).ok_or_else(invalid)?;
-            self.block.resize(unpacked, 0);
+            let decompressed = decompressed_size(bytes, self.max_block_size).ok_or_else(invalid)?;
+            self.block.resize(decompressed, 0);
             let written = lz4_flex::block::decompress_into(bytes, self.block).map_err(|_| invalid())?;
-            assert_eq!(written, unpacked, "an LZ4 block must decompress to its precomputed size");
+            assert_eq!(written, decompressed, "an LZ4 block must decompress to its precomputed size");
         }
         self.produced += self.current().len() as u64;
         if self.flags & CONTENT_CHECKSUM != 0 {
@@ -157,7 +157,7 @@ fn take<const N: usize>(input: &mut &[u8]) -> io::Result<[u8; N]> {
 
 /// Returns a block's decompressed size, or `None` if liblz4 would reject it with an output buffer of `max_block_size`
 /// bytes. Match offsets are not checked.
-fn unpacked_size(block: &[u8], most: usize) -> Option<usize> {
+fn decompressed_size(block: &[u8], max_block_size: usize) -> Option<usize> {
     let (mut at, mut size) = (0, 0);
     loop {
         let token = *block.get(at)?;
@@ -165,14 +165,14 @@ fn unpacked_size(block: &[u8], most: usize) -> Option<usize> {
         let literals = length(block, &mut at, token >> 4)?;
         (at, size) = (at + literals, size + literals);
         if at == block.len() {
-            return (size <= most).then_some(size);
+            return (size <= max_block_size).then_some(size);
         }
-        if at + LEAST_SEQUENCE > block.len() || size + MATCH_LIMIT > most {
+        if at + MIN_SEQUENCE > block.len() || size + MATCH_LIMIT > max_block_size {
             return None;
         }
         at += 2;
         size += length(block, &mut at, token & 15)? + SHORTEST_MATCH;
-        if size + LAST_LITERALS > most {
+        if size + LAST_LITERALS > max_block_size {
             return None;
         }
     }
@@ -217,7 +217,11 @@ mod tests {
     fn read(frame: &[u8]) -> io::Result<Vec<u8>> {
         let (mut block, mut out) = (Vec::new(), Vec::new());
         Lz4Reader::new(frame, &mut block)?.read_to_end(&mut out)?;
-        assert!(block.capacity() <= 2 * out.len().max(64), "the buffer must be proportional to the output, but has {} bytes", block.capacity());
+        assert!(
+            block.capacity() <= 2 * out.len().max(64),
+            "the buffer must be proportional to the output, but has {} bytes",
+            block.capacity()
+        );
         Ok(out)
     }
 
@@ -229,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_gives_its_content_and_nothing_else_passes_for_one() {
+    fn decodes_valid_frame_and_rejects_corrupt_ones() {
         let content = b"aaaaaaaaabcdefaaaaaghijk";
         let good = frame(&[&block(8, b"bcdef"), &block(4, b"ghijk")], 0, Some(content));
         assert_eq!(read(&good).expect("the frame must be valid"), content);
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_keep_to_liblz4s_rules() {
+    fn enforces_liblz4_block_rules() {
         for last in 0..5 {
             assert!(read(&frame(&[&block(8, &b"bcdef"[..last])], 0, None)).is_err(), "{last} literals at the end");
         }
@@ -261,8 +265,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_full_ends_with_literals() {
-        let most = 1 << 16;
+    fn full_block_must_end_with_literals() {
+        let max_block_size = 1 << 16;
         let sized = |literals: usize, length: usize, last: usize| {
             let long = |token: usize, bytes: &mut Vec<u8>| {
                 if token >= 15 {
@@ -277,11 +281,15 @@ mod tests {
             long(length - 4, &mut block);
             block.push((last << 4) as u8);
             block.extend(std::iter::repeat_n(7, last));
-            unpacked_size(&block, most)
+            decompressed_size(&block, max_block_size)
         };
-        assert_eq!(sized(100, most - 105, 5), Some(most));
-        assert_eq!(sized(100, most - 104, 5), None, "a block above the maximum size must be rejected");
-        assert_eq!(sized(most - 16, 4, 12), Some(most));
-        assert_eq!(sized(most - 11, 4, 7), None, "a match too close to the end of the block must be rejected");
+        assert_eq!(sized(100, max_block_size - 105, 5), Some(max_block_size));
+        assert_eq!(sized(100, max_block_size - 104, 5), None, "a block above the maximum size must be rejected");
+        assert_eq!(sized(max_block_size - 16, 4, 12), Some(max_block_size));
+        assert_eq!(
+            sized(max_block_size - 11, 4, 7),
+            None,
+            "a match too close to the end of the block must be rejected"
+        );
     }
 }

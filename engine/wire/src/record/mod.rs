@@ -20,8 +20,8 @@ pub use batch::{Attributes, BatchError, BatchView, Batches, TimestampType, batch
 pub use builder::BatchBuilder;
 pub use compression::{Codec, CompressionError, Scratch};
 pub use record::{Malformed, Record, Records};
-pub use retain::{Retained, Unpacked, Unreadable};
-pub use validate::{RejectReason, Rejected, TopicRules, Validated, Verdict, validate, validate_in_turns};
+pub use retain::{BatchFilter, Retained, Unreadable};
+pub use validate::{DetachedValidated, RejectReason, Rejected, TopicRules, Validated, validate, validate_yielding};
 
 #[cfg(test)]
 mod tests;

@@ -237,9 +237,9 @@ fn read_fields<S: Source>(source: &mut S, end: u64) -> Result<Parsed<S::Bytes>, 
 
 /// Checks that `count` headers can fit in the rest of the record. Each takes at least two bytes.
 fn check_header_count(count: i32, headers_at: u64, end: u64) -> Result<(), Malformed> {
-    let room = end.saturating_sub(headers_at) / 2;
+    let max_count = end.saturating_sub(headers_at) / 2;
     match u64::try_from(count) {
-        Ok(count) if count <= room => Ok(()),
+        Ok(count) if count <= max_count => Ok(()),
         _ => Err(Malformed::HeaderCount),
     }
 }
@@ -251,36 +251,40 @@ const SHORT_RECORD: u64 = 64 * 1024;
 /// position up to which progress has been reported.
 pub(super) async fn next_record(
     stream: &mut Stream<'_>,
-    told: &mut u64,
-    work: &impl AsyncFn(usize),
+    reported: &mut u64,
+    on_progress: &impl AsyncFn(usize),
 ) -> Result<Parsed<()>, StreamError> {
-    let passed = stream.position() - *told;
-    if passed >= SHORT_RECORD {
-        work(passed as usize).await;
-        *told += passed;
+    let bytes = stream.position() - *reported;
+    if bytes >= SHORT_RECORD {
+        on_progress(bytes as usize).await;
+        *reported += bytes;
     }
     let end = read_end(stream)?;
     if end - stream.position() <= SHORT_RECORD {
         return read_fields(stream, end);
     }
-    let record = pass_fields(stream, end, work).await?;
-    *told = stream.position();
+    let record = skip_fields(stream, end, on_progress).await?;
+    *reported = stream.position();
     Ok(record)
 }
 
 /// Like [`read_fields`], but yields while skipping field contents. In a malicious batch, one record can span the entire
 /// decompressed size.
-async fn pass_fields(stream: &mut Stream<'_>, end: u64, work: &impl AsyncFn(usize)) -> Result<Parsed<()>, StreamError> {
+async fn skip_fields(
+    stream: &mut Stream<'_>,
+    end: u64,
+    on_progress: &impl AsyncFn(usize),
+) -> Result<Parsed<()>, StreamError> {
     let attributes = stream.byte()? as i8;
     let timestamp_delta = stream.varlong()?;
     let offset_delta = stream.varint()?;
-    let key = pass_nullable(stream, end, work).await?;
-    let value = pass_nullable(stream, end, work).await?;
+    let key = skip_nullable(stream, end, on_progress).await?;
+    let value = skip_nullable(stream, end, on_progress).await?;
     let header_count = stream.varint()?;
     check_header_count(header_count, stream.position(), end)?;
     for _ in 0..header_count {
-        pass_nullable(stream, end, work).await?.ok_or(Malformed::HeaderKey)?;
-        pass_nullable(stream, end, work).await?;
+        skip_nullable(stream, end, on_progress).await?.ok_or(Malformed::HeaderKey)?;
+        skip_nullable(stream, end, on_progress).await?;
     }
     match stream.position() == end {
         true => Ok(Parsed { attributes, timestamp_delta, offset_delta, key, value, headers: (), header_count }),
@@ -288,26 +292,26 @@ async fn pass_fields(stream: &mut Stream<'_>, end: u64, work: &impl AsyncFn(usiz
     }
 }
 
-async fn pass_nullable(
+async fn skip_nullable(
     stream: &mut Stream<'_>,
     end: u64,
-    work: &impl AsyncFn(usize),
+    on_progress: &impl AsyncFn(usize),
 ) -> Result<Option<()>, StreamError> {
     let Some(mut left) = nullable_length(stream.varint()?)? else { return Ok(None) };
     if left > end.saturating_sub(stream.position()) {
         return Err(Malformed::FieldLength.into());
     }
-    work(NULLABLE_WORK).await;
+    on_progress(FIELD_COST_BYTES).await;
     while left > 0 {
-        let passed = left;
-        left = stream.pass_some(left)?;
-        work((passed - left) as usize).await;
+        let bytes = left;
+        left = stream.skip_buffered(left)?;
+        on_progress((bytes - left) as usize).await;
     }
     Ok(Some(()))
 }
 
 /// The fixed cost charged per field, in byte equivalents, because a record may have millions of empty fields.
-const NULLABLE_WORK: usize = 8;
+const FIELD_COST_BYTES: usize = 8;
 
 type Header<B> = (B, Option<B>);
 

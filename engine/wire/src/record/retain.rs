@@ -6,7 +6,7 @@
 
 use super::batch::{self, BatchView, HEADER_SIZE, TimestampType};
 use super::builder::BatchBuilder;
-use super::compression::{Codec, CompressionError, Scratch, decompress_in_turns};
+use super::compression::{Codec, CompressionError, Scratch, decompress_yielding};
 use super::record::{Malformed, Record, Records};
 
 /// The result of filtering a batch.
@@ -34,7 +34,7 @@ pub enum Unreadable {
 /// Reusable buffers for scanning and filtering batches. Its methods call `on_progress` with each increment of bytes
 /// processed, so that the caller can yield.
 #[derive(Debug, Default)]
-pub struct Unpacked {
+pub struct BatchFilter {
     scratch: Scratch,
     plain: Vec<u8>,
 }
@@ -44,34 +44,34 @@ const STEP_BYTES: usize = 32 << 10;
 
 /// Counts record bytes that have been processed but not yet reported.
 #[derive(Default)]
-struct Untold(usize);
+struct UnreportedBytes(usize);
 
-impl Untold {
-    async fn add(&mut self, record: &Record<'_>, work: &impl AsyncFn(usize)) {
+impl UnreportedBytes {
+    async fn add(&mut self, record: &Record<'_>, on_progress: &impl AsyncFn(usize)) {
         self.0 += record.key.map_or(0, <[u8]>::len) + record.value.map_or(0, <[u8]>::len) + record.headers.len() + 1;
         if self.0 >= STEP_BYTES {
-            work(std::mem::take(&mut self.0)).await;
+            on_progress(std::mem::take(&mut self.0)).await;
         }
     }
 }
 
-impl Unpacked {
+impl BatchFilter {
     /// Calls `visit` with each record and its offset.
     ///
     /// # Errors
     /// Returns [`Unreadable`] if the batch is malformed or decompresses to more than `cap` bytes.
-    pub async fn each(
+    pub async fn for_each(
         &mut self,
         batch: &BatchView<'_>,
         cap: usize,
-        work: &impl AsyncFn(usize),
-        mut see: impl FnMut(&Record<'_>, i64),
+        on_progress: &impl AsyncFn(usize),
+        mut visit: impl FnMut(&Record<'_>, i64),
     ) -> Result<(), Unreadable> {
-        let mut untold = Untold::default();
-        for record in self.records(batch, cap, work).await? {
+        let mut unreported = UnreportedBytes::default();
+        for record in self.records(batch, cap, on_progress).await? {
             let record = record?;
-            untold.add(&record, work).await;
-            see(&record, batch.base_offset() + i64::from(record.offset_delta));
+            unreported.add(&record, on_progress).await;
+            visit(&record, batch.base_offset() + i64::from(record.offset_delta));
         }
         Ok(())
     }
@@ -80,14 +80,21 @@ impl Unpacked {
         &'s mut self,
         batch: &BatchView<'s>,
         cap: usize,
-        work: &impl AsyncFn(usize),
+        on_progress: &impl AsyncFn(usize),
     ) -> Result<Records<'s>, CompressionError> {
         let codec = batch.attributes().codec().ok_or(CompressionError::UnknownCodec)?;
         let section = match codec {
             Codec::None => batch.records_section(),
             codec => {
-                decompress_in_turns(codec, batch.records_section(), cap, &mut self.scratch, &mut self.plain, work)
-                    .await?;
+                decompress_yielding(
+                    codec,
+                    batch.records_section(),
+                    cap,
+                    &mut self.scratch,
+                    &mut self.plain,
+                    on_progress,
+                )
+                .await?;
                 &self.plain
             }
         };
@@ -103,20 +110,20 @@ impl Unpacked {
         &mut self,
         batch: &BatchView<'_>,
         cap: usize,
-        work: &impl AsyncFn(usize),
+        on_progress: &impl AsyncFn(usize),
         horizon_ms: Option<i64>,
         mut keep: impl FnMut(&Record<'_>, i64) -> bool,
     ) -> Result<Retained, Unreadable> {
         let codec = batch.attributes().codec().ok_or(CompressionError::UnknownCodec)?;
         let horizon_ms = horizon_ms.filter(|_| batch.delete_horizon_ms().is_none());
-        let mut builder = BatchBuilder::like(batch, codec);
+        let mut builder = BatchBuilder::from_header(batch, codec);
         if let Some(horizon_ms) = horizon_ms.or(batch.delete_horizon_ms()) {
             builder = builder.delete_horizon(horizon_ms);
         }
-        let (mut all, mut untold) = (true, Untold::default());
-        for record in self.records(batch, cap, work).await? {
+        let (mut all, mut unreported) = (true, UnreportedBytes::default());
+        for record in self.records(batch, cap, on_progress).await? {
             let record = record?;
-            untold.add(&record, work).await;
+            unreported.add(&record, on_progress).await;
             let delta = record.offset_delta;
             if !keep(&record, batch.base_offset() + i64::from(delta)) {
                 all = false;
@@ -128,21 +135,21 @@ impl Unpacked {
         Ok(match all && horizon_ms.is_none() {
             true => Retained::Whole,
             false if builder.is_empty() => Retained::Nothing,
-            false => Retained::Part(completed(batch, builder.finish_in_turns(work).await)),
+            false => Retained::Part(restore_header(batch, builder.finish_yielding(on_progress).await)),
         })
     }
 }
 
 /// Returns an empty batch that preserves the producer, sequence numbers and offsets of `batch`.
 pub fn without_records(batch: &BatchView<'_>) -> Vec<u8> {
-    let bytes = BatchBuilder::like(batch, Codec::None).finish();
+    let bytes = BatchBuilder::from_header(batch, Codec::None).finish();
     assert_eq!(bytes.len(), HEADER_SIZE, "an empty batch must consist of only a header");
-    completed(batch, bytes)
+    restore_header(batch, bytes)
 }
 
 /// Copies the last offset, and where needed the maximum timestamp, from the original `batch` to its rebuilt form, and
 /// updates the length and CRC.
-fn completed(batch: &BatchView<'_>, mut bytes: Vec<u8>) -> Vec<u8> {
+fn restore_header(batch: &BatchView<'_>, mut bytes: Vec<u8>) -> Vec<u8> {
     batch::put(&mut bytes, batch::LAST_OFFSET_DELTA, batch.last_offset_delta().to_be_bytes());
     let is_empty = bytes.len() == HEADER_SIZE;
     if is_empty || batch.attributes().timestamp_type() == TimestampType::LogAppendTime {
@@ -159,7 +166,7 @@ mod tests {
     use super::*;
     use crate::record::Codec;
 
-    async fn at_once(_: usize) {}
+    async fn never_yield(_: usize) {}
 
     fn batch(codec: Codec) -> Vec<u8> {
         let mut builder = BatchBuilder::new().codec(codec).base_offset(100).producer(7, 3, 20);
@@ -180,25 +187,29 @@ mod tests {
         let mut seen = Vec::new();
         let time = |record: &Record<'_>| view.base_timestamp() + record.timestamp_delta;
         let own = |bytes: Option<&[u8]>| bytes.map(<[u8]>::to_vec);
-        let mut see = |record: &Record<'_>, offset| {
+        let mut visit = |record: &Record<'_>, offset| {
             seen.push((offset, time(record), own(record.key), own(record.value), record.headers().count()));
         };
-        block_on(Unpacked::default().each(&view, 1 << 20, &at_once, &mut see)).expect("the records must be readable");
+        block_on(BatchFilter::default().for_each(&view, 1 << 20, &never_yield, &mut visit))
+            .expect("the records must be readable");
         seen
     }
 
     #[test]
-    fn what_is_kept_stays_as_it_was_at_its_offset() {
+    fn retained_records_keep_content_and_offsets() {
         for codec in Codec::ALL {
             let original = batch(codec);
             let view = BatchView::parse(&original).expect("the batch must parse");
-            let mut unpacked = Unpacked::default();
-            assert_eq!(block_on(unpacked.retain(&view, 1 << 20, &at_once, None, |_, _| true)), Ok(Retained::Whole));
-            assert_eq!(block_on(unpacked.retain(&view, 1 << 20, &at_once, None, |_, _| false)), Ok(Retained::Nothing));
+            let mut filter = BatchFilter::default();
+            assert_eq!(block_on(filter.retain(&view, 1 << 20, &never_yield, None, |_, _| true)), Ok(Retained::Whole));
+            assert_eq!(
+                block_on(filter.retain(&view, 1 << 20, &never_yield, None, |_, _| false)),
+                Ok(Retained::Nothing)
+            );
             let expected: Vec<_> = records(&original).into_iter().filter(|record| record.0 % 2 == 0).collect();
             for horizon in [None, Some(77_000)] {
                 let Ok(Retained::Part(part)) =
-                    block_on(unpacked.retain(&view, 1 << 20, &at_once, horizon, |_, offset| offset % 2 == 0))
+                    block_on(filter.retain(&view, 1 << 20, &never_yield, horizon, |_, offset| offset % 2 == 0))
                 else {
                     panic!("expected a rewritten batch");
                 };
@@ -217,7 +228,7 @@ mod tests {
                 assert_eq!((left.max_timestamp(), left.attributes().codec()), (1_008, Some(codec)));
                 // A later compaction must not change an existing delete horizon.
                 let again =
-                    block_on(unpacked.retain(&left, 1 << 20, &at_once, Some(99_000), |_, offset| offset != 100))
+                    block_on(filter.retain(&left, 1 << 20, &never_yield, Some(99_000), |_, offset| offset != 100))
                         .expect("the records must be readable");
                 let Retained::Part(again) = again else { panic!("expected a rewritten batch") };
                 assert_eq!(records(&again), expected[1..]);
@@ -228,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_without_records_still_says_whose_it_was() {
+    fn empty_batch_keeps_producer_metadata() {
         let original = batch(Codec::Zstd);
         let view = BatchView::parse(&original).expect("the batch must parse");
         let empty = without_records(&view);
@@ -239,10 +250,10 @@ mod tests {
     }
 
     #[test]
-    fn what_unpacks_to_more_than_there_is_room_for_is_left_alone() {
+    fn batch_over_decompression_limit_is_unreadable() {
         let original = batch(Codec::Gzip);
         let view = BatchView::parse(&original).expect("the batch must parse");
-        let refused = block_on(Unpacked::default().retain(&view, 100, &at_once, None, |_, _| true));
-        assert!(matches!(refused, Err(Unreadable::Compression(_))));
+        let result = block_on(BatchFilter::default().retain(&view, 100, &never_yield, None, |_, _| true));
+        assert!(matches!(result, Err(Unreadable::Compression(_))));
     }
 }

@@ -120,21 +120,21 @@ pub struct Validated<'a> {
 
 /// A validation result that does not borrow the input bytes.
 #[derive(Debug, Clone)]
-pub struct Verdict {
-    facts: Validated<'static>,
+pub struct DetachedValidated {
+    validated: Validated<'static>,
     /// Size of the validated batch in bytes.
     size: usize,
 }
 
 impl Validated<'_> {
     /// Releases the borrow of the input bytes. Use `attach` to restore it.
-    pub fn detach(self) -> Verdict {
+    pub fn detach(self) -> DetachedValidated {
         let size = self.batch.len();
-        let facts = self.with_batch(|batch| match batch {
+        let validated = self.with_batch(|batch| match batch {
             Cow::Borrowed(_) => Cow::Borrowed(&[][..]),
             Cow::Owned(rewritten) => Cow::Owned(rewritten),
         });
-        Verdict { facts, size }
+        DetachedValidated { validated, size }
     }
 
     fn with_batch<'b>(self, other: impl FnOnce(Cow<'_, [u8]>) -> Cow<'b, [u8]>) -> Validated<'b> {
@@ -152,10 +152,10 @@ impl Validated<'_> {
     }
 }
 
-impl Verdict {
+impl DetachedValidated {
     /// Rebuilds the validation result. `records` must be the bytes that were validated.
     pub fn attach(self, records: &[u8]) -> Validated<'_> {
-        self.facts.with_batch(|batch| match batch {
+        self.validated.with_batch(|batch| match batch {
             Cow::Borrowed(_) => Cow::Borrowed(&records[..self.size]),
             Cow::Owned(rewritten) => Cow::Owned(rewritten),
         })
@@ -228,22 +228,22 @@ pub struct Rejected {
     pub record_errors: Vec<RecordError>,
     /// Whether the response includes the log start offset rather than -1. In Kafka this depends on which layer rejects
     /// the batch.
-    pub tells_log_start: bool,
+    pub includes_log_start: bool,
 }
 
 impl Rejected {
     /// Creates a rejection whose response omits the log start offset.
-    fn early(reason: RejectReason, detail: &'static str) -> Self {
-        Self { reason, detail, message: None, record_errors: Vec::new(), tells_log_start: false }
+    fn without_log_start(reason: RejectReason, detail: &'static str) -> Self {
+        Self { reason, detail, message: None, record_errors: Vec::new(), includes_log_start: false }
     }
 
     /// Creates a rejection whose response includes the log start offset, as when Kafka's log layer rejects a batch.
-    fn late(reason: RejectReason, detail: &'static str) -> Self {
-        Self { tells_log_start: true, ..Self::early(reason, detail) }
+    fn with_log_start(reason: RejectReason, detail: &'static str) -> Self {
+        Self { includes_log_start: true, ..Self::without_log_start(reason, detail) }
     }
 
     fn invalid(detail: &'static str) -> Self {
-        Self::late(RejectReason::InvalidRecord, detail)
+        Self::with_log_start(RejectReason::InvalidRecord, detail)
     }
 }
 
@@ -266,13 +266,13 @@ impl From<CompressionError> for Rejected {
     fn from(error: CompressionError) -> Self {
         match error {
             CompressionError::UnknownCodec => {
-                Self::late(RejectReason::UnsupportedCompressionType, "unknown compression type")
+                Self::with_log_start(RejectReason::UnsupportedCompressionType, "unknown compression type")
             }
             // Kafka returns UNKNOWN_SERVER_ERROR here, which is less informative. Clients retry neither error.
             CompressionError::Corrupt(_) => Self::invalid("the records cannot be decompressed"),
             // The client may succeed by splitting the batch.
             CompressionError::TooLarge(_) => {
-                Self::early(RejectReason::MessageTooLarge, "the records are too large when decompressed")
+                Self::without_log_start(RejectReason::MessageTooLarge, "the records are too large when decompressed")
             }
         }
     }
@@ -291,9 +291,9 @@ pub fn validate<'a>(
     append: &Append<'_>,
     scratch: &mut Scratch,
 ) -> Result<Validated<'a>, Rejected> {
-    let nobody_waits = async |_: usize| {};
-    let in_turns = pin!(validate_in_turns(records, rules, append, scratch, &nobody_waits));
-    match in_turns.poll(&mut Context::from_waker(Waker::noop())) {
+    let never_yield = async |_: usize| {};
+    let future = pin!(validate_yielding(records, rules, append, scratch, &never_yield));
+    match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
         Poll::Pending => unreachable!("validation cannot suspend when the progress callback never yields"),
     }
@@ -303,20 +303,20 @@ pub fn validate<'a>(
 ///
 /// # Errors
 /// Returns the first check that fails.
-pub async fn validate_in_turns<'a>(
+pub async fn validate_yielding<'a>(
     records: &'a [u8],
     rules: &TopicRules,
     append: &Append<'_>,
     scratch: &mut Scratch,
-    work: &impl AsyncFn(usize),
+    on_progress: &impl AsyncFn(usize),
 ) -> Result<Validated<'a>, Rejected> {
-    let batch = sole_batch(records, append.origin)?;
+    let batch = parse_single_batch(records, append.origin)?;
     check_envelope(&batch, rules, append.origin)?;
     if let Origin::Client { .. } = append.origin {
         check_client_header(&batch)?;
     }
     let source = batch.attributes().codec().ok_or(CompressionError::UnknownCodec)?;
-    let mut walk = Walk::new(&batch, rules, append);
+    let mut validator = RecordValidator::new(&batch, rules, append);
     let section = batch.records_section();
     let bytes = match rules.compression {
         Some((target, level)) if target != source => {
@@ -324,36 +324,36 @@ pub async fn validate_in_turns<'a>(
             let size = (source == Codec::None).then_some(section.len());
             let encoder = Encoder::new(target, level, header, rules.max_message_bytes, size);
             let mut stream = scratch.stream(source, section, usize::MAX, Some(encoder))?;
-            walk.stream(&mut stream, work).await?;
+            validator.stream(&mut stream, on_progress).await?;
             Some(stream.into_copy().expect("the stream was created with an encoder").finish())
         }
         _ if source == Codec::None => {
-            work(section.len()).await;
-            walk.slice(section)?;
+            on_progress(section.len()).await;
+            validator.slice(section)?;
             None
         }
         _ => {
             let mut stream = scratch.stream(source, section, usize::MAX, None)?;
-            walk.stream(&mut stream, work).await?;
+            validator.stream(&mut stream, on_progress).await?;
             None
         }
     };
-    let newest = walk.finish()?;
+    let newest = validator.finish()?;
     let bytes = match bytes {
         None => Cow::Borrowed(batch.bytes()),
         Some(compressed) => {
             let (target, _) = rules.compression.expect("a batch is recompressed only if the topic has a codec");
-            Cow::Owned(sealed(&batch, target, compressed.ok_or_else(too_large)?))
+            Cow::Owned(finish_recompressed(&batch, target, compressed.ok_or_else(too_large)?))
         }
     };
-    let validated = stamp(&batch, bytes, rules, append.now_ms, newest);
+    let validated = apply_timestamp(&batch, bytes, rules, append.now_ms, newest);
     check_sizes(&validated.batch, rules)?;
     Ok(validated)
 }
 
 /// Updates the codec, length and CRC of a recompressed batch. The records are not re-encoded, because their format is
 /// the same under every codec.
-fn sealed(batch: &BatchView<'_>, target: Codec, mut bytes: Vec<u8>) -> Vec<u8> {
+fn finish_recompressed(batch: &BatchView<'_>, target: Codec, mut bytes: Vec<u8>) -> Vec<u8> {
     let attributes = batch.attributes().with_codec(target);
     batch::put(&mut bytes, batch::ATTRIBUTES, attributes.0.to_be_bytes());
     batch::seal(&mut bytes);
@@ -361,9 +361,9 @@ fn sealed(batch: &BatchView<'_>, target: Codec, mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Parses `records` as exactly one batch. Like Kafka, ignores a trailing partial batch.
-fn sole_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, Rejected> {
-    let corrupt = |detail| Rejected::early(RejectReason::CorruptMessage, detail);
-    let invalid = |detail| Rejected::early(RejectReason::InvalidRecord, detail);
+fn parse_single_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, Rejected> {
+    let corrupt = |detail| Rejected::without_log_start(RejectReason::CorruptMessage, detail);
+    let invalid = |detail| Rejected::without_log_start(RejectReason::InvalidRecord, detail);
     let batch = BatchView::parse(records).map_err(|error| match error {
         BatchError::Truncated { .. } => invalid("no complete record batch"),
         BatchError::UnsupportedMagic(0 | 1) => invalid("record format versions (magic) 0 and 1 are not supported"),
@@ -374,42 +374,42 @@ fn sole_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, Rejected>
         && produce_version < FIRST_VERSION_WITH_ZSTD
         && batch.attributes().codec() == Some(Codec::Zstd)
     {
-        return Err(Rejected::early(
+        return Err(Rejected::without_log_start(
             RejectReason::UnsupportedCompressionType,
             "zstd requires Produce version 7 or later",
         ));
     }
-    match what_follows(&records[batch.total_size()..]) {
-        Follower::Nothing => Ok(batch),
-        Follower::Batch => Err(invalid("more than one record batch for a partition")),
-        Follower::Garbage => Err(corrupt("invalid data after the record batch")),
+    match classify_trailing_data(&records[batch.total_size()..]) {
+        TrailingData::Nothing => Ok(batch),
+        TrailingData::Batch => Err(invalid("more than one record batch for a partition")),
+        TrailingData::Garbage => Err(corrupt("invalid data after the record batch")),
     }
 }
 
 /// The data after a partition's first batch, classified as by Kafka's `ByteBufferLogInputStream`.
-enum Follower {
+enum TrailingData {
     /// No data, or an incomplete batch, which is ignored.
     Nothing,
     Batch,
     Garbage,
 }
 
-fn what_follows(rest: &[u8]) -> Follower {
+fn classify_trailing_data(rest: &[u8]) -> TrailingData {
     /// Minimum size of a record in Kafka's v0 message format.
-    const SHORTEST: i32 = 14;
+    const MIN_V0_RECORD_SIZE: i32 = 14;
     /// Size of the base offset and length fields.
     const PREFIX: usize = 12;
     const MAGIC_AT: usize = 16;
-    let Some(size) = rest.get(8..PREFIX) else { return Follower::Nothing };
+    let Some(size) = rest.get(8..PREFIX) else { return TrailingData::Nothing };
     let size = i32::from_be_bytes(size.try_into().expect("the length field is four bytes long"));
-    if size < SHORTEST {
-        return Follower::Garbage;
+    if size < MIN_V0_RECORD_SIZE {
+        return TrailingData::Garbage;
     }
     match rest.get(MAGIC_AT) {
-        None => Follower::Nothing,
-        Some(3..) => Follower::Garbage,
-        Some(_) if rest.len() - PREFIX < size as usize => Follower::Nothing,
-        Some(_) => Follower::Batch,
+        None => TrailingData::Nothing,
+        Some(3..) => TrailingData::Garbage,
+        Some(_) if rest.len() - PREFIX < size as usize => TrailingData::Nothing,
+        Some(_) => TrailingData::Batch,
     }
 }
 
@@ -421,7 +421,7 @@ fn check_envelope(batch: &BatchView<'_>, rules: &TopicRules, origin: Origin) -> 
         return Err(too_large());
     }
     if !batch.crc_ok() {
-        return Err(Rejected::early(RejectReason::CorruptMessage, "the CRC does not match"));
+        return Err(Rejected::without_log_start(RejectReason::CorruptMessage, "the CRC does not match"));
     }
     Ok(())
 }
@@ -445,17 +445,17 @@ fn check_client_header(batch: &BatchView<'_>) -> Result<(), Rejected> {
 }
 
 /// Corrects the batch's timestamp type and maxTimestamp if necessary, and builds the validation result.
-fn stamp<'a>(
+fn apply_timestamp<'a>(
     source: &BatchView<'a>,
     mut bytes: Cow<'a, [u8]>,
     rules: &TopicRules,
     now_ms: i64,
-    newest: Newest,
+    newest: MaxTimestamp,
 ) -> Validated<'a> {
     let log_append_time_ms = (rules.timestamp_type == TimestampType::LogAppendTime).then_some(now_ms);
     let newest = match log_append_time_ms {
         // All records share the append time, so the first record has the maximum.
-        Some(timestamp) => Newest { timestamp, offset_delta: 0 },
+        Some(timestamp) => MaxTimestamp { timestamp, offset_delta: 0 },
         None => newest,
     };
     let attributes = source.attributes();
@@ -486,36 +486,36 @@ fn check_sizes(batch: &[u8], rules: &TopicRules) -> Result<(), Rejected> {
         return Err(too_large());
     }
     if batch.len() > rules.segment_bytes {
-        return Err(Rejected::early(RejectReason::RecordListTooLarge, "the batch exceeds segment.bytes"));
+        return Err(Rejected::without_log_start(RejectReason::RecordListTooLarge, "the batch exceeds segment.bytes"));
     }
     Ok(())
 }
 
 fn too_large() -> Rejected {
-    Rejected::early(RejectReason::MessageTooLarge, "the batch exceeds max.message.bytes")
+    Rejected::without_log_start(RejectReason::MessageTooLarge, "the batch exceeds max.message.bytes")
 }
 
 /// The greatest timestamp of a batch, and the first record that has it.
 #[derive(Clone, Copy)]
-struct Newest {
+struct MaxTimestamp {
     timestamp: i64,
     offset_delta: i32,
 }
 
 /// Validates the records of a batch one by one, tracking errors and the maximum timestamp.
-struct Walk<'r> {
+struct RecordValidator<'r> {
     rules: &'r TopicRules,
     append: &'r Append<'r>,
     count: i32,
     base_timestamp: i64,
     /// The batch's maxTimestamp if the client marked the batch as LogAppendTime, which only a broker should do.
-    stamp: Option<i64>,
+    client_append_time: Option<i64>,
     consecutive: bool,
-    newest: Newest,
+    newest: MaxTimestamp,
     errors: RecordErrors,
 }
 
-impl<'r> Walk<'r> {
+impl<'r> RecordValidator<'r> {
     fn new(batch: &BatchView<'_>, rules: &'r TopicRules, append: &'r Append<'r>) -> Self {
         let stamped = batch.attributes().timestamp_type() == TimestampType::LogAppendTime;
         Self {
@@ -523,9 +523,9 @@ impl<'r> Walk<'r> {
             append,
             count: batch.record_count(),
             base_timestamp: batch.base_timestamp(),
-            stamp: stamped.then(|| batch.max_timestamp()),
+            client_append_time: stamped.then(|| batch.max_timestamp()),
             consecutive: true,
-            newest: Newest { timestamp: NO_TIMESTAMP, offset_delta: 0 },
+            newest: MaxTimestamp { timestamp: NO_TIMESTAMP, offset_delta: 0 },
             errors: RecordErrors::default(),
         }
     }
@@ -541,13 +541,13 @@ impl<'r> Walk<'r> {
     }
 
     /// Validates a records section while it is being decompressed.
-    async fn stream(&mut self, stream: &mut Stream<'_>, work: &impl AsyncFn(usize)) -> Result<(), Rejected> {
-        let mut told = 0;
+    async fn stream(&mut self, stream: &mut Stream<'_>, on_progress: &impl AsyncFn(usize)) -> Result<(), Rejected> {
+        let mut reported = 0;
         for index in 0..self.count {
-            let record = next_record(stream, &mut told, work).await?;
+            let record = next_record(stream, &mut reported, on_progress).await?;
             self.record(index, &record);
         }
-        work((stream.position() - told) as usize).await;
+        on_progress((stream.position() - reported) as usize).await;
         match stream.at_end()? {
             true => Ok(()),
             false => Err(Rejected::invalid("unexpected bytes after the last record")),
@@ -567,40 +567,40 @@ impl<'r> Walk<'r> {
         self.consecutive &= record.offset_delta == index;
         let timestamp = self.base_timestamp.wrapping_add(record.timestamp_delta);
         if timestamp > self.newest.timestamp {
-            self.newest = Newest { timestamp, offset_delta: record.offset_delta };
+            self.newest = MaxTimestamp { timestamp, offset_delta: record.offset_delta };
         }
         if self.rules.compacted && record.key.is_none() {
-            self.refuse_null_key(index);
-        } else if !self.is_timely(self.stamp.unwrap_or(timestamp)) {
-            self.refuse_timestamp(index, self.stamp.unwrap_or(timestamp));
+            self.reject_null_key(index);
+        } else if !self.is_valid_timestamp(self.client_append_time.unwrap_or(timestamp)) {
+            self.reject_timestamp(index, self.client_append_time.unwrap_or(timestamp));
         }
     }
 
     /// Applies Kafka's timestamp rule. On a CreateTime topic, a record's timestamp must be in the allowed range. If it
     /// has none, or the topic uses LogAppendTime, the client must not have set LogAppendTime.
     #[inline]
-    fn is_timely(&self, timestamp: i64) -> bool {
-        if !self.has_own_time(timestamp) {
-            return self.stamp.is_none();
+    fn is_valid_timestamp(&self, timestamp: i64) -> bool {
+        if !self.has_create_time(timestamp) {
+            return self.client_append_time.is_none();
         }
         let age = self.append.now_ms.saturating_sub(timestamp);
         age <= self.rules.timestamp_before_max_ms && age.saturating_neg() <= self.rules.timestamp_after_max_ms
     }
 
-    fn has_own_time(&self, timestamp: i64) -> bool {
+    fn has_create_time(&self, timestamp: i64) -> bool {
         self.rules.timestamp_type == TimestampType::CreateTime && timestamp != NO_TIMESTAMP
     }
 
     #[cold]
-    fn refuse_null_key(&mut self, index: i32) {
+    fn reject_null_key(&mut self, index: i32) {
         let partition = self.append.partition;
         self.errors
             .add(index, || format!("Compacted topic cannot accept message without key in topic partition {partition}"));
     }
 
     #[cold]
-    fn refuse_timestamp(&mut self, index: i32, timestamp: i64) {
-        let stamped = !self.has_own_time(timestamp);
+    fn reject_timestamp(&mut self, index: i32, timestamp: i64) {
+        let stamped = !self.has_create_time(timestamp);
         // Wrapping, as Java does in its message for an unlimited range.
         let from = self.append.now_ms.wrapping_sub(self.rules.timestamp_before_max_ms);
         let to = self.append.now_ms.wrapping_add(self.rules.timestamp_after_max_ms);
@@ -620,7 +620,7 @@ impl<'r> Walk<'r> {
     }
 
     /// Returns the maximum timestamp, or a rejection if any record was invalid.
-    fn finish(self) -> Result<Newest, Rejected> {
+    fn finish(self) -> Result<MaxTimestamp, Rejected> {
         // A coordinator's batches may have any increasing deltas.
         if !self.consecutive && self.append.origin != Origin::Coordinator {
             return Err(Rejected::invalid("the offset deltas are not consecutive from 0"));
@@ -661,7 +661,7 @@ impl RecordErrors {
         Some(Rejected {
             message: Some(message),
             record_errors: self.listed,
-            ..Rejected::late(reason, "the batch contains invalid records")
+            ..Rejected::with_log_start(reason, "the batch contains invalid records")
         })
     }
 

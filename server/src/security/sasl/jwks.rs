@@ -17,15 +17,15 @@ use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 use crate::security::scope::{Configs, Scope, jaas_options};
-use crate::security::stores::{LARGEST_FILE, Stores, read_file};
+use crate::security::stores::{MAX_FILE_BYTES, Stores, read_file};
 
 /// Maximum number of keys kept from a JWKS.
-const MOST_KEYS: usize = 256;
+const MAX_KEYS: usize = 256;
 /// Maximum number of keys tried for a token without a key id. Limits the CPU time that an unauthenticated client can
 /// consume.
-const MOST_TRIED: usize = 8;
+const MAX_KEYS_TRIED: usize = 8;
 /// Timeout for fetching the JWKS over HTTP.
-const FETCH_PATIENCE: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A listener's cached token signing keys and their source. Shared by all cores.
 pub struct Jwks {
@@ -35,7 +35,7 @@ pub struct Jwks {
     /// The initial and maximum retry delay after a failed fetch.
     pub backoff: (Duration, Duration),
     keys: Mutex<Arc<[Key]>>,
-    is_wanted: AtomicBool,
+    needs_refresh: AtomicBool,
 }
 
 enum Source {
@@ -59,16 +59,17 @@ impl Jwks {
             None => {
                 let url = url.parse().ok().filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")));
                 if url.as_ref().and_then(Uri::authority).is_some_and(|it| it.as_str().contains('@')) {
-                    return Err(
-                        "sasl.oauthbearer.jwks.endpoint.url is visible to admin clients; remove the user and \
+                    return Err("sasl.oauthbearer.jwks.endpoint.url is visible to admin clients; remove the user and \
                          password from the URL"
-                            .to_owned(),
-                    );
+                        .to_owned());
                 }
                 // As in Kafka, the truststore settings are options of the JAAS config.
                 let trusted = scope.text("sasl.jaas.config").and_then(jaas_options).unwrap_or_default();
-                authorities(&trusted)?;
-                Source::Url(url.ok_or("sasl.oauthbearer.jwks.endpoint.url must be an https, http or file URL")?, trusted)
+                ca_certificates(&trusted)?;
+                Source::Url(
+                    url.ok_or("sasl.oauthbearer.jwks.endpoint.url must be an https, http or file URL")?,
+                    trusted,
+                )
             }
         };
         let time = |name| scope.duration(&format!("sasl.oauthbearer.jwks.endpoint.{name}.ms"));
@@ -77,7 +78,7 @@ impl Jwks {
             refresh: time("refresh"),
             backoff: (time("retry.backoff"), time("retry.backoff.max")),
             keys: Mutex::new(Arc::new([])),
-            is_wanted: AtomicBool::new(false),
+            needs_refresh: AtomicBool::new(false),
         };
         if jwks.is_file() {
             jwks.fetch()?;
@@ -91,13 +92,13 @@ impl Jwks {
     }
 
     /// Returns true if the keys come from a remote host over plain HTTP, where an attacker could replace them.
-    pub fn is_exposed(&self) -> bool {
+    pub fn is_insecure(&self) -> bool {
         matches!(&self.source, Source::Url(url, _) if url.scheme_str() == Some("http") && !is_local(url))
     }
 
     /// Returns true if a token has referred to an unknown key since the last call.
-    pub fn take_wish(&self) -> bool {
-        self.is_wanted.swap(false, Ordering::Relaxed)
+    pub fn take_refresh_request(&self) -> bool {
+        self.needs_refresh.swap(false, Ordering::Relaxed)
     }
 
     /// Fetches and installs the keys. Blocks the calling thread.
@@ -106,8 +107,8 @@ impl Jwks {
     /// If the source cannot be read or is not a JWKS. The previous keys stay in use.
     pub fn fetch(&self) -> Result<(), String> {
         match &self.source {
-            Source::File(path) => self.take(&read_file(path)?),
-            Source::Url(url, trusted) => self.take(&get(url, trusted)?),
+            Source::File(path) => self.load(&read_file(path)?),
+            Source::Url(url, trusted) => self.load(&get(url, trusted)?),
         }
     }
 
@@ -115,10 +116,10 @@ impl Jwks {
     ///
     /// # Errors
     /// If `json` is not a JWKS.
-    pub fn take(&self, json: &[u8]) -> Result<(), String> {
+    pub fn load(&self, json: &[u8]) -> Result<(), String> {
         let set: Value = serde_json::from_slice(json).unwrap_or_default();
         let keys = set["keys"].as_array().ok_or("the document at sasl.oauthbearer.jwks.endpoint.url is not a JWKS")?;
-        let keys = keys.iter().filter_map(Key::of).take(MOST_KEYS).collect();
+        let keys = keys.iter().filter_map(Key::from_jwk).take(MAX_KEYS).collect();
         *self.keys.lock().expect("the JWKS lock is not poisoned") = keys;
         Ok(())
     }
@@ -136,19 +137,19 @@ impl Jwks {
         let verifies = |key: &Key| {
             jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key.public, algorithm).unwrap_or(false)
         };
-        if named().filter(|key| key.algorithms.contains(&algorithm)).take(MOST_TRIED).any(verifies) {
+        if named().filter(|key| key.algorithms.contains(&algorithm)).take(MAX_KEYS_TRIED).any(verifies) {
             return Ok(());
         }
         if id.is_some() && named().next().is_some() {
             return Err("the token's signature is invalid");
         }
-        self.is_wanted.store(true, Ordering::Relaxed);
+        self.needs_refresh.store(true, Ordering::Relaxed);
         Err("the token's signing key is unknown")
     }
 }
 
 impl Key {
-    fn of(jwk: &Value) -> Option<Key> {
+    fn from_jwk(jwk: &Value) -> Option<Key> {
         use Algorithm as A;
         let text = |name| jwk[name].as_str();
         let (algorithms, public): (&[Algorithm], _) = match (text("kty")?, text("crv")) {
@@ -162,10 +163,10 @@ impl Key {
             ("OKP", Some("Ed25519")) => (&[A::EdDSA], DecodingKey::from_ed_components(text("x")?)),
             _ => return None,
         };
-        let is_meant = |algorithm: &Algorithm| {
+        let is_allowed = |algorithm: &Algorithm| {
             text("alg").is_none_or(|only| only.parse().is_ok_and(|only: Algorithm| only == *algorithm))
         };
-        let algorithms = algorithms.iter().copied().filter(is_meant).collect();
+        let algorithms = algorithms.iter().copied().filter(is_allowed).collect();
         Some(Key { id: text("kid").map(str::to_owned), algorithms, public: public.ok()? })
     }
 }
@@ -175,14 +176,14 @@ fn is_local(url: &Uri) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
-fn authorities(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, String> {
-    let authorities = Stores::read(&Scope::of_all(trusted)).and_then(|stores| stores.authorities_of_servers());
-    authorities.map_err(|why| format!("cannot load the truststore configured in sasl.jaas.config: {why}"))
+fn ca_certificates(trusted: &Configs) -> Result<Vec<CertificateDer<'static>>, String> {
+    let ca_certificates = Stores::read(&Scope::global(trusted)).and_then(|stores| stores.server_cas());
+    ca_certificates.map_err(|reason| format!("cannot load the truststore configured in sasl.jaas.config: {reason}"))
 }
 
 /// Downloads `url`. Redirects are not followed, because they could lead to a URL without TLS.
 fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
-    let roots: Vec<_> = authorities(trusted)?.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
+    let roots: Vec<_> = ca_certificates(trusted)?.iter().map(|root| Certificate::from_der(root).to_owned()).collect();
     let tls = TlsConfig::builder()
         .root_certs(RootCerts::new_with_certs(&roots))
         .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
@@ -191,12 +192,12 @@ fn get(url: &Uri, trusted: &Configs) -> Result<Vec<u8>, String> {
         .tls_config(tls.build())
         .proxy(proxy)
         .max_redirects(0)
-        .timeout_global(Some(FETCH_PATIENCE));
+        .timeout_global(Some(FETCH_TIMEOUT));
     let body = config
         .build()
         .new_agent()
         .get(url)
         .call()
-        .and_then(|mut answer| answer.body_mut().with_config().limit(LARGEST_FILE).read_to_vec());
+        .and_then(|mut response| response.body_mut().with_config().limit(MAX_FILE_BYTES).read_to_vec());
     body.map_err(|error| format!("cannot fetch the JWKS from {}: {error}", url.host().unwrap_or_default()))
 }

@@ -7,13 +7,13 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde_json::{Map, Value};
 
 use super::jwks::Jwks;
-use super::{Failure, Identity, Mechanism, Step, gs2};
+use super::{Identity, Mechanism, SaslFailure, SaslStep, parse_gs2_header};
 use crate::security::scope::Scope;
 
 /// The error sent to the client for any rejected token. It does not reveal the reason.
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
 /// Maximum token size in bytes. A token with hundreds of groups needs about a quarter of this.
-const TOKEN_BYTES: usize = 64 << 10;
+const MAX_TOKEN_BYTES: usize = 64 << 10;
 /// Maximum length of a user name in bytes. The name is kept for the lifetime of the connection.
 const USER_BYTES: usize = 1 << 10;
 
@@ -32,15 +32,19 @@ impl Validator {
     /// Creates the validator, or warns and returns `None` if no JWKS URL is configured.
     pub(super) fn new(scope: &Scope<'_>) -> Result<Option<Validator>, String> {
         let Some(jwks) = Jwks::new(scope)? else {
-            tracing::warn!("OAUTHBEARER is enabled without sasl.oauthbearer.jwks.endpoint.url: every token will be rejected");
+            tracing::warn!(
+                "OAUTHBEARER is enabled without sasl.oauthbearer.jwks.endpoint.url: every token will be rejected"
+            );
             return Ok(None);
         };
         let text = |name| scope.text(name).map(str::to_owned);
         let audiences: Vec<String> =
             scope.list("sasl.oauthbearer.expected.audience").into_iter().map(str::to_owned).collect();
         if audiences.is_empty() {
-            tracing::warn!("sasl.oauthbearer.expected.audience is not set: tokens issued for other services will also be \
-                 accepted");
+            tracing::warn!(
+                "sasl.oauthbearer.expected.audience is not set: tokens issued for other services will also be \
+                 accepted"
+            );
         }
         Ok(Some(Validator {
             jwks,
@@ -54,25 +58,27 @@ impl Validator {
 
     fn validate(&self, token: &str, now_ms: i64) -> Result<Identity, &'static str> {
         let malformed = "the token is not a signed JWT";
-        let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES).ok_or(malformed)?;
+        let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= MAX_TOKEN_BYTES).ok_or(malformed)?;
         let (header, claims) = signed.split_once('.').ok_or(malformed)?;
-        let header = object(header).ok_or(malformed)?;
+        let header = decode_object(header).ok_or(malformed)?;
         if header.contains_key("crit") {
             return Err("the token has an unsupported critical header (crit)");
         }
         let algorithm = header.get("alg").and_then(Value::as_str).ok_or(malformed)?;
         let key_id = header.get("kid").map(|id| id.as_str().ok_or(malformed)).transpose()?;
         self.jwks.verify(key_id, algorithm, signed, signature)?;
-        self.believe(&object(claims).ok_or(malformed)?, now_ms)
+        self.check_claims(&decode_object(claims).ok_or(malformed)?, now_ms)
     }
 
-    fn believe(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Identity, &'static str> {
+    fn check_claims(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Identity, &'static str> {
         let time_ms = |name| claims.get(name).map(|seconds| seconds.as_f64().map(|seconds| (seconds * 1000.0) as i64));
-        let (expiry_ms, issue_ms) =
-            time_ms("exp").flatten().zip(time_ms("iat").flatten()).ok_or("the token is missing the exp or iat claim")?;
+        let (expiry_ms, issue_ms) = time_ms("exp")
+            .flatten()
+            .zip(time_ms("iat").flatten())
+            .ok_or("the token is missing the exp or iat claim")?;
         let last_ms = expiry_ms.saturating_add(self.skew_ms);
-        let is_audience = |audience: &Value| self.audiences.iter().any(|own| audience == own);
-        let is_for_this = |audience: &Value| {
+        let is_audience = |audience: &Value| self.audiences.iter().any(|expected| audience == expected);
+        let matches_audience = |audience: &Value| {
             audience.as_array().map_or_else(|| is_audience(audience), |all| all.iter().any(is_audience))
         };
         // Reject surrounding whitespace. Kafka trims it, which lets a user named "admin " become admin.
@@ -82,10 +88,14 @@ impl Validator {
             _ if time_ms("nbf").is_some_and(|ms| ms.is_none_or(|ms| ms > now_ms + self.skew_ms)) => {
                 Err("the token is not valid yet")
             }
-            _ if self.issuer.as_ref().is_some_and(|own| claims.get("iss").is_none_or(|issuer| issuer != own)) => {
+            _ if self
+                .issuer
+                .as_ref()
+                .is_some_and(|expected| claims.get("iss").is_none_or(|issuer| issuer != expected)) =>
+            {
                 Err("the token is from another issuer")
             }
-            _ if !self.audiences.is_empty() && !claims.get("aud").is_some_and(is_for_this) => {
+            _ if !self.audiences.is_empty() && !claims.get("aud").is_some_and(matches_audience) => {
                 Err("the token is for another audience")
             }
             _ if claims.get(&self.scope_claim).is_some_and(|scope| !scope.is_string() && !scope.is_array()) => {
@@ -96,34 +106,43 @@ impl Validator {
             // allowance.
             Some(user) => Ok(Identity {
                 expiry_ms: Some(if expiry_ms > now_ms { expiry_ms } else { last_ms }),
-                ..Identity::of(user)
+                ..Identity::for_user(user)
             }),
         }
     }
 }
 
 /// Authenticates a client from its OAUTHBEARER initial response.
-pub(super) fn judge(message: &[u8], validator: Option<&Validator>, now_ms: i64) -> Result<Step, Failure> {
-    let (as_whom, token) =
-        parse(message).ok_or_else(|| Failure::invalid(Mechanism::OAuthBearer, "the OAUTHBEARER message is malformed"))?;
+pub(super) fn authenticate(
+    message: &[u8],
+    validator: Option<&Validator>,
+    now_ms: i64,
+) -> Result<SaslStep, SaslFailure> {
+    let (authorization_id, token) = parse(message)
+        .ok_or_else(|| SaslFailure::invalid(Mechanism::OAuthBearer, "the OAUTHBEARER message is malformed"))?;
     let identity = match validator
         .ok_or("the listener has no JWKS URL configured")
         .and_then(|validator| validator.validate(token, now_ms))
     {
         Ok(identity) => identity,
-        Err(reason) => return Ok(Step::Doomed(Failure::new(INVALID_TOKEN, reason))),
+        Err(reason) => return Ok(SaslStep::ErrorChallenge(SaslFailure::new(INVALID_TOKEN, reason))),
     };
-    let Some(other) = as_whom.filter(|id| *id != identity.user) else { return Ok(Step::Done(Vec::new(), identity)) };
+    let Some(other) = authorization_id.filter(|id| *id != identity.user) else {
+        return Ok(SaslStep::Done(Vec::new(), identity));
+    };
     let message = format!(
         "Authentication failed: Client requested an authorization id ({other:.USER_BYTES$}) that is different from the token's principal name ({})",
         identity.user
     );
-    Err(Failure { user: Some(identity.user), ..Failure::new(message, "the authorization id differs from the token's subject") })
+    Err(SaslFailure {
+        user: Some(identity.user),
+        ..SaslFailure::new(message, "the authorization id differs from the token's subject")
+    })
 }
 
 /// Extracts the authorization id and the bearer token from an initial response, ignoring extensions.
 fn parse(message: &[u8]) -> Option<(Option<String>, &str)> {
-    let (as_whom, pairs) = gs2(str::from_utf8(message).ok()?)?;
+    let (authorization_id, pairs) = parse_gs2_header(str::from_utf8(message).ok()?)?;
     let mut auth = None;
     for pair in pairs.strip_prefix('\x01')?.strip_suffix("\x01\x01")?.split('\x01') {
         let (key, value) = pair
@@ -134,9 +153,9 @@ fn parse(message: &[u8]) -> Option<(Option<String>, &str)> {
         }
     }
     let (scheme, token) = auth?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some((as_whom, token.trim_start_matches(' ')))
+    scheme.eq_ignore_ascii_case("bearer").then_some((authorization_id, token.trim_start_matches(' ')))
 }
 
-fn object(part: &str) -> Option<Map<String, Value>> {
+fn decode_object(part: &str) -> Option<Map<String, Value>> {
     serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(part).ok()?).ok()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use engine::metadata::scram::ScramMechanism::Sha256;
 
-use super::{Failure, Identity, are_same};
+use super::{Identity, SaslFailure, constant_time_eq};
 use crate::security::scope::{Scope, jaas_options};
 
 /// Maps user names to SHA-256 password hashes. Comparing hashes takes the same time for passwords of any length.
@@ -23,25 +23,27 @@ impl Users {
         Ok(Users(options.iter().filter_map(user).collect()))
     }
 
-    pub(super) fn judge(&self, token: &[u8]) -> Result<Identity, Failure> {
-        let malformed = |message: &str| Err(Failure::new(message, "the PLAIN message is malformed"));
-        let (as_whom, user, password) = match token.splitn(4, |byte| *byte == 0).collect::<Vec<_>>()[..] {
+    pub(super) fn authenticate(&self, token: &[u8]) -> Result<Identity, SaslFailure> {
+        let malformed = |message: &str| Err(SaslFailure::new(message, "the PLAIN message is malformed"));
+        let (authorization_id, user, password) = match token.splitn(4, |byte| *byte == 0).collect::<Vec<_>>()[..] {
             [_, [], _] => return malformed("Authentication failed: username not specified"),
             [_, _, []] => return malformed("Authentication failed: password not specified"),
-            [as_whom, user, password] => (as_whom, user, password),
+            [authorization_id, user, password] => (authorization_id, user, password),
             ref fields => {
                 return malformed(&format!("Invalid SASL/PLAIN response: expected 3 tokens, got {}", fields.len()));
             }
         };
         let known = str::from_utf8(user).ok().and_then(|user| self.0.get_key_value(user));
-        let is_right = are_same(&Sha256.hash(password), known.map_or(&[0; 32], |(_, hash)| hash));
-        let refused = |reason| Failure::new("Authentication failed: Invalid username or password", reason);
-        let Some((name, _)) = known else { return Err(refused("there is no such user")) };
+        let is_correct = constant_time_eq(&Sha256.hash(password), known.map_or(&[0; 32], |(_, hash)| hash));
+        let rejected = |reason| SaslFailure::new("Authentication failed: Invalid username or password", reason);
+        let Some((name, _)) = known else { return Err(rejected("there is no such user")) };
         match () {
-            () if !is_right => Err(refused("the password is wrong")),
-            () if !as_whom.is_empty() && as_whom != user => Err(Failure::foreign_authorization_id()),
-            () => Ok(Identity::of(name)),
+            () if !is_correct => Err(rejected("the password is wrong")),
+            () if !authorization_id.is_empty() && authorization_id != user => {
+                Err(SaslFailure::foreign_authorization_id())
+            }
+            () => Ok(Identity::for_user(name)),
         }
-        .map_err(|failure| Failure { user: Some(name.clone()), ..failure })
+        .map_err(|failure| SaslFailure { user: Some(name.clone()), ..failure })
     }
 }

@@ -11,11 +11,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use engine::controller::scram::{MIN_ITERATIONS, SaltedPassword};
 use engine::metadata::scram::{ScramCredential, ScramMechanism};
 
-use super::{Failure, Identity, Mechanism, World, are_same, gs2, unescaped};
+use super::{Identity, Mechanism, SaslContext, SaslFailure, constant_time_eq, parse_gs2_header, unescaped};
 use crate::security::principal::user_of;
 
 /// Maximum size of a SCRAM message in bytes. The first message stays in memory until the final one arrives.
-const MESSAGE_BYTES: usize = 4 << 10;
+const MAX_MESSAGE_BYTES: usize = 4 << 10;
 /// The GS2 header of a client that sends no authorization id.
 const HEADER: &str = "n,,";
 
@@ -32,18 +32,23 @@ pub struct Challenge {
 }
 
 impl Challenge {
-    pub(super) fn new(mechanism: ScramMechanism, first: &[u8], world: &World<'_>) -> Result<Challenge, Failure> {
-        let malformed = || Failure::invalid(Mechanism::Scram(mechanism), "the SCRAM client-first message is malformed");
+    pub(super) fn new(
+        mechanism: ScramMechanism,
+        first: &[u8],
+        context: &SaslContext<'_>,
+    ) -> Result<Challenge, SaslFailure> {
+        let malformed =
+            || SaslFailure::invalid(Mechanism::Scram(mechanism), "the SCRAM client-first message is malformed");
         let message = text(first).ok_or_else(malformed)?;
-        let (as_whom, first) = gs2(message).ok_or_else(malformed)?;
+        let (authorization_id, first) = parse_gs2_header(message).ok_or_else(malformed)?;
         let (name, nonce, is_token) = parse_first(first).ok_or_else(malformed)?;
-        if as_whom.is_some_and(|id| id != name) {
-            return Err(Failure::foreign_authorization_id());
+        if authorization_id.is_some_and(|id| id != name) {
+            return Err(SaslFailure::foreign_authorization_id());
         }
         let (header, first) = (message[..message.len() - first.len()].to_owned(), first.to_owned());
-        let nonce = format!("{nonce}{}", random_text(world.random));
+        let nonce = format!("{nonce}{}", random_text(context.random));
         let mut challenge = Challenge { mechanism, name, is_token, header, first, nonce, message: String::new() };
-        let (ScramCredential { salt, iterations, .. }, _) = challenge.credential(world);
+        let (ScramCredential { salt, iterations, .. }, _) = challenge.credential(context);
         challenge.message = format!("r={},s={},i={iterations}", challenge.nonce, BASE64_STANDARD.encode(salt));
         Ok(challenge)
     }
@@ -53,27 +58,30 @@ impl Challenge {
     }
 
     /// Verifies the client-final message. Returns the server-final message and the client's identity.
-    pub(super) fn judge(&self, last: &[u8], world: &World<'_>) -> Result<(Vec<u8>, Identity), Failure> {
-        let (credential, identity) = self.credential(world);
+    pub(super) fn verify(&self, last: &[u8], context: &SaslContext<'_>) -> Result<(Vec<u8>, Identity), SaslFailure> {
+        let (credential, identity) = self.credential(context);
         let user = identity.as_ref().ok().map(|identity| identity.user.clone());
-        let refused =
-            |reason| Failure { user: user.clone(), ..Failure::invalid(Mechanism::Scram(self.mechanism), reason) };
-        let (signed, proof) =
-            self.parse_last(last).ok_or_else(|| refused("the SCRAM client-final message is malformed or belongs to another exchange"))?;
-        let all = format!("{},{},{signed}", self.first, self.message);
-        let signature = self.mechanism.hmac(&credential.stored_key, all.as_bytes());
-        let is_right = are_same(&self.mechanism.hash(&xor(&proof, &signature)), &credential.stored_key)
+        let rejected = |reason| SaslFailure {
+            user: user.clone(),
+            ..SaslFailure::invalid(Mechanism::Scram(self.mechanism), reason)
+        };
+        let (signed, proof) = self
+            .parse_final(last)
+            .ok_or_else(|| rejected("the SCRAM client-final message is malformed or belongs to another exchange"))?;
+        let auth_message = format!("{},{},{signed}", self.first, self.message);
+        let signature = self.mechanism.hmac(&credential.stored_key, auth_message.as_bytes());
+        let is_correct = constant_time_eq(&self.mechanism.hash(&xor(&proof, &signature)), &credential.stored_key)
             && proof.len() == signature.len();
-        let identity = identity.map_err(refused)?;
-        if !is_right {
-            return Err(refused("the password is wrong"));
+        let identity = identity.map_err(rejected)?;
+        if !is_correct {
+            return Err(rejected("the password is wrong"));
         }
-        Ok((verifier(self.mechanism, &credential, &all).into(), identity))
+        Ok((verifier(self.mechanism, &credential, &auth_message).into(), identity))
     }
 
     /// Splits the client-final message into its signed part and the proof. Returns `None` if it is malformed or its
     /// header or nonce does not match.
-    fn parse_last<'m>(&self, last: &'m [u8]) -> Option<(&'m str, Vec<u8>)> {
+    fn parse_final<'m>(&self, last: &'m [u8]) -> Option<(&'m str, Vec<u8>)> {
         let (signed, proof) = text(last)?.rsplit_once(",p=")?;
         let mut attributes = signed.split(',');
         let header = BASE64_STANDARD.decode(attributes.next()?.strip_prefix("c=")?).ok()?;
@@ -83,41 +91,41 @@ impl Challenge {
 
     /// Looks up the credential and identity of the user or token. If there is none, returns a deterministic fake
     /// credential that no proof matches, with the reason.
-    fn credential(&self, world: &World<'_>) -> (ScramCredential, Result<Identity, &'static str>) {
+    fn credential(&self, context: &SaslContext<'_>) -> (ScramCredential, Result<Identity, &'static str>) {
         let seed = [&[u8::from(self.is_token)], self.name.as_bytes()].concat();
-        let secret = self.mechanism.hmac(&world.image.scram_secret.0, &seed);
+        let secret = self.mechanism.hmac(&context.image.scram_secret.0, &seed);
         let bits = u128::from_be_bytes(*secret.first_chunk().expect("an HMAC has at least 16 bytes"));
-        let nobodys = ScramCredential::new(self.mechanism, base36(bits).as_bytes(), &secret, MIN_ITERATIONS);
-        let found = if self.is_token { self.of_token(world) } else { self.of_user(world) };
+        let fake = ScramCredential::new(self.mechanism, base36(bits).as_bytes(), &secret, MIN_ITERATIONS);
+        let found = if self.is_token { self.find_token(context) } else { self.find_user(context) };
         match found {
             Ok((credential, identity)) => (credential.clone(), Ok(identity)),
-            Err(reason) => (nobodys, Err(reason)),
+            Err(reason) => (fake, Err(reason)),
         }
     }
 
-    fn of_user<'w>(&self, world: &World<'w>) -> Result<(&'w ScramCredential, Identity), &'static str> {
-        let credential = world.image.scram.get(&self.name).and_then(|credentials| credentials.get(&self.mechanism));
-        Ok((credential.ok_or("there is no such user")?, Identity::of(&self.name)))
+    fn find_user<'w>(&self, context: &SaslContext<'w>) -> Result<(&'w ScramCredential, Identity), &'static str> {
+        let credential = context.image.scram.get(&self.name).and_then(|credentials| credentials.get(&self.mechanism));
+        Ok((credential.ok_or("there is no such user")?, Identity::for_user(&self.name)))
     }
 
-    fn of_token<'w>(&self, world: &World<'w>) -> Result<(&'w ScramCredential, Identity), &'static str> {
-        let token = world.image.tokens.get(&self.name);
-        let token = token.filter(|token| world.token_key.is_some_and(|key| key.has_made(&self.name, token)));
+    fn find_token<'w>(&self, context: &SaslContext<'w>) -> Result<(&'w ScramCredential, Identity), &'static str> {
+        let token = context.image.tokens.get(&self.name);
+        let token = token.filter(|token| context.token_key.is_some_and(|key| key.has_issued(&self.name, token)));
         let token = token.ok_or("there is no such delegation token")?;
         let mut expiry_ms = Some(token.expiry_ms);
         if planted!(TokenAfterExpiry) {
             expiry_ms = None;
         }
-        if expiry_ms.is_some_and(|ms| ms <= world.now_ms) {
+        if expiry_ms.is_some_and(|ms| ms <= context.now_ms) {
             return Err("the delegation token has expired");
         }
         let user = user_of(&token.owner).to_owned();
-        Ok((token.credential(self.mechanism), Identity { user, is_by_token: true, expiry_ms }))
+        Ok((token.credential(self.mechanism), Identity { user, is_token_authenticated: true, expiry_ms }))
     }
 }
 
 fn text(message: &[u8]) -> Option<&str> {
-    str::from_utf8(message).ok().filter(|text| text.len() <= MESSAGE_BYTES)
+    str::from_utf8(message).ok().filter(|text| text.len() <= MAX_MESSAGE_BYTES)
 }
 
 /// Parses a client-first message into the name, the nonce, and whether the name is a token id. Unknown extensions are
@@ -132,8 +140,8 @@ fn parse_first(first: &str) -> Option<(String, &str, bool)> {
     (!nonce.is_empty() && nonce.bytes().all(|byte| byte.is_ascii_graphic())).then_some((name, nonce, is_token))
 }
 
-fn verifier(mechanism: ScramMechanism, credential: &ScramCredential, all: &str) -> String {
-    format!("v={}", BASE64_STANDARD.encode(mechanism.hmac(&credential.server_key, all.as_bytes())))
+fn verifier(mechanism: ScramMechanism, credential: &ScramCredential, auth_message: &str) -> String {
+    format!("v={}", BASE64_STANDARD.encode(mechanism.hmac(&credential.server_key, auth_message.as_bytes())))
 }
 
 fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
@@ -202,14 +210,14 @@ impl Login {
         let salted = hi(self.mechanism, password, &BASE64_STANDARD.decode(attribute("s=")?).ok()?, iterations);
         let credential = ScramCredential::new(self.mechanism, &[], &salted, 0);
         let signed = format!("c={},r={nonce}", BASE64_STANDARD.encode(HEADER));
-        let all = format!("{},{challenge},{signed}", self.first);
+        let auth_message = format!("{},{challenge},{signed}", self.first);
         let proof = xor(
             &self.mechanism.hmac(&salted, b"Client Key"),
-            &self.mechanism.hmac(&credential.stored_key, all.as_bytes()),
+            &self.mechanism.hmac(&credential.stored_key, auth_message.as_bytes()),
         );
         Some((
             format!("{signed},p={}", BASE64_STANDARD.encode(proof)).into(),
-            verifier(self.mechanism, &credential, &all).into(),
+            verifier(self.mechanism, &credential, &auth_message).into(),
         ))
     }
 }
@@ -229,43 +237,50 @@ mod tests {
         image
     }
 
-    fn world(image: &MetadataImage) -> World<'_> {
-        World { image, token_key: None, now_ms: 0, random: &|| 7 }
+    fn context(image: &MetadataImage) -> SaslContext<'_> {
+        SaslContext { image, token_key: None, now_ms: 0, random: &|| 7 }
     }
 
     #[test]
-    fn the_client_says_what_rfc_7677_says() {
+    fn client_matches_rfc_7677_example() {
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
         let login = Login::new(Sha256, "user", false, &nonce[..20]);
-        let (last, answer) = login
+        let (last, response) = login
             .last(format!("r={nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096").as_bytes(), "pencil")
             .expect("the challenge is valid");
         assert_eq!(last, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=").as_bytes());
-        assert_eq!(answer, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
+        assert_eq!(response, b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
     #[test]
-    fn a_stranger_is_answered_as_a_wrong_password_is() {
+    fn unknown_user_is_indistinguishable_from_wrong_password() {
         let image = with_user("right");
         let tried = |name, password| {
             let login = Login::new(Sha256, name, false, "nonce");
-            let challenge = Challenge::new(Sha256, &login.first(), &world(&image)).expect("the client-first message is valid");
-            let (last, answer) = login.last(&challenge.message(), password).expect("the challenge is valid");
-            let judged = challenge.judge(&last, &world(&image));
-            (challenge.message, judged.map(|(said, who)| (said == answer, who.user)).map_err(|failure| failure.message))
+            let challenge =
+                Challenge::new(Sha256, &login.first(), &context(&image)).expect("the client-first message is valid");
+            let (last, response) = login.last(&challenge.message(), password).expect("the challenge is valid");
+            let verified = challenge.verify(&last, &context(&image));
+            (
+                challenge.message,
+                verified
+                    .map(|(server_final, identity)| (server_final == response, identity.user))
+                    .map_err(|failure| failure.message),
+            )
         };
         assert_eq!(tried("a,b", "right").1, Ok((true, "a,b".to_owned())));
-        let (wrong, stranger) = (tried("a,b", "wrong"), tried("nobody", "right"));
-        assert_eq!((wrong.0.len(), &wrong.1), (stranger.0.len(), &stranger.1));
-        assert!(stranger.1.is_err() && stranger == tried("nobody", "again") && stranger != tried("other", "right"));
+        let (wrong, unknown) = (tried("a,b", "wrong"), tried("nobody", "right"));
+        assert_eq!((wrong.0.len(), &wrong.1), (unknown.0.len(), &unknown.1));
+        assert!(unknown.1.is_err() && unknown == tried("nobody", "again") && unknown != tried("other", "right"));
     }
 
     #[test]
-    fn a_password_that_changes_in_the_midst_is_of_no_use() {
+    fn password_changed_during_exchange_is_rejected() {
         let login = Login::new(Sha256, "a,b", false, "nonce");
-        let challenge = Challenge::new(Sha256, &login.first(), &world(&with_user("old"))).expect("the client-first message is valid");
+        let challenge = Challenge::new(Sha256, &login.first(), &context(&with_user("old")))
+            .expect("the client-first message is valid");
         let (last, _) = login.last(&challenge.message(), "old").expect("the challenge is valid");
-        assert!(challenge.judge(&last, &world(&with_user("old"))).is_ok());
-        assert!(challenge.judge(&last, &world(&with_user("new"))).is_err());
+        assert!(challenge.verify(&last, &context(&with_user("old"))).is_ok());
+        assert!(challenge.verify(&last, &context(&with_user("new"))).is_err());
     }
 }

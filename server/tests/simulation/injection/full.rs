@@ -13,26 +13,32 @@ use engine::io::Class;
 use engine::io::sim::CrashKind;
 use engine::protocol::ErrorCode;
 
-use super::{Error, FULL_PATIENCE, Life, PATIENCE, QUIET, SCRIPTS, STILL, Script, each};
-use crate::alone::Alone;
-use crate::caller::{Caller, Step};
-use crate::{setting, show_log};
+use super::{
+    FULL_DISK_TIMEOUT, InjectedError, NO_ROLL_MS, SCRIPTS, SETTLE_TIME, STEP_TIMEOUT, Script, ScriptRun, run_jobs,
+};
+use crate::scripted_client::{ScriptedClient, Step};
+use crate::sole_member::SoleMember;
+use crate::{env_number, init_logging};
 
 use Step::{Append, Commit, Create, Delete, Restart, Wait};
 
 /// Limit, in virtual time, for starting on a full disk and for serving requests that need no disk space.
-const SOON: Duration = Duration::from_secs(2);
+const MAX_DELAY: Duration = Duration::from_secs(2);
 /// Enough starts to exhaust the startup reserve if each one leaked some of it.
 const MANY_STARTS: u64 = 80;
 /// The smallest journal, in bytes, that fits a coordinator's largest batch.
-const LEAST_JOURNAL: u64 = 1 << 20;
+const MIN_JOURNAL: u64 = 1 << 20;
 /// Creates two extra topics: one to fill the disk and one to delete once it is full.
-const OTHERS: [Step; 4] =
-    [Create("filler", 1, STILL), Create("spare", 2, STILL), Append("spare", 1, 3, 20_000), Commit("filler", 1)];
+const SETUP_STEPS: [Step; 4] = [
+    Create("filler", 1, NO_ROLL_MS),
+    Create("spare", 2, NO_ROLL_MS),
+    Append("spare", 1, 3, 20_000),
+    Commit("filler", 1),
+];
 
 /// When the disk fills up and how the broker then crashes.
 #[derive(Debug, Clone, Copy)]
-struct Full {
+struct FullDiskCase {
     /// Index of the script step before which the disk fills up.
     step: usize,
     /// Bytes left free.
@@ -42,14 +48,14 @@ struct Full {
     starts: u64,
 }
 
-impl Life {
-    fn live_full(mut self, full: Full) -> Result<(), String> {
-        self.error = Some(Error::NoSpace);
-        self.start_in_peace()?;
-        for step in OTHERS {
+impl ScriptRun {
+    fn run_with_full_disk(mut self, full: FullDiskCase) -> Result<(), String> {
+        self.error = Some(InjectedError::NoSpace);
+        self.start_without_faults()?;
+        for step in SETUP_STEPS {
             self.step(step)?;
         }
-        let member = self.ask_caller(PATIENCE, async |caller| Alone::join(caller, "alone").await)?;
+        let member = self.with_client(STEP_TIMEOUT, async |client| SoleMember::join(client, "alone").await)?;
         for (number, step) in self.script.steps.iter().enumerate() {
             if number == full.step {
                 self.cluster.world.fill_disk(self.cluster.broker, full.spare);
@@ -58,38 +64,38 @@ impl Life {
                 step if number < full.step => self.step(*step)?,
                 Wait(_) => self.step(*step)?,
                 Restart(..) => break,
-                step => drop(self.attempt(*step, FULL_PATIENCE)?),
+                step => drop(self.attempt(*step, FULL_DISK_TIMEOUT)?),
             }
         }
-        self.attempt(Append("filler", 0, 1_000, 20_000), FULL_PATIENCE)?;
-        self.watch(QUIET, || false)?;
+        self.attempt(Append("filler", 0, 1_000, 20_000), FULL_DISK_TIMEOUT)?;
+        self.run_until(SETTLE_TIME, || false)?;
         self.crash(full.end);
-        self.start_often(full.starts, full.end)?;
-        self.serves_without_room(&member).map_err(|what| format!("after one crash: {what}"))?;
+        self.restart_repeatedly(full.starts, full.end)?;
+        self.check_start_on_full_disk(&member).map_err(|description| format!("after one crash: {description}"))?;
         self.crash(CrashKind::TotalPowerLoss);
-        self.serves_without_room(&member).map_err(|what| format!("after two crashes: {what}"))?;
-        if !self.attempt(Delete("spare"), SOON)? {
+        self.check_start_on_full_disk(&member).map_err(|description| format!("after two crashes: {description}"))?;
+        if !self.attempt(Delete("spare"), MAX_DELAY)? {
             return Err("a topic could not be deleted to free space".to_owned());
         }
         self.cluster.world.set_disk_capacity(self.cluster.broker, 1 << 40);
-        self.check(true).map_err(|what| format!("after space was freed: {what}"))
+        self.check(true).map_err(|description| format!("after space was freed: {description}"))
     }
 
     /// Starts and crashes the broker `starts` times. The first start, and every third in the second half, completes and
     /// runs briefly. The others crash in the second half of startup, measured in disk operations.
-    fn start_often(&mut self, starts: u64, kind: CrashKind) -> Result<(), String> {
-        let mut whole = 0;
+    fn restart_repeatedly(&mut self, starts: u64, kind: CrashKind) -> Result<(), String> {
+        let mut startup_operations = 0;
         for number in 0..starts {
             let (world, broker) = (&self.cluster.world, self.cluster.broker);
             let began = world.disk_operations(broker);
-            let is_whole = number % 3 == 0 && (number == 0 || number >= starts / 2);
-            let most = if is_whole { u64::MAX } else { whole * (16 + number % 16) / 32 };
+            let completes = number % 3 == 0 && (number == 0 || number >= starts / 2);
+            let max = if completes { u64::MAX } else { startup_operations * (16 + number % 16) / 32 };
             self.cluster.start(self.shards, false);
             let is_over = || self.cluster.is_ready() || !self.cluster.is_running();
-            world.run_until(SOON, || is_over() || world.disk_operations(broker) - began >= most);
-            if is_whole {
-                whole = world.disk_operations(broker) - began;
-                world.run_until(SOON, || !self.cluster.is_running());
+            world.run_until(MAX_DELAY, || is_over() || world.disk_operations(broker) - began >= max);
+            if completes {
+                startup_operations = world.disk_operations(broker) - began;
+                world.run_until(MAX_DELAY, || !self.cluster.is_running());
             }
             let is_running = self.cluster.is_running();
             let failures = self.cluster.take_failures();
@@ -102,67 +108,67 @@ impl Life {
     }
 
     /// Starts the broker on a full disk and checks that it serves heartbeats and reads promptly.
-    fn serves_without_room(&mut self, member: &Alone) -> Result<(), String> {
+    fn check_start_on_full_disk(&mut self, member: &SoleMember) -> Result<(), String> {
         let cluster = &self.cluster;
         cluster.start(self.shards, false);
-        cluster.world.run_until(SOON, || cluster.is_ready() || !cluster.is_running());
+        cluster.world.run_until(MAX_DELAY, || cluster.is_ready() || !cluster.is_running());
         if !cluster.is_ready() || !cluster.is_running() {
             return Err(format!("the broker is not listening: {:?}", cluster.take_failures()));
         }
         let member = member.clone();
-        self.ask_caller(SOON, async move |caller| beat(caller, &member).await)
-            .map_err(|what| format!("Heartbeat: {what}"))?;
+        self.with_client(MAX_DELAY, async move |client| heartbeat_until_accepted(client, &member).await)
+            .map_err(|description| format!("Heartbeat: {description}"))?;
         let began = self.cluster.world.now();
         self.check(false)?;
         let took = self.cluster.world.now().since(began);
-        if took <= SOON { Ok(()) } else { Err(format!("reading takes {took:?}")) }
+        if took <= MAX_DELAY { Ok(()) } else { Err(format!("reading takes {took:?}")) }
     }
 
     /// Runs `action` on a new client. Fails if it does not finish within `limit`.
-    fn ask_caller<T: 'static>(
+    fn with_client<T: 'static>(
         &self,
         limit: Duration,
-        ask: impl AsyncFnOnce(&mut Caller) -> T + 'static,
+        action: impl AsyncFnOnce(&mut ScriptedClient) -> T + 'static,
     ) -> Result<T, String> {
-        let found = Rc::new(RefCell::new(None));
+        let output = Rc::new(RefCell::new(None));
         let io = self.cluster.world.io(self.cluster.clients, 0);
-        let (mut caller, result) = (Caller::new(&io, self.cluster.address), found.clone());
+        let (mut client, result) = (ScriptedClient::new(&io, self.cluster.address), output.clone());
         io.spawn(Class::Foreground, async move {
-            let value = ask(&mut caller).await;
+            let value = action(&mut client).await;
             *result.borrow_mut() = Some(value);
         });
         let cluster = &self.cluster;
-        cluster.world.run_until(limit, || found.borrow().is_some() || !cluster.is_running());
-        let value = found.borrow_mut().take();
+        cluster.world.run_until(limit, || output.borrow().is_some() || !cluster.is_running());
+        let value = output.borrow_mut().take();
         value.ok_or_else(|| format!("no response: {:?}", cluster.take_failures()))
     }
 }
 
 /// Sends heartbeats until the coordinator accepts one.
-async fn beat(caller: &mut Caller, member: &Alone) {
+async fn heartbeat_until_accepted(client: &mut ScriptedClient, member: &SoleMember) {
     loop {
-        match member.beat(caller).await {
+        match member.heartbeat(client).await {
             Some(ErrorCode::None) => return,
             Some(other) => assert!(other.retriable(), "Heartbeat returned the non-retriable error {other:?}"),
             None => {}
         }
-        caller.pause().await;
+        client.pause().await;
     }
 }
 
 /// Returns the combinations of step, free space and crash kind to test for a script.
-fn cases(script: &Script) -> Vec<Full> {
+fn cases(script: &Script) -> Vec<FullDiskCase> {
     let mut cases = Vec::new();
     for step in 0..script.steps.len() {
         for spare in [0, 40 << 10, 1 << 20] {
             for end in [CrashKind::Kill, CrashKind::PowerLoss, CrashKind::TotalPowerLoss] {
-                cases.push(Full { step, spare, end, starts: 0 });
+                cases.push(FullDiskCase { step, spare, end, starts: 0 });
             }
         }
     }
     let step = script.steps.len() - 1;
     for end in [CrashKind::Kill, CrashKind::TotalPowerLoss] {
-        cases.push(Full { step, spare: 0, end, starts: MANY_STARTS });
+        cases.push(FullDiskCase { step, spare: 0, end, starts: MANY_STARTS });
     }
     cases
 }
@@ -175,30 +181,31 @@ fn fill_disks(prepare: impl Fn() + Sync) -> Vec<String> {
     let jobs: Vec<_> = scripts
         .filter(|(_, script)| only.as_ref().is_none_or(|only| only == script.name))
         .flat_map(|(number, script)| cases(script).into_iter().map(move |full| (number, full)))
-        .filter(|(_, full)| setting("NTH").is_none_or(|step| step == full.step as u64))
+        .filter(|(_, full)| env_number("NTH").is_none_or(|step| step == full.step as u64))
         .collect();
     println!("{} runs", jobs.len());
-    each(&jobs, prepare, |(number, full)| {
-        let life = Life::begin(&SCRIPTS[*number], *number as u64);
-        let (journal, memory) = life.cluster.sizes();
+    run_jobs(&jobs, prepare, |(number, full)| {
+        let run = ScriptRun::new(&SCRIPTS[*number], *number as u64);
+        let (journal, memory) = run.cluster.sizes();
         match full.starts {
-            0 => life.cluster.resize(journal.max(LEAST_JOURNAL), memory),
-            _ => life.cluster.resize(16 << 20, 32 << 20),
+            0 => run.cluster.resize(journal.max(MIN_JOURNAL), memory),
+            _ => run.cluster.resize(16 << 20, 32 << 20),
         }
         let name = SCRIPTS[*number].name;
-        life.live_full(*full).map_err(|what| format!("LIFE={name} NTH={} {full:?}: {what}", full.step))
+        run.run_with_full_disk(*full)
+            .map_err(|description| format!("LIFE={name} NTH={} {full:?}: {description}", full.step))
     })
 }
 
 /// Runs the full-disk cases with `bug` planted and returns the failures.
 #[cfg(feature = "planted")]
-pub(crate) fn found(bug: engine::planted::Bug) -> Vec<String> {
+pub(crate) fn failures_with_bug(bug: engine::planted::Bug) -> Vec<String> {
     fill_disks(|| engine::planted::plant(Some(bug)))
 }
 
 #[test]
-fn a_start_on_a_full_disk_serves_what_needs_no_room() {
-    show_log();
-    let wrong = fill_disks(|| {});
-    assert!(wrong.is_empty(), "{} runs failed:\n{}", wrong.len(), wrong.join("\n"));
+fn start_on_full_disk_serves_requests_that_need_no_space() {
+    init_logging();
+    let failures = fill_disks(|| {});
+    assert!(failures.is_empty(), "{} runs failed:\n{}", failures.len(), failures.join("\n"));
 }

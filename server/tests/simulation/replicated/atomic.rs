@@ -15,16 +15,16 @@ use engine::protocol::messages::offset_commit::{
 use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse};
 use engine::protocol::messages::produce::ProduceResponse;
 
-use super::known::{Known, Record, Topic};
+use super::known::{ClientHistory, Record, Topic};
 use super::load::{Clients, PARTITIONS, batch_of, produce_request};
 use super::router::Router;
 use crate::clients::error;
-use crate::connection::Lost;
+use crate::connection::ConnectionLost;
 
 /// Records of a transaction in each partition.
 const RECORDS: usize = 3;
 /// Attempts per step before the transaction is abandoned, to be resolved by the next producer epoch.
-const TRIES: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 
 pub(super) struct Writer {
     topic: Topic,
@@ -42,7 +42,7 @@ pub(super) async fn transact(clients: Rc<Clients>, router: Router, number: u64) 
     let mut writer = Writer::new(router, Topic::Atomic, number);
     let mut transactions = (number << 32)..;
     loop {
-        while writer.begin_anew().await.is_err() {
+        while writer.init_producer_id().await.is_err() {
             writer.router.back_off().await;
         }
         loop {
@@ -67,13 +67,13 @@ impl Writer {
     pub(super) async fn leave_open(mut self) -> Writer {
         self.begin().await;
         self.router.back_off().await;
-        self.until_done(async |it| it.produce(0, 0).await).await.expect("the batch is accepted");
+        self.retry(async |it| it.produce(0, 0).await).await.expect("the batch is accepted");
         self
     }
 
     /// Obtains a producer id and returns the coordinator's node id.
     pub(super) async fn begin(&mut self) -> i32 {
-        while self.begin_anew().await.is_err() {
+        while self.init_producer_id().await.is_err() {
             self.router.back_off().await;
         }
         self.coordinator
@@ -81,10 +81,10 @@ impl Writer {
 
     /// Commits the open transaction. Requires that no faults are active.
     pub(super) async fn commit(mut self) {
-        self.until_done(async |it| it.end(true).await).await.expect("the transaction commits");
+        self.retry(async |it| it.end(true).await).await.expect("the transaction commits");
     }
 
-    async fn begin_anew(&mut self) -> Result<(), Lost> {
+    async fn init_producer_id(&mut self) -> Result<(), ConnectionLost> {
         self.coordinator = self.router.coordinator(1, &self.id).await?;
         let request = InitProducerIdRequest {
             transactional_id: Some(self.id.clone().into()),
@@ -92,25 +92,25 @@ impl Writer {
             producer_id: -1,
             producer_epoch: -1,
         };
-        let told: InitProducerIdResponse = self.router.ask(self.coordinator, request, 4).await?.message();
-        (self.producer, self.sequence) = ((told.producer_id, told.producer_epoch), 0);
-        (told.error_code == 0).then_some(()).ok_or(Lost)
+        let reported: InitProducerIdResponse = self.router.request(self.coordinator, request, 4).await?.message();
+        (self.producer, self.sequence) = ((reported.producer_id, reported.producer_epoch), 0);
+        (reported.error_code == 0).then_some(()).ok_or(ConnectionLost)
     }
 
-    async fn write(&mut self, clients: &Clients, number: u64) -> Result<(), Lost> {
+    async fn write(&mut self, clients: &Clients, number: u64) -> Result<(), ConnectionLost> {
         clients.known.borrow_mut().transactions.insert(number, Some(false));
         if !self.bumps_epoch {
-            self.until_done(async |it| it.add_partitions().await).await?;
+            self.retry(async |it| it.add_partitions().await).await?;
         }
         for index in 0..PARTITIONS {
-            self.until_done(async |it| it.produce(index, number).await).await?;
+            self.retry(async |it| it.produce(index, number).await).await?;
         }
         self.sequence += RECORDS as i32;
-        let committed = !self.router.chance.one_in(4);
+        let committed = !self.router.rng.one_in(4);
         clients.known.borrow_mut().transactions.insert(number, Some(false).filter(|_| !committed));
-        self.until_done(async |it| it.end(committed).await).await?;
+        self.retry(async |it| it.end(committed).await).await?;
         // Reuse the sequence numbers, as librdkafka does if the batches were not acknowledged.
-        if !committed && !self.bumps_epoch && self.router.chance.one_in(3) {
+        if !committed && !self.bumps_epoch && self.router.rng.one_in(3) {
             self.sequence -= RECORDS as i32;
         }
         let mut known = clients.known.borrow_mut();
@@ -120,26 +120,26 @@ impl Writer {
         Ok(())
     }
 
-    async fn until_done(
+    async fn retry(
         &mut self,
-        mut step: impl AsyncFnMut(&mut Writer) -> Result<ErrorCode, Lost>,
-    ) -> Result<(), Lost> {
-        for _ in 0..TRIES {
+        mut step: impl AsyncFnMut(&mut Writer) -> Result<ErrorCode, ConnectionLost>,
+    ) -> Result<(), ConnectionLost> {
+        for _ in 0..MAX_ATTEMPTS {
             match step(self).await {
                 Ok(ErrorCode::None) => return Ok(()),
-                Ok(told) if told.retriable() || told == ErrorCode::ConcurrentTransactions => {}
+                Ok(reported) if reported.retriable() || reported == ErrorCode::ConcurrentTransactions => {}
                 // Retry only with KIP-890. Under a constant epoch, a delayed duplicate could land in the next
                 // transaction.
-                Err(Lost) if self.bumps_epoch => {}
+                Err(ConnectionLost) if self.bumps_epoch => {}
                 _ => break,
             }
             self.router.back_off().await;
             self.coordinator = self.router.coordinator(1, &self.id).await.unwrap_or(self.coordinator);
         }
-        Err(Lost)
+        Err(ConnectionLost)
     }
 
-    async fn add_partitions(&mut self) -> Result<ErrorCode, Lost> {
+    async fn add_partitions(&mut self) -> Result<ErrorCode, ConnectionLost> {
         let request = AddPartitionsToTxnRequest {
             v3_and_below_transactional_id: self.id.clone().into(),
             v3_and_below_producer_id: self.producer.0,
@@ -150,42 +150,44 @@ impl Writer {
             }],
             ..Default::default()
         };
-        let answer = self.router.ask(self.coordinator, request, 3).await?;
-        let response: AddPartitionsToTxnResponse<'_> = answer.message();
+        let reply = self.router.request(self.coordinator, request, 3).await?;
+        let response: AddPartitionsToTxnResponse<'_> = reply.message();
         Ok(error(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code))
     }
 
-    async fn produce(&mut self, index: i32, number: u64) -> Result<ErrorCode, Lost> {
-        let place = (self.topic, index);
+    async fn produce(&mut self, index: i32, number: u64) -> Result<ErrorCode, ConnectionLost> {
+        let partition_id = (self.topic, index);
         let batch = batch_of(
             &self.router.io,
             &[(0, Some(number)); RECORDS],
             (self.producer.0, self.producer.1, self.sequence),
             true,
         );
-        let mut request = produce_request(place, batch);
+        let mut request = produce_request(partition_id, batch);
         request.transactional_id = Some(self.id.clone().into());
-        let answer =
-            self.router.ask(self.router.of(place)?.leader, request, if self.bumps_epoch { 12 } else { 11 }).await?;
-        Ok(error(answer.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code))
+        let reply = self
+            .router
+            .request(self.router.partition(partition_id)?.leader, request, if self.bumps_epoch { 12 } else { 11 })
+            .await?;
+        Ok(error(reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code))
     }
 
-    pub(super) async fn end(&mut self, committed: bool) -> Result<ErrorCode, Lost> {
+    pub(super) async fn end(&mut self, committed: bool) -> Result<ErrorCode, ConnectionLost> {
         let (producer_id, producer_epoch) = self.producer;
         let request =
             EndTxnRequest { transactional_id: self.id.clone().into(), producer_id, producer_epoch, committed };
-        let told: EndTxnResponse =
-            self.router.ask(self.coordinator, request, if self.bumps_epoch { 5 } else { 4 }).await?.message();
-        if self.bumps_epoch && told.error_code == 0 {
-            (self.producer, self.sequence) = ((told.producer_id, told.producer_epoch), 0);
+        let reported: EndTxnResponse =
+            self.router.request(self.coordinator, request, if self.bumps_epoch { 5 } else { 4 }).await?.message();
+        if self.bumps_epoch && reported.error_code == 0 {
+            (self.producer, self.sequence) = ((reported.producer_id, reported.producer_epoch), 0);
         }
-        Ok(error(told.error_code))
+        Ok(error(reported.error_code))
     }
 }
 
 /// Checks the final `read_committed` contents: each transaction is fully visible or absent, in line with its known
 /// outcome.
-pub(super) fn judge(known: &Known, partitions: &[Vec<(i64, Record)>]) {
+pub(super) fn check_atomicity(known: &ClientHistory, partitions: &[Vec<(i64, Record)>]) {
     let mut counts: BTreeMap<u64, Vec<usize>> = BTreeMap::new();
     for (index, found) in partitions.iter().enumerate() {
         for number in found.iter().filter_map(|(_, (_, value))| *value) {
@@ -194,8 +196,14 @@ pub(super) fn judge(known: &Known, partitions: &[Vec<(i64, Record)>]) {
     }
     for (number, is_committed) in &known.transactions {
         let count = counts.remove(number);
-        assert!(count.iter().flatten().all(|count| *count == RECORDS), "transaction {number:x} is partially visible: {count:?}");
-        assert!(is_committed.is_none_or(|is| is == count.is_some()), "the visibility of transaction {number:x} contradicts its outcome");
+        assert!(
+            count.iter().flatten().all(|count| *count == RECORDS),
+            "transaction {number:x} is partially visible: {count:?}"
+        );
+        assert!(
+            is_committed.is_none_or(|is| is == count.is_some()),
+            "the visibility of transaction {number:x} contradicts its outcome"
+        );
     }
     assert!(counts.is_empty(), "records of unknown transactions: {counts:?}");
 }
@@ -206,37 +214,43 @@ pub(super) async fn commit_offsets(clients: Rc<Clients>, mut router: Router) {
     let mut possible = vec![-1];
     for offset in 0.. {
         let was_stopping = clients.stopping.get();
-        match commit_and_look(&mut router, offset, &mut possible).await {
+        match check_and_commit(&mut router, offset, &mut possible).await {
             Ok(()) if was_stopping => return,
             Ok(()) => clients.pause(&mut router).await,
-            Err(Lost) => router.back_off().await,
+            Err(ConnectionLost) => router.back_off().await,
         }
     }
 }
 
 /// Checks that the group's offset is in `possible`, then commits a new one. The first entry is the last acknowledged
 /// offset; the others may take effect at any time.
-async fn commit_and_look(router: &mut Router, committed_offset: i64, possible: &mut Vec<i64>) -> Result<(), Lost> {
+async fn check_and_commit(
+    router: &mut Router,
+    committed_offset: i64,
+    possible: &mut Vec<i64>,
+) -> Result<(), ConnectionLost> {
     let (coordinator, name) = (router.coordinator(0, "group").await?, Topic::Atomic.name());
     let topics = Some(vec![OffsetFetchRequestTopic { name: name.into(), partition_indexes: vec![0] }]);
-    let answer = router
-        .ask(coordinator, OffsetFetchRequest { group_id: "group".into(), topics, ..Default::default() }, 7)
+    let reply = router
+        .request(coordinator, OffsetFetchRequest { group_id: "group".into(), topics, ..Default::default() }, 7)
         .await?;
-    let response: OffsetFetchResponse<'_> = answer.message();
-    let shown = response
+    let response: OffsetFetchResponse<'_> = reply.message();
+    let observed = response
         .topics
         .first()
         .map(|topic| &topic.partitions[0])
         .filter(|it| (response.error_code, it.error_code) == (0, 0));
-    let shown = shown.ok_or(Lost)?.committed_offset;
-    assert!(possible.contains(&shown), "the committed offset is {shown}, expected one of {possible:?}");
+    let observed = observed.ok_or(ConnectionLost)?.committed_offset;
+    assert!(possible.contains(&observed), "the committed offset is {observed}, expected one of {possible:?}");
     let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
     let topics = vec![OffsetCommitRequestTopic { name: name.into(), partitions }];
     possible.push(committed_offset);
-    let answer = router
-        .ask(coordinator, OffsetCommitRequest { group_id: "group".into(), topics, ..Default::default() }, 8)
+    let reply = router
+        .request(coordinator, OffsetCommitRequest { group_id: "group".into(), topics, ..Default::default() }, 8)
         .await?;
-    (answer.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code == 0).then_some(()).ok_or(Lost)?;
+    (reply.message::<OffsetCommitResponse<'_>>().topics[0].partitions[0].error_code == 0)
+        .then_some(())
+        .ok_or(ConnectionLost)?;
     possible.swap_remove(0);
     Ok(())
 }

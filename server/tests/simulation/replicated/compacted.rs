@@ -6,85 +6,95 @@
 use super::atomic::Writer;
 use super::known::Topic;
 use super::scenarios::with_three_idle;
-use super::scripted::{BROKER_RESOURCE, Client, TOPIC_RESOURCE};
+use super::scripted::{BROKER_RESOURCE, ScenarioClient, TOPIC_RESOURCE};
 use super::{load, ms};
-use crate::chance::Chance;
-use crate::connection::Lost;
+use crate::connection::ConnectionLost;
+use crate::rng::TestRng;
 use crate::seed::Outcome;
 
 const KEY: u64 = 0;
 
 /// Writes other keys for a few seconds, so that segments are sealed and compacted and tombstones expire.
-fn go_on(client: &Client<'_>, first_key: u64) {
+fn write_other_keys(client: &ScenarioClient<'_>, first_key: u64) {
     for key in (first_key..).step_by(3).take(40) {
-        client.put((key..key + 3).map(|key| (key, Some(key))).collect());
+        client.produce((key..key + 3).map(|key| (key, Some(key))).collect());
         client.cluster.world.run_for(ms(150));
     }
 }
 
 /// Runs one seed in which replicas are reassigned, take turns as leader and compact at different rates. Brokers 2 and 3
 /// may crash.
-pub(crate) fn live(seed: u64) -> Outcome {
+pub(crate) fn run_seed(seed: u64) -> Outcome {
     with_three_idle(seed, Topic::Keyed, |cluster, clients, nemesis| {
-        let (client, mut chance) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, Chance::new(seed, 1));
-        client.set(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "*");
-        client.set(BROKER_RESOURCE, "", "leader.replication.throttled.rate", chance.pick::<&str>(&["4000", "12000"]));
-        client.set(TOPIC_RESOURCE, "keyed", "delete.retention.ms", chance.pick::<&str>(&["0", "200", "2000"]));
+        let (client, mut rng) =
+            (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, TestRng::new(seed, 1));
+        client.set_config(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "*");
+        client.set_config(
+            BROKER_RESOURCE,
+            "",
+            "leader.replication.throttled.rate",
+            rng.pick::<&str>(&["4000", "12000"]),
+        );
+        client.set_config(TOPIC_RESOURCE, "keyed", "delete.retention.ms", rng.pick::<&str>(&["0", "200", "2000"]));
         for broker in ["1", "2", "3"] {
-            client.set(
+            client.set_config(
                 BROKER_RESOURCE,
                 broker,
                 "log.cleaner.backoff.ms",
-                chance.pick::<&str>(&["100", "100", "2000", "9000"]),
+                rng.pick::<&str>(&["100", "100", "2000", "9000"]),
             );
         }
         let mut first_key = 0;
         for value in 0..120 {
-            match chance.below(8) {
+            match rng.below(8) {
                 0..=2 => {
                     let mut replicas = vec![1, 2, 3];
-                    replicas.rotate_left(chance.below(3) as usize);
-                    replicas.swap(1, chance.between(1, 2) as usize);
-                    replicas.truncate(if chance.one_in(4) { 2 } else { 3 });
-                    client.wish(replicas);
+                    replicas.rotate_left(rng.below(3) as usize);
+                    replicas.swap(1, rng.between(1, 2) as usize);
+                    replicas.truncate(if rng.one_in(4) { 2 } else { 3 });
+                    client.request_replicas(replicas);
                 }
                 3 if cluster.brokers().iter().all(|it| it.is_running()) => {
-                    client.kill(chance.pick(&cluster.brokers()[1..]));
+                    client.kill(rng.pick(&cluster.brokers()[1..]));
                     nemesis.crashes += 1;
                 }
                 3 | 4 => nemesis.start_all(),
                 // The stopped broker may be the only electable replica.
                 _ if !client.has_leader() => nemesis.start_all(),
                 _ => {
-                    let mut record = |_| (first_key + chance.below(24), Some(value).filter(|_| !chance.one_in(3)));
-                    client.put((0..6).map(&mut record).collect());
+                    let mut record = |_| (first_key + rng.below(24), Some(value).filter(|_| !rng.one_in(3)));
+                    client.produce((0..6).map(&mut record).collect());
                     first_key += 2;
                 }
             }
-            cluster.world.run_for(ms(chance.between(50, 600)));
+            cluster.world.run_for(ms(rng.between(50, 600)));
         }
         nemesis.start_all();
-        client.wish(vec![1, 2, 3]);
+        client.request_replicas(vec![1, 2, 3]);
     })
 }
 
 /// Compaction K7: a follower that lost its high watermark in a crash serves nothing from a log with compaction gaps.
-pub(crate) fn read_a_copy_after_its_crash() {
+pub(crate) fn read_follower_after_crash() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, _| {
-        let (client, brokers) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, cluster.brokers());
+        let (client, brokers) =
+            (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, cluster.brokers());
         client.move_to(&[3, 1], 2);
-        client.put(vec![(KEY, Some(1)), (KEY, Some(2))]);
-        go_on(&client, 100);
+        client.produce(vec![(KEY, Some(1)), (KEY, Some(2))]);
+        write_other_keys(&client, 100);
         // Keep the crashed follower electable, in the ELR.
-        client.set(TOPIC_RESOURCE, "keyed", "min.insync.replicas", "2");
+        client.set_config(TOPIC_RESOURCE, "keyed", "min.insync.replicas", "2");
         client.move_to(&[3, 2], 2);
         client.kill(&brokers[1]);
-        cluster.world.cut(brokers[2].broker, brokers[1].broker);
+        cluster.world.block_link(brokers[2].broker, brokers[1].broker);
         brokers[1].start(1, false);
         cluster.world.run_for(ms(3_000));
-        client.insist(async |clients, router, place| {
+        client.retry(async |clients, router, partition_id| {
             router.refresh_from(2).await?;
-            assert!(!load::is_shown_by(clients, router, place, 2).await, "the follower serves a state that never existed");
+            assert!(
+                !load::is_served_by(clients, router, partition_id, 2).await,
+                "the follower serves a state that never existed"
+            );
             Ok(())
         });
     });
@@ -94,8 +104,8 @@ pub(crate) fn read_a_copy_after_its_crash() {
 /// away.
 pub(crate) fn miss_a_commit_marker() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
-        let (client, world) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, &cluster.world);
-        client.set(BROKER_RESOURCE, "", "producer.id.expiration.ms", "1000");
+        let (client, world) = (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, &cluster.world);
+        client.set_config(BROKER_RESOURCE, "", "producer.id.expiration.ms", "1000");
         client.move_to(&[1, 2, 3], 3);
         let shared = clients.clone();
         let writer =
@@ -103,28 +113,29 @@ pub(crate) fn miss_a_commit_marker() {
         client.kill(&cluster.brokers()[2]);
         world.run_for(ms(3_000));
         world.block_on(cluster.clients, move |_| writer.commit());
-        client.put(vec![(KEY, Some(1))]);
-        [100, 1_000].into_iter().for_each(|first_key| go_on(&client, first_key));
+        client.produce(vec![(KEY, Some(1))]);
+        [100, 1_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
         nemesis.start_all();
         client.move_to(&[3, 1, 2], 3);
-        client.insist(async |clients, router, place| {
-            let stable = load::stable_end_of(router, place).await?;
-            assert_eq!(stable, clients.known.borrow().end(place), "a transaction is open");
-            Ok::<_, Lost>(())
+        client.retry(async |clients, router, partition_id| {
+            let stable = load::last_stable_offset(router, partition_id).await?;
+            assert_eq!(stable, clients.known.borrow().end(partition_id), "a transaction is open");
+            Ok::<_, ConnectionLost>(())
         });
     });
 }
 
 /// Compaction K5: a replica that never saw a tombstone must know, even after a crash, that tombstones were removed.
 /// Otherwise a follower that missed them would keep the deleted values once this replica leads.
-pub(crate) fn lead_with_a_copy() {
+pub(crate) fn elect_replica_of_compacted_log() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
-        let (client, brokers) = (Client { cluster, clients, place: (Topic::Keyed, 0) }, cluster.brokers());
+        let (client, brokers) =
+            (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, cluster.brokers());
         client.move_to(&[1, 3], 2);
-        client.put(vec![(KEY, Some(1))]);
+        client.produce(vec![(KEY, Some(1))]);
         client.kill(&brokers[2]);
-        client.put(vec![(KEY, None)]);
-        go_on(&client, 100);
+        client.produce(vec![(KEY, None)]);
+        write_other_keys(&client, 100);
         client.move_to(&[1, 2, 3], 2);
         client.kill(&brokers[1]);
         brokers[1].start(1, false);
@@ -136,46 +147,47 @@ pub(crate) fn lead_with_a_copy() {
 
 /// Compaction K10: a replica is elected uncleanly during catch-up. It has neither a compacted-away value nor the later
 /// value that replaced it, while another replica still has the old value.
-pub(crate) fn elect_half_a_copy() {
+pub(crate) fn elect_partial_replica() {
     with_three_idle(1, Topic::Risky, |cluster, clients, nemesis| {
-        let (client, brokers) = (Client { cluster, clients, place: (Topic::Risky, 0) }, cluster.brokers());
+        let (client, brokers) =
+            (ScenarioClient { cluster, clients, partition_id: (Topic::Risky, 0) }, cluster.brokers());
         client.move_to(&[2, 3], 2);
         // This record survives compaction, and its timestamp makes the new replica roll its first segment.
-        client.put(vec![(KEY + 1, Some(1))]);
-        client.put(vec![(KEY, Some(1))]);
+        client.produce(vec![(KEY + 1, Some(1))]);
+        client.produce(vec![(KEY, Some(1))]);
         client.kill(&brokers[2]);
-        go_on(&client, 100);
-        client.put(vec![(KEY, Some(2))]);
-        go_on(&client, 1_000);
-        client.set(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "*");
-        client.set(BROKER_RESOURCE, "2", "leader.replication.throttled.rate", "200");
+        write_other_keys(&client, 100);
+        client.produce(vec![(KEY, Some(2))]);
+        write_other_keys(&client, 1_000);
+        client.set_config(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "*");
+        client.set_config(BROKER_RESOURCE, "2", "leader.replication.throttled.rate", "200");
         client.move_to(&[2, 3, 1], 1);
         cluster.world.run_for(ms(20_000));
         let compacted: u64 = brokers[0].stats().iter().map(|it| it.housekeeping.compacted_bytes.get()).sum();
         assert_eq!(compacted, 0, "compaction K2: a partial replica is not compacted");
         client.kill(&brokers[1]);
         client.move_to(&[1, 3, 2], 1);
-        client.set(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "");
+        client.set_config(TOPIC_RESOURCE, "risky", "leader.replication.throttled.replicas", "");
         nemesis.start_all();
     });
 }
 
 #[test]
-fn a_copy_that_leads_after_a_crash_brings_no_deleted_key_back() {
-    lead_with_a_copy();
+fn replica_elected_after_crash_does_not_resurrect_deleted_keys() {
+    elect_replica_of_compacted_log();
 }
 
 #[test]
-fn replicas_are_alike_after_half_a_copy_was_elected() {
-    elect_half_a_copy();
+fn replicas_converge_after_partial_replica_is_elected() {
+    elect_partial_replica();
 }
 
 #[test]
-fn a_copy_shows_nothing_before_it_knows_that_it_has_all() {
-    read_a_copy_after_its_crash();
+fn follower_serves_nothing_until_known_complete() {
+    read_follower_after_crash();
 }
 
 #[test]
-fn a_transaction_whose_marker_is_compacted_away_is_over() {
+fn transaction_ends_even_if_marker_is_compacted_away() {
     miss_a_commit_marker();
 }

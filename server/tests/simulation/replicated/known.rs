@@ -28,91 +28,101 @@ impl Topic {
     }
 }
 
-pub(super) type Place = (Topic, i32);
+pub(super) type TopicPartition = (Topic, i32);
 
 /// (key, value), with `None` for a tombstone. A value has the producer number in its high 32 bits and a counter in the
 /// low bits.
 pub(super) type Record = (u64, Option<u64>);
 
 #[derive(Default)]
-pub(super) struct Known {
-    records: BTreeMap<Place, BTreeMap<i64, Record>>,
+pub(super) struct ClientHistory {
+    records: BTreeMap<TopicPartition, BTreeMap<i64, Record>>,
     /// The highest end offset observed or acknowledged in each leader epoch.
-    ends: BTreeMap<Place, BTreeMap<i32, i64>>,
+    ends: BTreeMap<TopicPartition, BTreeMap<i32, i64>>,
     /// The highest log start offset that DeleteRecords has returned.
-    pub starts: BTreeMap<Place, i64>,
+    pub starts: BTreeMap<TopicPartition, i64>,
     /// Whether each transaction committed, by number; `None` if its producer does not know.
     pub transactions: BTreeMap<u64, Option<bool>>,
     pub acknowledged: u64,
     /// Number of acknowledged records that were part of transactions.
     pub in_transactions: u64,
     /// Number of [`Topic::Risky`] records seen at an offset that previously held another record.
-    pub given_up: u64,
+    pub overwritten: u64,
     /// The last value per key of each `Risky` partition, taken from the first replica in the final check.
-    outcomes: BTreeMap<Place, BTreeMap<u64, Option<u64>>>,
+    final_values: BTreeMap<TopicPartition, BTreeMap<u64, Option<u64>>>,
     pub read: u64,
 }
 
-impl Known {
+impl ClientHistory {
     /// Checks replication S1 and S6: the record at an acknowledged or fetched offset never changes.
-    pub(super) fn is_at(&mut self, place: Place, offset: i64, record: Record) {
-        let known = *self.records.entry(place).or_default().entry(offset).or_insert(record);
-        if place.0 == Topic::Risky {
-            return self.given_up += u64::from(known != record);
+    pub(super) fn observe_record(&mut self, partition_id: TopicPartition, offset: i64, record: Record) {
+        let known = *self.records.entry(partition_id).or_default().entry(offset).or_insert(record);
+        if partition_id.0 == Topic::Risky {
+            return self.overwritten += u64::from(known != record);
         }
-        assert_eq!(known, record, "{place:?} has had two records at {offset}");
+        assert_eq!(known, record, "{partition_id:?} has had two records at {offset}");
     }
 
     /// Returns the end offset that the log is guaranteed to reach.
-    pub(super) fn end(&self, place: Place) -> i64 {
-        let records = self.records.get(&place).filter(|_| place.0 != Topic::Risky);
+    pub(super) fn end(&self, partition_id: TopicPartition) -> i64 {
+        let records = self.records.get(&partition_id).filter(|_| partition_id.0 != Topic::Risky);
         records.and_then(BTreeMap::last_key_value).map_or(0, |(offset, _)| offset + 1)
     }
 
     /// Returns the lowest end offset that a leader of `epoch` may report (replication S7: the visible end never goes
     /// back).
-    pub(super) fn least_end(&self, place: Place, epoch: i32) -> i64 {
-        self.ends.get(&place).and_then(|ends| ends.range(..=epoch).map(|(_, end)| *end).max()).unwrap_or(0)
+    pub(super) fn min_end(&self, partition_id: TopicPartition, epoch: i32) -> i64 {
+        self.ends.get(&partition_id).and_then(|ends| ends.range(..=epoch).map(|(_, end)| *end).max()).unwrap_or(0)
     }
 
-    pub(super) fn end_shown(&mut self, place: Place, epoch: i32, least: i64, end: i64) {
+    pub(super) fn observe_end(&mut self, partition_id: TopicPartition, epoch: i32, min: i64, end: i64) {
         assert!(
-            end >= least || place.0 == Topic::Risky,
-            "{place:?} reports end offset {end} in epoch {epoch}, after reporting {least}"
+            end >= min || partition_id.0 == Topic::Risky,
+            "{partition_id:?} reports end offset {end} in epoch {epoch}, after reporting {min}"
         );
-        let known = self.ends.entry(place).or_default().entry(epoch).or_default();
+        let known = self.ends.entry(partition_id).or_default().entry(epoch).or_default();
         *known = end.max(*known);
     }
 
     /// Checks a replica's full contents after faults have stopped (replication S4: ISR and ELR members have every
     /// committed record).
-    pub(super) fn judge(&mut self, place: Place, replica: i32, start: i64, found: &[(i64, Record)]) {
-        let what = format!("{place:?} on broker {replica}");
-        if place.0 == Topic::Risky {
+    pub(super) fn check_replica(
+        &mut self,
+        partition_id: TopicPartition,
+        replica: i32,
+        start: i64,
+        found: &[(i64, Record)],
+    ) {
+        let description = format!("{partition_id:?} on broker {replica}");
+        if partition_id.0 == Topic::Risky {
             let last = last_values(found.iter().map(|(_, record)| record));
-            return assert_eq!(*self.outcomes.entry(place).or_insert_with(|| last.clone()), last, "{what}");
+            return assert_eq!(
+                *self.final_values.entry(partition_id).or_insert_with(|| last.clone()),
+                last,
+                "{description}"
+            );
         }
-        found.iter().for_each(|(offset, record)| self.is_at(place, *offset, *record));
-        let known = self.records.entry(place).or_default();
+        found.iter().for_each(|(offset, record)| self.observe_record(partition_id, *offset, *record));
+        let known = self.records.entry(partition_id).or_default();
         assert!(
-            start >= self.starts.get(&place).copied().unwrap_or(0),
-            "{what} serves deleted records again, from offset {start}"
+            start >= self.starts.get(&partition_id).copied().unwrap_or(0),
+            "{description} serves deleted records again, from offset {start}"
         );
-        assert!(start == 0 || place.0 == Topic::Short, "{what} begins at {start}");
-        if place.0 == Topic::Keyed {
+        assert!(start == 0 || partition_id.0 == Topic::Short, "{description} begins at {start}");
+        if partition_id.0 == Topic::Keyed {
             return assert_eq!(
                 last_values(found.iter().map(|(_, record)| record)),
                 last_values(known.values()),
-                "{what}"
+                "{description}"
             );
         }
         let lost = known.range(start..).find(|(offset, _)| found.binary_search_by_key(*offset, |(at, _)| *at).is_err());
-        assert_eq!(lost, None, "{what} has lost a record");
-        if place.0 == Topic::Kept {
+        assert_eq!(lost, None, "{description} has lost a record");
+        if partition_id.0 == Topic::Kept {
             let mut next = BTreeMap::new();
             for (offset, value) in found.iter().filter_map(|(offset, (_, value))| Some((offset, (*value)?))) {
                 let next = next.entry(value >> 32).or_insert(value >> 32 << 32);
-                assert_eq!(std::mem::replace(next, value + 1), value, "{what} is out of order at {offset}");
+                assert_eq!(std::mem::replace(next, value + 1), value, "{description} is out of order at {offset}");
             }
         }
     }

@@ -27,14 +27,14 @@ use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, 
 use engine::protocol::{ErrorCode, Records};
 use engine::record::{BatchBuilder, BatchView, Scratch, batches};
 
-use super::known::{Known, Place, Record, Topic};
+use super::known::{ClientHistory, Record, Topic, TopicPartition};
 use super::router::Router;
-use super::sharing::{self, Given};
+use super::sharing::{self, Deliveries};
 use super::{atomic, ms, voters};
-use crate::chance::Chance;
 use crate::clients::error;
-use crate::connection::Lost;
-use crate::shared::{Load, Shared};
+use crate::connection::ConnectionLost;
+use crate::rng::TestRng;
+use crate::shared::{CoordinatorLoad, Shared};
 use crate::{classic, reconciling};
 
 /// Number of partitions per topic.
@@ -48,17 +48,17 @@ pub(super) struct Clients {
     addresses: Vec<SocketAddr>,
     topics: Vec<Topic>,
     /// The (minimum, maximum) replication factor of a partition.
-    pub factors: (u64, u64),
+    pub replication_factors: (u64, u64),
     pub min_insync: Cell<u64>,
     pause_ms: u64,
     /// Whether a disk may be lost or restored from an older copy.
     pub loses_disks: bool,
     /// Whether admin clients reassign partitions and change the voters.
-    pub administrates: Cell<bool>,
+    pub runs_admin: Cell<bool>,
     changes_voters: bool,
     pub voter_changes: Cell<u64>,
-    pub known: RefCell<Known>,
-    pub given: RefCell<Given>,
+    pub known: RefCell<ClientHistory>,
+    pub deliveries: RefCell<Deliveries>,
     /// State shared by the group members.
     pub members: Rc<Shared>,
     pub stopping: Cell<bool>,
@@ -70,33 +70,33 @@ impl Clients {
         seed: u64,
         addresses: Vec<SocketAddr>,
         topics: &[Topic],
-        factors: (u64, u64),
-        chance: &mut Chance,
+        replication_factors: (u64, u64),
+        rng: &mut TestRng,
     ) -> Rc<Clients> {
         Rc::new(Clients {
             seed,
-            members: Shared::new(seed, Load::default(), addresses.clone()),
+            members: Shared::new(seed, CoordinatorLoad::default(), addresses.clone()),
             addresses,
             topics: topics.to_vec(),
-            factors,
-            min_insync: Cell::new(chance.between(1, 2)),
-            pause_ms: *chance.pick(&[100, 400]),
-            loses_disks: factors.0 > 1 && chance.one_in(2),
-            changes_voters: !chance.one_in(3),
-            administrates: Cell::new(true),
+            replication_factors,
+            min_insync: Cell::new(rng.between(1, 2)),
+            pause_ms: *rng.pick(&[100, 400]),
+            loses_disks: replication_factors.0 > 1 && rng.one_in(2),
+            changes_voters: !rng.one_in(3),
+            runs_admin: Cell::new(true),
             voter_changes: Cell::new(0),
             known: RefCell::default(),
-            given: RefCell::default(),
+            deliveries: RefCell::default(),
             stopping: Cell::new(false),
             running: Cell::new(0),
         })
     }
 
     pub(super) fn router(&self, io: Io, name: u64) -> Router {
-        Router::new(io.clone(), self.addresses.clone(), Chance::new(self.seed ^ io.now().0, name))
+        Router::new(io.clone(), self.addresses.clone(), TestRng::new(self.seed ^ io.now().0, name))
     }
 
-    fn places(&self) -> Vec<Place> {
+    fn partition_ids(&self) -> Vec<TopicPartition> {
         self.topics.iter().flat_map(|topic| (0..PARTITIONS).map(|index| (*topic, index))).collect()
     }
 
@@ -108,18 +108,19 @@ impl Clients {
                 router.back_off().await;
             }
         }
-        if self.administrates.get() {
-            self.run(&io, administrate);
+        if self.runs_admin.get() {
+            self.run(&io, run_admin);
         }
-        if self.administrates.get() && self.changes_voters {
+        if self.runs_admin.get() && self.changes_voters {
             self.run(&io, voters::change);
         }
-        for place in self.places().into_iter().filter(|place| place.0 != Topic::Atomic) {
-            let producers = if place.0 == Topic::Kept { 2 } else { 1 };
-            (0..producers)
-                .for_each(|number| self.run(&io, move |clients, router| produce(clients, router, place, number)));
+        for partition_id in self.partition_ids().into_iter().filter(|partition_id| partition_id.0 != Topic::Atomic) {
+            let producers = if partition_id.0 == Topic::Kept { 2 } else { 1 };
+            (0..producers).for_each(|number| {
+                self.run(&io, move |clients, router| produce(clients, router, partition_id, number))
+            });
             if !self.topics.contains(&Topic::Atomic) {
-                self.run(&io, move |clients, router| consume(clients, router, place));
+                self.run(&io, move |clients, router| consume(clients, router, partition_id));
             }
         }
         if self.topics.contains(&Topic::Atomic) {
@@ -148,11 +149,11 @@ impl Clients {
     }
 
     pub(super) async fn pause(&self, router: &mut Router) {
-        router.io.sleep(ms(router.chance.below(self.pause_ms))).await;
+        router.io.sleep(ms(router.rng.below(self.pause_ms))).await;
     }
 
-    pub(super) async fn create(&self, router: &mut Router, name: &str) -> Result<(), Lost> {
-        let own: &[(&str, &str)] = match name {
+    pub(super) async fn create(&self, router: &mut Router, name: &str) -> Result<(), ConnectionLost> {
+        let topic_configs: &[(&str, &str)] = match name {
             "keyed" => {
                 &[("cleanup.policy", "compact"), ("min.cleanable.dirty.ratio", "0.01"), ("delete.retention.ms", "200")]
             }
@@ -179,32 +180,35 @@ impl Clients {
         let topic = CreatableTopic {
             name: name.into(),
             num_partitions: PARTITIONS,
-            replication_factor: self.factors.1 as i16,
-            configs: own.iter().chain(&all).map(config).collect(),
+            replication_factor: self.replication_factors.1 as i16,
+            configs: topic_configs.iter().chain(&all).map(config).collect(),
             ..Default::default()
         };
-        let answer = router
-            .ask_any(CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false }, 7)
+        let reply = router
+            .request_any(CreateTopicsRequest { topics: vec![topic], timeout_ms: 5_000, validate_only: false }, 7)
             .await?;
-        let told = error(answer.message::<CreateTopicsResponse<'_>>().topics[0].error_code);
-        matches!(told, ErrorCode::None | ErrorCode::TopicAlreadyExists).then_some(()).ok_or(Lost)
+        let reported = error(reply.message::<CreateTopicsResponse<'_>>().topics[0].error_code);
+        matches!(reported, ErrorCode::None | ErrorCode::TopicAlreadyExists).then_some(()).ok_or(ConnectionLost)
     }
 }
 
 async fn start_members(clients: Rc<Clients>, mut router: Router) {
-    let (io, members, place) = (router.io.clone(), &clients.members, (Topic::Kept, 0));
-    while router.of(place).is_err() || sharing::prepare(&mut router).await.is_err() {
+    let (io, members, partition_id) = (router.io.clone(), &clients.members, (Topic::Kept, 0));
+    while router.partition(partition_id).is_err() || sharing::prepare(&mut router).await.is_err() {
         router.back_off().await;
     }
-    let (name, id) = (place.0.name().to_owned(), router.of(place).expect("the partition's metadata is cached").topic_id);
+    let (name, id) = (
+        partition_id.0.name().to_owned(),
+        router.partition(partition_id).expect("the partition's metadata is cached").topic_id,
+    );
     members.set_topic(Some(crate::clients::Topic { name, id, partitions: PARTITIONS }));
     for number in 0..2 {
-        members.run(&io, classic::take_part(members.clone(), io.clone(), number));
-        members.run(&io, reconciling::take_part(members.clone(), io.clone(), number));
+        members.run(&io, classic::run_member(members.clone(), io.clone(), number));
+        members.run(&io, reconciling::run_member(members.clone(), io.clone(), number));
     }
     for number in 0..3 {
         clients.run(&io, move |clients, router| {
-            sharing::take_part(clients, router, i32::from(number) % PARTITIONS, number)
+            sharing::run_member(clients, router, i32::from(number) % PARTITIONS, number)
         });
     }
 }
@@ -219,14 +223,14 @@ pub(super) fn batch_of(io: &Io, records: &[Record], producer: (i64, i16, i32), i
     builder.finish().into()
 }
 
-pub(super) fn produce_request((topic, index): Place, batch: Bytes) -> ProduceRequest<'static> {
+pub(super) fn produce_request((topic, index): TopicPartition, batch: Bytes) -> ProduceRequest<'static> {
     let partition_data = vec![PartitionProduceData { index, records: Some(Records::Chunks(vec![batch])) }];
     let topic_data = vec![TopicProduceData { name: topic.name().into(), partition_data, ..Default::default() }];
     ProduceRequest { acks: -1, timeout_ms: 2_500, topic_data, ..Default::default() }
 }
 
 /// An idempotent producer. It sends each batch until it is acknowledged.
-async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number: u64) {
+async fn produce(clients: Rc<Clients>, mut router: Router, partition_id: TopicPartition, number: u64) {
     let id = loop {
         let request = InitProducerIdRequest {
             transactional_id: None,
@@ -234,36 +238,40 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
             producer_id: -1,
             producer_epoch: -1,
         };
-        match router.ask_any(request, 4).await.map(|answer| answer.message::<InitProducerIdResponse>().producer_id) {
+        match router.request_any(request, 4).await.map(|reply| reply.message::<InitProducerIdResponse>().producer_id) {
             Ok(id @ 0..) => break id,
             _ => router.back_off().await,
         }
     };
-    let (mut unanswered, mut sequence) = (VecDeque::<(Vec<Record>, Bytes)>::new(), 0);
-    while !clients.stopping.get() || !unanswered.is_empty() {
+    let (mut unacknowledged, mut sequence) = (VecDeque::<(Vec<Record>, Bytes)>::new(), 0);
+    while !clients.stopping.get() || !unacknowledged.is_empty() {
         // Pipeline only once the log knows the producer: as in Kafka, an unknown producer may start at any sequence.
         // Compaction keeps only one batch per producer.
         let in_flight =
-            if place.0 == Topic::Kept && clients.known.borrow().end(place) > 0 && sequence > 12 { 3 } else { 1 };
-        while unanswered.len() < in_flight && !clients.stopping.get() {
-            let (count, chance) = (router.chance.between(1, 12), &mut router.chance);
+            if partition_id.0 == Topic::Kept && clients.known.borrow().end(partition_id) > 0 && sequence > 12 {
+                3
+            } else {
+                1
+            };
+        while unacknowledged.len() < in_flight && !clients.stopping.get() {
+            let (count, rng) = (router.rng.between(1, 12), &mut router.rng);
             // Retire keys over time, so that later values do not hide the fate of earlier ones.
             let mut record = |n| {
                 (
-                    n / 8 + chance.below(40),
-                    Some((number << 32) + n).filter(|_| !place.0.is_compacted() || !chance.one_in(3)),
+                    n / 8 + rng.below(40),
+                    Some((number << 32) + n).filter(|_| !partition_id.0.is_compacted() || !rng.one_in(3)),
                 )
             };
             let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();
             // No idempotence on this topic: an unclean election would leave a sequence gap.
-            let producer = if place.0 == Topic::Risky { (-1, -1, -1) } else { (id, 0, sequence as i32) };
+            let producer = if partition_id.0 == Topic::Risky { (-1, -1, -1) } else { (id, 0, sequence as i32) };
             let batch = batch_of(&router.io, &records, producer, false);
-            unanswered.push_back((records, batch));
+            unacknowledged.push_back((records, batch));
             sequence += count;
         }
-        match send(&clients, &mut router, place, &mut unanswered).await {
+        match send(&clients, &mut router, partition_id, &mut unacknowledged).await {
             Ok(()) => clients.pause(&mut router).await,
-            Err(Lost) => router.back_off().await,
+            Err(ConnectionLost) => router.back_off().await,
         }
     }
 }
@@ -271,20 +279,28 @@ async fn produce(clients: Rc<Clients>, mut router: Router, place: Place, number:
 pub(super) async fn send(
     clients: &Clients,
     router: &mut Router,
-    place: Place,
-    unanswered: &mut VecDeque<(Vec<Record>, Bytes)>,
-) -> Result<(), Lost> {
-    let requests: Vec<_> = unanswered.iter().map(|(_, batch)| produce_request(place, batch.clone())).collect();
-    for answer in router.ask_all(router.of(place)?.leader, &requests, 11).await? {
-        let response: ProduceResponse<'_> = answer.message();
-        let told = &response.responses[0].partition_responses[0];
-        if told.error_code != 0 {
-            assert!(error(told.error_code).retriable(), "{place:?} rejected a batch: {:?}", error(told.error_code));
-            return Err(Lost);
+    partition_id: TopicPartition,
+    unacknowledged: &mut VecDeque<(Vec<Record>, Bytes)>,
+) -> Result<(), ConnectionLost> {
+    let requests: Vec<_> =
+        unacknowledged.iter().map(|(_, batch)| produce_request(partition_id, batch.clone())).collect();
+    for reply in router.request_all(router.partition(partition_id)?.leader, &requests, 11).await? {
+        let response: ProduceResponse<'_> = reply.message();
+        let reported = &response.responses[0].partition_responses[0];
+        if reported.error_code != 0 {
+            assert!(
+                error(reported.error_code).retriable(),
+                "{partition_id:?} rejected a batch: {:?}",
+                error(reported.error_code)
+            );
+            return Err(ConnectionLost);
         }
-        let (records, mut known) = (unanswered.pop_front().expect("each response has a pending batch").0, clients.known.borrow_mut());
-        known.acknowledged += if place.0 == Topic::Risky { 0 } else { records.len() as u64 };
-        (told.base_offset..).zip(records).for_each(|(offset, record)| known.is_at(place, offset, record));
+        let (records, mut known) =
+            (unacknowledged.pop_front().expect("each response has a pending batch").0, clients.known.borrow_mut());
+        known.acknowledged += if partition_id.0 == Topic::Risky { 0 } else { records.len() as u64 };
+        (reported.base_offset..)
+            .zip(records)
+            .for_each(|(offset, record)| known.observe_record(partition_id, offset, record));
     }
     Ok(())
 }
@@ -295,13 +311,13 @@ pub(super) async fn fill_disks(clients: Rc<Clients>, io: Io) {
     while clients.create(&mut router, Topic::Risky.name()).await.is_err() {
         router.back_off().await;
     }
-    let (mut taken, mut keys) = (io.now(), 0..);
-    while io.now().since(taken) < ms(10_000) {
+    let (mut last_accepted, mut keys) = (io.now(), 0..);
+    while io.now().since(last_accepted) < ms(10_000) {
         let records: Vec<Record> = keys.by_ref().take(300).map(|key| (key, Some(19))).collect();
         let batch = batch_of(&io, &records, (-1, -1, -1), false);
         match send(&clients, &mut router, (Topic::Risky, 0), &mut [(Vec::new(), batch)].into()).await {
-            Ok(()) => taken = io.now(),
-            Err(Lost) => router.back_off().await,
+            Ok(()) => last_accepted = io.now(),
+            Err(ConnectionLost) => router.back_off().await,
         }
     }
 }
@@ -319,47 +335,52 @@ struct Fetched {
 async fn fetch(
     clients: &Clients,
     router: &mut Router,
-    place: Place,
+    partition_id: TopicPartition,
     offset: i64,
     replica: Option<i32>,
-) -> Result<Option<Fetched>, Lost> {
-    let shown = router.of(place)?;
-    let replica = replica.unwrap_or(shown.leader);
+) -> Result<Option<Fetched>, ConnectionLost> {
+    let metadata = router.partition(partition_id)?;
+    let replica = replica.unwrap_or(metadata.leader);
     let partition = FetchPartition {
-        partition: place.1,
-        current_leader_epoch: shown.epoch,
+        partition: partition_id.1,
+        current_leader_epoch: metadata.epoch,
         fetch_offset: offset,
         partition_max_bytes: 20_000,
         ..Default::default()
     };
-    let topics = vec![FetchTopic { topic_id: shown.topic_id, partitions: vec![partition], ..Default::default() }];
-    let (isolation_level, least) =
-        ((place.0 == Topic::Atomic).into(), clients.known.borrow().least_end(place, shown.epoch));
+    let topics = vec![FetchTopic { topic_id: metadata.topic_id, partitions: vec![partition], ..Default::default() }];
+    let (isolation_level, min) =
+        ((partition_id.0 == Topic::Atomic).into(), clients.known.borrow().min_end(partition_id, metadata.epoch));
     let request = FetchRequest { max_wait_ms: 300, min_bytes: 1, isolation_level, topics, ..Default::default() };
-    let answer = router.ask(replica, request, 17).await?;
-    let response: FetchResponse<'_> = answer.message();
-    let told = &response.responses[0].partitions[0];
-    match error(told.error_code) {
-        ErrorCode::None if replica != shown.leader => {
-            clients.known.borrow_mut().end_shown(place, shown.epoch, 0, told.high_watermark)
+    let reply = router.request(replica, request, 17).await?;
+    let response: FetchResponse<'_> = reply.message();
+    let reported = &response.responses[0].partitions[0];
+    match error(reported.error_code) {
+        ErrorCode::None if replica != metadata.leader => {
+            clients.known.borrow_mut().observe_end(partition_id, metadata.epoch, 0, reported.high_watermark)
         }
-        ErrorCode::None => clients.known.borrow_mut().end_shown(place, shown.epoch, least, told.high_watermark),
+        ErrorCode::None => {
+            clients.known.borrow_mut().observe_end(partition_id, metadata.epoch, min, reported.high_watermark)
+        }
         // A stale leader may not have records that its successor has already served.
-        ErrorCode::OffsetOutOfRange if matches!(place.0, Topic::Short | Topic::Risky) || offset > least => {
+        ErrorCode::OffsetOutOfRange if matches!(partition_id.0, Topic::Short | Topic::Risky) || offset > min => {
             return Ok(None);
         }
-        other if other.retriable() && other != ErrorCode::CorruptMessage => return Err(Lost),
-        other => panic!("{place:?} returned {other:?} at offset {offset}"),
+        other if other.retriable() && other != ErrorCode::CorruptMessage => return Err(ConnectionLost),
+        other => panic!("{partition_id:?} returned {other:?} at offset {offset}"),
     }
-    let mut fetched = Fetched { next: offset, high_watermark: told.high_watermark, ..Fetched::default() };
+    let mut fetched = Fetched { next: offset, high_watermark: reported.high_watermark, ..Fetched::default() };
     let mut aborted: BTreeSet<_> =
-        told.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
-    let bytes: Vec<u8> = told.records.iter().flat_map(Records::slices).flatten().copied().collect();
+        reported.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
+    let bytes: Vec<u8> = reported.records.iter().flat_map(Records::slices).flatten().copied().collect();
     for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
-        assert!(batch.crc_ok() && batch.last_offset() < told.high_watermark, "{place:?} served a corrupt or uncommitted batch");
         assert!(
-            batch.base_offset() <= fetched.next || place.0.is_compacted(),
-            "{place:?} has a gap at {}",
+            batch.crc_ok() && batch.last_offset() < reported.high_watermark,
+            "{partition_id:?} served a corrupt or uncommitted batch"
+        );
+        assert!(
+            batch.base_offset() <= fetched.next || partition_id.0.is_compacted(),
+            "{partition_id:?} has a gap at {}",
             fetched.next
         );
         fetched.next = batch.last_offset() + 1;
@@ -377,72 +398,96 @@ async fn fetch(
 /// Decodes the records of a batch, with their offsets.
 pub(super) fn records_of(batch: &BatchView<'_>) -> Vec<(i64, Record)> {
     let (mut scratch, mut plain) = (Scratch::new(), Vec::new());
-    let number = |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("keys and values have at least 8 bytes"));
-    let records =
-        batch.records(&mut scratch, &mut plain, 1 << 20).expect("the batch decodes").map(|it| it.expect("the record decodes"));
+    let number =
+        |bytes: &[u8]| u64::from_be_bytes(*bytes.first_chunk().expect("keys and values have at least 8 bytes"));
+    let records = batch
+        .records(&mut scratch, &mut plain, 1 << 20)
+        .expect("the batch decodes")
+        .map(|it| it.expect("the record decodes"));
     let at = |delta| batch.base_offset() + i64::from(delta);
-    records.map(|it| (at(it.offset_delta), (number(it.key.expect("every record has a key")), it.value.map(number)))).collect()
+    records
+        .map(|it| (at(it.offset_delta), (number(it.key.expect("every record has a key")), it.value.map(number))))
+        .collect()
 }
 
-pub(super) async fn start_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
-    list_offset(router, place, -2, 0).await
+pub(super) async fn log_start_offset(router: &mut Router, partition_id: TopicPartition) -> Result<i64, ConnectionLost> {
+    list_offset(router, partition_id, -2, 0).await
 }
 
 /// Returns the last stable offset, which is the end for `read_committed` consumers.
-pub(super) async fn stable_end_of(router: &mut Router, place: Place) -> Result<i64, Lost> {
-    list_offset(router, place, -1, 1).await
+pub(super) async fn last_stable_offset(
+    router: &mut Router,
+    partition_id: TopicPartition,
+) -> Result<i64, ConnectionLost> {
+    list_offset(router, partition_id, -1, 1).await
 }
 
-async fn list_offset(router: &mut Router, place: Place, timestamp: i64, isolation_level: i8) -> Result<i64, Lost> {
-    let partitions = vec![ListOffsetsPartition { partition_index: place.1, timestamp, ..Default::default() }];
+async fn list_offset(
+    router: &mut Router,
+    partition_id: TopicPartition,
+    timestamp: i64,
+    isolation_level: i8,
+) -> Result<i64, ConnectionLost> {
+    let partitions = vec![ListOffsetsPartition { partition_index: partition_id.1, timestamp, ..Default::default() }];
     let request = ListOffsetsRequest {
         replica_id: -1,
         isolation_level,
-        topics: vec![ListOffsetsTopic { name: place.0.name().into(), partitions }],
+        topics: vec![ListOffsetsTopic { name: partition_id.0.name().into(), partitions }],
         ..Default::default()
     };
-    let answer = router.ask(router.of(place)?.leader, request, 7).await?;
-    Some(answer.message::<ListOffsetsResponse<'_>>().topics[0].partitions[0].offset)
+    let reply = router.request(router.partition(partition_id)?.leader, request, 7).await?;
+    Some(reply.message::<ListOffsetsResponse<'_>>().topics[0].partitions[0].offset)
         .filter(|offset| *offset >= 0)
-        .ok_or(Lost)
+        .ok_or(ConnectionLost)
 }
 
-async fn consume(clients: Rc<Clients>, mut router: Router, place: Place) {
+async fn consume(clients: Rc<Clients>, mut router: Router, partition_id: TopicPartition) {
     let mut offset = 0;
     while !clients.stopping.get() {
-        let replica = router.chance.one_in(3).then(|| router.any());
-        match fetch(&clients, &mut router, place, offset, replica).await {
+        let replica = router.rng.one_in(3).then(|| router.random_broker());
+        match fetch(&clients, &mut router, partition_id, offset, replica).await {
             Ok(Some(fetched)) => {
-                fetched.records.iter().for_each(|(at, record)| clients.known.borrow_mut().is_at(place, *at, *record));
+                fetched
+                    .records
+                    .iter()
+                    .for_each(|(at, record)| clients.known.borrow_mut().observe_record(partition_id, *at, *record));
                 offset = fetched.next;
             }
             Ok(None) => {
                 router.back_off().await;
-                let start = start_of(&mut router, place).await.unwrap_or(offset);
-                offset = if place.0 == Topic::Risky { start } else { start.max(offset) };
+                let start = log_start_offset(&mut router, partition_id).await.unwrap_or(offset);
+                offset = if partition_id.0 == Topic::Risky { start } else { start.max(offset) };
             }
-            Err(Lost) => router.back_off().await,
+            Err(ConnectionLost) => router.back_off().await,
         }
     }
 }
 
 /// Returns whether `replica` serves a Fetch without a retriable error.
-pub(super) async fn is_shown_by(clients: &Clients, router: &mut Router, place: Place, replica: i32) -> bool {
-    fetch(clients, router, place, 0, Some(replica)).await.is_ok()
+pub(super) async fn is_served_by(
+    clients: &Clients,
+    router: &mut Router,
+    partition_id: TopicPartition,
+    replica: i32,
+) -> bool {
+    fetch(clients, router, partition_id, 0, Some(replica)).await.is_ok()
 }
 
 /// Reads and checks all known records from `replica`, whether it is the leader or a follower.
 pub(super) async fn read_replica(clients: Rc<Clients>, io: Io, replica: i32) {
     let (mut router, deadline) = (clients.router(io.clone(), 0), io.now() + ms(60_000));
-    for place in clients.places() {
-        let (mut offset, end) = (0, clients.known.borrow().end(place));
+    for partition_id in clients.partition_ids() {
+        let (mut offset, end) = (0, clients.known.borrow().end(partition_id));
         while offset < end {
-            assert!(io.now() < deadline, "broker {replica} does not serve {place:?} from offset {offset}");
-            let Ok(Some(fetched)) = fetch(&clients, &mut router, place, offset, Some(replica)).await else {
+            assert!(io.now() < deadline, "broker {replica} does not serve {partition_id:?} from offset {offset}");
+            let Ok(Some(fetched)) = fetch(&clients, &mut router, partition_id, offset, Some(replica)).await else {
                 router.back_off().await;
                 continue;
             };
-            fetched.records.iter().for_each(|(at, record)| clients.known.borrow_mut().is_at(place, *at, *record));
+            fetched
+                .records
+                .iter()
+                .for_each(|(at, record)| clients.known.borrow_mut().observe_record(partition_id, *at, *record));
             offset = fetched.next;
         }
     }
@@ -450,45 +495,46 @@ pub(super) async fn read_replica(clients: Rc<Clients>, io: Io, replica: i32) {
 
 pub(super) async fn reassign(
     router: &mut Router,
-    (topic, partition_index): Place,
+    (topic, partition_index): TopicPartition,
     replicas: Option<Vec<i32>>,
-) -> Result<(), Lost> {
+) -> Result<(), ConnectionLost> {
     let topics = vec![ReassignableTopic {
         name: topic.name().into(),
         partitions: vec![ReassignablePartition { partition_index, replicas }],
     }];
-    router.ask_any(AlterPartitionReassignmentsRequest { topics, ..Default::default() }, 1).await.map(drop)
+    router.request_any(AlterPartitionReassignmentsRequest { topics, ..Default::default() }, 1).await.map(drop)
 }
 
-pub(super) async fn elect_preferred(router: &mut Router) -> Result<(), Lost> {
+pub(super) async fn elect_preferred(router: &mut Router) -> Result<(), ConnectionLost> {
     router
-        .ask_any(ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 }, 2)
+        .request_any(ElectLeadersRequest { election_type: 0, topic_partitions: None, timeout_ms: 5_000 }, 2)
         .await
         .map(drop)
 }
 
 /// Reassigns partitions, elects leaders, deletes records and recreates a topic until the workload stops.
-async fn administrate(clients: Rc<Clients>, mut router: Router) {
+async fn run_admin(clients: Rc<Clients>, mut router: Router) {
     while !clients.stopping.get() {
-        router.io.sleep(ms(router.chance.below(2_000))).await;
-        let place = *router.chance.pick(&clients.places());
-        let done = match router.chance.below(8) {
+        router.io.sleep(ms(router.rng.below(2_000))).await;
+        let partition_id = *router.rng.pick(&clients.partition_ids());
+        let done = match router.rng.below(8) {
             0..=2 => {
-                let (mut replicas, factor) = (Vec::new(), router.chance.between(clients.factors.0, clients.factors.1));
+                let (mut replicas, factor) =
+                    (Vec::new(), router.rng.between(clients.replication_factors.0, clients.replication_factors.1));
                 while replicas.len() < factor as usize {
-                    let broker = router.any();
+                    let broker = router.random_broker();
                     replicas.extend((!replicas.contains(&broker)).then_some(broker));
                 }
-                reassign(&mut router, place, Some(replicas)).await
+                reassign(&mut router, partition_id, Some(replicas)).await
             }
-            3 => reassign(&mut router, place, None).await,
+            3 => reassign(&mut router, partition_id, None).await,
             4 => elect_preferred(&mut router).await,
-            5 => delete_records(&clients, &mut router, (Topic::Short, place.1)).await,
+            5 => delete_records(&clients, &mut router, (Topic::Short, partition_id.1)).await,
             6 => clients.create(&mut router, CHURN).await,
             _ => {
                 let request =
                     DeleteTopicsRequest { topic_names: vec![CHURN.into()], timeout_ms: 5_000, ..Default::default() };
-                router.ask_any(request, 5).await.map(drop)
+                router.request_any(request, 5).await.map(drop)
             }
         };
         if done.is_err() {
@@ -497,82 +543,90 @@ async fn administrate(clients: Rc<Clients>, mut router: Router) {
     }
 }
 
-async fn delete_records(clients: &Clients, router: &mut Router, place: Place) -> Result<(), Lost> {
+async fn delete_records(
+    clients: &Clients,
+    router: &mut Router,
+    partition_id: TopicPartition,
+) -> Result<(), ConnectionLost> {
     // Delete everything, or up to an offset inside a batch.
-    let offset = (clients.known.borrow().end(place) - router.chance.below(20) as i64).max(0);
-    let offset = *router.chance.pick(&[-1, offset, offset]);
-    delete_before(clients, router, place, offset).await
+    let offset = (clients.known.borrow().end(partition_id) - router.rng.below(20) as i64).max(0);
+    let offset = *router.rng.pick(&[-1, offset, offset]);
+    delete_before(clients, router, partition_id, offset).await
 }
 
 pub(super) async fn delete_before(
     clients: &Clients,
     router: &mut Router,
-    place: Place,
+    partition_id: TopicPartition,
     offset: i64,
-) -> Result<(), Lost> {
-    let partitions = vec![DeleteRecordsPartition { partition_index: place.1, offset }];
+) -> Result<(), ConnectionLost> {
+    let partitions = vec![DeleteRecordsPartition { partition_index: partition_id.1, offset }];
     let request = DeleteRecordsRequest {
-        topics: vec![DeleteRecordsTopic { name: place.0.name().into(), partitions }],
+        topics: vec![DeleteRecordsTopic { name: partition_id.0.name().into(), partitions }],
         timeout_ms: 2_000,
     };
-    let answer = router.ask(router.of(place)?.leader, request, 2).await?;
-    let start = answer.message::<DeleteRecordsResponse<'_>>().topics[0].partitions[0].low_watermark;
+    let reply = router.request(router.partition(partition_id)?.leader, request, 2).await?;
+    let start = reply.message::<DeleteRecordsResponse<'_>>().topics[0].partitions[0].low_watermark;
     let mut known = clients.known.borrow_mut();
-    let known = known.starts.entry(place).or_default();
+    let known = known.starts.entry(partition_id).or_default();
     *known = start.max(*known);
-    (start >= 0).then_some(()).ok_or(Lost)
+    (start >= 0).then_some(()).ok_or(ConnectionLost)
 }
 
 /// Makes replica number `round` of each partition the leader and checks its full contents. Call after faults have
 /// stopped.
-pub(super) async fn sweep(clients: Rc<Clients>, io: Io, turn: u64) {
-    let (mut router, deadline) = (clients.router(io.clone(), turn), io.now() + ms(90_000));
+pub(super) async fn sweep(clients: Rc<Clients>, io: Io, round: u64) {
+    let (mut router, deadline) = (clients.router(io.clone(), round), io.now() + ms(90_000));
     let mut committed = Vec::new();
-    for place in clients.places() {
+    for partition_id in clients.partition_ids() {
         let (replica, start, found) = loop {
             router.back_off().await;
-            assert!(io.now() < deadline, "{place:?} cannot be read to its end after faults have stopped: {:?}", router.of(place));
-            if let Ok(read) = read_all(&clients, &mut router, place, turn as usize).await {
+            assert!(
+                io.now() < deadline,
+                "{partition_id:?} cannot be read to its end after faults have stopped: {:?}",
+                router.partition(partition_id)
+            );
+            if let Ok(read) = read_all(&clients, &mut router, partition_id, round as usize).await {
                 break read;
             }
         };
-        match place.0 {
+        match partition_id.0 {
             Topic::Atomic => committed.push(found),
-            _ => clients.known.borrow_mut().judge(place, replica, start, &found),
+            _ => clients.known.borrow_mut().check_replica(partition_id, replica, start, &found),
         }
     }
-    atomic::judge(&clients.known.borrow(), &committed);
+    atomic::check_atomicity(&clients.known.borrow(), &committed);
 }
 
 async fn read_all(
     clients: &Clients,
     router: &mut Router,
-    place: Place,
-    turn: usize,
-) -> Result<(i32, i64, Vec<(i64, Record)>), Lost> {
-    let mut replicas = router.of(place)?.replicas;
+    partition_id: TopicPartition,
+    round: usize,
+) -> Result<(i32, i64, Vec<(i64, Record)>), ConnectionLost> {
+    let mut replicas = router.partition(partition_id)?.replicas;
     replicas.sort_unstable();
-    let first = turn % replicas.len();
+    let first = round % replicas.len();
     replicas.rotate_left(first);
-    if router.of(place)?.leader != replicas[0] {
-        reassign(router, place, Some(replicas)).await?;
-        return elect_preferred(router).await.and(Err(Lost));
+    if router.partition(partition_id)?.leader != replicas[0] {
+        reassign(router, partition_id, Some(replicas)).await?;
+        return elect_preferred(router).await.and(Err(ConnectionLost));
     }
-    let start = start_of(router, place).await?;
+    let start = log_start_offset(router, partition_id).await?;
     let (mut found, mut offset) = (Vec::new(), start);
     loop {
         let Fetched { records, next, high_watermark } =
-            fetch(clients, router, place, offset, None).await?.ok_or(Lost)?;
+            fetch(clients, router, partition_id, offset, None).await?.ok_or(ConnectionLost)?;
         found.extend(records);
         assert!(
-            high_watermark >= clients.known.borrow().end(place),
-            "{place:?} ends at {high_watermark} on {}",
+            high_watermark >= clients.known.borrow().end(partition_id),
+            "{partition_id:?} ends at {high_watermark} on {}",
             replicas[0]
         );
         if next >= high_watermark {
             return Ok((replicas[0], start, found));
         }
         // A transaction may still be open.
-        (std::mem::replace(&mut offset, next) < next).then_some(()).ok_or(Lost)?;
+        (std::mem::replace(&mut offset, next) < next).then_some(()).ok_or(ConnectionLost)?;
     }
 }

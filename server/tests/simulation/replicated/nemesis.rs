@@ -9,13 +9,13 @@ use engine::io::sim::{CrashKind, Faults};
 
 use super::load::Clients;
 use super::ms;
-use crate::chance::Chance;
 use crate::cluster::{Broker, Cluster};
+use crate::rng::TestRng;
 
 pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,
     clients: &'a Rc<Clients>,
-    chance: Chance,
+    rng: TestRng,
     /// Whether a disk has been lost. Losing a second one could destroy the quorum's majority.
     has_lost_disk: bool,
     /// The broker whose disk has been copied for a later restore.
@@ -27,11 +27,11 @@ pub(super) struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    pub(super) fn new(cluster: &'a Cluster, clients: &'a Rc<Clients>, chance: Chance) -> Nemesis<'a> {
+    pub(super) fn new(cluster: &'a Cluster, clients: &'a Rc<Clients>, rng: TestRng) -> Nemesis<'a> {
         Nemesis {
             cluster,
             clients,
-            chance,
+            rng,
             has_lost_disk: false,
             copied: None,
             faults: 0,
@@ -50,11 +50,11 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Injects one random fault and lets the cluster run for a while.
-    pub(super) fn strike(&mut self) {
+    pub(super) fn inject_fault(&mut self) {
         let (brokers, world) = (self.cluster.brokers(), &self.cluster.world);
-        let (one, other) = (self.chance.pick(brokers), self.chance.pick(brokers));
-        let (kind, soon) = (*self.chance.pick(&[CrashKind::Kill, CrashKind::PowerLoss]), ms(self.chance.below(30)));
-        let name = match self.chance.below(16) {
+        let (one, other) = (self.rng.pick(brokers), self.rng.pick(brokers));
+        let (kind, delay) = (*self.rng.pick(&[CrashKind::Kill, CrashKind::PowerLoss]), ms(self.rng.below(30)));
+        let name = match self.rng.below(16) {
             _ if !one.is_running() => "late starts",
             0 | 1 if self.copied.is_none() && !self.has_lost_disk => {
                 world.crash(one.broker, CrashKind::PowerLoss);
@@ -63,13 +63,13 @@ impl<'a> Nemesis<'a> {
                 "single-broker crashes"
             }
             0..=4 => {
-                world.crash_after(one.broker, kind, soon);
+                world.crash_after(one.broker, kind, delay);
                 self.crashes += 1;
                 "single-broker crashes"
             }
             5 => {
                 let running = brokers.iter().filter(|it| it.is_running());
-                running.for_each(|it| world.crash_after(it.broker, CrashKind::TotalPowerLoss, soon));
+                running.for_each(|it| world.crash_after(it.broker, CrashKind::TotalPowerLoss, delay));
                 self.crashes += 1;
                 "cluster-wide power losses"
             }
@@ -78,28 +78,28 @@ impl<'a> Nemesis<'a> {
                 "stops"
             }
             7 | 8 => {
-                world.pause(one.broker, ms(self.chance.below(5_000)));
+                world.pause(one.broker, ms(self.rng.below(5_000)));
                 "pauses"
             }
             9 | 10 if one.broker != other.broker => {
-                world.cut(one.broker, other.broker);
+                world.block_link(one.broker, other.broker);
                 "one-way partitions"
             }
             11 | 12 => {
                 for other in brokers.iter().filter(|other| other.broker != one.broker) {
-                    world.cut(one.broker, other.broker);
-                    world.cut(other.broker, one.broker);
+                    world.block_link(one.broker, other.broker);
+                    world.block_link(other.broker, one.broker);
                 }
                 "isolations"
             }
             13 => {
-                one.fill_disks(None, self.chance.below(100_000));
+                one.fill_disks(None, self.rng.below(100_000));
                 "full disks"
             }
-            _ if self.has_lost_disk || !self.clients.loses_disks || !self.becomes_whole() => return,
+            _ if self.has_lost_disk || !self.clients.loses_disks || !self.wait_until_in_sync() => return,
             _ if let Some(copied) = self.copied.take() => {
                 world.crash(copied.broker, CrashKind::Kill);
-                copied.go_back_to_copy();
+                copied.restore_disk_copy();
                 (self.has_lost_disk, self.crashes) = (true, self.crashes + 1);
                 "restored disks"
             }
@@ -113,59 +113,64 @@ impl<'a> Nemesis<'a> {
         tracing::info!(one = one.node_id, other = other.node_id, "injecting fault: {name}");
         *self.tally.entry(name).or_default() += 1;
         self.faults += 1;
-        let longest = *self.chance.pick(&[100, 1_000, 4_000]);
-        self.run_for(longest);
-        if !self.chance.one_in(3) {
-            self.mend();
+        let max_ms = *self.rng.pick(&[100, 1_000, 4_000]);
+        self.run_for(max_ms);
+        if !self.rng.one_in(3) {
+            self.heal();
             self.start_all();
             self.run_for(2_000);
         }
     }
 
     /// Runs for 40 ms plus a random time below `max_ms`.
-    fn run_for(&mut self, longest: u64) {
-        self.cluster.world.run_for(ms(40 + self.chance.below(longest)));
+    fn run_for(&mut self, max_ms: u64) {
+        self.cluster.world.run_for(ms(40 + self.rng.below(max_ms)));
     }
 
-    fn mend(&self) {
+    fn heal(&self) {
         self.cluster.world.heal();
-        self.cluster.brokers().iter().for_each(Broker::give_room);
+        self.cluster.brokers().iter().for_each(Broker::restore_disk_space);
     }
 
     pub(super) fn start_all(&mut self) {
         for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
             // Only disk errors may stop a broker. Any other cause would recur after a restart.
-            let is_of_disk = |why: &&String| {
-                why.contains("os error")
-                    || why.contains("disk")
-                    || why.contains("not cleanly")
-                    || why.contains("write")
-                    || why.contains("older copy")
+            let is_disk_error = |reason: &&String| {
+                reason.contains("os error")
+                    || reason.contains("disk")
+                    || reason.contains("not cleanly")
+                    || reason.contains("write")
+                    || reason.contains("older copy")
             };
             let (id, failures) = (broker.node_id, broker.take_failures());
-            assert_eq!(failures.iter().find(|why| !is_of_disk(why)), None, "broker {id}, after {:?}", self.tally);
-            broker.start(self.chance.between(1, 3) as usize, false);
+            assert_eq!(
+                failures.iter().find(|reason| !is_disk_error(reason)),
+                None,
+                "broker {id}, after {:?}",
+                self.tally
+            );
+            broker.start(self.rng.between(1, 3) as usize, false);
             self.starts += 1;
         }
     }
 
     /// Heals the nemesis faults and returns whether all replicas are in sync within a few seconds.
-    fn becomes_whole(&mut self) -> bool {
-        self.mend();
+    fn wait_until_in_sync(&mut self) -> bool {
+        self.heal();
         (0..10).any(|_| {
             self.start_all();
             self.run_for(1_000);
-            self.cluster.brokers().iter().all(Broker::is_running) && self.is_whole()
+            self.cluster.brokers().iter().all(Broker::is_running) && self.is_in_sync()
         })
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_in_sync(&self) -> bool {
         let (clients, count) = (self.clients.clone(), self.cluster.brokers().len() as i32);
         self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let mut router = clients.router(io, 0);
             // An isolated broker returns stale metadata, and a paused one returns it late. So query all brokers twice.
             for broker in (1..=count).chain(1..=count) {
-                if router.refresh_from(broker).await.is_err() || !router.is_whole() {
+                if router.refresh_from(broker).await.is_err() || !router.is_in_sync() {
                     return false;
                 }
             }
@@ -174,41 +179,45 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Disables the simulator's random disk and network faults.
-    pub(super) fn calm_down(&self) {
+    pub(super) fn stop_random_faults(&self) {
         self.cluster.world.set_faults(Faults::none());
     }
 
     /// Stops faults and clients, then waits until all requests have completed and all replicas are in sync.
-    pub(super) fn peace(&mut self) {
-        self.calm_down();
+    pub(super) fn quiesce(&mut self) {
+        self.stop_random_faults();
         self.clients.stop();
         if self.crashes == 0 {
             self.cluster.world.crash_after(self.cluster.broker, CrashKind::Kill, ms(1));
             self.crashes += 1;
         }
         // An earlier fault can still stop a broker several seconds later.
-        let (began, mut calm) = (self.cluster.world.now(), 0);
-        while calm < 6 || !self.clients.have_stopped() || !self.is_whole() {
-            assert!(self.cluster.world.now().since(began) < ms(120_000), "the cluster did not recover after faults stopped: {}", self.state());
-            calm = if self.cluster.brokers().iter().all(Broker::is_running) { calm + 1 } else { 0 };
-            self.mend();
+        let (began, mut stable_seconds) = (self.cluster.world.now(), 0);
+        while stable_seconds < 6 || !self.clients.have_stopped() || !self.is_in_sync() {
+            assert!(
+                self.cluster.world.now().since(began) < ms(120_000),
+                "the cluster did not recover after faults stopped: {}",
+                self.describe_state()
+            );
+            stable_seconds = if self.cluster.brokers().iter().all(Broker::is_running) { stable_seconds + 1 } else { 0 };
+            self.heal();
             self.start_all();
             self.cluster.world.run_for(ms(1_000));
         }
     }
 
-    pub(super) fn state(&self) -> String {
+    pub(super) fn describe_state(&self) -> String {
         let clients = self.clients.clone();
-        let shown = self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+        let observed = self.cluster.world.block_on(self.cluster.clients, move |io| async move {
             let mut router = clients.router(io, 0);
             router.back_off().await;
             router
-                .shown
+                .metadata
                 .into_iter()
                 .map(|(name, it)| format!("{name:?} leader {} ISR {:?} replicas {:?}", it.leader, it.isr, it.replicas))
                 .collect::<Vec<_>>()
         });
         let ready: Vec<bool> = self.cluster.brokers().iter().map(Broker::is_ready).collect();
-        format!("{} clients running, brokers ready: {ready:?}, {}", self.clients.running.get(), shown.join("; "))
+        format!("{} clients running, brokers ready: {ready:?}, {}", self.clients.running.get(), observed.join("; "))
     }
 }

@@ -17,21 +17,22 @@ use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, 
 use engine::record::BatchBuilder;
 
 use super::{set_for_broker, topic};
-use crate::bench::{Bench, Client};
+use crate::harness::{Client, TestBroker};
 
 #[test]
-fn what_groups_and_transactions_are_set_to_changes_only_by_a_restart() {
-    Bench::new(21, &[("group.coordinator.rebalance.protocols", "classic")]).ask(|io, address| async move {
+fn coordinator_configs_are_read_only() {
+    TestBroker::new(21, &[("group.coordinator.rebalance.protocols", "classic")]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let unsupported = E::UnsupportedVersion.code();
-        let live = ConsumerGroupHeartbeatRequest { group_id: "g".into(), ..Default::default() };
-        assert_eq!(client.ask(&live, 1).await.error_code, unsupported);
+        let heartbeat = ConsumerGroupHeartbeatRequest { group_id: "g".into(), ..Default::default() };
+        assert_eq!(client.request(&heartbeat, 1).await.error_code, unsupported);
         let describe = ConsumerGroupDescribeRequest { group_ids: vec!["g".into()], ..Default::default() };
-        assert_eq!(client.ask(&describe, 1).await.groups[0].error_code, unsupported);
+        assert_eq!(client.request(&describe, 1).await.groups[0].error_code, unsupported);
 
         let broker = DescribeConfigsResource { resource_type: 4, resource_name: "1".into(), configuration_keys: None };
-        let shown = client.ask(&DescribeConfigsRequest { resources: vec![broker], ..Default::default() }, 4).await;
-        let shown = &shown.results[0].configs;
+        let observed =
+            client.request(&DescribeConfigsRequest { resources: vec![broker], ..Default::default() }, 4).await;
+        let observed = &observed.results[0].configs;
         for (name, value) in [
             ("group.consumer.session.timeout.ms", "50000"),
             ("group.coordinator.rebalance.protocols", "classic,consumer"),
@@ -44,23 +45,26 @@ fn what_groups_and_transactions_are_set_to_changes_only_by_a_restart() {
             ("transaction.state.log.min.isr", "1"),
             ("transactional.id.expiration.ms", "60000"),
         ] {
-            let answer = client.ask(&set_for_broker(name, value), 1).await;
-            let why = format!("Cannot update these configs dynamically: Set({name})");
-            let answer = &answer.responses[0];
-            assert_eq!((answer.error_code, answer.error_message.as_deref()), (E::InvalidRequest.code(), Some(&*why)));
-            let shown = shown.iter().find(|config| config.name == name).expect("the config is listed");
-            assert!(shown.read_only, "{name}");
+            let reply = client.request(&set_for_broker(name, value), 1).await;
+            let reason = format!("Cannot update these configs dynamically: Set({name})");
+            let reply = &reply.responses[0];
+            assert_eq!((reply.error_code, reply.error_message.as_deref()), (E::InvalidRequest.code(), Some(&*reason)));
+            let observed = observed.iter().find(|config| config.name == name).expect("the config is listed");
+            assert!(observed.read_only, "{name}");
         }
-        let internal = |name: &str| shown.iter().any(|config| config.name == name);
-        assert!(!internal("share.coordinator.state.topic.prune.interval.ms"), "internal configs are hidden, as in Kafka");
+        let internal = |name: &str| observed.iter().any(|config| config.name == name);
+        assert!(
+            !internal("share.coordinator.state.topic.prune.interval.ms"),
+            "internal configs are hidden, as in Kafka"
+        );
     });
 }
 
 #[test]
 fn partitions_of_transactions_are_verified_unless_that_is_turned_off() {
-    Bench::new(22, &[]).ask(|io, address| async move {
+    TestBroker::new(22, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        client.ask(&topic("t", 1), 7).await;
+        client.request(&topic("t", 1), 7).await;
         let init = InitProducerIdRequest {
             transactional_id: Some("x".into()),
             transaction_timeout_ms: 60_000,
@@ -68,11 +72,11 @@ fn partitions_of_transactions_are_verified_unless_that_is_turned_off() {
             producer_epoch: -1,
         };
         let find = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["x".into()], ..Default::default() };
-        client.ask(&find, 4).await;
-        let mut producer = client.ask(&init, 4).await;
+        client.request(&find, 4).await;
+        let mut producer = client.request(&init, 4).await;
         while producer.error_code == E::CoordinatorLoadInProgress.code() {
             io.sleep(Duration::from_millis(50)).await;
-            producer = client.ask(&init, 4).await;
+            producer = client.request(&init, 4).await;
         }
         assert_eq!(producer.error_code, 0);
         let records = || {
@@ -91,11 +95,11 @@ fn partitions_of_transactions_are_verified_unless_that_is_turned_off() {
                 ..Default::default()
             }],
         };
-        let refused = client.ask(&produce(), 11).await.responses[0].partition_responses[0].error_code;
-        assert_eq!(refused, E::TransactionAbortable.code(), "the partition was not added to the transaction");
+        let rejected = client.request(&produce(), 11).await.responses[0].partition_responses[0].error_code;
+        assert_eq!(rejected, E::TransactionAbortable.code(), "the partition was not added to the transaction");
         let off = set_for_broker("transaction.partition.verification.enable", "false");
-        assert_eq!(client.ask(&off, 1).await.responses[0].error_code, 0);
-        assert_eq!(client.ask(&produce(), 11).await.responses[0].partition_responses[0].error_code, 0);
+        assert_eq!(client.request(&off, 1).await.responses[0].error_code, 0);
+        assert_eq!(client.request(&produce(), 11).await.responses[0].partition_responses[0].error_code, 0);
     });
 }
 
@@ -120,38 +124,38 @@ pub(super) fn described(kind: i8, name: &'static str, keys: &[&'static str]) -> 
 }
 
 #[test]
-fn what_means_nothing_on_one_node_is_taken_and_shown() {
-    let bench = Bench::new(61, &[("unclean.leader.election.enable", "true")]);
-    bench.ask(|io, address| async move {
+fn configs_without_effect_on_single_node_are_accepted() {
+    let broker = TestBroker::new(61, &[("unclean.leader.election.enable", "true")]);
+    broker.run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         let names = ["remote.log.copy.disable", "remote.log.delete.on.disable", "unclean.leader.election.enable"];
         let mut create = topic("t", 1);
         let config = |name: &&'static str| CreatableTopicConfig { name: (*name).into(), value: Some("true".into()) };
         create.topics[0].configs = names.iter().map(config).collect();
-        assert_eq!(client.ask(&create, 7).await.topics[0].error_code, 0);
+        assert_eq!(client.request(&create, 7).await.topics[0].error_code, 0);
         for name in names {
             for set in [false, true] {
-                let answer = client.ask(&altered(2, "t", name, "true", set), 1).await;
-                assert_eq!(answer.responses[0].error_code, 0, "{name}");
+                let reply = client.request(&altered(2, "t", name, "true", set), 1).await;
+                assert_eq!(reply.responses[0].error_code, 0, "{name}");
             }
         }
-        let shown = client.ask(&described(2, "t", &names), 4).await;
-        let shown = &shown.results[0].configs;
-        assert!(shown.len() == 3 && shown.iter().all(|config| config.value.as_deref() == Some("true")));
-        for broker in ["1", ""] {
+        let observed = client.request(&described(2, "t", &names), 4).await;
+        let observed = &observed.results[0].configs;
+        assert!(observed.len() == 3 && observed.iter().all(|config| config.value.as_deref() == Some("true")));
+        for broker_id in ["1", ""] {
             for set in [true, false] {
-                let request = altered(4, broker, "unclean.leader.election.enable", "true", set);
-                assert_eq!(client.ask(&request, 1).await.responses[0].error_code, 0, "broker {broker:?}");
+                let request = altered(4, broker_id, "unclean.leader.election.enable", "true", set);
+                assert_eq!(client.request(&request, 1).await.responses[0].error_code, 0, "broker {broker_id:?}");
             }
         }
-        let tiered = client.ask(&altered(2, "t", "remote.storage.enable", "true", true), 1).await;
+        let tiered = client.request(&altered(2, "t", "remote.storage.enable", "true", true), 1).await;
         assert_eq!(tiered.responses[0].error_code, E::InvalidConfig.code(), "tiered storage is not supported");
     });
 }
 
 #[test]
-fn configs_of_sasl_and_tls_are_a_brokers_own() {
-    Bench::new(62, &[]).ask(|io, address| async move {
+fn sasl_and_tls_configs_are_per_broker() {
+    TestBroker::new(62, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         for (name, value) in [
             ("sasl.enabled.mechanisms", "PLAIN,SCRAM-SHA-256"),
@@ -159,17 +163,27 @@ fn configs_of_sasl_and_tls_are_a_brokers_own() {
             ("sasl.login.refresh.window.factor", "0.5"),
             ("ssl.client.auth", "required"),
         ] {
-            assert_eq!(client.ask(&altered(4, "1", name, value, true), 1).await.responses[0].error_code, 0, "{name}");
-            let shown = client.ask(&described(4, "1", &[name]), 4).await;
-            let shown = &shown.results[0].configs[0];
-            assert_eq!((shown.value.as_deref(), shown.config_source, shown.read_only), (Some(value), 2, false));
-            let refused = client.ask(&altered(4, "", name, value, true), 1).await;
-            let why = "Cannot update these configs at default cluster level, broker id must be specified";
-            let why = format!("{why}: Set({name})");
-            let refused = &refused.responses[0];
-            assert_eq!((refused.error_code, refused.error_message.as_deref()), (E::InvalidRequest.code(), Some(&*why)));
+            assert_eq!(
+                client.request(&altered(4, "1", name, value, true), 1).await.responses[0].error_code,
+                0,
+                "{name}"
+            );
+            let observed = client.request(&described(4, "1", &[name]), 4).await;
+            let observed = &observed.results[0].configs[0];
+            assert_eq!(
+                (observed.value.as_deref(), observed.config_source, observed.read_only),
+                (Some(value), 2, false)
+            );
+            let rejected = client.request(&altered(4, "", name, value, true), 1).await;
+            let reason = "Cannot update these configs at default cluster level, broker id must be specified";
+            let reason = format!("{reason}: Set({name})");
+            let rejected = &rejected.responses[0];
+            assert_eq!(
+                (rejected.error_code, rejected.error_message.as_deref()),
+                (E::InvalidRequest.code(), Some(&*reason))
+            );
             for broker in ["1", ""] {
-                let removed = client.ask(&altered(4, broker, name, value, false), 1).await;
+                let removed = client.request(&altered(4, broker, name, value, false), 1).await;
                 assert_eq!(removed.responses[0].error_code, 0, "{name}");
             }
         }
@@ -178,65 +192,77 @@ fn configs_of_sasl_and_tls_are_a_brokers_own() {
 
 #[test]
 fn a_new_cluster_has_kafkas_own_defaults() {
-    let bench = Bench::new(63, &[]);
+    let broker = TestBroker::new(63, &[]);
     for _ in 0..2 {
-        bench.ask(|io, address| async move {
+        broker.run_client(|io, address| async move {
             let mut client = Client::connect(&io, address, "c").await;
-            client.ask(&topic("t", 1), 7).await;
+            client.request(&topic("t", 1), 7).await;
             let name = "min.insync.replicas";
             for (kind, resource, levels) in [(2, "t", [5]), (4, "1", [5])] {
-                let shown = client.ask(&described(kind, resource, &[name]), 4).await;
-                let shown = &shown.results[0].configs[0];
-                assert_eq!((shown.value.as_deref(), shown.config_source), (Some("1"), 5));
-                let sources: Vec<_> = shown.synonyms.iter().map(|synonym| synonym.source).collect();
+                let observed = client.request(&described(kind, resource, &[name]), 4).await;
+                let observed = &observed.results[0].configs[0];
+                assert_eq!((observed.value.as_deref(), observed.config_source), (Some("1"), 5));
+                let sources: Vec<_> = observed.synonyms.iter().map(|synonym| synonym.source).collect();
                 assert_eq!(sources, levels, "synonyms of {resource:?}");
             }
-            let refused = client.ask(&altered(4, "1", name, "2", true), 1).await;
-            let why = "Broker-level min.insync.replicas cannot be altered while ELR is enabled.";
-            let refused = &refused.responses[0];
-            assert_eq!((refused.error_code, refused.error_message.as_deref()), (E::InvalidConfig.code(), Some(why)));
-            let cluster_level = client.ask(&described(4, "", &[name]), 4).await;
+            let rejected = client.request(&altered(4, "1", name, "2", true), 1).await;
+            let reason = "Broker-level min.insync.replicas cannot be altered while ELR is enabled.";
+            let rejected = &rejected.responses[0];
+            assert_eq!(
+                (rejected.error_code, rejected.error_message.as_deref()),
+                (E::InvalidConfig.code(), Some(reason))
+            );
+            let cluster_level = client.request(&described(4, "", &[name]), 4).await;
             assert!(cluster_level.results[0].configs.is_empty());
         });
-        bench.lose_power();
+        broker.lose_power();
     }
 }
 
 #[test]
-fn each_config_says_what_it_is_for_to_who_asks() {
-    Bench::new(64, &[]).ask(|io, address| async move {
+fn every_config_has_documentation_on_request() {
+    TestBroker::new(64, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        client.ask(&topic("t", 1), 7).await;
+        client.request(&topic("t", 1), 7).await;
         for (kind, resource) in [(2, "t"), (4, "1"), (4, ""), (16, "m"), (32, "g")] {
             let mut request = described(kind, resource, &[]);
-            let shown = client.ask(&request, 4).await;
-            let shown = &shown.results[0].configs;
-            assert!(!shown.is_empty());
-            for config in shown.iter() {
+            let observed = client.request(&request, 4).await;
+            let observed = &observed.results[0].configs;
+            assert!(!observed.is_empty());
+            for config in observed.iter() {
                 assert!(config.documentation.as_deref().is_some_and(|text| text.ends_with('.')), "{}", config.name);
             }
             request.include_documentation = false;
-            let shown = client.ask(&request, 4).await;
-            assert!(shown.results[0].configs.iter().all(|config| config.documentation.is_none()));
+            let observed = client.request(&request, 4).await;
+            assert!(observed.results[0].configs.iter().all(|config| config.documentation.is_none()));
         }
         let needed = ["group.streams.max.size", "producer.purgatory.purge.interval.requests"];
-        assert_eq!(client.ask(&described(4, "1", &needed), 4).await.results[0].configs.len(), 2);
+        assert_eq!(client.request(&described(4, "1", &needed), 4).await.results[0].configs.len(), 2);
     });
 }
 
 #[test]
-fn a_new_topic_is_answered_with_its_own_configs_and_all_others() {
-    Bench::new(23, &[("log.retention.ms", "7000")]).ask(|io, address| async move {
+fn create_topics_returns_all_effective_configs() {
+    TestBroker::new(23, &[("log.retention.ms", "7000")]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "test").await;
         let mut request = topic("t", 1);
         request.topics[0].configs.push(CreatableTopicConfig { name: "segment.ms".into(), value: Some("9000".into()) });
-        let made = client.ask(&request, 7).await.topics.remove(0).configs.expect("the response includes the topic's configs");
-        let made: Vec<_> = made.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source)).collect();
-        assert!(made.contains(&("segment.ms", Some("9000"), 1)) && made.contains(&("retention.ms", Some("7000"), 4)));
+        let created = client
+            .request(&request, 7)
+            .await
+            .topics
+            .remove(0)
+            .configs
+            .expect("the response includes the topic's configs");
+        let created: Vec<_> = created.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source)).collect();
+        assert!(
+            created.contains(&("segment.ms", Some("9000"), 1)) && created.contains(&("retention.ms", Some("7000"), 4))
+        );
         let resource =
             DescribeConfigsResource { resource_type: 2, resource_name: "t".into(), configuration_keys: None };
-        let shown = client.ask(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() }, 4).await;
-        let shown = shown.results[0].configs.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source));
-        assert_eq!(made, shown.collect::<Vec<_>>());
+        let observed =
+            client.request(&DescribeConfigsRequest { resources: vec![resource], ..Default::default() }, 4).await;
+        let observed = observed.results[0].configs.iter().map(|it| (&*it.name, it.value.as_deref(), it.config_source));
+        assert_eq!(created, observed.collect::<Vec<_>>());
     });
 }

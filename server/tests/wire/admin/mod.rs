@@ -28,7 +28,7 @@ use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, 
 use engine::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 use engine::record::BatchBuilder;
 
-use crate::bench::{Client, topic};
+use crate::harness::{Client, topic};
 
 pub(crate) fn produce(name: &str, value_bytes: usize) -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new();
@@ -60,23 +60,23 @@ pub(crate) fn earliest(name: &str) -> ListOffsetsRequest<'_> {
 }
 
 pub(crate) async fn appended(client: &mut Client, name: &str, value_bytes: usize) -> (i16, i64) {
-    let response = client.ask(&produce(name, value_bytes), 12).await;
+    let response = client.request(&produce(name, value_bytes), 12).await;
     let partition = &response.responses[0].partition_responses[0];
     (partition.error_code, partition.base_offset)
 }
 
 pub(crate) async fn fetched(client: &mut Client, name: &str, offset: i64) -> i16 {
-    client.ask(&fetch(name, offset), 12).await.responses[0].partitions[0].error_code
+    client.request(&fetch(name, offset), 12).await.responses[0].partitions[0].error_code
 }
 
 pub(crate) async fn deleted(client: &mut Client, name: &str, offset: i64) -> (i16, i64) {
-    let response = client.ask(&delete_before(name, offset), 2).await;
+    let response = client.request(&delete_before(name, offset), 2).await;
     let partition = &response.topics[0].partitions[0];
     (partition.error_code, partition.low_watermark)
 }
 
 pub(crate) async fn first_offset(client: &mut Client, name: &str) -> i64 {
-    client.ask(&earliest(name), 7).await.topics[0].partitions[0].offset
+    client.request(&earliest(name), 7).await.topics[0].partitions[0].offset
 }
 
 pub(crate) fn feature(name: &'static str, max_version_level: i16, upgrade_type: i8) -> UpdateFeaturesRequest<'static> {
@@ -91,7 +91,7 @@ pub(crate) fn set_for_broker(name: &'static str, value: &'static str) -> Increme
 }
 
 pub(crate) async fn set(client: &mut Client, name: &'static str, value: &'static str) -> i16 {
-    client.ask(&set_for_broker(name, value), 1).await.responses[0].error_code
+    client.request(&set_for_broker(name, value), 1).await.responses[0].error_code
 }
 
 pub(crate) fn acl(kind: i8, name: &str, principal: &str, operation: i8, permission: i8) -> AclCreation<'static> {
@@ -129,5 +129,5 @@ pub(crate) fn quota(
     AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false }
 }
 
-pub(crate) const OPEN: [(&str, &str); 2] =
+pub(crate) const ALLOW_IF_NO_ACL: [(&str, &str); 2] =
     [("authorizer.class.name", STANDARD_AUTHORIZER), ("allow.everyone.if.no.acl.found", "true")];

@@ -9,7 +9,7 @@ use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, 
 use engine::record::BatchBuilder;
 
 use super::{set, topic};
-use crate::bench::{Bench, Client};
+use crate::harness::{Client, TestBroker};
 
 /// Builds a Produce request with one idempotent, non-transactional batch.
 fn produce_as(name: &str, producer_id: i64, sequence: i32) -> ProduceRequest<'static> {
@@ -22,21 +22,21 @@ fn produce_as(name: &str, producer_id: i64, sequence: i32) -> ProduceRequest<'st
 }
 
 async fn appended_as(client: &mut Client, producer_id: i64, sequence: i32) -> i16 {
-    let response = client.ask(&produce_as("t", producer_id, sequence), 12).await;
+    let response = client.request(&produce_as("t", producer_id, sequence), 12).await;
     response.responses[0].partition_responses[0].error_code
 }
 
 async fn producers_of(client: &mut Client, name: &str) -> Vec<i64> {
     let topic = TopicRequest { name: name.into(), partition_indexes: vec![0] };
-    let response = client.ask(&DescribeProducersRequest { topics: vec![topic] }, 0).await;
+    let response = client.request(&DescribeProducersRequest { topics: vec![topic] }, 0).await;
     response.topics[0].partitions[0].active_producers.iter().map(|producer| producer.producer_id).collect()
 }
 
 #[test]
-fn a_silent_producer_is_forgotten_in_its_time() {
-    Bench::new(31, &[("producer.id.expiration.ms", "60000")]).ask(|io, address| async move {
+fn idle_producer_state_expires() {
+    TestBroker::new(31, &[("producer.id.expiration.ms", "60000")]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        client.ask(&topic("t", 1), 7).await;
+        client.request(&topic("t", 1), 7).await;
         assert_eq!(appended_as(&mut client, 7, 0).await, 0);
         for sequence in 0..5 {
             assert_eq!(appended_as(&mut client, 8, sequence).await, 0);
@@ -55,28 +55,28 @@ fn a_silent_producer_is_forgotten_in_its_time() {
 }
 
 #[test]
-fn a_repetition_is_known_as_one_after_ten_thousand_other_producers() {
+fn duplicate_is_detected_after_ten_thousand_other_producers() {
     const PRODUCERS: i32 = 10_050;
-    Bench::new(68, &[]).ask(|io, address| async move {
+    TestBroker::new(68, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
-        client.ask(&topic("t", 1), 7).await;
+        client.request(&topic("t", 1), 7).await;
         let mut appended = 0;
         for first in (0..PRODUCERS).step_by(150) {
-            let asked = client.sent + 1;
+            let first_id = client.sent + 1;
             let frames = (first..first + 150).flat_map(|id| client.frame(&produce_as("t", id.into(), 0), 12)).collect();
             client.send(frames).await;
-            for number in asked..=client.sent {
-                let answer = client.answer::<ProduceRequest<'_>>(number, 12).await;
-                let answer = &answer.responses[0].partition_responses[0];
-                assert_eq!((answer.error_code, answer.base_offset), (0, appended));
+            for number in first_id..=client.sent {
+                let reply = client.read_response::<ProduceRequest<'_>>(number, 12).await;
+                let reply = &reply.responses[0].partition_responses[0];
+                assert_eq!((reply.error_code, reply.base_offset), (0, appended));
                 appended += 1;
             }
         }
         assert_eq!(appended, i64::from(PRODUCERS));
         for (sequence, offset) in [(0, 0), (1, appended)] {
-            let answer = client.ask(&produce_as("t", 0, sequence), 12).await;
-            let answer = &answer.responses[0].partition_responses[0];
-            assert_eq!((answer.error_code, answer.base_offset), (0, offset), "sequence {sequence}");
+            let reply = client.request(&produce_as("t", 0, sequence), 12).await;
+            let reply = &reply.responses[0].partition_responses[0];
+            assert_eq!((reply.error_code, reply.base_offset), (0, offset), "sequence {sequence}");
         }
     });
 }

@@ -5,102 +5,109 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    ClassicGroup, JoinDeadline, Member, NEEDS_KNOWN_MEMBER, NEW_MEMBER_JOIN_TIMEOUT_MS, SKIPS_ASSIGNMENT, State,
-    common_protocols, is_in, millis, protocols_of, rebalance_timeout, refuse_join, refuse_sync,
+    ClassicGroup, ClassicGroupState, JoinDeadline, MEMBER_ID_REQUIRED_VERSION, Member, NEW_MEMBER_JOIN_TIMEOUT_MS,
+    SKIP_ASSIGNMENT_VERSION, allows_protocol, common_protocols, millis, protocols_of, rebalance_timeout, reject_join,
+    reject_sync,
 };
 use crate::coordinator::Ticket;
-use crate::coordinator::group::{Client, GroupReply, Turn};
+use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
 /// Minimum extension of the join phase, in milliseconds, when only absent static members remain. Applies if their
 /// rebalance timeout is shorter.
-const LEAST_JOIN_WAIT_MS: u64 = 1_000;
+const MIN_JOIN_WAIT_MS: u64 = 1_000;
 
 impl ClassicGroup {
     /// Handles JoinGroup from a new or existing member.
     pub(crate) fn join(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         ticket: Ticket,
         request: &JoinGroupRequest<'_>,
         version: i16,
         client: Client,
     ) {
         let member_id = &*request.member_id;
-        if !self.accepts(member_id, turn.config.max_size) {
+        if !self.accepts(member_id, cx.config.max_size) {
             self.pending_joins.remove(member_id);
-            return refuse_join(turn, ticket, "", ErrorCode::GroupMaxSizeReached);
+            return reject_join(cx, ticket, "", ErrorCode::GroupMaxSizeReached);
         }
         if !self.supports(&request.protocol_type, &request.protocols) {
-            return refuse_join(turn, ticket, member_id, ErrorCode::InconsistentGroupProtocol);
+            return reject_join(cx, ticket, member_id, ErrorCode::InconsistentGroupProtocol);
         }
         let instance_id = request.group_instance_id.as_deref();
         if !member_id.is_empty() {
-            return self.join_again(turn, ticket, request, client);
+            return self.rejoin(cx, ticket, request, client);
         }
-        let new_id = turn.context.member_id(instance_id.unwrap_or(&client.id));
+        let new_id = cx.context.member_id(instance_id.unwrap_or(&client.id));
         if let Some(instance_id) = instance_id {
             match self.instances.get(instance_id).cloned() {
-                Some(old_id) => self.replace_static(turn, ticket, request, version, &old_id, new_id),
-                None => self.add(turn, ticket, request, new_id, client),
+                Some(old_id) => self.replace_static(cx, ticket, request, version, &old_id, new_id),
+                None => self.add(cx, ticket, request, new_id, client),
             }
-        } else if version >= NEEDS_KNOWN_MEMBER {
-            let lapses = turn.context.now_ms + millis(request.session_timeout_ms);
-            self.pending_joins.insert(new_id.clone(), lapses);
-            refuse_join(turn, ticket, &new_id, ErrorCode::MemberIdRequired);
+        } else if version >= MEMBER_ID_REQUIRED_VERSION {
+            let expires_at = cx.context.now_ms + millis(request.session_timeout_ms);
+            self.pending_joins.insert(new_id.clone(), expires_at);
+            reject_join(cx, ticket, &new_id, ErrorCode::MemberIdRequired);
         } else {
-            self.add(turn, ticket, request, new_id, client);
+            self.add(cx, ticket, request, new_id, client);
         }
     }
 
     fn accepts(&self, member_id: &str, max_size: usize) -> bool {
         match self.state {
-            State::Empty => true,
-            State::PreparingRebalance => {
+            ClassicGroupState::Empty => true,
+            ClassicGroupState::PreparingRebalance => {
                 let waiting = self.members.values().filter(|member| member.joining.is_some()).count();
                 self.members.get(member_id).is_some_and(|member| member.joining.is_some()) || waiting < max_size
             }
-            State::CompletingRebalance | State::Stable => {
+            ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable => {
                 self.members.contains_key(member_id) || self.members.len() < max_size
             }
         }
     }
 
-    fn join_again(&mut self, turn: &mut Turn<'_, '_>, ticket: Ticket, request: &JoinGroupRequest<'_>, client: Client) {
+    fn rejoin(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        ticket: Ticket,
+        request: &JoinGroupRequest<'_>,
+        client: Client,
+    ) {
         let member_id = &*request.member_id;
         if self.pending_joins.contains_key(member_id) && request.group_instance_id.is_none() {
-            return self.add(turn, ticket, request, member_id.to_owned(), client);
+            return self.add(cx, ticket, request, member_id.to_owned(), client);
         }
         if let Err(error) = self.check_member(member_id, request.group_instance_id.as_deref()) {
-            return refuse_join(turn, ticket, member_id, error);
+            return reject_join(cx, ticket, member_id, error);
         }
         let unchanged = self.members[member_id].matches(&request.protocols);
         match self.state {
-            State::PreparingRebalance => self.update(turn, ticket, request),
+            ClassicGroupState::PreparingRebalance => self.update(cx, ticket, request),
             // The member may have missed its JoinGroup response, so send it again.
-            State::CompletingRebalance if unchanged => {
+            ClassicGroupState::CompletingRebalance if unchanged => {
                 let members = if self.is_leader(member_id) { self.members_for_leader() } else { Vec::new() };
-                turn.step.reply(ticket, GroupReply::Join(self.joined(member_id, members)));
+                cx.step.reply(ticket, GroupReply::Join(self.join_response(member_id, members)));
             }
             // A follower gets the current generation. A leader rejoins in order to trigger a rebalance.
-            State::Stable if unchanged && !self.is_leader(member_id) => {
-                turn.step.reply(ticket, GroupReply::Join(self.joined(member_id, Vec::new())));
+            ClassicGroupState::Stable if unchanged && !self.is_leader(member_id) => {
+                cx.step.reply(ticket, GroupReply::Join(self.join_response(member_id, Vec::new())));
             }
-            State::CompletingRebalance | State::Stable => self.update(turn, ticket, request),
-            State::Empty => refuse_join(turn, ticket, member_id, ErrorCode::UnknownMemberId),
+            ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable => self.update(cx, ticket, request),
+            ClassicGroupState::Empty => reject_join(cx, ticket, member_id, ErrorCode::UnknownMemberId),
         }
     }
 
     fn add(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         ticket: Ticket,
         request: &JoinGroupRequest<'_>,
         member_id: String,
         client: Client,
     ) {
-        if self.state == State::PreparingRebalance && self.previous == State::Empty {
+        if self.state == ClassicGroupState::PreparingRebalance && self.previous == ClassicGroupState::Empty {
             self.new_member_added = true;
         }
         if self.members.is_empty() {
@@ -120,53 +127,59 @@ impl ClassicGroup {
             protocols: protocols_of(request),
             assignment: Bytes::new(),
             is_new: true,
-            session_deadline: turn.context.now_ms + NEW_MEMBER_JOIN_TIMEOUT_MS,
+            session_deadline: cx.context.now_ms + NEW_MEMBER_JOIN_TIMEOUT_MS,
             joining: Some(ticket),
             syncing: None,
         };
         self.members.insert(member_id, member);
-        self.rebalance_or_complete(turn);
+        self.rebalance_or_complete(cx);
     }
 
-    fn update(&mut self, turn: &mut Turn<'_, '_>, ticket: Ticket, request: &JoinGroupRequest<'_>) {
-        self.note_join(turn, &request.member_id, ticket, request);
-        self.rebalance_or_complete(turn);
+    fn update(&mut self, cx: &mut GroupContext<'_, '_>, ticket: Ticket, request: &JoinGroupRequest<'_>) {
+        self.register_join(cx, &request.member_id, ticket, request);
+        self.rebalance_or_complete(cx);
     }
 
     /// Stores the member's latest protocols and timeouts and its pending JoinGroup. An earlier pending JoinGroup fails
     /// with REBALANCE_IN_PROGRESS.
-    fn note_join(&mut self, turn: &mut Turn<'_, '_>, member_id: &str, ticket: Ticket, request: &JoinGroupRequest<'_>) {
+    fn register_join(
+        &mut self,
+        cx: &mut GroupContext<'_, '_>,
+        member_id: &str,
+        ticket: Ticket,
+        request: &JoinGroupRequest<'_>,
+    ) {
         let member = self.members.get_mut(member_id).expect("the caller checked that the member exists");
         member.protocols = protocols_of(request);
         member.rebalance_timeout_ms = rebalance_timeout(request);
         member.session_timeout_ms = request.session_timeout_ms;
         if let Some(earlier) = member.joining.replace(ticket) {
-            refuse_join(turn, earlier, member_id, ErrorCode::RebalanceInProgress);
+            reject_join(cx, earlier, member_id, ErrorCode::RebalanceInProgress);
         }
     }
 
     /// Moves a restarted static member from `old_id` to `new_id`, fencing the old id.
     fn replace_static(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         ticket: Ticket,
         request: &JoinGroupRequest<'_>,
         version: i16,
         old_id: &str,
         new_id: String,
     ) {
-        if self.state == State::Stable && self.is_too_large_with(turn, old_id, request) {
-            return refuse_join(turn, ticket, &new_id, ErrorCode::UnknownServerError);
+        if self.state == ClassicGroupState::Stable && self.is_too_large_with(cx, old_id, request) {
+            return reject_join(cx, ticket, &new_id, ErrorCode::UnknownServerError);
         }
         let old_leader = self.leader.clone().unwrap_or_default();
         let mut member = self.members.remove(old_id).expect("every instance id maps to an existing member");
         if let Some(waiting) = member.joining.take() {
-            refuse_join(turn, waiting, old_id, ErrorCode::FencedInstanceId);
+            reject_join(cx, waiting, old_id, ErrorCode::FencedInstanceId);
         }
         if let Some(waiting) = member.syncing.take() {
-            refuse_sync(turn, waiting, ErrorCode::FencedInstanceId);
+            reject_sync(cx, waiting, ErrorCode::FencedInstanceId);
         }
-        member.session_deadline = turn.context.now_ms + millis(request.session_timeout_ms);
+        member.session_deadline = cx.context.now_ms + millis(request.session_timeout_ms);
         // The member learns its id from the response. Its session must not expire while it waits.
         member.is_new = false;
         let instance_id = member.instance_id.clone().expect("a static member has an instance id");
@@ -178,92 +191,95 @@ impl ClassicGroup {
             self.leader = Some(new_id.clone());
         }
         self.members.insert(new_id.clone(), member);
-        self.note_join(turn, &new_id, ticket, request);
-        if self.state != State::Stable || self.select_protocol() != self.protocol {
-            return self.rebalance_or_complete(turn);
+        self.register_join(cx, &new_id, ticket, request);
+        if self.state != ClassicGroupState::Stable || self.select_protocol() != self.protocol {
+            return self.rebalance_or_complete(cx);
         }
         // The other members are unaffected, so no rebalance is needed.
         self.member_mut(&new_id).joining = None;
-        self.persist(turn);
+        self.persist(cx);
         let is_leader = self.is_leader(&new_id);
-        let response = if version >= SKIPS_ASSIGNMENT {
+        let response = if version >= SKIP_ASSIGNMENT_VERSION {
             let members = if is_leader { self.members_for_leader() } else { Vec::new() };
-            JoinGroupResponse { skip_assignment: is_leader, ..self.joined(&new_id, members) }
+            JoinGroupResponse { skip_assignment: is_leader, ..self.join_response(&new_id, members) }
         } else {
             // Report the old leader id, so that the member does not compute an assignment outside a rebalance.
-            JoinGroupResponse { leader: old_leader.into(), ..self.joined(&new_id, Vec::new()) }
+            JoinGroupResponse { leader: old_leader.into(), ..self.join_response(&new_id, Vec::new()) }
         };
-        turn.step.reply(ticket, GroupReply::Join(response));
+        cx.step.reply(ticket, GroupReply::Join(response));
     }
 
     pub(super) fn member_mut(&mut self, member_id: &str) -> &mut Member {
         self.members.get_mut(member_id).expect("the member exists")
     }
 
-    pub(super) fn rebalance_or_complete(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(super) fn rebalance_or_complete(&mut self, cx: &mut GroupContext<'_, '_>) {
         match self.state {
-            State::PreparingRebalance => self.complete_join_if_ready(turn),
-            _ => self.prepare_rebalance(turn),
+            ClassicGroupState::PreparingRebalance => self.complete_join_if_ready(cx),
+            _ => self.prepare_rebalance(cx),
         }
     }
 
-    pub(super) fn prepare_rebalance(&mut self, turn: &mut Turn<'_, '_>) {
-        if self.state == State::CompletingRebalance {
-            self.fail_syncs(turn, ErrorCode::RebalanceInProgress);
+    pub(super) fn prepare_rebalance(&mut self, cx: &mut GroupContext<'_, '_>) {
+        if self.state == ClassicGroupState::CompletingRebalance {
+            self.fail_syncs(cx, ErrorCode::RebalanceInProgress);
         }
         self.sync_deadline = None;
-        let is_initial = self.state == State::Empty;
-        self.transition(State::PreparingRebalance, turn.context.wall_clock_ms);
-        let (now_ms, timeout_ms) = (turn.context.now_ms, self.rebalance_timeout_ms());
+        let is_initial = self.state == ClassicGroupState::Empty;
+        self.transition(ClassicGroupState::PreparingRebalance, cx.context.wall_clock_ms);
+        let (now_ms, timeout_ms) = (cx.context.now_ms, self.rebalance_timeout_ms());
         if is_initial {
-            let delay_ms = turn.config.initial_rebalance_delay_ms;
+            let delay_ms = cx.config.initial_rebalance_delay_ms;
             let remaining_ms = timeout_ms.saturating_sub(delay_ms);
             self.join_deadline = Some(JoinDeadline::Initial { at: now_ms + delay_ms, delay_ms, remaining_ms });
             if delay_ms == 0 {
-                self.on_join_deadline(turn);
+                self.on_join_deadline(cx);
             }
             return;
         }
         if self.has_all_joined() {
-            return self.complete_join(turn);
+            return self.complete_join(cx);
         }
         self.join_deadline = Some(JoinDeadline::Final { at: now_ms + timeout_ms });
     }
 
     /// Completes the join phase if all members have joined. A new group always waits for the initial rebalance delay.
-    pub(super) fn complete_join_if_ready(&mut self, turn: &mut Turn<'_, '_>) {
-        if self.state == State::PreparingRebalance && self.previous != State::Empty && self.has_all_joined() {
-            self.complete_join(turn);
+    pub(super) fn complete_join_if_ready(&mut self, cx: &mut GroupContext<'_, '_>) {
+        if self.state == ClassicGroupState::PreparingRebalance
+            && self.previous != ClassicGroupState::Empty
+            && self.has_all_joined()
+        {
+            self.complete_join(cx);
         }
     }
 
-    pub(super) fn on_join_deadline(&mut self, turn: &mut Turn<'_, '_>) {
+    pub(super) fn on_join_deadline(&mut self, cx: &mut GroupContext<'_, '_>) {
         if let Some(JoinDeadline::Initial { delay_ms, remaining_ms, .. }) = self.join_deadline
             && self.new_member_added
             && remaining_ms > 0
         {
             self.new_member_added = false;
-            let next_ms = turn.config.initial_rebalance_delay_ms.min(remaining_ms);
-            let at = turn.context.now_ms + next_ms;
+            let next_ms = cx.config.initial_rebalance_delay_ms.min(remaining_ms);
+            let at = cx.context.now_ms + next_ms;
             let remaining_ms = remaining_ms.saturating_sub(delay_ms);
             self.join_deadline = Some(JoinDeadline::Initial { at, delay_ms: next_ms, remaining_ms });
             return;
         }
-        self.complete_join(turn);
+        self.complete_join(cx);
     }
 
     /// Ends the join phase and starts the next generation. Members that did not rejoin are removed, unless they are
     /// static.
-    fn complete_join(&mut self, turn: &mut Turn<'_, '_>) {
+    fn complete_join(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.join_deadline = None;
         self.new_member_added = false;
-        let late = |(id, member): (&String, &Member)| {
+        let absent = |(id, member): (&String, &Member)| {
             (member.joining.is_none() && member.instance_id.is_none()).then(|| id.clone())
         };
-        let late: Vec<_> = self.members.iter().filter_map(late).collect();
-        late.iter().for_each(|id| drop(self.remove(id)));
+        let absent: Vec<_> = self.members.iter().filter_map(absent).collect();
+        absent.iter().for_each(|id| drop(self.remove(id)));
         if !self.members.is_empty() && !self.elect_joined_leader() {
-            let at = turn.context.now_ms + self.rebalance_timeout_ms().max(LEAST_JOIN_WAIT_MS);
+            let at = cx.context.now_ms + self.rebalance_timeout_ms().max(MIN_JOIN_WAIT_MS);
             self.join_deadline = Some(JoinDeadline::Final { at });
             return;
         }
@@ -272,31 +288,31 @@ impl ClassicGroup {
         if self.members.is_empty() {
             self.protocol = None;
             self.subscribed = self.compute_subscribed();
-            self.transition(State::Empty, turn.context.wall_clock_ms);
-            return self.persist(turn);
+            self.transition(ClassicGroupState::Empty, cx.context.wall_clock_ms);
+            return self.persist(cx);
         }
         self.protocol = self.select_protocol();
         self.subscribed = self.compute_subscribed();
-        self.transition(State::CompletingRebalance, turn.context.wall_clock_ms);
-        self.answer_joins(turn);
-        self.sync_deadline = Some(turn.context.now_ms + self.rebalance_timeout_ms());
+        self.transition(ClassicGroupState::CompletingRebalance, cx.context.wall_clock_ms);
+        self.respond_to_joins(cx);
+        self.sync_deadline = Some(cx.context.now_ms + self.rebalance_timeout_ms());
     }
 
-    fn answer_joins(&mut self, turn: &mut Turn<'_, '_>) {
+    fn respond_to_joins(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.pending_syncs = self.members.keys().cloned().collect();
-        let mut answers = Vec::with_capacity(self.members.len());
+        let mut responses = Vec::with_capacity(self.members.len());
         for (id, member) in &self.members {
             if let Some(ticket) = member.joining {
                 let members = if self.is_leader(id) { self.members_for_leader() } else { Vec::new() };
-                answers.push((ticket, self.joined(id, members)));
+                responses.push((ticket, self.join_response(id, members)));
             }
         }
         for member in self.members.values_mut() {
             member.joining = None;
             member.is_new = false;
-            member.session_deadline = turn.context.now_ms + millis(member.session_timeout_ms);
+            member.session_deadline = cx.context.now_ms + millis(member.session_timeout_ms);
         }
-        answers.into_iter().for_each(|(ticket, answer)| turn.step.reply(ticket, GroupReply::Join(answer)));
+        responses.into_iter().for_each(|(ticket, response)| cx.step.reply(ticket, GroupReply::Join(response)));
     }
 
     /// Keeps the leader if it has rejoined, and otherwise elects a member that has. Returns false if no member has
@@ -315,14 +331,14 @@ impl ClassicGroup {
     /// Selects the protocol with the most votes. Each member votes for its most preferred protocol among those that all
     /// support.
     pub(super) fn select_protocol(&self) -> Option<String> {
-        let of_all = common_protocols(self.members.values().map(|member| &member.protocols[..]));
+        let common = common_protocols(self.members.values().map(|member| &member.protocols[..]));
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
         for member in self.members.values() {
-            if let Some((name, _)) = member.protocols.iter().find(|(name, _)| is_in(&of_all, name)) {
+            if let Some((name, _)) = member.protocols.iter().find(|(name, _)| allows_protocol(&common, name)) {
                 *votes.entry(name).or_default() += 1;
             }
         }
-        let most = votes.values().copied().max()?;
-        votes.into_iter().find(|(_, count)| *count == most).map(|(name, _)| name.to_owned())
+        let max_votes = votes.values().copied().max()?;
+        votes.into_iter().find(|(_, count)| *count == max_votes).map(|(name, _)| name.to_owned())
     }
 }

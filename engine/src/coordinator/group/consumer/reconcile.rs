@@ -7,22 +7,22 @@
 //!
 //! Invariant: a partition is added only if it is free, that is, neither assigned to nor being revoked by any member.
 
-use super::{Assignment, Current, MemberState};
+use super::{Assignment, CurrentAssignment, MemberState};
 use crate::protocol::Uuid;
 
 /// Returns the member's next assignment on the way to `target`, or `None` if nothing changes. `owned` holds the
 /// partitions that the member reports, if any. `is_free` returns true for a partition without an owner.
 pub(crate) fn next(
-    current: &Current,
+    current: &CurrentAssignment,
     target_epoch: i32,
     target: &Assignment,
     owned: Option<&Assignment>,
     is_free: impl Fn(Uuid, i32) -> bool,
-) -> Option<Current> {
+) -> Option<CurrentAssignment> {
     let next = match current.state {
         MemberState::Stable if current.epoch == target_epoch => return None,
         MemberState::Stable | MemberState::UnreleasedPartitions => {
-            towards(current, current.epoch, target_epoch, target, owned, is_free)
+            step_towards_target(current, current.epoch, target_epoch, target, owned, is_free)
         }
         MemberState::UnrevokedPartitions => {
             let owned = owned?;
@@ -30,21 +30,21 @@ pub(crate) fn next(
                 return None;
             }
             // The revoked partitions become free only when this step's record is applied.
-            towards(current, current.epoch + 1, target_epoch, target, Some(owned), is_free)
+            step_towards_target(current, current.epoch + 1, target_epoch, target, Some(owned), is_free)
         }
     };
-    let same_as_before = Current { previous_epoch: current.previous_epoch, ..next.clone() } == *current;
+    let same_as_before = CurrentAssignment { previous_epoch: current.previous_epoch, ..next.clone() } == *current;
     (!same_as_before).then_some(next)
 }
 
-fn towards(
-    current: &Current,
+fn step_towards_target(
+    current: &CurrentAssignment,
     epoch: i32,
     target_epoch: i32,
     target: &Assignment,
     owned: Option<&Assignment>,
     is_free: impl Fn(Uuid, i32) -> bool,
-) -> Current {
+) -> CurrentAssignment {
     let mut assigned = Assignment::new();
     let mut revoking = Assignment::new();
     for (topic, partitions) in &current.assigned {
@@ -56,7 +56,7 @@ fn towards(
     }
     let step = |epoch: i32, state, assigned, revoking| {
         let previous_epoch = current.epoch;
-        Current { epoch, previous_epoch, state, assigned, revoking }
+        CurrentAssignment { epoch, previous_epoch, state, assigned, revoking }
     };
     let still_owned = owned.is_none_or(|owned| overlaps(&revoking, owned));
     if !revoking.is_empty() && still_owned {
@@ -88,6 +88,6 @@ pub(crate) fn overlaps(some: &Assignment, other: &Assignment) -> bool {
 }
 
 /// Returns true if every partition of `some` is also in `other`.
-pub(crate) fn is_within(some: &Assignment, other: &Assignment) -> bool {
+pub(crate) fn is_subset(some: &Assignment, other: &Assignment) -> bool {
     some.iter().all(|(topic, partitions)| other.get(topic).is_some_and(|others| partitions.is_subset(others)))
 }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::expressions::Expression;
-use super::{Assignment, ClassicMetadata, ConsumerGroup, Current, Member, MemberState, Metadata};
+use super::regexes::RegexEntry;
+use super::{Assignment, ClassicMetadata, ConsumerGroup, CurrentAssignment, Member, MemberMetadata, MemberState};
 use crate::coordinator::group::Client;
 use crate::coordinator::group::records::{
-    self, FITS, MEMBER_BYTES, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
+    self, MEMBER_BYTES, STRINGS_FIT, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
 };
-use crate::coordinator::passes::Piece;
+use crate::coordinator::snapshots::SnapshotChunk;
 use crate::coordinator::{Record, Step};
 use crate::protocol::data::consumer_group_current_member_assignment_value::{
     ConsumerGroupCurrentMemberAssignmentValue, TopicPartitions,
@@ -34,7 +34,7 @@ use crate::protocol::value::{decode_key, decode_value, encode_key};
 use crate::protocol::{DecodeError, RecordData, Uuid};
 
 /// A state change of a consumer group, stored as one record.
-pub(crate) type Change = records::Change<Metadata, Current, ConsumerChange>;
+pub(crate) type Change = records::Change<MemberMetadata, CurrentAssignment, ConsumerChange>;
 
 impl_change_codec! {
     group: (ConsumerGroupMetadataKey, ConsumerGroupMetadataValue),
@@ -51,12 +51,12 @@ pub(crate) enum ConsumerChange {
     /// Sets the topics that match a regex, with the time of resolution in milliseconds since the Unix epoch.
     Regex(String, BTreeSet<String>, i64),
     /// Deletes a regex that no member uses.
-    RegexEnd(String),
+    RegexTombstone(String),
 }
 
 fn regex_key(group: &str, regex: &str) -> Bytes {
     let key = ConsumerGroupRegularExpressionKey { group_id: group.into(), regular_expression: regex.into() };
-    encode_key(&key).expect(FITS)
+    encode_key(&key).expect(STRINGS_FIT)
 }
 
 impl ConsumerChange {
@@ -70,7 +70,7 @@ impl ConsumerChange {
                 };
                 (regex_key(group, regex), value(&content))
             }
-            ConsumerChange::RegexEnd(regex) => (regex_key(group, regex), None),
+            ConsumerChange::RegexTombstone(regex) => (regex_key(group, regex), None),
         };
         Record { key, value }
     }
@@ -91,13 +91,13 @@ impl ConsumerChange {
                 let topics = value.topics.into_iter().map(|topic| topic.into_owned()).collect();
                 ConsumerChange::Regex(regex, topics, value.timestamp)
             }
-            None => ConsumerChange::RegexEnd(regex),
+            None => ConsumerChange::RegexTombstone(regex),
         };
         Ok(Some((key.group_id.into_owned(), change)))
     }
 }
 
-fn metadata_value(metadata: &Metadata) -> ConsumerGroupMemberMetadataValue<'_> {
+fn metadata_value(metadata: &MemberMetadata) -> ConsumerGroupMemberMetadataValue<'_> {
     let classic = metadata.classic.as_ref().map(|classic| ClassicMemberMetadata {
         session_timeout_ms: classic.session_timeout_ms,
         supported_protocols: classic
@@ -119,7 +119,7 @@ fn metadata_value(metadata: &Metadata) -> ConsumerGroupMemberMetadataValue<'_> {
     }
 }
 
-fn metadata_of(value: &ConsumerGroupMemberMetadataValue<'_>) -> Metadata {
+fn metadata_of(value: &ConsumerGroupMemberMetadataValue<'_>) -> MemberMetadata {
     // A classic member always has protocols, but a record from another writer may list none.
     let classic = value.classic_member_metadata.as_ref().filter(|classic| !classic.supported_protocols.is_empty());
     let classic = classic.map(|classic| ClassicMetadata {
@@ -130,7 +130,7 @@ fn metadata_of(value: &ConsumerGroupMemberMetadataValue<'_>) -> Metadata {
             .map(|protocol| (protocol.name.to_string(), Bytes::copy_from_slice(&protocol.metadata)))
             .collect(),
     });
-    Metadata {
+    MemberMetadata {
         instance_id: value.instance_id.as_deref().map(str::to_owned),
         rack_id: value.rack_id.as_deref().map(str::to_owned),
         client: Client { id: value.client_id.to_string(), host: value.client_host.to_string() },
@@ -142,7 +142,7 @@ fn metadata_of(value: &ConsumerGroupMemberMetadataValue<'_>) -> Metadata {
     }
 }
 
-fn current_value(current: &Current) -> ConsumerGroupCurrentMemberAssignmentValue {
+fn current_value(current: &CurrentAssignment) -> ConsumerGroupCurrentMemberAssignmentValue {
     let partitions = |assignment: &Assignment| {
         let topic = |(topic_id, partitions): (&Uuid, &BTreeSet<i32>)| TopicPartitions {
             topic_id: *topic_id,
@@ -159,10 +159,10 @@ fn current_value(current: &Current) -> ConsumerGroupCurrentMemberAssignmentValue
     }
 }
 
-fn current_of(value: ConsumerGroupCurrentMemberAssignmentValue) -> Current {
+fn current_of(value: ConsumerGroupCurrentMemberAssignmentValue) -> CurrentAssignment {
     let partitions =
         |topics: Vec<TopicPartitions>| assignment(topics.into_iter().map(|topic| (topic.topic_id, topic.partitions)));
-    Current {
+    CurrentAssignment {
         epoch: value.member_epoch,
         previous_epoch: value.previous_member_epoch,
         state: MemberState::from_code(value.state),
@@ -177,7 +177,7 @@ impl ConsumerGroup {
         match change {
             Change::Group { epoch, hash } => (self.epoch, self.hash) = (epoch, hash),
             // The coordinator removes the group itself.
-            Change::GroupEnd => {}
+            Change::GroupTombstone => {}
             Change::Member(id, metadata) => {
                 // A member may return with a different instance id, which releases the former one.
                 let former = self.members.get(&id).and_then(|member| member.metadata.instance_id.clone());
@@ -188,13 +188,13 @@ impl ConsumerGroup {
                     self.instances.insert(instance.clone(), id.clone());
                 }
                 let member = self.members.entry(id).or_default();
-                self.readers.change(&member.metadata.subscribed, &metadata.subscribed);
+                self.subscriber_counts.change(&member.metadata.subscribed, &metadata.subscribed);
                 member.metadata = metadata;
             }
-            Change::MemberEnd(id) => {
-                self.hold(&id, Current::default());
+            Change::MemberTombstone(id) => {
+                self.set_current_assignment(&id, CurrentAssignment::default());
                 let Some(Member { metadata, .. }) = self.members.remove(&id) else { return };
-                self.readers.change(&metadata.subscribed, &BTreeSet::new());
+                self.subscriber_counts.change(&metadata.subscribed, &BTreeSet::new());
                 if let Some(instance) = metadata.instance_id
                     && self.instances.get(&instance) == Some(&id)
                 {
@@ -202,45 +202,45 @@ impl ConsumerGroup {
                 }
             }
             Change::TargetEpoch(epoch) => self.assignment_epoch = epoch,
-            Change::TargetEpochEnd => self.assignment_epoch = 0,
+            Change::TargetEpochTombstone => self.assignment_epoch = 0,
             Change::Target(id, target) => drop(self.targets.insert(id, target)),
-            Change::TargetEnd(id) => drop(self.targets.remove(&id)),
-            Change::Current(id, current) => self.hold(&id, current),
-            Change::CurrentEnd(id) => self.hold(&id, Current::default()),
+            Change::TargetTombstone(id) => drop(self.targets.remove(&id)),
+            Change::Current(id, current) => self.set_current_assignment(&id, current),
+            Change::CurrentTombstone(id) => self.set_current_assignment(&id, CurrentAssignment::default()),
             Change::Specific(ConsumerChange::Regex(regex, topics, _)) => {
-                drop(self.expressions.insert(regex, Expression::new(topics)))
+                drop(self.regexes.insert(regex, RegexEntry::new(topics)))
             }
-            Change::Specific(ConsumerChange::RegexEnd(regex)) => drop(self.expressions.remove(&regex)),
+            Change::Specific(ConsumerChange::RegexTombstone(regex)) => drop(self.regexes.remove(&regex)),
         }
     }
 
     /// Adds the group's snapshot records to `step`: first the group-level records, then the members in id order.
     /// Resumes after member `after`, if given. Returns the last member written if `chunk` filled up, or `None` when the
     /// group is complete.
-    pub(in crate::coordinator) fn write_anew(
+    pub(in crate::coordinator) fn write_snapshot(
         &self,
         after: Option<&str>,
         now_ms: i64,
-        piece: &mut Piece,
+        chunk: &mut SnapshotChunk,
         step: &mut Step,
     ) -> Option<String> {
-        let mut push = |piece: &mut Piece, change: Change| piece.push(step, change.record(&self.id));
+        let mut push = |chunk: &mut SnapshotChunk, change: Change| chunk.push(step, change.record(&self.id));
         if after.is_none() {
-            push(piece, Change::Group { epoch: self.epoch, hash: self.hash });
-            push(piece, Change::TargetEpoch(self.assignment_epoch));
-            for (regex, expression) in &self.expressions {
-                push(piece, Change::Specific(ConsumerChange::Regex(regex.clone(), expression.topics.clone(), now_ms)));
+            push(chunk, Change::Group { epoch: self.epoch, hash: self.hash });
+            push(chunk, Change::TargetEpoch(self.assignment_epoch));
+            for (regex, expression) in &self.regexes {
+                push(chunk, Change::Specific(ConsumerChange::Regex(regex.clone(), expression.topics.clone(), now_ms)));
             }
         }
         let member_state = |member: &Member| (member.metadata.clone(), member.current.clone());
-        snapshot_members(&self.members, &self.targets, after, piece, member_state, push)
+        snapshot_members(&self.members, &self.targets, after, chunk, member_state, push)
     }
 
     /// Returns the estimated size of the group's records, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         let text = |text: &Option<String>| text.as_ref().map_or(0, String::len);
         let members = self.members.values().map(|member| {
-            let Metadata { instance_id, rack_id, client, subscribed, regex, classic, .. } = &member.metadata;
+            let MemberMetadata { instance_id, rack_id, client, subscribed, regex, classic, .. } = &member.metadata;
             let protocols = classic.iter().flat_map(|classic| &classic.protocols);
             text(instance_id)
                 + text(rack_id)
@@ -253,7 +253,7 @@ impl ConsumerGroup {
                 + assignment_bytes(&member.current.revoking)
                 + 3 * (self.id.len() + MEMBER_BYTES)
         });
-        let expressions = self.expressions.iter().map(|(regex, expression)| {
+        let expressions = self.regexes.iter().map(|(regex, expression)| {
             regex.len() + expression.topics.iter().map(|topic| topic.len() + 2).sum::<usize>()
         });
         (members.chain(expressions).chain(self.targets.values().map(assignment_bytes)).sum::<usize>() + MEMBER_BYTES)
@@ -261,7 +261,7 @@ impl ConsumerGroup {
     }
 
     /// Replaces a member's current assignment and updates the index of partition owners.
-    fn hold(&mut self, id: &str, current: Current) {
+    fn set_current_assignment(&mut self, id: &str, current: CurrentAssignment) {
         let Some(member) = self.members.get_mut(id) else { return };
         let before = std::mem::replace(&mut member.current, current);
         for (topic, partitions) in before.assigned.iter().chain(&before.revoking) {

@@ -18,46 +18,46 @@ type Partition = (Uuid, i32);
 
 /// Returns each member's new target assignment, given its `eligible` partitions and its `current` target.
 pub(crate) fn assign(
-    wanted: &BTreeMap<String, Assignment>,
-    now: &BTreeMap<String, Assignment>,
+    eligible: &BTreeMap<String, Assignment>,
+    current: &BTreeMap<String, Assignment>,
 ) -> BTreeMap<String, Assignment> {
     let readable: BTreeMap<&str, BTreeSet<Partition>> =
-        wanted.iter().map(|(id, topics)| (id.as_str(), flat(topics).collect())).collect();
+        eligible.iter().map(|(id, topics)| (id.as_str(), flat(topics).collect())).collect();
     let all: BTreeSet<Partition> = readable.values().flatten().copied().collect();
-    let most_each = all.len().div_ceil(wanted.len().max(1));
+    let max_per_member = all.len().div_ceil(eligible.len().max(1));
     let mut assigned: BTreeMap<&str, BTreeSet<Partition>> = BTreeMap::new();
-    let mut read: BTreeSet<Partition> = BTreeSet::new();
+    let mut covered: BTreeSet<Partition> = BTreeSet::new();
     for (id, partitions) in readable.iter().filter(|(_, partitions)| !partitions.is_empty()) {
         let at = java_hash(id).wrapping_rem(partitions.len() as i32).unsigned_abs() as usize;
         let own = *partitions.iter().nth(at).expect("the hash remainder is a valid partition index");
         assigned.entry(id).or_default().insert(own);
-        read.insert(own);
+        covered.insert(own);
     }
-    let by_hash = read.clone();
-    for (id, topics) in now {
+    let by_hash = covered.clone();
+    for (id, topics) in current {
         let Some((id, may_read)) = readable.get_key_value(id.as_str()) else { continue };
         for partition in flat(topics).filter(|partition| may_read.contains(partition)) {
             let has = assigned.entry(id).or_default();
-            if has.len() < most_each && !by_hash.contains(&partition) {
+            if has.len() < max_per_member && !by_hash.contains(&partition) {
                 has.insert(partition);
-                read.insert(partition);
+                covered.insert(partition);
             }
         }
     }
-    for partition in all.difference(&read) {
+    for partition in all.difference(&covered) {
         let readers = readable.iter().filter(|(_, partitions)| partitions.contains(partition)).map(|(id, _)| *id);
-        let least = readers.min_by_key(|id| (assigned.get(id).map_or(0, BTreeSet::len), *id));
-        let least = least.expect("every partition has an eligible member");
-        assigned.entry(least).or_default().insert(*partition);
+        let least_loaded = readers.min_by_key(|id| (assigned.get(id).map_or(0, BTreeSet::len), *id));
+        let least_loaded = least_loaded.expect("every partition has an eligible member");
+        assigned.entry(least_loaded).or_default().insert(*partition);
     }
-    let mut of = |id: &str| {
+    let mut assignment_of = |id: &str| {
         let mut topics = Assignment::new();
         for (topic, partition) in assigned.remove(id).unwrap_or_default() {
             topics.entry(topic).or_default().insert(partition);
         }
         topics
     };
-    wanted.keys().map(|id| (id.clone(), of(id))).collect()
+    eligible.keys().map(|id| (id.clone(), assignment_of(id))).collect()
 }
 
 fn flat(topics: &Assignment) -> impl Iterator<Item = Partition> + '_ {
@@ -85,32 +85,35 @@ mod tests {
         ids.iter().map(|id| ((*id).to_owned(), topics.clone())).collect()
     }
 
-    fn check(wanted: &BTreeMap<String, Assignment>, assigned: &BTreeMap<String, Assignment>) {
-        let read: BTreeSet<Partition> = assigned.values().flat_map(flat).collect();
-        let all: BTreeSet<Partition> = wanted.values().flat_map(flat).collect();
-        assert_eq!(read, all, "every partition is assigned");
+    fn check(eligible: &BTreeMap<String, Assignment>, assigned: &BTreeMap<String, Assignment>) {
+        let covered: BTreeSet<Partition> = assigned.values().flat_map(flat).collect();
+        let all: BTreeSet<Partition> = eligible.values().flat_map(flat).collect();
+        assert_eq!(covered, all, "every partition is assigned");
         for (id, topics) in assigned {
-            let may_read: BTreeSet<Partition> = flat(&wanted[id]).collect();
-            assert!(flat(topics).all(|partition| may_read.contains(&partition)), "{id} was assigned an ineligible partition");
+            let may_read: BTreeSet<Partition> = flat(&eligible[id]).collect();
+            assert!(
+                flat(topics).all(|partition| may_read.contains(&partition)),
+                "{id} was assigned an ineligible partition"
+            );
             assert!(may_read.is_empty() || !topics.is_empty(), "{id} was assigned no partitions");
         }
     }
 
     #[test]
     fn partitions_are_shared_when_there_are_more_members() {
-        let wanted = members(&["a", "b", "c", "d"], &topics(&[(1, 2)]));
-        let assigned = assign(&wanted, &BTreeMap::new());
-        check(&wanted, &assigned);
+        let eligible = members(&["a", "b", "c", "d"], &topics(&[(1, 2)]));
+        let assigned = assign(&eligible, &BTreeMap::new());
+        check(&eligible, &assigned);
         assert_eq!(sizes(&assigned), [1, 1, 1, 1]);
     }
 
     #[test]
-    fn what_a_member_has_it_keeps_as_far_as_it_is_its_share() {
-        let wanted = members(&["a", "b"], &topics(&[(1, 6)]));
-        let first = assign(&wanted, &BTreeMap::new());
-        check(&wanted, &first);
+    fn assignment_is_sticky_up_to_even_share() {
+        let eligible = members(&["a", "b"], &topics(&[(1, 6)]));
+        let first = assign(&eligible, &BTreeMap::new());
+        check(&eligible, &first);
         assert_eq!(sizes(&first), [3, 3]);
-        assert_eq!(assign(&wanted, &first), first, "the assignment is stable when nothing changes");
+        assert_eq!(assign(&eligible, &first), first, "the assignment is stable when nothing changes");
         let more = members(&["a", "b", "c"], &topics(&[(1, 6)]));
         let second = assign(&more, &first);
         check(&more, &second);
@@ -120,23 +123,23 @@ mod tests {
     }
 
     #[test]
-    fn any_subscriptions_are_served() {
+    fn random_subscriptions_are_fully_assigned() {
         let mut bits = 5u64;
         let mut random = |below: u64| {
             bits = bits.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (bits >> 33) % below
         };
-        let mut now = BTreeMap::new();
+        let mut current = BTreeMap::new();
         for _ in 0..500 {
             let counts: Vec<(u8, i32)> = (1..=4).map(|topic| (topic, random(5) as i32)).collect();
-            let mut wanted = BTreeMap::new();
+            let mut eligible = BTreeMap::new();
             for member in 0..random(6) {
                 let some: Vec<(u8, i32)> = counts.iter().copied().filter(|_| random(2) == 0).collect();
                 let some = some.into_iter().filter(|(_, count)| *count > 0).collect::<Vec<_>>();
-                wanted.insert(format!("member-{member}"), topics(&some));
+                eligible.insert(format!("member-{member}"), topics(&some));
             }
-            now = assign(&wanted, &now);
-            check(&wanted, &now);
+            current = assign(&eligible, &current);
+            check(&eligible, &current);
         }
     }
 }

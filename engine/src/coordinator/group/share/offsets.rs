@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::records::{Change, ShareChange};
-use super::{ShareGroup, Turn};
+use super::{GroupContext, ShareGroup};
 use crate::coordinator::Topics;
 use crate::coordinator::group::assignor::Assignment;
 use crate::protocol::messages::alter_share_group_offsets::{
@@ -18,7 +18,7 @@ use crate::protocol::{ErrorCode, Uuid};
 
 /// How long partitions may stay initializing before the initialization is retried, in milliseconds. As in Kafka, this
 /// is twice `offsets.commit.timeout.ms`.
-const RETRY_MS: u64 = 10_000;
+const INITIALIZE_RETRY_MS: u64 = 10_000;
 /// Kafka's error message for an unknown topic or partition.
 const NOT_HOSTED: &str = "This server does not host this topic-partition.";
 
@@ -56,7 +56,7 @@ pub struct Initialization {
 
 /// The share partitions whose state the share coordinator must delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Forgotten {
+pub struct StateDeletion {
     /// The group epoch at the time of deletion. State initialized by later members has a higher epoch and is kept.
     pub epoch: i32,
     /// The partitions whose state is deleted.
@@ -65,7 +65,7 @@ pub struct Forgotten {
 
 impl StatePartitions {
     /// Returns the initialized partitions of the topics in `names`. Only these may be assigned.
-    pub(crate) fn readable(&self, names: &BTreeSet<&str>, topics: &Topics) -> Assignment {
+    pub(crate) fn assignable(&self, names: &BTreeSet<&str>, topics: &Topics) -> Assignment {
         let wanted = self.initialized.iter().filter_map(|(id, known)| {
             let name = topics.name(*id)?;
             (names.contains(name) && !known.partitions.is_empty()).then(|| (*id, known.partitions.clone()))
@@ -75,15 +75,15 @@ impl StatePartitions {
 
     /// Returns a copy without deleted topics, or `None` if all topics still exist.
     pub(crate) fn without_missing(&self, topics: &Topics) -> Option<StatePartitions> {
-        let is_there = |id: &Uuid| topics.name(*id).is_some();
+        let exists = |id: &Uuid| topics.name(*id).is_some();
         let mut left = self.clone();
-        left.initializing.retain(|id, _| is_there(id));
-        left.initialized.retain(|id, _| is_there(id));
-        left.deleting.retain(|id, _| is_there(id));
+        left.initializing.retain(|id, _| exists(id));
+        left.initialized.retain(|id, _| exists(id));
+        left.deleting.retain(|id, _| exists(id));
         (left != *self).then_some(left)
     }
 
-    fn begin(&mut self, topic: Uuid, name: &str, partitions: &BTreeSet<i32>, now_ms: u64) {
+    fn mark_initializing(&mut self, topic: Uuid, name: &str, partitions: &BTreeSet<i32>, now_ms: u64) {
         let entry = self.initializing.entry(topic).or_default();
         entry.name = name.to_owned();
         entry.partitions.extend(partitions);
@@ -105,15 +105,16 @@ fn remove(from: &mut BTreeMap<Uuid, TopicPartitions>, topic: Uuid, partitions: &
 impl ShareGroup {
     /// Marks subscribed partitions that have no share state as initializing, and returns them. Returns `None` if there
     /// are none.
-    pub(super) fn initialize_new(&mut self, turn: &mut Turn<'_, '_>) -> Option<Initialization> {
-        let now_ms = turn.context.now_ms;
+    pub(super) fn initialize_new(&mut self, cx: &mut GroupContext<'_, '_>) -> Option<Initialization> {
+        let now_ms = cx.context.now_ms;
         let mut after = self.partitions.clone().unwrap_or_default();
         let mut partitions: BTreeMap<Uuid, BTreeMap<i32, i64>> = BTreeMap::new();
         for name in self.subscribed() {
-            let Some(topic) = turn.context.topics.get(name) else { continue };
-            let is_under_way = |known: &&TopicPartitions| known.since_ms.is_some_and(|since| now_ms < since + RETRY_MS);
+            let Some(topic) = cx.context.topics.get(name) else { continue };
+            let is_in_progress =
+                |known: &&TopicPartitions| known.since_ms.is_some_and(|since| now_ms < since + INITIALIZE_RETRY_MS);
             let initialized = after.initialized.get(&topic.id).map(|known| &known.partitions);
-            let initializing = after.initializing.get(&topic.id).filter(is_under_way).map(|known| &known.partitions);
+            let initializing = after.initializing.get(&topic.id).filter(is_in_progress).map(|known| &known.partitions);
             let is_known = |partition: &i32| {
                 initialized.is_some_and(|known| known.contains(partition))
                     || initializing.is_some_and(|known| known.contains(partition))
@@ -121,35 +122,35 @@ impl ShareGroup {
             let new: BTreeSet<i32> = (0..topic.partitions).filter(|partition| !is_known(partition)).collect();
             if !new.is_empty() {
                 partitions.insert(topic.id, new.iter().map(|partition| (*partition, -1)).collect());
-                after.begin(topic.id, name, &new, now_ms);
+                after.mark_initializing(topic.id, name, &new, now_ms);
             }
         }
         if partitions.is_empty() {
             return None;
         }
-        self.change(turn, Change::Specific(ShareChange::Partitions(after)));
+        self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         Some(Initialization { state_epoch: self.epoch, partitions })
     }
 
     /// Records the result of initializing `partitions`. After a failure, a later heartbeat retries.
-    pub(crate) fn initialized(&mut self, turn: &mut Turn<'_, '_>, partitions: &Assignment, succeeded: bool) {
+    pub(crate) fn initialized(&mut self, cx: &mut GroupContext<'_, '_>, partitions: &Assignment, succeeded: bool) {
         let Some(mut after) = self.partitions.clone() else { return };
         for (topic, partitions) in partitions {
-            let Some(name) = turn.context.topics.name(*topic) else { continue };
+            let Some(name) = cx.context.topics.name(*topic) else { continue };
             // Partitions whose initialization was cancelled in the meantime stay uninitialized.
-            let begun = after.initializing.get(topic).map(|known| known.partitions.clone()).unwrap_or_default();
+            let started = after.initializing.get(topic).map(|known| known.partitions.clone()).unwrap_or_default();
             remove(&mut after.initializing, *topic, partitions);
             if succeeded {
                 let known = after.initialized.entry(*topic).or_default();
                 known.name = name.to_owned();
-                known.partitions.extend(partitions.intersection(&begun));
+                known.partitions.extend(partitions.intersection(&started));
                 if known.partitions.is_empty() {
                     after.initialized.remove(topic);
                 }
             }
         }
         if Some(&after) != self.partitions.as_ref() {
-            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
+            self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
     }
 
@@ -166,47 +167,47 @@ impl ShareGroup {
     /// NON_EMPTY_GROUP if the group has members.
     pub(crate) fn alter_offsets(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         topics: &[AlterShareGroupOffsetsRequestTopic<'static>],
     ) -> Result<(Vec<AlterShareGroupOffsetsResponseTopic<'static>>, Initialization), ErrorCode> {
         if !self.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
-        let now_ms = turn.context.now_ms;
+        let now_ms = cx.context.now_ms;
         let mut after = self.partitions.clone().unwrap_or_default();
         let mut partitions: BTreeMap<Uuid, BTreeMap<i32, i64>> = BTreeMap::new();
-        let mut answers = Vec::with_capacity(topics.len());
-        for asked in topics {
-            let topic = turn.context.topics.get(&asked.topic_name);
-            let mut answer = AlterShareGroupOffsetsResponseTopic {
-                topic_name: asked.topic_name.clone(),
+        let mut responses = Vec::with_capacity(topics.len());
+        for requested in topics {
+            let topic = cx.context.topics.get(&requested.topic_name);
+            let mut response = AlterShareGroupOffsetsResponseTopic {
+                topic_name: requested.topic_name.clone(),
                 topic_id: topic.map_or(Uuid::ZERO, |topic| topic.id),
-                partitions: Vec::with_capacity(asked.partitions.len()),
+                partitions: Vec::with_capacity(requested.partitions.len()),
             };
-            let mut begun = BTreeSet::new();
-            for partition in &asked.partitions {
+            let mut started = BTreeSet::new();
+            for partition in &requested.partitions {
                 let index = partition.partition_index;
                 let found = topic.filter(|topic| (0..topic.partitions).contains(&index));
                 if let Some(topic) = found {
                     partitions.entry(topic.id).or_default().insert(index, partition.start_offset);
-                    begun.insert(index);
+                    started.insert(index);
                 }
                 let error = if found.is_some() { ErrorCode::None } else { ErrorCode::UnknownTopicOrPartition };
-                answer.partitions.push(AlterShareGroupOffsetsResponsePartition {
+                response.partitions.push(AlterShareGroupOffsetsResponsePartition {
                     partition_index: index,
                     error_code: error.code(),
                     error_message: found.is_none().then(|| NOT_HOSTED.into()),
                 });
             }
-            if let Some(topic) = topic.filter(|_| !begun.is_empty()) {
-                after.begin(topic.id, &asked.topic_name, &begun, now_ms);
+            if let Some(topic) = topic.filter(|_| !started.is_empty()) {
+                after.mark_initializing(topic.id, &requested.topic_name, &started, now_ms);
             }
-            answers.push(answer);
+            responses.push(response);
         }
         if !partitions.is_empty() {
-            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
+            self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
-        Ok((answers, Initialization { state_epoch: self.epoch, partitions }))
+        Ok((responses, Initialization { state_epoch: self.epoch, partitions }))
     }
 }
 
@@ -219,49 +220,49 @@ impl ShareGroup {
     /// NON_EMPTY_GROUP if the group has members.
     pub(crate) fn begin_delete_offsets(
         &mut self,
-        turn: &mut Turn<'_, '_>,
+        cx: &mut GroupContext<'_, '_>,
         topics: &[String],
-    ) -> Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, Forgotten), ErrorCode> {
+    ) -> Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, StateDeletion), ErrorCode> {
         if !self.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
-        let Some(mut after) = self.partitions.clone() else { return Ok((Vec::new(), Forgotten::default())) };
-        let mut refused = Vec::new();
-        let mut forgotten = Assignment::new();
-        let mut refuse = |name: &str, why: &'static str| {
-            refused.push(DeleteShareGroupOffsetsResponseTopic {
+        let Some(mut after) = self.partitions.clone() else { return Ok((Vec::new(), StateDeletion::default())) };
+        let mut rejected = Vec::new();
+        let mut to_delete = Assignment::new();
+        let mut reject = |name: &str, reason: &'static str| {
+            rejected.push(DeleteShareGroupOffsetsResponseTopic {
                 topic_name: name.to_owned().into(),
                 error_code: ErrorCode::UnknownTopicOrPartition.code(),
-                error_message: Some(why.into()),
+                error_message: Some(reason.into()),
                 ..Default::default()
             });
         };
         for name in topics {
-            let Some(topic) = turn.context.topics.get(name) else {
-                refuse(name, NOT_HOSTED);
+            let Some(topic) = cx.context.topics.get(name) else {
+                reject(name, NOT_HOSTED);
                 continue;
             };
             if let Some(known) = after.initialized.remove(&topic.id) {
-                forgotten.insert(topic.id, known.partitions);
+                to_delete.insert(topic.id, known.partitions);
                 after.deleting.insert(topic.id, name.clone());
             } else if after.deleting.contains_key(&topic.id) {
-                forgotten.insert(topic.id, (0..topic.partitions).collect());
+                to_delete.insert(topic.id, (0..topic.partitions).collect());
             } else {
-                refuse(name, "There is no offset information to delete.");
+                reject(name, "There is no offset information to delete.");
             }
         }
-        if !forgotten.is_empty() {
-            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
+        if !to_delete.is_empty() {
+            self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
-        Ok((refused, Forgotten { epoch: self.epoch, partitions: forgotten }))
+        Ok((rejected, StateDeletion { epoch: self.epoch, partitions: to_delete }))
     }
 
     /// Records that the share coordinator has deleted the state of `topics`.
-    pub(crate) fn finish_delete_offsets(&mut self, turn: &mut Turn<'_, '_>, topics: &BTreeSet<Uuid>) {
+    pub(crate) fn finish_delete_offsets(&mut self, cx: &mut GroupContext<'_, '_>, topics: &BTreeSet<Uuid>) {
         let Some(mut after) = self.partitions.clone() else { return };
         after.deleting.retain(|id, _| !topics.contains(id));
         if Some(&after) != self.partitions.as_ref() {
-            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
+            self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
     }
 
@@ -269,27 +270,27 @@ impl ShareGroup {
     ///
     /// # Errors
     /// NON_EMPTY_GROUP if the group has members.
-    pub(crate) fn begin_delete(&mut self, turn: &mut Turn<'_, '_>) -> Result<Forgotten, ErrorCode> {
+    pub(crate) fn begin_delete(&mut self, cx: &mut GroupContext<'_, '_>) -> Result<StateDeletion, ErrorCode> {
         if !self.is_empty() {
             return Err(ErrorCode::NonEmptyGroup);
         }
-        let Some(before) = self.partitions.clone() else { return Ok(Forgotten::default()) };
-        let mut forgotten = Assignment::new();
+        let Some(before) = self.partitions.clone() else { return Ok(StateDeletion::default()) };
+        let mut to_delete = Assignment::new();
         for (topic, known) in before.initialized.iter().chain(&before.initializing) {
-            forgotten.entry(*topic).or_default().extend(&known.partitions);
+            to_delete.entry(*topic).or_default().extend(&known.partitions);
         }
         for (topic, name) in &before.deleting {
-            if let Some(known) = turn.context.topics.get(name).filter(|known| known.id == *topic) {
-                forgotten.entry(*topic).or_default().extend(0..known.partitions);
+            if let Some(known) = cx.context.topics.get(name).filter(|known| known.id == *topic) {
+                to_delete.entry(*topic).or_default().extend(0..known.partitions);
             }
         }
-        let name = |topic: &Uuid| turn.context.topics.name(*topic).map(str::to_owned);
-        let deleting = forgotten.keys().filter_map(|topic| Some((*topic, name(topic)?))).collect();
-        forgotten.retain(|topic, _| turn.context.topics.name(*topic).is_some());
+        let name = |topic: &Uuid| cx.context.topics.name(*topic).map(str::to_owned);
+        let deleting = to_delete.keys().filter_map(|topic| Some((*topic, name(topic)?))).collect();
+        to_delete.retain(|topic, _| cx.context.topics.name(*topic).is_some());
         let after = StatePartitions { deleting, ..Default::default() };
         if after != before {
-            self.change(turn, Change::Specific(ShareChange::Partitions(after)));
+            self.change(cx, Change::Specific(ShareChange::Partitions(after)));
         }
-        Ok(Forgotten { epoch: self.epoch, partitions: forgotten })
+        Ok(StateDeletion { epoch: self.epoch, partitions: to_delete })
     }
 }

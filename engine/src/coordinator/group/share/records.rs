@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::offsets::{StatePartitions, TopicPartitions};
-use super::{Current, Member, Metadata, ShareGroup};
+use super::{CurrentAssignment, Member, MemberMetadata, ShareGroup};
 use crate::coordinator::group::Client;
 use crate::coordinator::group::records::{
-    self, FITS, MEMBER_BYTES, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
+    self, MEMBER_BYTES, STRINGS_FIT, assignment, assignment_bytes, impl_change_codec, snapshot_members, value,
 };
-use crate::coordinator::passes::Piece;
+use crate::coordinator::snapshots::SnapshotChunk;
 use crate::coordinator::{Record, Step};
 use crate::protocol::data::share_group_current_member_assignment_value::{
     self, ShareGroupCurrentMemberAssignmentValue,
@@ -33,7 +33,7 @@ use crate::protocol::value::{decode_key, decode_value, encode_key};
 use crate::protocol::{DecodeError, RecordData, Uuid};
 
 /// A state change of a share group, stored as one record.
-pub(crate) type Change = records::Change<Metadata, Current, ShareChange>;
+pub(crate) type Change = records::Change<MemberMetadata, CurrentAssignment, ShareChange>;
 
 impl_change_codec! {
     group: (ShareGroupMetadataKey, ShareGroupMetadataValue),
@@ -50,15 +50,15 @@ pub(crate) enum ShareChange {
     /// Sets the list of partitions that have state in the share coordinator.
     Partitions(StatePartitions),
     /// Deletes the list of partitions that have state in the share coordinator.
-    PartitionsEnd,
+    PartitionsTombstone,
 }
 
 impl ShareChange {
     fn record(&self, group: &str) -> Record {
-        let key = encode_key(&ShareGroupStatePartitionMetadataKey { group_id: group.into() }).expect(FITS);
+        let key = encode_key(&ShareGroupStatePartitionMetadataKey { group_id: group.into() }).expect(STRINGS_FIT);
         let value = match self {
             ShareChange::Partitions(partitions) => value(&partitions_value(partitions)),
-            ShareChange::PartitionsEnd => None,
+            ShareChange::PartitionsTombstone => None,
         };
         Record { key, value }
     }
@@ -70,13 +70,13 @@ impl ShareChange {
         let key: ShareGroupStatePartitionMetadataKey<'_> = decode_key(key)?;
         let change = match value {
             Some(value) => ShareChange::Partitions(partitions_of(&decode_value(value)?)),
-            None => ShareChange::PartitionsEnd,
+            None => ShareChange::PartitionsTombstone,
         };
         Ok(Some((key.group_id.into_owned(), change)))
     }
 }
 
-fn metadata_value(metadata: &Metadata) -> ShareGroupMemberMetadataValue<'_> {
+fn metadata_value(metadata: &MemberMetadata) -> ShareGroupMemberMetadataValue<'_> {
     ShareGroupMemberMetadataValue {
         rack_id: metadata.rack_id.as_deref().map(Into::into),
         client_id: metadata.client.id.as_str().into(),
@@ -85,15 +85,15 @@ fn metadata_value(metadata: &Metadata) -> ShareGroupMemberMetadataValue<'_> {
     }
 }
 
-fn metadata_of(value: &ShareGroupMemberMetadataValue<'_>) -> Metadata {
-    Metadata {
+fn metadata_of(value: &ShareGroupMemberMetadataValue<'_>) -> MemberMetadata {
+    MemberMetadata {
         rack_id: value.rack_id.as_deref().map(str::to_owned),
         client: Client { id: value.client_id.to_string(), host: value.client_host.to_string() },
         subscribed: value.subscribed_topic_names.iter().map(|topic| topic.to_string()).collect(),
     }
 }
 
-fn current_value(current: &Current) -> ShareGroupCurrentMemberAssignmentValue {
+fn current_value(current: &CurrentAssignment) -> ShareGroupCurrentMemberAssignmentValue {
     let topic = |(topic_id, partitions): (&Uuid, &BTreeSet<i32>)| {
         share_group_current_member_assignment_value::TopicPartitions {
             topic_id: *topic_id,
@@ -109,9 +109,9 @@ fn current_value(current: &Current) -> ShareGroupCurrentMemberAssignmentValue {
     }
 }
 
-fn current_of(value: ShareGroupCurrentMemberAssignmentValue) -> Current {
+fn current_of(value: ShareGroupCurrentMemberAssignmentValue) -> CurrentAssignment {
     let partitions = value.assigned_partitions.into_iter();
-    Current {
+    CurrentAssignment {
         epoch: value.member_epoch,
         previous_epoch: value.previous_member_epoch,
         assigned: assignment(partitions.map(|topic| (topic.topic_id, topic.partitions))),
@@ -158,28 +158,28 @@ impl ShareGroup {
     /// Adds the group's snapshot records to `step`: first the group-level records, then the members in id order.
     /// Resumes after member `after`, if given. Returns the last member written if `chunk` filled up, or `None` when the
     /// group is complete.
-    pub(in crate::coordinator) fn write_anew(
+    pub(in crate::coordinator) fn write_snapshot(
         &self,
         after: Option<&str>,
-        piece: &mut Piece,
+        chunk: &mut SnapshotChunk,
         step: &mut Step,
     ) -> Option<String> {
-        let mut push = |piece: &mut Piece, change: Change| piece.push(step, change.record(&self.id));
+        let mut push = |chunk: &mut SnapshotChunk, change: Change| chunk.push(step, change.record(&self.id));
         if after.is_none() {
-            push(piece, Change::Group { epoch: self.epoch, hash: self.hash });
-            push(piece, Change::TargetEpoch(self.assignment_epoch));
+            push(chunk, Change::Group { epoch: self.epoch, hash: self.hash });
+            push(chunk, Change::TargetEpoch(self.assignment_epoch));
             if let Some(partitions) = &self.partitions {
-                push(piece, Change::Specific(ShareChange::Partitions(partitions.clone())));
+                push(chunk, Change::Specific(ShareChange::Partitions(partitions.clone())));
             }
         }
         let member_state = |member: &Member| (member.metadata.clone(), member.current.clone());
-        snapshot_members(&self.members, &self.targets, after, piece, member_state, push)
+        snapshot_members(&self.members, &self.targets, after, chunk, member_state, push)
     }
 
     /// Returns the estimated size of the group's records, in bytes.
     pub(crate) fn size_bytes(&self) -> u64 {
         let members = self.members.values().map(|member| {
-            let Metadata { rack_id, client, subscribed } = &member.metadata;
+            let MemberMetadata { rack_id, client, subscribed } = &member.metadata;
             rack_id.as_ref().map_or(0, String::len)
                 + client.id.len()
                 + client.host.len()

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::coordinator::group::admin::not_such;
+use crate::coordinator::group::admin::not_found_message;
 use crate::coordinator::group::assignor::Assignment;
-use crate::coordinator::group::consumer::{self, Failure};
-use crate::coordinator::group::share::offsets::Forgotten;
+use crate::coordinator::group::consumer::{self, GroupError};
 use crate::coordinator::group::share::offsets::Initialization;
+use crate::coordinator::group::share::offsets::StateDeletion;
 use crate::coordinator::group::share::{self, ShareGroup};
-use crate::coordinator::group::{Client, Group, GroupCoordinator, GroupReply, Turn};
+use crate::coordinator::group::{Client, Group, GroupContext, GroupCoordinator, GroupReply};
 use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponseTopic,
@@ -78,11 +78,11 @@ pub enum ShareGroupReply {
     /// The group's initialized partitions.
     Partitions(Assignment),
     /// The response to send on success, and the initialization for the share coordinators.
-    AlterOffsets(Result<(Vec<AlterShareGroupOffsetsResponseTopic<'static>>, Initialization), Failure>),
+    AlterOffsets(Result<(Vec<AlterShareGroupOffsetsResponseTopic<'static>>, Initialization), GroupError>),
     /// Error responses for topics without offsets, and the state that the share coordinators must delete.
-    BeginDeleteOffsets(Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, Forgotten), Failure>),
+    BeginDeleteOffsets(Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, StateDeletion), GroupError>),
     /// For each group, the state that the share coordinators must delete.
-    BeginDelete(Vec<Result<Forgotten, ErrorCode>>),
+    BeginDelete(Vec<Result<StateDeletion, ErrorCode>>),
 }
 
 impl GroupCoordinator {
@@ -96,9 +96,9 @@ impl GroupCoordinator {
         let reply = match request {
             ShareGroupRequest::Heartbeat { request, client } => {
                 let result = self.share_heartbeat(context, step, &request, &client);
-                let (response, initialization) = result.unwrap_or_else(|Failure(error, why)| {
+                let (response, initialization) = result.unwrap_or_else(|GroupError(error, reason)| {
                     let error_code = error.code();
-                    let error_message = Some(why.into());
+                    let error_message = Some(reason.into());
                     (ShareGroupHeartbeatResponse { error_code, error_message, ..Default::default() }, None)
                 });
                 ShareGroupReply::Heartbeat(response, initialization)
@@ -107,8 +107,8 @@ impl GroupCoordinator {
                 ShareGroupReply::Describe(ids.iter().map(|id| self.describe_share(id, context)).collect())
             }
             ShareGroupRequest::Initialized { group, partitions, succeeded } => {
-                self.with_share_group(context, step, &group, |group, turn| {
-                    group.initialized(turn, &partitions, succeeded);
+                self.with_share_group(context, step, &group, |group, cx| {
+                    group.initialized(cx, &partitions, succeeded);
                 });
                 ShareGroupReply::Done
             }
@@ -117,23 +117,22 @@ impl GroupCoordinator {
                 _ => Assignment::new(),
             }),
             ShareGroupRequest::AlterOffsets { group: id, topics } => {
-                let altered =
-                    self.with_share_group(context, step, &id, |group, turn| group.alter_offsets(turn, &topics));
-                ShareGroupReply::AlterOffsets(self.outcome(&id, altered))
+                let altered = self.with_share_group(context, step, &id, |group, cx| group.alter_offsets(cx, &topics));
+                ShareGroupReply::AlterOffsets(self.with_error_message(&id, altered))
             }
             ShareGroupRequest::BeginDeleteOffsets { group: id, topics } => {
-                let begun =
-                    self.with_share_group(context, step, &id, |group, turn| group.begin_delete_offsets(turn, &topics));
-                ShareGroupReply::BeginDeleteOffsets(self.outcome(&id, begun))
+                let started =
+                    self.with_share_group(context, step, &id, |group, cx| group.begin_delete_offsets(cx, &topics));
+                ShareGroupReply::BeginDeleteOffsets(self.with_error_message(&id, started))
             }
             ShareGroupRequest::FinishDeleteOffsets { group, topics } => {
-                self.with_share_group(context, step, &group, |group, turn| group.finish_delete_offsets(turn, &topics));
+                self.with_share_group(context, step, &group, |group, cx| group.finish_delete_offsets(cx, &topics));
                 ShareGroupReply::Done
             }
             ShareGroupRequest::BeginDelete(ids) => {
                 let begin = |id: &String| {
-                    let begun = self.with_share_group(context, step, id, |group, turn| group.begin_delete(turn));
-                    begun.unwrap_or(Ok(Forgotten::default()))
+                    let started = self.with_share_group(context, step, id, |group, cx| group.begin_delete(cx));
+                    started.unwrap_or(Ok(StateDeletion::default()))
                 };
                 ShareGroupReply::BeginDelete(ids.iter().map(begin).collect())
             }
@@ -146,24 +145,24 @@ impl GroupCoordinator {
         context: &mut Context<'_>,
         step: &mut Step,
         id: &str,
-        act: impl FnOnce(&mut ShareGroup, &mut Turn<'_, '_>) -> T,
+        act: impl FnOnce(&mut ShareGroup, &mut GroupContext<'_, '_>) -> T,
     ) -> Option<T> {
         match self.groups.get_mut(id) {
-            Some(Group::Share(group)) => Some(act(group, &mut Turn { context, config: &self.config, step })),
+            Some(Group::Share(group)) => Some(act(group, &mut GroupContext { context, config: &self.config, step })),
             _ => None,
         }
     }
 
     /// Adds error messages to the result of a share group operation. `None` becomes GROUP_ID_NOT_FOUND.
-    fn outcome<T>(&self, id: &str, result: Option<Result<T, ErrorCode>>) -> Result<T, Failure> {
+    fn with_error_message<T>(&self, id: &str, result: Option<Result<T, ErrorCode>>) -> Result<T, GroupError> {
         match result {
-            Some(result) => result.map_err(|error| Failure(error, "The group is not empty.".to_owned())),
-            None => Err(Failure(ErrorCode::GroupIdNotFound, self.no_share_group(id))),
+            Some(result) => result.map_err(|error| GroupError(error, "The group is not empty.".to_owned())),
+            None => Err(GroupError(ErrorCode::GroupIdNotFound, self.share_group_not_found_message(id))),
         }
     }
 
-    fn no_share_group(&self, id: &str) -> String {
-        not_such(id, self.groups.contains_key(id), "share")
+    fn share_group_not_found_message(&self, id: &str) -> String {
+        not_found_message(id, self.groups.contains_key(id), "share")
     }
 
     fn share_heartbeat(
@@ -172,30 +171,30 @@ impl GroupCoordinator {
         step: &mut Step,
         request: &ShareGroupHeartbeatRequest<'static>,
         client: &Client,
-    ) -> Result<(ShareGroupHeartbeatResponse<'static>, Option<Initialization>), Failure> {
+    ) -> Result<(ShareGroupHeartbeatResponse<'static>, Option<Initialization>), GroupError> {
         let id = &*request.group_id;
         share::check_heartbeat(request)?;
         let names = request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2);
-        if names.sum::<usize>() + id.len() + consumer::RECORD_BYTES > context.largest_record {
-            return Err(Failure(ErrorCode::UnknownServerError, consumer::TOO_LARGE.to_owned()));
+        if names.sum::<usize>() + id.len() + consumer::MEMBER_RECORD_OVERHEAD_BYTES > context.max_record_bytes {
+            return Err(GroupError(ErrorCode::UnknownServerError, consumer::MEMBER_TOO_LARGE_MESSAGE.to_owned()));
         }
         if !self.groups.contains_key(id) {
             if request.member_epoch != 0 {
-                let why = match request.member_epoch {
+                let reason = match request.member_epoch {
                     -1 => format!("Group {id} not found."),
                     _ => format!("Share group {id} not found."),
                 };
-                return Err(Failure(ErrorCode::GroupIdNotFound, why));
+                return Err(GroupError(ErrorCode::GroupIdNotFound, reason));
             }
             self.groups.insert(id.to_owned(), Group::Share(ShareGroup::new(id)));
         }
         let Some(Group::Share(group)) = self.groups.get_mut(id) else {
-            return Err(Failure(ErrorCode::GroupIdNotFound, format!("Group {id} is not a share group.")));
+            return Err(GroupError(ErrorCode::GroupIdNotFound, format!("Group {id} is not a share group.")));
         };
-        let result = group.heartbeat(&mut Turn { context, config: &self.config, step }, request, client);
+        let result = group.heartbeat(&mut GroupContext { context, config: &self.config, step }, request, client);
         let deadline = group.deadline_of(&request.member_id);
         self.schedule_by(id, deadline);
-        self.forget_if_blank(id);
+        self.remove_if_unused(id);
         result
     }
 
@@ -205,7 +204,7 @@ impl GroupCoordinator {
             Some(Group::Share(group)) => group.describe(context.topics),
             _ => DescribedGroup {
                 error_code: ErrorCode::GroupIdNotFound.code(),
-                error_message: Some(self.no_share_group(id).into()),
+                error_message: Some(self.share_group_not_found_message(id).into()),
                 group_id: id.to_owned().into(),
                 ..Default::default()
             },

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::*;
-use crate::coordinator::offsets::Fetched;
+use crate::coordinator::offsets::FetchedOffset;
 use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic};
 
 const GROUPS: u64 = 6;
@@ -30,7 +30,7 @@ struct World {
     now_ms: u64,
     bits: u64,
     end: i64,
-    gave_up: u64,
+    prune_count: u64,
 }
 
 fn replayed(log: &BTreeMap<i64, Entry>) -> GroupCoordinator {
@@ -40,7 +40,7 @@ fn replayed(log: &BTreeMap<i64, Entry>) -> GroupCoordinator {
             Entry::Record(producer, record) => coordinator
                 .replay(*offset, *producer, &record.key, record.value.as_deref())
                 .expect("the coordinator can replay its own records"),
-            Entry::Marker(producer_id, committed) => coordinator.transaction_ended(*producer_id, *committed),
+            Entry::Marker(producer_id, committed) => coordinator.on_transaction_ended(*producer_id, *committed),
         }
     }
     coordinator
@@ -62,22 +62,22 @@ impl World {
         let mut context = Context {
             now_ms: self.now_ms,
             wall_clock_ms,
-            clock_is_doubtful: false,
+            clock_is_suspect: false,
             topics: &self.topics,
-            has_room: true,
-            largest_record: 1 << 20,
+            has_space: true,
+            max_record_bytes: 1 << 20,
             memory_left: usize::MAX,
-            kept_for_known: 0,
+            reserved_memory: 0,
             random: &mut random,
         };
         let step = act(&mut self.coordinator, &mut context);
-        self.coordinator.appended(self.end, &step.records);
+        self.coordinator.on_appended(self.end, &step.records);
         for record in step.records {
             self.append(Entry::Record(step.producer, record));
         }
-        if let Some(first) = step.first_needed {
+        if let Some(first) = step.first_needed_offset {
             self.log = self.log.split_off(&first);
-            self.gave_up += 1;
+            self.prune_count += 1;
         }
     }
 
@@ -88,7 +88,7 @@ impl World {
     }
 
     fn end_transaction(&mut self, producer: i64, committed: bool) {
-        self.coordinator.transaction_ended(producer, committed);
+        self.coordinator.on_transaction_ended(producer, committed);
         self.append(Entry::Marker(producer, committed));
     }
 
@@ -105,7 +105,7 @@ impl World {
                 let (producer, committed) = (self.random(PRODUCERS) as i64, self.random(3) > 0);
                 self.end_transaction(producer, committed);
             }
-            7 if self.random(3) == 0 => self.ask(GroupRequest::Delete(vec![group])),
+            7 if self.random(3) == 0 => self.send(GroupRequest::Delete(vec![group])),
             7 => self.heartbeat(&group),
             _ => {
                 self.now_ms += 1 + 2_000 * u64::from(self.random(4) == 0);
@@ -114,7 +114,7 @@ impl World {
         }
     }
 
-    fn ask(&mut self, request: GroupRequest) {
+    fn send(&mut self, request: GroupRequest) {
         self.step(|coordinator, context| coordinator.handle(context, 1, request));
     }
 
@@ -129,17 +129,17 @@ impl World {
             topic_partitions: Some(Vec::new()),
             ..Default::default()
         };
-        let (client, visible) = (Client::default(), Visible::default());
-        self.ask(GroupRequest::ConsumerHeartbeat { request, client, visible, looked_up: None });
+        let (client, visible) = (Client::default(), VisibleTopics::default());
+        self.send(GroupRequest::ConsumerHeartbeat { request, client, visible, resolved_regex: None });
     }
 
     fn commit(&mut self, group: &str, partition: i32, offset: i64, producer: Option<i64>) {
         let Some(producer_id) = producer else {
             let mut request = commit_request(group, -1, "", offset);
             request.topics[0].partitions[0].partition_index = partition;
-            return self.ask(GroupRequest::Commit { request, version: 9 });
+            return self.send(GroupRequest::Commit { request, version: 9 });
         };
-        let asked = TxnOffsetCommitRequestPartition {
+        let requested = TxnOffsetCommitRequestPartition {
             partition_index: partition,
             committed_offset: offset,
             ..Default::default()
@@ -148,10 +148,10 @@ impl World {
             group_id: group.to_owned().into(),
             producer_id,
             generation_id: -1,
-            topics: vec![TxnOffsetCommitRequestTopic { name: "t".into(), partitions: vec![asked] }],
+            topics: vec![TxnOffsetCommitRequestTopic { name: "t".into(), partitions: vec![requested] }],
             ..Default::default()
         };
-        self.ask(GroupRequest::CommitInTransaction(request));
+        self.send(GroupRequest::CommitInTransaction(request));
     }
 
     /// Asserts that replaying the pruned log gives the same state as replaying the full log, whether open transactions
@@ -160,7 +160,7 @@ impl World {
         for committed in [true, false] {
             let [left, all] = [&self.log, &self.all].map(|log| {
                 let mut coordinator = replayed(log);
-                (0..PRODUCERS as i64).for_each(|producer| coordinator.transaction_ended(producer, committed));
+                (0..PRODUCERS as i64).for_each(|producer| coordinator.on_transaction_ended(producer, committed));
                 coordinator
             });
             assert_eq!(self.state(left), self.state(all));
@@ -178,62 +178,62 @@ impl World {
         let mut context = Context {
             now_ms: 0,
             wall_clock_ms: 0,
-            clock_is_doubtful: false,
+            clock_is_suspect: false,
             topics: &self.topics,
-            has_room: true,
-            largest_record: 1 << 20,
+            has_space: true,
+            max_record_bytes: 1 << 20,
             memory_left: usize::MAX,
-            kept_for_known: 0,
+            reserved_memory: 0,
             random: &mut random,
         };
-        coordinator.loaded(&mut context);
-        coordinator.passes = Passes::new(1 << 20);
-        coordinator.passes.note(0, 1 << 30);
+        coordinator.on_loaded(&mut context);
+        coordinator.snapshots = SnapshotScheduler::new(1 << 20);
+        coordinator.snapshots.track_record(0, 1 << 30);
         let mut step = Step::default();
-        while step.first_needed.is_none() {
-            coordinator.write_anew(&context, &mut step);
+        while step.first_needed_offset.is_none() {
+            coordinator.continue_snapshot(&context, &mut step);
         }
         step.records.into_iter().map(|record| (record.key, record.value)).collect()
     }
 }
 
 #[test]
-fn what_a_pass_leaves_in_the_log_is_the_state() {
+fn pruned_log_restores_full_state() {
     for seed in 0..40 {
         let topics = Topics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);
         let (log, all) = (BTreeMap::new(), BTreeMap::new());
         let coordinator = replayed(&log);
-        let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: seed, end: 0, gave_up: 0 };
+        let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: seed, end: 0, prune_count: 0 };
         for round in 0..3_000 {
             world.act();
             if round % 300 == 299 {
                 world.check();
             }
         }
-        assert!(world.gave_up > 5, "several snapshots completed");
+        assert!(world.prune_count > 5, "several snapshots completed");
     }
 }
 
 #[test]
-fn an_offset_of_a_transaction_that_began_before_a_pass_outlives_it() {
+fn snapshot_preserves_pending_transactional_offset() {
     let topics = Topics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);
     let (log, all) = (BTreeMap::new(), BTreeMap::new());
     let coordinator = replayed(&log);
-    let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: 1, end: 0, gave_up: 0 };
+    let mut world = World { coordinator, log, all, topics, now_ms: 1, bits: 1, end: 0, prune_count: 0 };
     world.commit("g1", 0, 4, None);
     world.commit("g1", 0, 7, Some(1));
-    let pass = |world: &mut World| {
+    let run_snapshots = |world: &mut World| {
         for _ in 0..20 {
             world.commit("g2", 0, 5, None);
             world.now_ms += 1_000;
             world.step(GroupCoordinator::tick);
         }
     };
-    pass(&mut world);
-    assert_eq!((world.gave_up, world.log.len()), (0, world.all.len()), "the open transaction prevents log pruning");
+    run_snapshots(&mut world);
+    assert_eq!((world.prune_count, world.log.len()), (0, world.all.len()), "the open transaction prevents log pruning");
     world.end_transaction(1, true);
-    pass(&mut world);
-    assert!(world.gave_up > 0);
-    let loaded = replayed(&world.log);
-    assert!(matches!(loaded.offsets.fetch("g1", "t", 0, true), Fetched::Committed(kept) if kept.offset == 7));
+    run_snapshots(&mut world);
+    assert!(world.prune_count > 0);
+    let reloaded = replayed(&world.log);
+    assert!(matches!(reloaded.offsets.fetch("g1", "t", 0, true), FetchedOffset::Committed(kept) if kept.offset == 7));
 }

@@ -8,14 +8,14 @@ use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher13};
 
-use crate::accounts::Reservation;
 use crate::io::Io;
+use crate::memory::Reservation;
 
 /// Minimum number of slots in the initial table.
-const SMALLEST: usize = 1024;
+const MIN_SLOTS: usize = 1024;
 /// Slots migrated from the old table on each insert. Rehashing is incremental so that no insert blocks the core, and it
 /// finishes long before the next resize.
-const MOVED_AT_ONCE: usize = 8;
+const REHASH_STEP_SLOTS: usize = 8;
 
 /// The two halves of a key's hash, then its offset plus one; all zero for a free slot. A plain array, so that the table
 /// is allocated as zero pages that the kernel maps on first use.
@@ -28,7 +28,7 @@ struct Table(Vec<Entry>);
 impl Table {
     /// Returns the index of the slot that holds `key`, or of the free slot where it belongs. The table must have a free
     /// slot.
-    fn place(&self, key: [u64; 2]) -> usize {
+    fn slot(&self, key: [u64; 2]) -> usize {
         let mut at = ((u128::from(key[0]) * self.0.len() as u128) >> 64) as usize;
         while self.0[at][2] > 0 && self.0[at][..2] != key {
             at = if at + 1 == self.0.len() { 0 } else { at + 1 };
@@ -37,7 +37,7 @@ impl Table {
     }
 
     fn offset(&self, key: [u64; 2]) -> Option<i64> {
-        let entry = if self.0.is_empty() { 0 } else { self.0[self.place(key)][2] };
+        let entry = if self.0.is_empty() { 0 } else { self.0[self.slot(key)][2] };
         entry.checked_sub(1).map(|offset| offset as i64)
     }
 
@@ -47,24 +47,24 @@ impl Table {
 }
 
 /// Maps each record key to its latest offset, within a memory limit.
-pub(super) struct Keys {
+pub(super) struct OffsetMap {
     secret: [u64; 2],
     table: Table,
     /// The previous table during an incremental resize. Its first `moved` slots have been migrated.
-    outgrown: Table,
+    old_table: Table,
     moved: usize,
     used: usize,
     /// The memory reserved for both tables.
-    held: Reservation,
-    most_bytes: usize,
+    reservation: Reservation,
+    max_bytes: usize,
 }
 
-impl Keys {
+impl OffsetMap {
     /// Creates an empty map that may grow to `max_bytes`, as far as the memory budget allows.
-    pub(super) fn new(io: &Io, held: Reservation, most_bytes: usize) -> Keys {
+    pub(super) fn new(io: &Io, reservation: Reservation, max_bytes: usize) -> OffsetMap {
         let secret = [io.random_u64(), io.random_u64()];
-        let (table, outgrown) = (Table::default(), Table::default());
-        Keys { secret, table, outgrown, moved: 0, used: 0, held, most_bytes }
+        let (table, old_table) = (Table::default(), Table::default());
+        OffsetMap { secret, table, old_table, moved: 0, used: 0, reservation, max_bytes }
     }
 
     fn hash(&self, key: &[u8]) -> [u64; 2] {
@@ -78,13 +78,13 @@ impl Keys {
     pub(super) fn put(&mut self, key: &[u8], offset: i64) -> bool {
         let key = self.hash(key);
         let is_known = self.find(key).is_some();
-        if !is_known && !self.make_room() {
+        if !is_known && !self.ensure_capacity() {
             return false;
         }
         self.used += usize::from(!is_known);
-        let at = self.table.place(key);
+        let at = self.table.slot(key);
         self.table.0[at] = [key[0], key[1], offset as u64 + 1];
-        self.move_some();
+        self.rehash_step();
         true
     }
 
@@ -95,47 +95,47 @@ impl Keys {
 
     fn find(&self, key: [u64; 2]) -> Option<i64> {
         // If a key is in both tables, the new table has the later offset.
-        self.table.offset(key).or_else(|| self.outgrown.offset(key))
+        self.table.offset(key).or_else(|| self.old_table.offset(key))
     }
 
-    fn move_some(&mut self) {
-        if self.outgrown.0.is_empty() {
+    fn rehash_step(&mut self) {
+        if self.old_table.0.is_empty() {
             return;
         }
-        let end = self.outgrown.0.len().min(self.moved + MOVED_AT_ONCE);
-        for entry in self.outgrown.0[self.moved..end].iter().filter(|entry| entry[2] > 0) {
-            let at = self.table.place([entry[0], entry[1]]);
+        let end = self.old_table.0.len().min(self.moved + REHASH_STEP_SLOTS);
+        for entry in self.old_table.0[self.moved..end].iter().filter(|entry| entry[2] > 0) {
+            let at = self.table.slot([entry[0], entry[1]]);
             if self.table.0[at][2] == 0 {
                 self.table.0[at] = *entry;
             }
         }
         self.moved = end;
-        if end == self.outgrown.0.len() {
-            self.outgrown = Table::default();
-            self.held.shrink_to(self.table.bytes());
+        if end == self.old_table.0.len() {
+            self.old_table = Table::default();
+            self.reservation.shrink_to(self.table.bytes());
         }
     }
 
     /// Grows the table if necessary. Returns false if another key does not fit.
-    fn make_room(&mut self) -> bool {
-        let (used, places) = (self.used + 1, self.table.0.len());
-        used * 4 <= places * 3 || self.grow() || used * 8 <= places * 7
+    fn ensure_capacity(&mut self) -> bool {
+        let (used, slots) = (self.used + 1, self.table.0.len());
+        used * 4 <= slots * 3 || self.grow() || used * 8 <= slots * 7
     }
 
     /// Returns the initial slot count, chosen so that repeated doubling reaches the maximum size.
-    fn first_places(&self) -> usize {
-        let most = (self.most_bytes / size_of::<Entry>()).max(SMALLEST);
-        most >> (most / SMALLEST).ilog2()
+    fn initial_slots(&self) -> usize {
+        let max_slots = (self.max_bytes / size_of::<Entry>()).max(MIN_SLOTS);
+        max_slots >> (max_slots / MIN_SLOTS).ilog2()
     }
 
     fn grow(&mut self) -> bool {
-        assert!(self.outgrown.0.is_empty(), "the previous resize must finish before the next one starts");
-        let wanted = (self.table.0.len() * 2).max(self.first_places());
+        assert!(self.old_table.0.is_empty(), "the previous resize must finish before the next one starts");
+        let wanted = (self.table.0.len() * 2).max(self.initial_slots());
         let bytes = wanted * size_of::<Entry>();
-        if bytes > self.most_bytes || !self.held.try_grow(bytes) {
+        if bytes > self.max_bytes || !self.reservation.try_grow(bytes) {
             return false;
         }
-        self.outgrown = std::mem::replace(&mut self.table, Table(vec![[0; 3]; wanted]));
+        self.old_table = std::mem::replace(&mut self.table, Table(vec![[0; 3]; wanted]));
         self.moved = 0;
         true
     }
@@ -144,15 +144,16 @@ impl Keys {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::accounts::{Accounts, Class};
     use crate::io::sim::{Faults, World};
-    use crate::limits::LEAST_MEMORY_PER_CORE;
+    use crate::limits::MIN_MEMORY_PER_CORE;
+    use crate::memory::{Class, MemoryBudget};
 
     #[test]
-    fn each_key_has_its_latest_offset_until_memory_ends() {
+    fn maps_keys_to_latest_offsets_until_full() {
         let world = World::new(1, Faults::none());
-        let accounts = Accounts::new(LEAST_MEMORY_PER_CORE);
-        let mut keys = Keys::new(&world.io(world.add_node(), 0), accounts.nothing(Class::Compaction), 5600 * 24);
+        let memory = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+        let mut keys =
+            OffsetMap::new(&world.io(world.add_node(), 0), memory.empty_reservation(Class::Compaction), 5600 * 24);
         assert_eq!(keys.latest(b"none"), None);
         let full =
             (0..10_000i64).find(|number| !keys.put(&(number / 2).to_le_bytes(), *number)).expect("the map fills up");

@@ -13,11 +13,11 @@ use std::time::Duration;
 use crate::io::{Instant, Io, RateLimiter};
 
 /// How often a throttled pass checks whether the rate limit has changed.
-const RATE_IS_READ_EVERY: Duration = Duration::from_secs(1);
+const RATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Ratio of pause time to the preceding work time. While producers are writing, compaction gets one eighth of the time.
-const REST_PER_WORK: u32 = 7;
+const PAUSE_TO_WORK_RATIO: u32 = 7;
 /// Upper limit on a pause, because the preceding work time may include waiting for a checkpoint or a stalled disk.
-const LONGEST_REST: Duration = Duration::from_millis(100);
+const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of batches processed between pauses: about 0.2 ms of work with small records.
 const STEP_BYTES: usize = 48 << 10;
 /// Bytes of I/O that compaction must do to keep up with one byte appended to a compacted log. The default dirty ratio
@@ -26,29 +26,29 @@ const OWED_PER_BYTE: u64 = 8;
 
 /// The current values that decide how a compaction pass is throttled.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Traffic {
+pub(crate) struct ThrottleInputs {
     /// Limit on compaction reads plus writes, in bytes per second.
-    pub most_bytes_per_second: f64,
+    pub max_bytes_per_second: f64,
     /// Total bytes written to the core's journal so far.
     pub journal_bytes: u64,
     /// Total bytes appended to the core's compacted logs so far.
     pub dirtied_bytes: u64,
     /// True if the pass must stop, because the log no longer needs it or the shard is shutting down.
-    pub is_called_off: bool,
+    pub is_cancelled: bool,
 }
 
 /// Rate-limits one compaction pass, and pauses it while producers use the disk.
 pub(super) struct Throttle<'a> {
     io: &'a Io,
-    traffic: &'a dyn Fn() -> Traffic,
+    traffic: &'a dyn Fn() -> ThrottleInputs,
     /// Counts the bytes read and written since the configured rate last changed.
     limiter: RateLimiter,
     /// The configured rate when `limiter` was started; 0 before the first transfer.
     bytes_per_second: f64,
     /// The inputs sampled at the end of the previous chunk.
-    seen: Traffic,
+    seen: ThrottleInputs,
     /// True if the pass should pause: producers wrote during the previous chunk and compaction is keeping up.
-    gives_way: bool,
+    should_pause: bool,
     /// When the last pause or rate-limit wait ended.
     work_began: Instant,
     /// Bytes processed in the current step.
@@ -59,14 +59,14 @@ pub(super) struct Throttle<'a> {
 
 impl<'a> Throttle<'a> {
     /// Creates a throttle and starts timing the first chunk.
-    pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> Traffic) -> Throttle<'a> {
+    pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> ThrottleInputs) -> Throttle<'a> {
         Throttle {
             io,
             traffic,
             limiter: RateLimiter::new(io.now()),
             bytes_per_second: 0.0,
             seen: traffic(),
-            gives_way: false,
+            should_pause: false,
             work_began: io.now(),
             step_bytes: 0,
             owed_bytes: 0,
@@ -78,8 +78,8 @@ impl<'a> Throttle<'a> {
     /// # Errors
     /// If the pass has been cancelled.
     pub(super) async fn admit(&mut self, bytes: usize) -> io::Result<()> {
-        self.give_way(bytes as u64).await;
-        self.keep_to_rate(bytes as u64).await?;
+        self.yield_to_producers(bytes as u64).await;
+        self.enforce_rate(bytes as u64).await?;
         self.work_began = self.io.now();
         Ok(())
     }
@@ -89,33 +89,33 @@ impl<'a> Throttle<'a> {
         self.step_bytes += bytes;
         if self.step_bytes >= STEP_BYTES {
             self.step_bytes = 0;
-            self.rest().await;
+            self.pause().await;
         }
     }
 
-    async fn give_way(&mut self, bytes: u64) {
+    async fn yield_to_producers(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.seen, (self.traffic)());
         let dirtied_bytes = self.seen.dirtied_bytes - before.dirtied_bytes;
         self.owed_bytes = (self.owed_bytes + OWED_PER_BYTE * dirtied_bytes).saturating_sub(bytes);
-        self.gives_way = self.seen.journal_bytes > before.journal_bytes && self.owed_bytes == 0;
-        self.rest().await;
+        self.should_pause = self.seen.journal_bytes > before.journal_bytes && self.owed_bytes == 0;
+        self.pause().await;
     }
 
-    async fn rest(&mut self) {
-        if self.gives_way {
+    async fn pause(&mut self) {
+        if self.should_pause {
             let took = self.io.now().since(self.work_began);
-            self.io.sleep((took * REST_PER_WORK).min(LONGEST_REST)).await;
+            self.io.sleep((took * PAUSE_TO_WORK_RATIO).min(MAX_PAUSE)).await;
             self.work_began = self.io.now();
         }
     }
 
-    async fn keep_to_rate(&mut self, mut bytes: u64) -> io::Result<()> {
+    async fn enforce_rate(&mut self, mut bytes: u64) -> io::Result<()> {
         loop {
             let traffic = (self.traffic)();
-            if traffic.is_called_off {
+            if traffic.is_cancelled {
                 return Err(io::Error::other("compaction was cancelled"));
             }
-            let (now, rate) = (self.io.now(), traffic.most_bytes_per_second.max(1.0));
+            let (now, rate) = (self.io.now(), traffic.max_bytes_per_second.max(1.0));
             if rate != self.bytes_per_second {
                 (self.limiter, self.bytes_per_second) = (RateLimiter::new(now), rate);
             }
@@ -124,7 +124,7 @@ impl<'a> Throttle<'a> {
             if now >= until {
                 return Ok(());
             }
-            self.io.sleep_until(until.min(now + RATE_IS_READ_EVERY)).await;
+            self.io.sleep_until(until.min(now + RATE_POLL_INTERVAL)).await;
         }
     }
 }

@@ -7,15 +7,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::*;
-use crate::accounts::Accounts;
 use crate::io::Class;
-use crate::io::local::Bell;
+use crate::io::local::Notify;
 use crate::io::sim::{CrashKind, Faults, NodeId, World};
-use crate::limits::LEAST_MEMORY_PER_CORE;
+use crate::limits::MIN_MEMORY_PER_CORE;
 use crate::log::journal::{DiskFailure, JournalConfig, JournalStart};
-use crate::log::recovery::log_checkpoint::LogRecord;
-use crate::log::recovery::{self, Piece};
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
+use crate::log::recovery::{self, ReplayStep};
 use crate::log::{Log, PartitionId};
+use crate::memory::MemoryBudget;
 use crate::protocol::Uuid;
 use crate::record::BatchBuilder;
 use crate::record::batch::{BatchView, batches};
@@ -33,16 +33,16 @@ fn batch(number: i64) -> Vec<u8> {
 
 /// State shared between a test and the simulated node.
 #[derive(Clone, Default)]
-struct Seen {
+struct Progress {
     durable: Rc<Cell<i64>>,
     drained: Rc<Cell<i64>>,
-    refused: Rc<Cell<bool>>,
+    write_failed: Rc<Cell<bool>>,
     /// The bypass writer is told to stop while the durable end offset is between this value and five above it.
     stops_at: Rc<Cell<i64>>,
 }
 
 /// Appends the first batch through the journal and all others with journal bypass.
-async fn append_all(io: Io, seen: Seen) -> io::Result<()> {
+async fn append_all(io: Io, seen: Progress) -> io::Result<()> {
     let failure = DiskFailure::default();
     let root = Path::new("/@journal/0");
     io.create_dir(Path::new("/@journal")).await?;
@@ -58,9 +58,9 @@ async fn append_all(io: Io, seen: Seen) -> io::Result<()> {
     let start = JournalStart { journal: [1; 16], file_sequence: 1, last_sequence: 0, last_crc: 0 };
     let config = JournalConfig { dir: root.to_owned(), file_bytes: 1 << 20 };
     let journal = Journal::new(io.clone(), config, start, Vec::new(), 0, failure);
-    journal.begin().await?;
-    let mut log = Log::restore(LogRecord::new(ID), DIR.into(), Default::default());
-    log.set_ownership(1);
+    journal.start().await?;
+    let mut log = Log::restore(LogCheckpoint::new(ID), DIR.into(), Default::default());
+    log.set_owner_epoch(1);
     let log: SharedLog = Rc::new(RefCell::new(log));
     let (settled, group_journal, group_seen) = (log.clone(), journal.clone(), seen.clone());
     io.spawn(Class::Foreground, async move {
@@ -70,22 +70,22 @@ async fn append_all(io: Io, seen: Seen) -> io::Result<()> {
                 settled.borrow_mut().on_durable(entry, bytes, durable.file_sequence);
             }
             group_seen.durable.set(settled.borrow().durable_end_offset());
-            group_journal.dealt_with();
+            group_journal.notify_applied();
         }
     });
     append(&log, &journal, 0);
-    assert!(!log.borrow_mut().open_direct(), "a log without durable entries cannot bypass the journal");
-    journal.idle().await;
+    assert!(!log.borrow_mut().start_bypass(), "a log without durable entries cannot bypass the journal");
+    journal.wait_until_flushed().await;
     for number in 1..=BATCHES {
-        if log.borrow_mut().open_direct() {
+        if log.borrow_mut().start_bypass() {
             let (io, log, journal, seen) = (io.clone(), log.clone(), journal.clone(), seen.clone());
             let writer_io = io.clone();
             io.spawn(Class::Foreground, async move {
-                let may_go_on =
+                let should_continue =
                     || seen.durable.get() < seen.stops_at.get() || seen.durable.get() > seen.stops_at.get() + 5;
-                let places = Places::new(1, &Accounts::new(LEAST_MEMORY_PER_CORE), Bell::default());
-                let result = write_waiting(&writer_io, &log, &journal, &places, may_go_on).await;
-                seen.refused.set(seen.refused.get() || result.is_err());
+                let slots = OpenFileSlots::new(1, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default());
+                let result = write_queued(&writer_io, &log, &journal, &slots, should_continue).await;
+                seen.write_failed.set(seen.write_failed.get() || result.is_err());
                 seen.drained.set(log.borrow().drained_end_offset());
             });
         }
@@ -106,16 +106,19 @@ fn recovered(world: &World, node: NodeId) -> (BTreeMap<i64, Vec<u8>>, usize) {
     world.block_on(node, |io| async move {
         let found = recovery::recover(&io, Path::new("/@journal"), Path::new("/@quarantine")).await.expect("readable");
         let (mut values, mut extents) = (BTreeMap::new(), 0);
-        for piece in found.logs.get(&ID).map_or(&[][..], |log| &log.pieces) {
+        for piece in found.logs.get(&ID).map_or(&[][..], |log| &log.steps) {
             let bytes = match piece {
-                Piece::Bytes(_, bytes) => bytes.clone(),
-                Piece::Extent(entry, extent) => {
+                ReplayStep::Bytes(_, bytes) => bytes.clone(),
+                ReplayStep::Extent(entry, extent) => {
                     extents += 1;
                     let bytes = extent.read(&io, Path::new(DIR), ID).await.expect("readable");
-                    batches_in(&bytes.expect("an extent in the journal refers to intact batches"), entry.base_offset..entry.end_offset)
+                    batches_in(
+                        &bytes.expect("an extent in the journal refers to intact batches"),
+                        entry.base_offset..entry.end_offset,
+                    )
                 }
-                Piece::Cut(at) => panic!("unexpected truncation at offset {at}"),
-                Piece::Damaged(end) => panic!("corrupt up to offset {end} on a disk without faults"),
+                ReplayStep::Truncate(at) => panic!("unexpected truncation at offset {at}"),
+                ReplayStep::Corrupt(end) => panic!("corrupt up to offset {end} on a disk without faults"),
             };
             for batch in batches(&bytes).map(|batch| batch.expect("the batch is valid")) {
                 values.insert(batch.base_offset(), bytes_of(&batch));
@@ -133,9 +136,9 @@ fn bytes_of(batch: &BatchView<'_>) -> Vec<u8> {
     bytes
 }
 
-fn started(seed: u64) -> (World, NodeId, Seen) {
+fn started(seed: u64) -> (World, NodeId, Progress) {
     let world = World::new(seed, Faults::none());
-    let (node, seen) = (world.add_node(), Seen::default());
+    let (node, seen) = (world.add_node(), Progress::default());
     seen.stops_at.set(i64::MAX / 2);
     world.start(node, 1, |io| {
         let seen = seen.clone();
@@ -145,7 +148,7 @@ fn started(seed: u64) -> (World, NodeId, Seen) {
 }
 
 #[test]
-fn what_was_durable_is_found_whenever_the_power_goes() {
+fn durable_batches_survive_power_loss() {
     let mut all_extents = 0;
     for seed in 0..150 {
         let (world, node, seen) = started(seed);
@@ -157,8 +160,8 @@ fn what_was_durable_is_found_whenever_the_power_goes() {
         let (found, extents) = recovered(&world, node);
         all_extents += extents;
         assert!(found.len() as i64 >= durable, "seed {seed}: recovered {} of {durable} durable batches", found.len());
-        for (place, (offset, bytes)) in found.iter().enumerate() {
-            assert_eq!(*offset, place as i64, "seed {seed}: recovered offsets are contiguous");
+        for (index, (offset, bytes)) in found.iter().enumerate() {
+            assert_eq!(*offset, index as i64, "seed {seed}: recovered offsets are contiguous");
             assert_eq!(*bytes, batch(*offset), "seed {seed}: each recovered batch equals the appended one");
         }
     }
@@ -166,9 +169,12 @@ fn what_was_durable_is_found_whenever_the_power_goes() {
 }
 
 #[test]
-fn all_goes_past_the_journal_and_only_once() {
+fn bypassing_batches_are_written_once() {
     let (world, node, seen) = started(1);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
+    assert!(
+        world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1),
+        "all batches become durable"
+    );
     world.run_for(Duration::from_secs(1));
     assert_eq!(seen.drained.get(), BATCHES + 1, "batches that bypass the journal are drained once durable");
     let name = format!("{DIR}/{:020}.log", 0);
@@ -180,79 +186,94 @@ fn all_goes_past_the_journal_and_only_once() {
 }
 
 #[test]
-fn damaged_batches_are_not_given_out() {
-    let mut all_damaged = 0;
+fn corrupt_extents_are_not_returned() {
+    let mut total_corrupt = 0;
     for seed in 0..10 {
         let (world, node, seen) = started(seed);
-        assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
+        assert!(
+            world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1),
+            "all batches become durable"
+        );
         world.crash(node, CrashKind::Kill);
         let name = format!("{DIR}/{:020}.log", 0);
         world.flip_bit(node, Path::new(&name)).expect("the segment is not empty");
-        let damaged = world.block_on(node, damaged_extents);
-        assert!(damaged <= 1, "one flipped bit corrupts at most one extent: {damaged}");
-        all_damaged += damaged;
+        let corrupt = world.block_on(node, count_corrupt_extents);
+        assert!(corrupt <= 1, "one flipped bit corrupts at most one extent: {corrupt}");
+        total_corrupt += corrupt;
     }
     // The flipped bit can also be in the first batch or after the last one, which no extent covers.
-    assert!(all_damaged >= 5, "too few corrupt extents detected: {all_damaged}");
+    assert!(total_corrupt >= 5, "too few corrupt extents detected: {total_corrupt}");
 }
 
 #[test]
-fn an_extent_that_cannot_be_read_is_damage_and_no_reason_not_to_start() {
+fn unreadable_extent_counts_as_corrupt_without_failing_recovery() {
     let (world, node, seen) = started(1);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
+    assert!(
+        world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1),
+        "all batches become durable"
+    );
     world.crash(node, CrashKind::Kill);
     let name = format!("{DIR}/{:020}.log", 0);
     assert!(world.make_unreadable(node, Path::new(&name), 184_320..184_832, true), "there is a segment");
-    assert_eq!(world.block_on(node, damaged_extents), 1);
+    assert_eq!(world.block_on(node, count_corrupt_extents), 1);
 }
 
-async fn damaged_extents(io: Io) -> usize {
+async fn count_corrupt_extents(io: Io) -> usize {
     let found = recovery::recover(&io, Path::new("/@journal"), Path::new("/@quarantine")).await.expect("readable");
-    let mut damaged = 0;
-    for piece in &found.logs[&ID].pieces {
-        if let Piece::Extent(_, extent) = piece {
-            damaged += usize::from(extent.read(&io, Path::new(DIR), ID).await.expect("readable").is_none());
+    let mut corrupt = 0;
+    for piece in &found.logs[&ID].steps {
+        if let ReplayStep::Extent(_, extent) = piece {
+            corrupt += usize::from(extent.read(&io, Path::new(DIR), ID).await.expect("readable").is_none());
         }
     }
-    damaged
+    corrupt
 }
 
 #[test]
-fn a_full_disk_sends_what_waits_through_the_journal() {
+fn full_disk_falls_back_to_journal() {
     let (world, node, seen) = started(3);
     assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() >= 1), "the first batch is durable");
     let used = world.files(node).iter().map(|(_, len)| len.next_multiple_of(4096)).sum();
     world.set_disk_capacity(node, used);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
-    assert!(seen.refused.get(), "the segment write failed");
+    assert!(
+        world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1),
+        "all batches become durable"
+    );
+    assert!(seen.write_failed.get(), "the segment write failed");
     world.crash(node, CrashKind::PowerLoss);
     let (found, extents) = recovered(&world, node);
     assert_eq!((found.len() as i64, extents), (BATCHES + 1, 0), "the journal holds all batches");
 }
 
 #[test]
-fn a_block_that_takes_no_writes_costs_the_segment_and_not_the_journal() {
+fn unwritable_segment_block_loses_no_batches() {
     let (world, node, seen) = started(4);
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() >= 5), "some batches have bypassed the journal");
+    assert!(
+        world.run_until(Duration::from_secs(5), || seen.durable.get() >= 5),
+        "some batches have bypassed the journal"
+    );
     let name = format!("{DIR}/{:020}.log", 0);
     assert!(world.make_unreadable(node, Path::new(&name), 196_608..200_704, true), "there is a segment");
-    assert!(world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1), "all batches become durable");
-    assert!(seen.refused.get(), "the segment write failed");
+    assert!(
+        world.run_until(Duration::from_secs(5), || seen.durable.get() == BATCHES + 1),
+        "all batches become durable"
+    );
+    assert!(seen.write_failed.get(), "the segment write failed");
     world.crash(node, CrashKind::TotalPowerLoss);
     let (found, _) = recovered(&world, node);
     assert_eq!(found.into_keys().collect::<Vec<_>>(), (0..=BATCHES).collect::<Vec<_>>());
 }
 
 #[test]
-fn what_a_segments_end_has_cut_in_two_does_not_come_whole_again() {
-    let mut direct = Direct::default();
+fn chunk_split_at_segment_end_keeps_only_its_remainder() {
+    let mut direct = BypassQueue::default();
     for number in 0..3 {
         direct.push(number, number + 1, &batch(number), |bytes| crate::record::batch::set_base_offset(bytes, number));
     }
     direct.take_waiting(1);
     assert_eq!(direct.writing.len(), 1, "small batches share an entry");
     // Only the first batch fitted into the segment; the others go to the journal.
-    direct.written(1);
+    direct.mark_written(1);
     let rest = direct.writing.front().expect("two batches remain");
     assert_eq!((rest.base_offset, rest.end_offset), (1, 3));
     let offsets: Vec<_> = batches(&rest.bytes).map(|batch| batch.expect("the batch is valid").base_offset()).collect();

@@ -6,20 +6,20 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::*;
-use crate::accounts::Accounts;
 use crate::io::sim::{CrashKind, Faults, NodeId, World};
 use crate::io::{Class, OpenMode};
-use crate::limits::{LEAST_MEMORY_PER_CORE, segment_descriptors};
+use crate::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind};
-use crate::log::partition::reader::{self, Found, OpenSegments};
-use crate::log::recovery::log_checkpoint::LogRecord;
+use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
+use crate::memory::MemoryBudget;
 use crate::protocol::Uuid;
 use crate::record::BatchBuilder;
 use crate::record::batch::set_base_offset;
 
 const LOGS: i32 = 12;
-const PLACES: usize = 3;
+const SLOTS: usize = 3;
 const ROUNDS: i64 = 4;
 
 fn id(partition: i32) -> PartitionId {
@@ -30,7 +30,7 @@ fn dir(partition: i32) -> PathBuf {
     format!("/t-{partition}").into()
 }
 
-fn restored(record: LogRecord) -> SharedLog {
+fn restored(record: LogCheckpoint) -> SharedLog {
     let dir = dir(record.id.partition);
     Rc::new(RefCell::new(Log::restore(record, dir, Default::default())))
 }
@@ -46,11 +46,11 @@ fn push(log: &SharedLog, offset: i64) {
     let entry = Entry {
         kind,
         id,
-        ownership: 0,
+        owner_epoch: 0,
         base_offset: offset,
         end_offset: offset + 1,
         received_s: 0,
-        cut: 0,
+        truncations: 0,
         length,
         crc: 0,
     };
@@ -58,23 +58,23 @@ fn push(log: &SharedLog, offset: i64) {
 }
 
 /// Drains all logs concurrently and returns the first error, if any.
-async fn drain_all(io: Io, logs: Vec<SharedLog>, places: Places) -> io::Result<()> {
+async fn drain_all(io: Io, logs: Vec<SharedLog>, slots: OpenFileSlots) -> io::Result<()> {
     let ended = Rc::new(RefCell::new(Vec::new()));
     for log in &logs {
-        let (io_task, log, places, ended) = (io.clone(), log.clone(), places.clone(), ended.clone());
+        let (io_task, log, slots, ended) = (io.clone(), log.clone(), slots.clone(), ended.clone());
         io.spawn(Class::Background, async move {
-            let result = drain::drain(&io_task, &log, &places).await;
+            let result = drain::drain(&io_task, &log, &slots).await;
             ended.borrow_mut().push(result);
         });
     }
     while ended.borrow().len() < logs.len() {
         io.sleep(Duration::from_millis(1)).await;
-        assert!(places.taken() <= PLACES, "open segments must not exceed the slot count");
+        assert!(slots.occupied() <= SLOTS, "open segments must not exceed the slot count");
     }
     ended.take().into_iter().collect()
 }
 
-async fn flush_all(io: Io, logs: Vec<SharedLog>) -> io::Result<Vec<LogRecord>> {
+async fn flush_all(io: Io, logs: Vec<SharedLog>) -> io::Result<Vec<LogCheckpoint>> {
     let mut records = Vec::new();
     for log in &logs {
         records.push(drain::flush(&io, log, true).await?.expect("no drain is in progress"));
@@ -82,54 +82,59 @@ async fn flush_all(io: Io, logs: Vec<SharedLog>) -> io::Result<Vec<LogRecord>> {
     Ok(records)
 }
 
-async fn read(io: Io, log: SharedLog, offset: i64) -> io::Result<Found> {
-    let opened = OpenSegments::new(&segment_descriptors(None, 1), &Accounts::new(LEAST_MEMORY_PER_CORE));
+async fn read(io: Io, log: SharedLog, offset: i64) -> io::Result<ReadOutcome> {
+    let opened = OpenSegments::new(&segment_descriptors(None, 1), &MemoryBudget::new(MIN_MEMORY_PER_CORE));
     reader::read(&io, &log, &opened, offset, offset + 1, 1, true).await
 }
 
-fn is_there(world: &World, node: NodeId, log: &SharedLog, offset: i64) -> bool {
+fn is_readable(world: &World, node: NodeId, log: &SharedLog, offset: i64) -> bool {
     let log = log.clone();
     let found = world.block_on(node, |io| read(io, log, offset));
-    matches!(found, Ok(Found::Batches(chunks)) if chunks.len() == 1)
+    matches!(found, Ok(ReadOutcome::Batches(chunks)) if chunks.len() == 1)
 }
 
 #[test]
-fn more_logs_than_places_are_drained_and_what_a_checkpoint_says_of_them_is_durable() {
+fn checkpointed_data_is_durable_with_more_logs_than_slots() {
     for seed in 0..20 {
         let world = World::new(seed, Faults { slow_disk: 0.1, ..Faults::none() });
         let node = world.add_node();
-        let places = Places::new(PLACES, &Accounts::new(LEAST_MEMORY_PER_CORE), Bell::default());
-        let logs: Vec<_> = (0..LOGS).map(|partition| restored(LogRecord::new(id(partition)))).collect();
+        let slots = OpenFileSlots::new(SLOTS, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default());
+        let logs: Vec<_> = (0..LOGS).map(|partition| restored(LogCheckpoint::new(id(partition)))).collect();
         for round in 0..ROUNDS {
             logs.iter().for_each(|log| push(log, round));
-            let drained = world.block_on(node, |io| drain_all(io, logs.clone(), places.clone()));
+            let drained = world.block_on(node, |io| drain_all(io, logs.clone(), slots.clone()));
             drained.expect("no faults");
         }
         // Two files per slot, plus one file or directory that a drain opens briefly.
-        let most = world.most_open_files(node);
-        assert!(most <= 3 * PLACES, "seed {seed}: {most} files were open");
+        let peak = world.max_open_files(node);
+        assert!(peak <= 3 * SLOTS, "seed {seed}: {peak} files were open");
         let records = world.block_on(node, |io| flush_all(io, logs.clone())).expect("no faults");
         world.crash(node, CrashKind::TotalPowerLoss);
         world.run_for(Duration::from_secs(1));
         for record in records {
             let log = restored(record);
             for offset in 0..ROUNDS {
-                assert!(is_there(&world, node, &log, offset), "seed {seed}: offset {} of {} is missing", offset, log.borrow().id);
+                assert!(
+                    is_readable(&world, node, &log, offset),
+                    "seed {seed}: offset {} of {} is missing",
+                    offset,
+                    log.borrow().id
+                );
             }
         }
     }
 }
 
 #[test]
-fn a_file_that_is_lost_while_its_segment_is_closed_costs_that_log_alone() {
+fn losing_a_closed_segment_affects_only_its_log() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
-    let places = Places::new(1, &Accounts::new(LEAST_MEMORY_PER_CORE), Bell::default());
-    let logs: Vec<_> = (0..2).map(|partition| restored(LogRecord::new(id(partition)))).collect();
+    let slots = OpenFileSlots::new(1, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default());
+    let logs: Vec<_> = (0..2).map(|partition| restored(LogCheckpoint::new(id(partition)))).collect();
     logs.iter().for_each(|log| push(log, 0));
     for log in &logs {
-        let (log, places) = (log.clone(), places.clone());
-        world.block_on(node, |io| async move { drain::drain(&io, &log, &places).await }).expect("no faults");
+        let (log, slots) = (log.clone(), slots.clone());
+        world.block_on(node, |io| async move { drain::drain(&io, &log, &slots).await }).expect("no faults");
     }
     // The second log now holds the only slot.
     assert!(logs[0].borrow().segments.active.is_none() && logs[1].borrow().segments.active.is_some());
@@ -138,10 +143,10 @@ fn a_file_that_is_lost_while_its_segment_is_closed_costs_that_log_alone() {
         .block_on(node, |io| async move { io.open(&path, OpenMode::ReadWrite).await?.truncate(0).await })
         .expect("the file can be truncated");
     logs.iter().for_each(|log| push(log, 1));
-    world.block_on(node, |io| drain_all(io, logs.clone(), places.clone())).expect("both logs can be drained");
+    world.block_on(node, |io| drain_all(io, logs.clone(), slots.clone())).expect("both logs can be drained");
     logs.iter().for_each(|log| log.borrow_mut().evict_before(i64::MAX));
-    assert!(!is_there(&world, node, &logs[0], 0), "the record's file was truncated");
-    assert!(is_there(&world, node, &logs[0], 1), "the log continues in a new segment");
-    assert!(is_there(&world, node, &logs[1], 0) && is_there(&world, node, &logs[1], 1));
+    assert!(!is_readable(&world, node, &logs[0], 0), "the record's file was truncated");
+    assert!(is_readable(&world, node, &logs[0], 1), "the log continues in a new segment");
+    assert!(is_readable(&world, node, &logs[1], 0) && is_readable(&world, node, &logs[1], 1));
     assert!(world.file_content(node, Path::new("/t-0/00000000000000000001.log")).is_some());
 }

@@ -27,10 +27,10 @@ impl Partition {
         let bytes = batch.finish();
         let view = BatchView::parse(&bytes).expect("the test batch is valid");
         let last_sequence = view.last_sequence();
-        let wanted = Incoming { producer_id: id, epoch, first_sequence: sequence, last_sequence, transactional };
+        let wanted = IncomingBatch { producer_id: id, epoch, first_sequence: sequence, last_sequence, transactional };
         let verdict = self.states.check(&wanted);
         if verdict == SequenceCheck::Append {
-            assert_eq!(self.states.note(&view, self.end), None);
+            assert_eq!(self.states.apply(&view, self.end), None);
             self.undrained.push((bytes.to_vec(), self.end));
             self.end += 3;
         }
@@ -43,11 +43,11 @@ impl Partition {
         epoch: i16,
         committed: bool,
         coordinator_epoch: i32,
-    ) -> Result<Option<Ended>, ErrorCode> {
+    ) -> Result<Option<CompletedTransaction>, ErrorCode> {
         let marker = EndTransactionMarker { committed, producer_id: id, producer_epoch: epoch, coordinator_epoch };
         self.states.check_marker(&marker, false)?;
         let bytes = end_transaction_marker(&marker, 2000);
-        let ended = self.states.note(&BatchView::parse(&bytes).expect("the test batch is valid"), self.end);
+        let ended = self.states.apply(&BatchView::parse(&bytes).expect("the test batch is valid"), self.end);
         self.undrained.push((bytes.to_vec(), self.end));
         self.end += 1;
         Ok(ended)
@@ -55,12 +55,12 @@ impl Partition {
 
     fn drain(&mut self) {
         for (bytes, offset) in self.undrained.drain(..) {
-            self.states.note_drained(&BatchView::parse(&bytes).expect("the test batch is valid"), offset);
+            self.states.apply_drained(&BatchView::parse(&bytes).expect("the test batch is valid"), offset);
         }
     }
 }
 
-fn refused(error: ErrorCode) -> SequenceCheck {
+fn rejected(error: ErrorCode) -> SequenceCheck {
     SequenceCheck::Reject(error)
 }
 
@@ -68,12 +68,12 @@ fn refused(error: ErrorCode) -> SequenceCheck {
 fn sequences_follow_kafkas_rules() {
     let mut partition = Partition::new();
     assert_eq!(partition.try_append(3, 10, false), SequenceCheck::Append, "an unknown producer may start anywhere");
-    assert_eq!(partition.try_append(3, 14, false), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert_eq!(partition.try_append(3, 14, false), rejected(ErrorCode::OutOfOrderSequenceNumber));
     assert!(
         matches!(partition.try_append(3, 10, false), SequenceCheck::Duplicate(original) if original.base_offset == 0)
     );
-    assert_eq!(partition.try_append(2, 13, false), refused(ErrorCode::InvalidProducerEpoch));
-    assert_eq!(partition.try_append(4, 13, false), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert_eq!(partition.try_append(2, 13, false), rejected(ErrorCode::InvalidProducerEpoch));
+    assert_eq!(partition.try_append(4, 13, false), rejected(ErrorCode::OutOfOrderSequenceNumber));
     assert_eq!(partition.try_append(4, 0, false), SequenceCheck::Append);
 }
 
@@ -84,7 +84,7 @@ fn a_transaction_opens_with_its_first_batch_and_ends_with_its_marker() {
     assert_eq!(partition.try_append(0, 3, true), SequenceCheck::Append);
     assert_eq!(partition.states.first_open_offset(), Some(0));
     assert!(partition.states.has_open_transaction(ID, 0) && !partition.states.has_open_transaction(ID, 1));
-    assert_eq!(partition.try_append(0, 6, false), refused(ErrorCode::InvalidTxnState));
+    assert_eq!(partition.try_append(0, 6, false), rejected(ErrorCode::InvalidTxnState));
     let ended = partition.try_end(ID, 0, true, 5).expect("the marker is accepted").expect("a transaction was open");
     assert_eq!((ended.first_offset, ended.marker_offset, ended.aborted), (0, 6, None));
     assert_eq!(partition.states.first_open_offset(), None);
@@ -94,35 +94,35 @@ fn a_transaction_opens_with_its_first_batch_and_ends_with_its_marker() {
 }
 
 #[test]
-fn no_batch_is_taken_for_one_of_a_transaction_that_has_ended() {
+fn batch_is_not_a_duplicate_of_an_ended_transaction() {
     let mut partition = Partition::new();
     partition.try_append(0, 0, true);
     assert!(matches!(partition.try_append(0, 0, true), SequenceCheck::Duplicate(_)));
     partition.try_end(ID, 0, false, 0).expect("the marker is accepted");
-    assert_eq!(partition.try_append(0, 0, true), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert_eq!(partition.try_append(0, 0, true), rejected(ErrorCode::OutOfOrderSequenceNumber));
     assert_eq!(partition.try_append(0, 3, true), SequenceCheck::Append);
-    assert_eq!(partition.try_append(0, 0, true), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert_eq!(partition.try_append(0, 0, true), rejected(ErrorCode::OutOfOrderSequenceNumber));
     assert!(matches!(partition.try_append(0, 3, true), SequenceCheck::Duplicate(_)));
 }
 
 #[test]
-fn a_producer_is_known_until_the_marker_of_its_aborted_transaction_is_in_a_segment() {
+fn producer_is_pinned_until_abort_marker_is_drained() {
     for committed in [false, true] {
         let mut partition = Partition::new();
         partition.try_append(0, 0, true);
         partition.try_end(ID, 0, committed, 0).expect("the marker is accepted");
-        partition.states.forget_unless_open(ID);
+        partition.states.evict_unless_pinned(ID);
         // Drain only the records, then simulate a restart that replays the marker.
         let (bytes, offset) = partition.undrained.remove(0);
-        partition.states.note_drained(&BatchView::parse(&bytes).expect("the test batch is valid"), offset);
+        partition.states.apply_drained(&BatchView::parse(&bytes).expect("the test batch is valid"), offset);
         let mut restored = ProducerStates::restore(partition.states.changes(true));
         let (marker, offset) = &partition.undrained[0];
-        let ended = restored.note(&BatchView::parse(marker).expect("the test batch is valid"), *offset);
-        let is_told = ended.and_then(|ended| ended.aborted).is_some_and(|aborted| aborted.first_offset == 0);
-        assert_eq!(is_told, !committed, "replay reports the aborted transaction for read_committed consumers");
+        let ended = restored.apply(&BatchView::parse(marker).expect("the test batch is valid"), *offset);
+        let is_reported = ended.and_then(|ended| ended.aborted).is_some_and(|aborted| aborted.first_offset == 0);
+        assert_eq!(is_reported, !committed, "replay reports the aborted transaction for read_committed consumers");
         partition.drain();
-        partition.states.forget_unless_open(ID);
-        assert!(!partition.states.knows(ID), "the producer can be evicted once its marker is drained");
+        partition.states.evict_unless_pinned(ID);
+        assert!(!partition.states.contains(ID), "the producer can be evicted once its marker is drained");
     }
 }
 
@@ -131,17 +131,25 @@ fn a_marker_with_the_next_epoch_fences_and_the_next_transaction_starts_at_zero()
     let mut partition = Partition::new();
     partition.try_append(0, 0, true);
     partition.try_end(ID, 1, false, 0).expect("a newer epoch").expect("a transaction was open");
-    assert_eq!(partition.try_append(0, 3, true), refused(ErrorCode::InvalidProducerEpoch));
-    assert_eq!(partition.try_append(1, 3, true), refused(ErrorCode::OutOfOrderSequenceNumber));
+    assert_eq!(partition.try_append(0, 3, true), rejected(ErrorCode::InvalidProducerEpoch));
+    assert_eq!(partition.try_append(1, 3, true), rejected(ErrorCode::OutOfOrderSequenceNumber));
     assert_eq!(partition.try_append(1, 0, true), SequenceCheck::Append);
-    assert_eq!(partition.try_end(ID, 0, false, 0), Err(ErrorCode::InvalidProducerEpoch), "a marker of the previous epoch is rejected");
+    assert_eq!(
+        partition.try_end(ID, 0, false, 0),
+        Err(ErrorCode::InvalidProducerEpoch),
+        "a marker of the previous epoch is rejected"
+    );
     let late = EndTransactionMarker { committed: true, producer_id: ID, producer_epoch: 1, coordinator_epoch: 0 };
-    assert_eq!(partition.states.check_marker(&late, true), Err(ErrorCode::InvalidProducerEpoch), "a late marker of the previous transaction is rejected");
+    assert_eq!(
+        partition.states.check_marker(&late, true),
+        Err(ErrorCode::InvalidProducerEpoch),
+        "a late marker of the previous transaction is rejected"
+    );
     assert_eq!(partition.states.check_marker(&late, false), Ok(()), "transaction version 1 does not bump the epoch");
 }
 
 #[test]
-fn the_first_open_transaction_holds_back_what_is_stable() {
+fn oldest_open_transaction_limits_last_stable_offset() {
     let mut partition = Partition::new();
     partition.try_append_of(1, 0, 0, true);
     partition.try_append_of(2, 0, 0, true);
@@ -153,17 +161,17 @@ fn the_first_open_transaction_holds_back_what_is_stable() {
 }
 
 #[test]
-fn a_coordinators_batches_have_no_numbering() {
+fn coordinator_batches_need_no_sequence() {
     let mut partition = Partition::new();
     for _ in 0..3 {
         assert_eq!(partition.try_append(0, NO_SEQUENCE, true), SequenceCheck::Append);
     }
     assert_eq!(partition.try_append(1, NO_SEQUENCE, true), SequenceCheck::Append);
-    assert_eq!(partition.try_append(0, NO_SEQUENCE, true), refused(ErrorCode::InvalidProducerEpoch));
+    assert_eq!(partition.try_append(0, NO_SEQUENCE, true), rejected(ErrorCode::InvalidProducerEpoch));
 }
 
 /// Encodes the partition's pending changes, applies them to `frames`, and returns their encoded size.
-fn saved(partition: &mut Partition, frames: &mut ProducerChanges) -> usize {
+fn save_changes(partition: &mut Partition, frames: &mut ProducerChanges) -> usize {
     let changes = partition.states.changes(false);
     let mut bytes = Vec::new();
     changes.encode(&mut bytes);
@@ -181,40 +189,40 @@ fn everything_survives_a_checkpoint() {
     let restored = ProducerStates::restore(partition.states.changes(true));
     assert_eq!(restored.active(), partition.states.active());
     assert_eq!(restored.first_open_offset(), Some(0));
-    let again = Incoming { producer_id: 2, epoch: 4, first_sequence: 9, last_sequence: 11, transactional: false };
+    let again = IncomingBatch { producer_id: 2, epoch: 4, first_sequence: 9, last_sequence: 11, transactional: false };
     assert!(matches!(restored.check(&again), SequenceCheck::Duplicate(original) if original.base_offset == 3));
 }
 
 #[test]
-fn frames_hold_what_has_changed_in_segments_since_the_frame_before() {
+fn incremental_frames_hold_only_drained_changes() {
     let mut partition = Partition::new();
     for id in 0..100 {
         partition.try_append_of(id, 0, 0, false);
     }
     let mut frames = ProducerChanges::default();
-    let nothing = saved(&mut partition, &mut frames);
+    let nothing = save_changes(&mut partition, &mut frames);
     partition.drain();
-    let all = saved(&mut partition, &mut frames);
+    let all = save_changes(&mut partition, &mut frames);
     assert!(all > 100 * 50);
-    assert_eq!(saved(&mut partition, &mut frames), nothing);
+    assert_eq!(save_changes(&mut partition, &mut frames), nothing);
     partition.try_append_of(7, 0, 3, false);
-    assert_eq!(saved(&mut partition, &mut frames), nothing, "an undrained batch is not checkpointed");
+    assert_eq!(save_changes(&mut partition, &mut frames), nothing, "an undrained batch is not checkpointed");
     partition.drain();
-    partition.states.forget_unless_open(8);
-    partition.states.forget_unless_open(9);
+    partition.states.evict_unless_pinned(8);
+    partition.states.evict_unless_pinned(9);
     partition.try_append_of(9, 0, 3, false);
     partition.try_append_of(100, 0, 0, false);
-    partition.states.forget_unless_open(100);
-    assert!(partition.states.has_forgotten());
-    let few = saved(&mut partition, &mut frames);
+    partition.states.evict_unless_pinned(100);
+    assert!(partition.states.has_removals());
+    let few = save_changes(&mut partition, &mut frames);
     assert!(nothing < few && few < nothing + 250, "{few}");
-    assert!(!partition.states.has_forgotten());
+    assert!(!partition.states.has_removals());
     partition.drain();
-    saved(&mut partition, &mut frames);
+    save_changes(&mut partition, &mut frames);
     let restored = ProducerStates::restore(frames);
     assert_eq!(restored.active(), partition.states.active());
-    assert!(!restored.knows(8) && restored.knows(9) && restored.len() == 99);
+    assert!(!restored.contains(8) && restored.contains(9) && restored.len() == 99);
     // After a lost frame, a full snapshot is requested.
-    let whole = ProducerStates::restore(partition.states.changes(true));
-    assert_eq!(whole.active(), partition.states.active());
+    let from_snapshot = ProducerStates::restore(partition.states.changes(true));
+    assert_eq!(from_snapshot.active(), partition.states.active());
 }

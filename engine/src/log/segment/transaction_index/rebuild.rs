@@ -16,7 +16,7 @@ use crate::io::buffer::{BLOCK, round_up};
 use crate::io::{File, Io, OpenMode};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::state::ProducerStates;
-use crate::log::segment::offset_index::Run;
+use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
 use crate::record::batch::batches;
 
@@ -33,19 +33,19 @@ pub(crate) async fn rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Re
     );
     let mut walked = 1;
     loop {
-        let entries = walk(io, dir, &segments[segments.len() - walked..], Gaps::Pass).await?;
-        if is_as_recorded(last, &entries) {
+        let entries = walk(io, dir, &segments[segments.len() - walked..], GapPolicy::Ignore).await?;
+        if matches_checkpoint(last, &entries) {
             return Ok(entries);
         }
         if walked == segments.len() {
-            return walk(io, dir, segments, Gaps::Heed).await;
+            return walk(io, dir, segments, GapPolicy::MarkUnknown).await;
         }
         walked = (2 * walked + 1).min(segments.len());
     }
 }
 
 /// Returns true if `entries` match the count and checksum that the checkpoint stores for `segment`.
-pub(crate) fn is_as_recorded(segment: &Segment, entries: &[AbortedTransaction]) -> bool {
+pub(crate) fn matches_checkpoint(segment: &Segment, entries: &[AbortedTransaction]) -> bool {
     entries.len() == segment.aborted as usize && checksum(0, entries) == segment.aborted_crc
 }
 
@@ -57,26 +57,27 @@ pub(crate) async fn store(io: &Io, dir: &Path, segment: &Segment, entries: &[Abo
 
 /// How a scan treats offsets that have no readable batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Gaps {
+enum GapPolicy {
     /// Ignore them. Either the original index also skipped them, or the checksum will not match.
-    Pass,
+    Ignore,
     /// Add a placeholder entry, because any open transaction may have ended in the gap.
-    Heed,
+    MarkUnknown,
 }
 
 /// The state of a scan that collects aborted transactions from batches.
-struct Walk {
+struct TransactionScan {
     producers: ProducerStates,
     found: Vec<AbortedTransaction>,
     /// The expected base offset of the next batch.
     offset: i64,
-    gaps: Gaps,
+    gaps: GapPolicy,
 }
 
 /// Scans `segments` and returns the transaction index entries of the last one.
-async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: Gaps) -> io::Result<Vec<AbortedTransaction>> {
+async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: GapPolicy) -> io::Result<Vec<AbortedTransaction>> {
     let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(Vec::new()) };
-    let mut walk = Walk { producers: ProducerStates::default(), found: Vec::new(), offset: first.base_offset, gaps };
+    let mut walk =
+        TransactionScan { producers: ProducerStates::default(), found: Vec::new(), offset: first.base_offset, gaps };
     let (mut was_compacted, mut previous_end) = (false, first.base_offset);
     for segment in segments {
         let is_compacted = segment.generation > 0;
@@ -85,22 +86,22 @@ async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: Gaps) -> io::Resu
             walk.offset = walk.offset.max(segment.base_offset);
         }
         (was_compacted, previous_end) = (is_compacted, segment.end_offset);
-        if let Some((file, runs)) = open(io, dir, segment).await? {
-            walk.take_segment(io, &file, &runs, is_compacted).await?;
+        if let Some((file, ranges)) = open(io, dir, segment).await? {
+            walk.scan_segment(io, &file, &ranges, is_compacted).await?;
         }
     }
-    walk.pass_to(last.end_offset);
+    walk.skip_to(last.end_offset);
     walk.found.retain(|entry| entry.is_unknown() || entry.last_offset >= last.base_offset);
     Ok(walk.found)
 }
 
 /// Opens a segment and loads its checksum ranges. Returns `None` if its file is missing or unreadable.
-async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File, Vec<Run>)>> {
+async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File, Vec<ChecksumRange>)>> {
     let opened = async {
         let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
-        let mut runs = segment::load_index(io, dir, segment).await?;
-        runs.extend(segment.open_run);
-        Ok((file, runs))
+        let mut ranges = segment::load_index(io, dir, segment).await?;
+        ranges.extend(segment.open_range);
+        Ok((file, ranges))
     };
     match opened.await {
         Ok(opened) => Ok(Some(opened)),
@@ -109,42 +110,42 @@ async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File
     }
 }
 
-impl Walk {
+impl TransactionScan {
     /// Scans the intact checksum ranges of a segment. With `has_gaps`, missing offsets within a range are due to
     /// compaction.
-    async fn take_segment(&mut self, io: &Io, file: &File, runs: &[Run], has_gaps: bool) -> io::Result<()> {
-        for run in runs {
-            let start = run.position - run.position % BLOCK as u64;
-            let (from, to) = ((run.position - start) as usize, (run.end_position() - start) as usize);
-            let (bytes, _) = file.read_around_faults(io, start, round_up(to)).await?;
-            if let Some(bytes) = bytes.get(from..to).filter(|bytes| crc32c::crc32c(bytes) == run.crc) {
-                self.take(bytes, has_gaps.then_some(run.base_offset..run.end_offset));
+    async fn scan_segment(&mut self, io: &Io, file: &File, ranges: &[ChecksumRange], has_gaps: bool) -> io::Result<()> {
+        for range in ranges {
+            let start = range.position - range.position % BLOCK as u64;
+            let (from, to) = ((range.position - start) as usize, (range.end_position() - start) as usize);
+            let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up(to)).await?;
+            if let Some(bytes) = bytes.get(from..to).filter(|bytes| crc32c::crc32c(bytes) == range.crc) {
+                self.scan_range(bytes, has_gaps.then_some(range.base_offset..range.end_offset));
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, run: &[u8], covered: Option<Range<i64>>) {
-        covered.iter().for_each(|covered| self.pass_to(covered.start));
-        for batch in batches(run).map_while(Result::ok) {
+    fn scan_range(&mut self, range: &[u8], covered: Option<Range<i64>>) {
+        covered.iter().for_each(|covered| self.skip_to(covered.start));
+        for batch in batches(range).map_while(Result::ok) {
             if covered.is_none() {
-                self.pass_to(batch.base_offset());
+                self.skip_to(batch.base_offset());
             }
             self.offset = batch.last_offset() + 1;
             // Compaction keeps an empty batch only as a producer's last batch. Its transaction has ended.
             if batch.record_count() == 0 {
                 continue;
             }
-            let ended = self.producers.note(&batch, batch.base_offset());
+            let ended = self.producers.apply(&batch, batch.base_offset());
             self.found.extend(ended.and_then(|ended| ended.aborted));
-            self.producers.forget_unless_open(batch.producer_id());
+            self.producers.evict_unless_pinned(batch.producer_id());
         }
         covered.into_iter().for_each(|covered| self.offset = self.offset.max(covered.end));
     }
 
     /// Moves the scan to `offset`. With `MarkUnknown`, adds a placeholder entry for any skipped offsets.
-    fn pass_to(&mut self, offset: i64) {
-        if offset <= self.offset || self.gaps == Gaps::Pass {
+    fn skip_to(&mut self, offset: i64) {
+        if offset <= self.offset || self.gaps == GapPolicy::Ignore {
             return;
         }
         // Needed even if no transaction is open: a repair may fill the gap with transactions that start in it.

@@ -72,14 +72,14 @@ impl FileHeader {
     }
 
     /// Returns the chain fields that the file's first frame must have.
-    pub(super) fn first_frame(&self) -> Place {
-        Place { nonce: self.nonce, sequence: 0, previous_crc: 0 }
+    pub(super) fn first_frame(&self) -> ChainLink {
+        ChainLink { nonce: self.nonce, sequence: 0, previous_crc: 0 }
     }
 }
 
 /// The fields that chain a frame to its file and to the previous frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ChainLink {
     /// The nonce from the file header.
     pub(super) nonce: u64,
     /// The frame's index within the file, starting at 0.
@@ -88,10 +88,10 @@ pub(super) struct Place {
     pub(super) previous_crc: u32,
 }
 
-impl Place {
+impl ChainLink {
     /// Returns the chain fields of the next frame, given this frame's `crc`.
-    pub(super) fn after(&self, crc: u32) -> Place {
-        Place { nonce: self.nonce, sequence: self.sequence + 1, previous_crc: crc }
+    pub(super) fn after(&self, crc: u32) -> ChainLink {
+        ChainLink { nonce: self.nonce, sequence: self.sequence + 1, previous_crc: crc }
     }
 }
 
@@ -111,7 +111,7 @@ pub(crate) struct Batch {
 /// A decoded frame with a valid checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
-    pub(super) place: Place,
+    pub(super) link: ChainLink,
     pub(super) crc: u32,
     /// The frame's size in the file, including padding.
     pub(super) size: usize,
@@ -119,7 +119,7 @@ pub(super) struct Frame {
 }
 
 /// Encodes `batch` as a frame padded to the block size. Returns the frame and its CRC.
-pub(super) fn encode(place: &Place, batch: &Batch) -> (Buffer, u32) {
+pub(super) fn encode(link: &ChainLink, batch: &Batch) -> (Buffer, u32) {
     assert!(batch.payload.len() <= MAX_PAYLOAD_BYTES, "a metadata batch must not exceed MAX_PAYLOAD_BYTES");
     let mut head = BytesMut::with_capacity(FRAME_HEAD_BYTES);
     head.put_u32_le(FRAME_MAGIC);
@@ -127,9 +127,9 @@ pub(super) fn encode(place: &Place, batch: &Batch) -> (Buffer, u32) {
     head.put_u16_le(VERSION);
     head.put_u16_le(0);
     head.put_u32_le(u32::try_from(batch.payload.len()).expect("the payload length fits in u32"));
-    head.put_u64_le(place.nonce);
-    head.put_u64_le(place.sequence);
-    head.put_u32_le(place.previous_crc);
+    head.put_u64_le(link.nonce);
+    head.put_u64_le(link.sequence);
+    head.put_u32_le(link.previous_crc);
     head.put_i32_le(batch.term);
     head.put_i64_le(batch.index);
     head.put_u32_le(batch.count);
@@ -159,12 +159,12 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
     if crc32c::crc32c(covered) != crc {
         return None;
     }
-    let place = Place { nonce: head.get_u64_le(), sequence: head.get_u64_le(), previous_crc: head.get_u32_le() };
+    let link = ChainLink { nonce: head.get_u64_le(), sequence: head.get_u64_le(), previous_crc: head.get_u32_le() };
     let batch = Batch {
         term: head.get_i32_le(),
         index: head.get_i64_le(),
         count: head.get_u32_le(),
         payload: Bytes::copy_from_slice(&bytes[FRAME_HEAD_BYTES..FRAME_HEAD_BYTES + length]),
     };
-    Some(Frame { place, crc, size: round_up(FRAME_HEAD_BYTES + length), batch })
+    Some(Frame { link, crc, size: round_up(FRAME_HEAD_BYTES + length), batch })
 }

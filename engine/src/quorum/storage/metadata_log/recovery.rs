@@ -5,18 +5,18 @@
 //! both mirrors. If a later frame does exist, acknowledged records are lost and recovery fails.
 
 use super::MetadataLogError;
-use super::frame::{self, Batch, FRAMES_START, FileHeader, Place};
+use super::frame::{self, Batch, ChainLink, FRAMES_START, FileHeader};
 use crate::io::buffer::BLOCK;
 
 /// The contents of one mirror file, as read from disk.
-pub(super) struct Copy {
+pub(super) struct MirrorContents {
     /// The file's bytes, with zeros for unreadable blocks.
     pub(super) bytes: Vec<u8>,
     /// One past the last byte that could not be read; 0 if all could.
     pub(super) unreadable_to: usize,
 }
 
-impl Copy {
+impl MirrorContents {
     /// Returns the file header, or `None` if it is corrupt.
     pub(super) fn header(&self) -> Option<FileHeader> {
         FileHeader::decode(&self.bytes)
@@ -31,53 +31,53 @@ impl Copy {
 }
 
 /// The log reconstructed from the mirrors of one generation.
-pub(super) struct Whole {
+pub(super) struct MergedLog {
     /// The bytes that an intact mirror must contain.
     pub(super) content: Vec<u8>,
     /// The snapshot's batches, followed by the batches appended since.
     pub(super) batches: Vec<Batch>,
     /// The chain fields of the next frame to append.
-    pub(super) next: Place,
+    pub(super) next: ChainLink,
     /// The index of the next record.
     pub(super) next_index: i64,
 }
 
 /// Merges `copies`, which must all have `header`, into one log. Fails if acknowledged records may be lost.
-pub(super) fn recover(header: &FileHeader, copies: &[&Copy]) -> Result<Whole, MetadataLogError> {
-    let mut whole = Whole {
+pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result<MergedLog, MetadataLogError> {
+    let mut merged = MergedLog {
         content: header.encode().to_vec(),
         batches: Vec::new(),
         next: header.first_frame(),
         next_index: header.snapshot_index + 1,
     };
-    assert_eq!(whole.content.len(), FRAMES_START, "the file header occupies exactly one block");
-    while copies.iter().any(|copy| whole.take_frame(header, copy)) {}
-    let end = whole.content.len();
-    let is_lost = (end as u64) < header.snapshot_end || copies.iter().any(|copy| whole.is_followed(copy));
+    assert_eq!(merged.content.len(), FRAMES_START, "the file header occupies exactly one block");
+    while copies.iter().any(|copy| merged.take_frame(header, copy)) {}
+    let end = merged.content.len();
+    let is_lost = (end as u64) < header.snapshot_end || copies.iter().any(|copy| merged.has_later_frame(copy));
     if is_lost {
-        return Err(MetadataLogError::Damaged { position: end as u64 });
+        return Err(MetadataLogError::Corrupt { position: end as u64 });
     }
     // Unreadable blocks might hold acknowledged records, unless some mirror is readable there and shows otherwise.
     if copies.iter().all(|copy| copy.unreadable_to > end) {
         return Err(MetadataLogError::Unreadable { position: end as u64 });
     }
-    Ok(whole)
+    Ok(merged)
 }
 
-impl Whole {
+impl MergedLog {
     /// Appends the next expected frame from `copy`. Returns false if `copy` does not have it intact.
-    fn take_frame(&mut self, header: &FileHeader, copy: &Copy) -> bool {
+    fn take_frame(&mut self, header: &FileHeader, copy: &MirrorContents) -> bool {
         let position = self.content.len();
         let Some(found) = copy.bytes.get(position..).and_then(frame::decode) else { return false };
         let in_snapshot = (position as u64) < header.snapshot_end;
         let index = if in_snapshot { header.snapshot_index } else { self.next_index };
-        if found.place != self.next || found.batch.index != index {
+        if found.link != self.next || found.batch.index != index {
             return false;
         }
         let end = (position + found.size).min(copy.bytes.len());
         self.content.extend_from_slice(&copy.bytes[position..end]);
         self.content.resize(position + found.size, 0);
-        self.next = found.place.after(found.crc);
+        self.next = found.link.after(found.crc);
         if !in_snapshot {
             self.next_index += i64::from(found.batch.count);
         }
@@ -86,11 +86,10 @@ impl Whole {
     }
 
     /// Returns true if `copy` has a valid frame of this generation at or beyond the recovered end.
-    fn is_followed(&self, copy: &Copy) -> bool {
+    fn has_later_frame(&self, copy: &MirrorContents) -> bool {
         (self.content.len()..copy.bytes.len()).step_by(BLOCK).any(|position| {
             let found = frame::decode(&copy.bytes[position..]);
-            found
-                .is_some_and(|found| found.place.nonce == self.next.nonce && found.place.sequence >= self.next.sequence)
+            found.is_some_and(|found| found.link.nonce == self.next.nonce && found.link.sequence >= self.next.sequence)
         })
     }
 }

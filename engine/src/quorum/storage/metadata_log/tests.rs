@@ -48,7 +48,7 @@ fn append_some(world: &World, node: NodeId, count: u64) {
 }
 
 /// Appends until the log fails, compacting occasionally, and records the acknowledged numbers.
-async fn work(io: Io, acknowledged: Rc<RefCell<Vec<u64>>>) {
+async fn append_forever(io: Io, acknowledged: Rc<RefCell<Vec<u64>>>) {
     let Ok((mut log, recovered)) = MetadataLog::open(&io, directory()).await else { return };
     let mut all = numbers(&recovered);
     assert_eq!(log.last_index() + 1, all.len() as i64);
@@ -89,7 +89,7 @@ fn no_crash_loses_or_invents_a_batch() {
         let acknowledged = Rc::new(RefCell::new(Vec::new()));
         for round in 0..6u64 {
             let acknowledged = acknowledged.clone();
-            world.start(node, 1, move |io| work(io, acknowledged.clone()));
+            world.start(node, 1, move |io| append_forever(io, acknowledged.clone()));
             let kind = if (seed + round) % 2 == 0 { CrashKind::PowerLoss } else { CrashKind::Kill };
             let delay = Duration::from_micros((seed * 7919 + round * 104_729) % 40_000);
             world.crash_after(node, kind, delay);
@@ -119,7 +119,7 @@ fn no_crash_loses_or_invents_a_batch() {
 }
 
 /// Appends until the process is killed, leaving slow writes in flight.
-fn killed_at_work(seed: u64) -> (World, NodeId) {
+fn kill_during_appends(seed: u64) -> (World, NodeId) {
     let world = World::new(seed, Faults { slow_disk: 0.3, ..Faults::none() });
     let node = world.add_node();
     world.start(node, 1, async |io: Io| {
@@ -142,9 +142,9 @@ fn small_numbers(recovered: &Recovered) -> Vec<u64> {
 }
 
 #[test]
-fn a_dead_processs_writes_do_not_land_on_the_next_ones() {
+fn late_writes_of_dead_process_do_not_overwrite_new_appends() {
     for seed in 0..100 {
-        let (world, node) = killed_at_work(seed);
+        let (world, node) = kill_during_appends(seed);
         let expected = world.block_on(node, async |io: Io| {
             let (mut log, recovered) = MetadataLog::open(&io, directory()).await.expect("the log opens");
             let mut all = small_numbers(&recovered);
@@ -163,7 +163,7 @@ fn a_dead_processs_writes_do_not_land_on_the_next_ones() {
 }
 
 #[test]
-fn what_a_start_has_shown_stays() {
+fn recovered_batches_are_made_durable() {
     for seed in 0..40 {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
@@ -178,11 +178,11 @@ fn what_a_start_has_shown_stays() {
             }
         });
         world.crash(node, CrashKind::Kill);
-        let shown = numbers(&reopen(&world, node).expect("the log opens"));
-        assert_eq!(shown, [0, 1]);
+        let exposed = numbers(&reopen(&world, node).expect("the log opens"));
+        assert_eq!(exposed, [0, 1]);
         world.crash(node, CrashKind::PowerLoss);
         let found = numbers(&reopen(&world, node).unwrap_or_else(|error| panic!("seed {seed}: {error}")));
-        assert_eq!(found, shown, "seed {seed}");
+        assert_eq!(found, exposed, "seed {seed}");
     }
 }
 
@@ -211,7 +211,7 @@ fn one_flipped_bit_loses_nothing_and_is_repaired() {
 }
 
 /// Flips one bit of the byte at `position` in a file.
-fn spoil(world: &World, node: NodeId, path: PathBuf, position: u64) {
+fn corrupt_byte(world: &World, node: NodeId, path: PathBuf, position: u64) {
     world.block_on(node, async move |io: Io| {
         let file = io.open(&path, OpenMode::ReadWrite).await.expect("the file exists");
         let block = position / BLOCK as u64 * BLOCK as u64;
@@ -224,36 +224,37 @@ fn spoil(world: &World, node: NodeId, path: PathBuf, position: u64) {
 }
 
 #[test]
-fn what_both_mirrors_lost_is_refused() {
-    let open_spoilt = |positions: [u64; 2]| {
+fn corruption_in_both_mirrors_fails_open() {
+    let open_corrupted = |positions: [u64; 2]| {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         append_some(&world, node, 12);
-        spoil(&world, node, file(0), positions[0]);
-        spoil(&world, node, file(1), positions[1]);
+        corrupt_byte(&world, node, file(0), positions[0]);
+        corrupt_byte(&world, node, file(1), positions[1]);
         reopen(&world, node)
     };
     let second_frame = 2 * BLOCK as u64;
     // Different frames are corrupt, so each mirror can repair the other.
-    let recovered = open_spoilt([second_frame + 20, BLOCK as u64 + 20]).expect("the log opens");
+    let recovered = open_corrupted([second_frame + 20, BLOCK as u64 + 20]).expect("the log opens");
     assert_eq!(numbers(&recovered), (0..12).collect::<Vec<_>>());
     assert_eq!(recovered.repairs.len(), 2);
-    let error = open_spoilt([second_frame + 20, second_frame + 60]).expect_err("the same frame is corrupt in both mirrors");
-    assert!(matches!(error, MetadataLogError::Damaged { position } if position == second_frame), "{error}");
-    let error = open_spoilt([20, 30]).expect_err("no header");
+    let error =
+        open_corrupted([second_frame + 20, second_frame + 60]).expect_err("the same frame is corrupt in both mirrors");
+    assert!(matches!(error, MetadataLogError::Corrupt { position } if position == second_frame), "{error}");
+    let error = open_corrupted([20, 30]).expect_err("no header");
     assert!(matches!(error, MetadataLogError::NoHeader(_)), "{error}");
 }
 
 #[test]
-fn a_torn_append_is_taken_off() {
+fn torn_append_is_discarded() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 12);
     // The last frame's final block is bad in both mirrors, as after a torn append.
     let content = world.file_content(node, &file(0)).expect("the file exists");
     let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;
-    spoil(&world, node, file(0), end);
-    spoil(&world, node, file(1), end);
+    corrupt_byte(&world, node, file(0), end);
+    corrupt_byte(&world, node, file(1), end);
     let recovered = reopen(&world, node).expect("the log opens without its last frame");
     assert_eq!(numbers(&recovered), (0..11).collect::<Vec<_>>());
     assert_eq!(recovered.last_index, 10);
@@ -261,7 +262,7 @@ fn a_torn_append_is_taken_off() {
 }
 
 #[test]
-fn a_block_that_one_mirror_does_not_give_loses_nothing() {
+fn unreadable_block_in_one_mirror_loses_nothing() {
     let open_without = |blocks: [Option<u64>; 2]| {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
@@ -289,7 +290,7 @@ fn a_block_that_one_mirror_does_not_give_loses_nothing() {
 }
 
 #[test]
-fn a_lost_file_comes_back() {
+fn missing_mirror_is_rebuilt() {
     for lost in 0..2 {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
@@ -305,7 +306,7 @@ fn a_lost_file_comes_back() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_not_taken_for_a_torn_append() {
+fn corrupt_snapshot_is_not_mistaken_for_torn_append() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 3);
@@ -322,14 +323,14 @@ fn a_damaged_snapshot_is_not_taken_for_a_torn_append() {
     world.stop(node);
     let content = world.file_content(node, &file(0)).expect("the file exists");
     let end = content.iter().rposition(|byte| *byte != 0).expect("the file has a header") as u64;
-    spoil(&world, node, file(0), end);
-    spoil(&world, node, file(1), end);
+    corrupt_byte(&world, node, file(0), end);
+    corrupt_byte(&world, node, file(1), end);
     let error = reopen(&world, node).expect_err("a snapshot cannot be torn, so it is corrupt");
-    assert!(matches!(error, MetadataLogError::Damaged { .. }), "{error}");
+    assert!(matches!(error, MetadataLogError::Corrupt { .. }), "{error}");
 }
 
 #[test]
-fn a_full_disk_refuses_and_recovers() {
+fn full_disk_rejects_appends_until_space_is_free() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.set_disk_capacity(node, 3 << 20);
@@ -359,18 +360,19 @@ fn a_full_disk_refuses_and_recovers() {
 }
 
 #[test]
-fn a_mirror_that_was_written_anew_has_room_for_an_append_on_a_full_disk() {
+fn rebuilt_mirror_keeps_preallocated_space() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 60);
     world.lose_file(node, &file(0)).expect("the file exists");
-    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
+    let (mut log, _) =
+        world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
     world.fill_disk(node, 0);
     world.block_on(node, async move |_| log.append(0, 1, payload(60)).await.expect("space was preallocated"));
 }
 
 #[test]
-fn a_start_has_room_for_an_append_before_others_fill_the_disk() {
+fn open_preallocates_space_for_appends() {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     world.block_on(node, async |io: Io| {
@@ -380,18 +382,20 @@ fn a_start_has_room_for_an_append_before_others_fill_the_disk() {
     });
     world.stop(node);
     world.fill_disk(node, 1 << 20);
-    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
+    let (mut log, _) =
+        world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
     world.fill_disk(node, 0);
     world.block_on(node, async move |_| log.append(0, 1, payload(1)).await.expect("space was preallocated"));
 }
 
 /// Appends and compacts twice while the `nth` disk operation after opening fails with errno `code`. Returns the number
 /// of operations, and the error that made the log unusable, if any.
-fn with_a_lack(nth: u64, code: i32) -> (u64, Option<String>) {
+fn run_with_exhaustion(nth: u64, code: i32) -> (u64, Option<String>) {
     let world = World::new(1, Faults::none());
     let node = world.add_node();
     append_some(&world, node, 3);
-    let (mut log, _) = world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
+    let (mut log, _) =
+        world.block_on(node, async |io| MetadataLog::open(&io, directory()).await.expect("the log opens"));
     let before = world.disk_operations(node);
     world.fail_operations(node, before + nth..before + nth + 1, code);
     let failed = world.block_on(node, async move |_| {
@@ -421,13 +425,16 @@ fn with_a_lack(nth: u64, code: i32) -> (u64, Option<String>) {
 }
 
 #[test]
-fn a_lack_at_any_operation_is_waited_out() {
-    let (operations, _) = with_a_lack(u64::MAX / 2, libc::ENOMEM);
+fn exhaustion_at_any_operation_is_retried() {
+    let (operations, _) = run_with_exhaustion(u64::MAX / 2, libc::ENOMEM);
     let mut failed_flushes = 0;
     for nth in 0..operations {
         for code in [libc::ENOSPC, libc::EMFILE, libc::ENOMEM] {
-            let Some(error) = with_a_lack(nth, code).1 else { continue };
-            assert!(error.contains("a flush failed"), "the log became unusable after errno {code} at operation {nth}: {error}");
+            let Some(error) = run_with_exhaustion(nth, code).1 else { continue };
+            assert!(
+                error.contains("a flush failed"),
+                "the log became unusable after errno {code} at operation {nth}: {error}"
+            );
             failed_flushes += 1;
         }
     }
@@ -435,7 +442,7 @@ fn a_lack_at_any_operation_is_waited_out() {
 }
 
 #[test]
-fn a_lack_while_the_mirrors_are_read_is_no_damage() {
+fn exhaustion_during_read_is_not_corruption() {
     for nth in 0..40 {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
@@ -445,6 +452,6 @@ fn a_lack_while_the_mirrors_are_read_is_no_damage() {
         world.fail_operations(node, first..first + 3, libc::ENOMEM);
         // A failed open may abort this startup; the next one recovers everything.
         let Ok(found) = reopen(&world, node) else { continue };
-        assert_eq!((found.was_mended, numbers(&found).len()), (false, 60), "operation {nth}: {:?}", found.repairs);
+        assert_eq!((found.was_repaired, numbers(&found).len()), (false, 60), "operation {nth}: {:?}", found.repairs);
     }
 }

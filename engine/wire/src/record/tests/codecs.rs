@@ -94,12 +94,13 @@ fn bare_snappy_is_read() {
     let data = b"snappy ".repeat(10_000);
     let bare = snap::raw::Encoder::new().compress_vec(&data).expect("compression must succeed");
     let mut out = Vec::new();
-    decompress(Codec::Snappy, &bare, data.len(), &mut Scratch::new(), &mut out).expect("a raw Snappy block must decompress");
+    decompress(Codec::Snappy, &bare, data.len(), &mut Scratch::new(), &mut out)
+        .expect("a raw Snappy block must decompress");
     assert_eq!(out, data);
 }
 
 #[test]
-fn xerial_header_is_javas() {
+fn xerial_header_matches_java() {
     let mut out = Vec::new();
     compress(Codec::Snappy, 0, b"abc", &mut out);
     let header = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
@@ -110,7 +111,7 @@ fn xerial_header_is_javas() {
 
 /// Truncated input and trailing bytes must be reported as corrupt, even if an LZ4 frame stops between two blocks.
 #[test]
-fn cut_or_continued_streams_are_corrupt() {
+fn truncated_or_extended_streams_are_corrupt() {
     let data = b"0123456789".repeat(20_000);
     let mut scratch = Scratch::new();
     for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
@@ -122,9 +123,9 @@ fn cut_or_continued_streams_are_corrupt() {
         };
         assert_eq!(decode(&whole), Ok(data.len()));
         let corrupt = Err(CompressionError::Corrupt(codec));
-        let cuts = [whole.len() - 1, whole.len() - 4, whole.len() - 8, 5];
-        for cut in cuts {
-            assert_eq!(decode(&whole[..cut]), corrupt, "{codec:?} truncated to {cut} bytes");
+        let lengths = [whole.len() - 1, whole.len() - 4, whole.len() - 8, 5];
+        for len in lengths {
+            assert_eq!(decode(&whole[..len]), corrupt, "{codec:?} truncated to {len} bytes");
             // A context left in the middle of a frame must not spoil the next batch.
             assert_eq!(decode(&whole), Ok(data.len()), "{codec:?}");
         }
@@ -134,7 +135,7 @@ fn cut_or_continued_streams_are_corrupt() {
 }
 
 #[test]
-fn lz4_with_dependent_blocks_is_refused_as_by_java() {
+fn lz4_with_dependent_blocks_is_rejected() {
     use lz4_flex::frame::{BlockMode, FrameEncoder, FrameInfo};
     use std::io::Write;
     let info = FrameInfo::new().block_mode(BlockMode::Linked);
@@ -147,7 +148,7 @@ fn lz4_with_dependent_blocks_is_refused_as_by_java() {
 
 /// Concatenated gzip members, Snappy streams and zstd frames are accepted unchanged. Trailing garbage is rejected.
 #[test]
-fn what_follows_compressed_data() {
+fn accepts_concatenated_streams_but_not_trailing_garbage() {
     let section = sample(Codec::None).finish().split_off(batch::HEADER_SIZE);
     let (first, second) = section.split_at(section.len() / 2);
     let part = |codec: Codec, data: &[u8]| {
@@ -171,8 +172,8 @@ fn what_follows_compressed_data() {
 
 /// A timestamp search finds the right record, even in a batch too large to decompress into memory.
 #[test]
-fn records_are_found_in_turns() {
-    let (mut scratch, nobody_waits) = (Scratch::new(), async |_: usize| {});
+fn streaming_search_finds_first_matching_record() {
+    let (mut scratch, never_yield) = (Scratch::new(), async |_: usize| {});
     for codec in Codec::ALL {
         let bytes = sample(codec).finish();
         let batch = BatchView::parse(&bytes).expect("the batch must parse");
@@ -183,7 +184,7 @@ fn records_are_found_in_turns() {
             (NOW + 1, 0, None),
         ] {
             let wanted = |timestamp, offset| timestamp >= from_time && offset >= from_offset;
-            assert_eq!(block_on(batch.first_record(&mut scratch, wanted, &nobody_waits)), found, "{codec:?}");
+            assert_eq!(block_on(batch.first_record(&mut scratch, wanted, &never_yield)), found, "{codec:?}");
         }
     }
     let mut large = BatchBuilder::new().codec(Codec::Zstd);
@@ -191,6 +192,6 @@ fn records_are_found_in_turns() {
     large.append(NOW + 1, None, None, &[]);
     let bytes = large.finish();
     let batch = BatchView::parse(&bytes).expect("the batch must parse");
-    let found = block_on(batch.first_record(&mut scratch, |timestamp, _| timestamp > NOW, &nobody_waits));
+    let found = block_on(batch.first_record(&mut scratch, |timestamp, _| timestamp > NOW, &never_yield));
     assert_eq!(found, Some((NOW + 1, 1)));
 }

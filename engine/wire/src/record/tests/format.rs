@@ -27,7 +27,7 @@ fn markers_parse_back() {
 }
 
 #[test]
-fn control_batches_that_are_no_markers() {
+fn parses_non_marker_control_batches() {
     let data = sample(Codec::None).finish();
     let view = BatchView::parse(&data).expect("the batch must parse");
     assert_eq!(parse_marker(&view), Err(ControlError::NotControl));
@@ -60,7 +60,7 @@ fn offset_and_epoch_lie_outside_the_crc() {
 }
 
 #[test]
-fn stamping_keeps_the_other_attributes_and_the_crc_right() {
+fn setting_timestamp_preserves_attributes_and_crc() {
     let mut bytes = sample(Codec::Zstd).transactional(true).finish();
     batch::set_max_timestamp_and_type(&mut bytes, TimestampType::LogAppendTime, 99);
     let view = BatchView::parse(&bytes).expect("the batch must parse");
@@ -71,17 +71,17 @@ fn stamping_keeps_the_other_attributes_and_the_crc_right() {
 }
 
 #[test]
-fn iteration_ends_with_the_part_of_a_batch() {
+fn iteration_stops_at_partial_batch() {
     let mut bytes = sample(Codec::None).finish();
     let size = bytes.len();
     sample(Codec::Gzip).finish_into(&mut bytes);
     let whole = bytes.len();
     assert_eq!(batches(&bytes).filter(Result::is_ok).count(), 2);
-    for cut in size + 1..whole {
-        let mut iterator = batches(&bytes[..cut]);
+    for len in size + 1..whole {
+        let mut iterator = batches(&bytes[..len]);
         assert!(iterator.next().is_some_and(|batch| batch.is_ok()));
         let partial = iterator.next().expect("a partial batch must yield an error");
-        assert!(matches!(partial, Err(BatchError::Truncated { .. })), "{cut}");
+        assert!(matches!(partial, Err(BatchError::Truncated { .. })), "{len}");
         assert!(iterator.next().is_none());
         assert_eq!(iterator.position(), size);
     }
@@ -96,7 +96,7 @@ fn sequences_wrap_to_zero() {
 
 /// Each row breaks one rule of the record format.
 #[test]
-fn malformed_records_are_told_apart() {
+fn malformed_records_give_specific_errors() {
     // Length 6, attributes, timestamp delta, offset delta, null key, null value, no headers.
     let good = [12, 0, 0, 0, 1, 1, 0];
     let rows: [(&[u8], i32, Malformed); 9] = [

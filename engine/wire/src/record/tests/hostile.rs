@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::super::compression::{CompressionError, compress, decompress};
 use super::super::record::Records;
-use super::super::validate::{RejectReason, validate_in_turns};
+use super::super::validate::{RejectReason, validate_yielding};
 use super::*;
 
 const COMPRESSED: [Codec; 4] = [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
@@ -45,7 +45,7 @@ proptest! {
         codec in 0u8..5,
         target in 0u8..6,
         edits in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
-        cut in prop::option::weighted(0.1, any::<prop::sample::Index>()),
+        truncate_at in prop::option::weighted(0.1, any::<prop::sample::Index>()),
         sealed in any::<bool>(),
     ) {
         let mut bytes = sample(Codec::from_id(codec).expect("the codec id must be valid")).finish();
@@ -53,8 +53,8 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] = byte;
         }
-        if let Some(cut) = cut {
-            bytes.truncate(cut.index(bytes.len()));
+        if let Some(truncate_at) = truncate_at {
+            bytes.truncate(truncate_at.index(bytes.len()));
         }
         if sealed && bytes.len() >= batch::HEADER_SIZE {
             batch::seal(&mut bytes);
@@ -127,7 +127,7 @@ proptest! {
 
 /// Encodes the start of a record whose value is `zeros` zero bytes. The value and the final zero header count are
 /// omitted.
-fn start_of_giant(zeros: u32) -> Vec<u8> {
+fn large_record_prefix(zeros: u32) -> Vec<u8> {
     let varint = |value: u32| {
         let mut value = u64::from(value) << 1;
         let mut bytes = Vec::new();
@@ -154,7 +154,7 @@ fn bomb(codec: Codec, zeros: u32) -> Vec<u8> {
         compress(codec, codec.default_level(), data, &mut out);
         out
     };
-    let (head, block, tail) = (part(&start_of_giant(zeros)), part(&block), part(&[0]));
+    let (head, block, tail) = (part(&large_record_prefix(zeros)), part(&block), part(&[0]));
     match codec {
         Codec::None => unreachable!("a decompression bomb needs a codec"),
         // Members, streams and frames may be repeated as a whole.
@@ -169,21 +169,22 @@ fn bomb(codec: Codec, zeros: u32) -> Vec<u8> {
 
 /// Validating a decompression bomb uses little memory and yields frequently.
 #[test]
-fn bombs_are_checked_in_turns() {
+fn decompression_bombs_are_validated_incrementally() {
     const ZEROS: u32 = 80 << 20;
     let append = Append { origin: Origin::Client { produce_version: 12 }, now_ms: NOW, partition: &"t-0" };
     let mut scratch = Scratch::new();
     for codec in COMPRESSED {
         let bytes = batch_of_compressed(&bomb(codec, ZEROS), codec, 1);
         let mut rules = TopicRules { max_message_bytes: 8 << 20, ..TopicRules::default() };
-        let (all, longest) = (Cell::new(0), Cell::new(0));
-        let work = async |bytes: usize| {
+        let (all, max) = (Cell::new(0), Cell::new(0));
+        let on_progress = async |bytes: usize| {
             all.set(all.get() + bytes);
-            longest.set(longest.get().max(bytes));
+            max.set(max.get().max(bytes));
         };
-        let checked = block_on(validate_in_turns(&bytes, &rules, &append, &mut scratch, &work)).expect("the batch must be valid");
+        let checked = block_on(validate_yielding(&bytes, &rules, &append, &mut scratch, &on_progress))
+            .expect("the batch must be valid");
         assert_eq!((&checked.batch[..], checked.record_count), (&bytes[..], 1), "{codec:?}");
-        assert!(all.get() >= ZEROS as usize && longest.get() <= 128 << 10, "{codec:?}: {all:?} {longest:?}");
+        assert!(all.get() >= ZEROS as usize && max.get() <= 128 << 10, "{codec:?}: {all:?} {max:?}");
         assert!(scratch.retained() < 1 << 20, "{codec:?}");
 
         // Recompression to the topic's codec is streamed too.
@@ -195,7 +196,8 @@ fn bombs_are_checked_in_turns() {
         assert!(view.total_size() < 1 << 20 && scratch.retained() < 1 << 20, "{codec:?}");
 
         rules.compression = Some((Codec::None, 0));
-        let rejected = produce_with(&bytes, &rules, &mut scratch).expect_err("the uncompressed batch must exceed max.message.bytes");
+        let rejected = produce_with(&bytes, &rules, &mut scratch)
+            .expect_err("the uncompressed batch must exceed max.message.bytes");
         assert_eq!(rejected.reason, RejectReason::MessageTooLarge, "{codec:?}");
         assert!(scratch.retained() < 1 << 20, "{codec:?}");
 
@@ -209,7 +211,7 @@ fn bombs_are_checked_in_turns() {
 
 /// The length declared by a raw Snappy block must be validated before memory is allocated for it.
 #[test]
-fn snappy_lengths_are_not_believed() {
+fn snappy_declared_length_is_not_trusted() {
     let claims_4_gib = [0xff, 0xff, 0xff, 0xff, 0x0f, 0, b'a'];
     let mut scratch = Scratch::new();
     let mut decode = |cap| decompress(Codec::Snappy, &claims_4_gib, cap, &mut scratch, &mut Vec::new());

@@ -10,7 +10,7 @@ fn outcome(records: &[u8], rules: &TopicRules) -> (i16, bool) {
     let rejected = produce(records, rules).expect_err("refused");
     assert_eq!(rejected.message, None, "only rejections with record errors have a message");
     assert!(rejected.record_errors.is_empty());
-    (rejected.reason.code(), rejected.tells_log_start)
+    (rejected.reason.code(), rejected.includes_log_start)
 }
 
 fn patched<const N: usize>(at: usize, value: [u8; N]) -> Vec<u8> {
@@ -24,41 +24,41 @@ fn patched<const N: usize>(at: usize, value: [u8; N]) -> Vec<u8> {
 }
 
 #[test]
-fn rules_of_a_batch() {
+fn invalid_batches_get_kafka_error_codes() {
     let good = sample(Codec::None).finish();
     let rules = TopicRules::default();
-    let refused = |records: &[u8]| outcome(records, &rules);
+    let rejection = |records: &[u8]| outcome(records, &rules);
     assert!(produce(&good, &rules).is_ok());
 
-    assert_eq!(refused(b""), (87, false), "no batch");
-    assert_eq!(refused(&good[..good.len() - 1]), (87, false), "a partial batch");
-    assert_eq!(refused(&good.repeat(2)), (87, false), "two batches");
+    assert_eq!(rejection(b""), (87, false), "no batch");
+    assert_eq!(rejection(&good[..good.len() - 1]), (87, false), "a partial batch");
+    assert_eq!(rejection(&good.repeat(2)), (87, false), "two batches");
     for (garbage, why) in [(vec![0; 20], "no length"), ([&good[..16], &[3, 0]].concat(), "no magic")] {
-        assert_eq!(refused(&[&good[..], &garbage].concat()), (2, false), "{why}");
+        assert_eq!(rejection(&[&good[..], &garbage].concat()), (2, false), "{why}");
     }
     // A trailing partial batch is ignored.
     for torn in [&[0][..], &[0; 11], &good[..16], &good[..good.len() - 1]] {
         let with_tail = [&good[..], torn].concat();
         assert_eq!(produce(&with_tail, &rules).expect("one whole batch").batch, good);
     }
-    assert_eq!(refused(&patched(batch::MAGIC_AT, [1])), (87, false));
-    assert_eq!(refused(&patched(batch::MAGIC_AT, [3])), (2, false));
+    assert_eq!(rejection(&patched(batch::MAGIC_AT, [1])), (87, false));
+    assert_eq!(rejection(&patched(batch::MAGIC_AT, [3])), (2, false));
     let short = patched(batch::BATCH_LENGTH, 48i32.to_be_bytes());
-    assert_eq!(refused(&short), (2, false));
-    assert_eq!(refused(&patched(batch::CRC, [0; 4])), (2, false));
+    assert_eq!(rejection(&short), (2, false));
+    assert_eq!(rejection(&patched(batch::CRC, [0; 4])), (2, false));
     let shifted = patched(batch::BASE_OFFSET, 5i64.to_be_bytes());
-    assert_eq!(refused(&shifted), (87, true));
+    assert_eq!(rejection(&shifted), (87, true));
 
     let delta = patched(batch::LAST_OFFSET_DELTA, 3i32.to_be_bytes());
-    assert_eq!(refused(&delta), (87, true), "three records, four offsets");
+    assert_eq!(rejection(&delta), (87, true), "three records, four offsets");
     let no_sequence = patched(batch::BASE_SEQUENCE, (-1i32).to_be_bytes());
-    assert_eq!(refused(&no_sequence), (87, true));
+    assert_eq!(rejection(&no_sequence), (87, true));
     let codec_5 = patched(batch::ATTRIBUTES, 5i16.to_be_bytes());
-    assert_eq!(refused(&codec_5), (76, true));
+    assert_eq!(rejection(&codec_5), (76, true));
     let none = BatchBuilder::new().finish();
-    assert_eq!(refused(&none), (87, true), "a count of 0");
+    assert_eq!(rejection(&none), (87, true), "a count of 0");
     let control = sample(Codec::None).control(true).finish();
-    assert_eq!(refused(&control), (87, true));
+    assert_eq!(rejection(&control), (87, true));
 }
 
 /// A wrong record count or non-consecutive offset deltas must be rejected.
@@ -121,7 +121,7 @@ fn null_keys_on_a_compacted_topic() {
         let bytes = sample(codec).finish();
         let rejected = produce(&bytes, &rules).expect_err("record 1 has no key");
         assert_eq!(rejected.reason, RejectReason::InvalidRecord);
-        assert!(rejected.tells_log_start);
+        assert!(rejected.includes_log_start);
         let [error] = &rejected.record_errors[..] else {
             panic!("one record error");
         };
@@ -201,7 +201,7 @@ fn unlimited_range_wraps_as_in_java() {
 /// As in Kafka 4.1, a client batch marked LogAppendTime is rejected on a LogAppendTime topic. On a CreateTime topic,
 /// its timestamp is validated like any other.
 #[test]
-fn clients_may_not_stamp_where_the_broker_does() {
+fn client_log_append_time_is_handled_as_in_kafka() {
     let stamped = |max_timestamp| {
         let mut bytes = sample(Codec::Lz4).finish();
         batch::set_max_timestamp_and_type(&mut bytes, TimestampType::LogAppendTime, max_timestamp);
@@ -238,7 +238,7 @@ fn wrong_max_timestamps_are_corrected() {
 }
 
 #[test]
-fn sequences_wrap_in_what_is_reported() {
+fn last_sequence_wraps_around() {
     let mut builder = BatchBuilder::new().producer(7, 2, i32::MAX);
     builder.append(NOW, None, None, &[]);
     builder.append(NOW, None, None, &[]);

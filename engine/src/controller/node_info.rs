@@ -1,0 +1,41 @@
+//! The information that each node announces at startup: its supported features and its endpoint (KIP-919).
+
+use super::Context;
+use crate::metadata::brokers::{NodeInfo, Voter};
+use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::protocol::Uuid;
+
+/// A node's report of its address and capabilities to the controller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeAnnouncement {
+    /// The node id.
+    pub id: i32,
+    /// The id of the directory that holds the node's metadata log. A report with an unregistered directory is ignored.
+    pub directory_id: Uuid,
+    /// The address at which other nodes reach this node, as `HOST:PORT`.
+    pub address: String,
+    /// The node's supported features, endpoint and disk generation.
+    pub node_info: NodeInfo,
+}
+
+impl NodeAnnouncement {
+    /// Returns the records that bring `image` up to date with this report. Returns none if the node is neither a voter
+    /// nor a registered broker.
+    pub fn records_to_update(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
+        let NodeAnnouncement { id, directory_id, address, node_info } = self.clone();
+        let voter = image.voters.get(&id).filter(|voter| voter.directory_id == directory_id);
+        let is_broker = image.brokers.get(&id).is_some_and(|broker| broker.directories.contains(&directory_id));
+        let mut records = Vec::new();
+        if voter.is_some_and(|voter| voter.address != address) {
+            records.push(MetadataRecord::Voter { id, voter: Some(Voter { directory_id, address }) });
+        }
+        if (voter.is_some() || is_broker) && image.node_infos.get(&id) != Some(&node_info) {
+            records.push(MetadataRecord::NodeInfo { id, node_info });
+        }
+        records
+    }
+}
+
+pub(super) fn announce(context: &mut Context<'_>, announcement: &NodeAnnouncement) {
+    context.records.extend(announcement.records_to_update(context.image));
+}

@@ -1,0 +1,101 @@
+//! Request handling while no records can be appended, because the disk is full or writes lag far behind.
+//!
+//! Members keep their sessions and read-only requests are served. A request that needs a record is rejected, and a
+//! timer that needs one is postponed. Invariant: a rejected request leaves the groups unchanged.
+
+use super::share::requests::ShareGroupRequest;
+use super::{Group, GroupCoordinator, GroupRequest};
+use crate::coordinator::{Context, Step, Ticket};
+use crate::protocol::ErrorCode;
+
+/// The state that a request may modify.
+pub(super) enum WriteScope<'r> {
+    ReadOnly,
+    /// Only this group, and no offsets.
+    Group(&'r str),
+    /// Offsets or several groups; also used for requests that always write a record.
+    Unrestricted,
+}
+
+impl GroupRequest {
+    pub(super) fn write_scope(&self) -> WriteScope<'_> {
+        match self {
+            GroupRequest::Fetch { .. }
+            | GroupRequest::Describe(_)
+            | GroupRequest::List { .. }
+            | GroupRequest::ConsumerDescribe(_)
+            | GroupRequest::Share(ShareGroupRequest::Describe(_) | ShareGroupRequest::Partitions(_)) => {
+                WriteScope::ReadOnly
+            }
+            GroupRequest::Join { request, .. } => WriteScope::Group(&request.group_id),
+            GroupRequest::Sync(request) => WriteScope::Group(&request.group_id),
+            GroupRequest::Heartbeat(request) => WriteScope::Group(&request.group_id),
+            GroupRequest::Leave(request) => WriteScope::Group(&request.group_id),
+            GroupRequest::ConsumerHeartbeat { request, .. } => WriteScope::Group(&request.group_id),
+            GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => WriteScope::Group(&request.group_id),
+            GroupRequest::Commit { .. }
+            | GroupRequest::CommitInTransaction(_)
+            | GroupRequest::DeleteOffsets(_)
+            | GroupRequest::Delete(_)
+            | GroupRequest::Share(_) => WriteScope::Unrestricted,
+        }
+    }
+
+    /// Returns true if the request normally writes no records, and so need not wait until the log accepts appends.
+    pub(crate) fn bypasses_backpressure(&self) -> bool {
+        let is_heartbeat = matches!(
+            self,
+            GroupRequest::Heartbeat(_)
+                | GroupRequest::ConsumerHeartbeat { .. }
+                | GroupRequest::Share(ShareGroupRequest::Heartbeat { .. })
+        );
+        is_heartbeat || matches!(self.write_scope(), WriteScope::ReadOnly)
+    }
+}
+
+impl GroupCoordinator {
+    /// Handles a request without writing. Rejects it with COORDINATOR_NOT_AVAILABLE if it needs a record.
+    pub(super) fn handle_read_only(
+        &mut self,
+        context: &mut Context<'_>,
+        ticket: Ticket,
+        request: GroupRequest,
+    ) -> Step {
+        let step = match request.write_scope() {
+            WriteScope::ReadOnly => return self.dispatch(context, ticket, request),
+            WriteScope::Group(id) => {
+                let id = id.to_owned();
+                self.try_without_records(context, &id, |groups, context| groups.dispatch(context, ticket, request))
+            }
+            WriteScope::Unrestricted => None,
+        };
+        step.unwrap_or_else(|| Step::rejected(ticket, ErrorCode::CoordinatorNotAvailable))
+    }
+
+    /// Runs `act` on group `id`. If that produces records, rolls the group back and returns `None`.
+    pub(super) fn try_without_records(
+        &mut self,
+        context: &mut Context<'_>,
+        id: &str,
+        act: impl FnOnce(&mut GroupCoordinator, &mut Context<'_>) -> Step,
+    ) -> Option<Step> {
+        let before = self.groups.get(id).cloned();
+        let step = act(self, context);
+        if step.records.is_empty() {
+            return Some(step);
+        }
+        // Roll back. The step's replies are discarded, so their requests remain pending.
+        self.remove_group(id);
+        if let Some(group) = before {
+            self.restore(id, group);
+        }
+        None
+    }
+
+    pub(super) fn restore(&mut self, id: &str, group: Group) {
+        let deadline = group.deadline();
+        self.groups.insert(id.to_owned(), group);
+        self.schedule(id, deadline);
+        self.update_memory_usage(id);
+    }
+}

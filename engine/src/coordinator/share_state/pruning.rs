@@ -1,0 +1,120 @@
+//! Keeps the share coordinator's log short.
+//!
+//! Replay needs only each state's latest snapshot and the records after it, so the log before the oldest such snapshot
+//! is deleted periodically. A cold state, whose snapshot is old, is snapshotted again so that it does not block this.
+//! This module only computes offsets; the driver deletes the records.
+//!
+//! Invariants: no record needed for replay is deleted, and cold snapshots are written only if they can free at least as
+//! many records as they add.
+
+use std::collections::BTreeMap;
+
+use super::state::ShareState;
+use super::{ShareConfig, ShareCoordinator, SharePartitionKey};
+use crate::coordinator::{Context, Step};
+use crate::limits::SHARE_STATE_BATCHES;
+use crate::protocol::data::ShareSnapshotKey;
+use crate::protocol::value::{decode_key, record_type};
+use crate::protocol::{DecodeError, RecordData};
+
+/// The snapshot offsets and timers used to prune the share coordinator's log.
+#[derive(Debug, Default)]
+pub(super) struct LogPruner {
+    /// The offset of each state's last snapshot.
+    snapshots: BTreeMap<SharePartitionKey, i64>,
+    /// The log end offset.
+    end: i64,
+    /// The offset up to which the log has been pruned.
+    start: i64,
+    /// Monotonic time at which cold states are next snapshotted.
+    snapshot_at: Option<u64>,
+    /// Monotonic time at which the log is next pruned.
+    prune_at: Option<u64>,
+}
+
+impl LogPruner {
+    /// Returns the first offset needed to reload all states.
+    fn first_needed(&self) -> i64 {
+        self.snapshots.values().copied().min().unwrap_or(self.end)
+    }
+
+    pub(super) fn start_timers(&mut self, config: &ShareConfig, now_ms: u64) {
+        self.snapshot_at = Some(now_ms.saturating_add(config.cold_snapshot_ms));
+        self.prune_at = Some(now_ms.saturating_add(config.prune_ms));
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<u64> {
+        self.snapshot_at.into_iter().chain(self.prune_at).min()
+    }
+
+    /// Tracks a record that was appended or replayed at `offset`.
+    pub(super) fn track_record(&mut self, offset: i64, key: &[u8], has_value: bool) {
+        self.end = offset + 1;
+        let Ok(Some(key)) = snapshot_key(key) else { return };
+        match has_value {
+            true => drop(self.snapshots.insert(key, offset)),
+            false => drop(self.snapshots.remove(&key)),
+        }
+    }
+}
+
+/// Decodes the share partition from a snapshot record's key. Returns `None` for other record types.
+fn snapshot_key(key: &[u8]) -> Result<Option<SharePartitionKey>, DecodeError> {
+    match record_type(key)? {
+        ShareSnapshotKey::RECORD_TYPE => Ok(Some(SharePartitionKey::from(decode_key::<ShareSnapshotKey<'_>>(key)?))),
+        _ => Ok(None),
+    }
+}
+
+impl ShareCoordinator {
+    /// Snapshots cold states and prunes the log when their timers have expired.
+    pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
+        let mut step = Step::default();
+        if !context.has_space {
+            return step;
+        }
+        let is_due = |at: Option<u64>| at.is_some_and(|at| at <= context.now_ms);
+        if is_due(self.pruner.snapshot_at) {
+            let is_done = self.snapshot_cold(context, &mut step);
+            // The remaining cold states follow in later steps.
+            let delay_ms = if is_done { self.config.cold_snapshot_ms } else { 1 };
+            self.pruner.snapshot_at = Some(context.now_ms.saturating_add(delay_ms));
+        }
+        if is_due(self.pruner.prune_at) {
+            self.pruner.prune_at = Some(context.now_ms.saturating_add(self.config.prune_ms));
+            let first = self.pruner.first_needed();
+            if first > self.pruner.start {
+                self.pruner.start = first;
+                step.first_needed_offset = Some(first);
+            }
+        }
+        step
+    }
+
+    /// Rewrites a limited number of old snapshots. Returns true if none remain to be rewritten.
+    fn snapshot_cold(&mut self, context: &Context<'_>, step: &mut Step) -> bool {
+        let records = self.pruner.end - self.pruner.first_needed();
+        if records < 2 * self.states.len() as i64 {
+            return true;
+        }
+        let oldest_ms = context.wall_clock_ms.saturating_sub_unsigned(self.config.cold_snapshot_ms);
+        let is_cold = |(_, state): &(&SharePartitionKey, &ShareState)| state.written_ms <= oldest_ms;
+        let mut cold = self.states.iter().filter(is_cold);
+        let (mut taken, mut batches) = (Vec::new(), 0);
+        for (key, state) in &mut cold {
+            taken.push((key.clone(), state.clone()));
+            batches += 1 + state.batches.len();
+            if batches > SHARE_STATE_BATCHES {
+                break;
+            }
+        }
+        let is_done = cold.next().is_none();
+        drop(cold);
+        for (key, mut state) in taken {
+            state.snapshot_epoch += 1;
+            state.written_ms = context.wall_clock_ms;
+            self.snapshot(step, &key, state);
+        }
+        is_done
+    }
+}

@@ -1,0 +1,90 @@
+//! Waking a task from another core.
+//!
+//! A waker is never invoked on a foreign thread. It is queued for the core that owns the task, whose reactor invokes
+//! it.
+//!
+//! Invariant: if a core announces that it will sleep and then finds no queued waker, the next core that queues one
+//! signals it. Each side writes its own flag, issues a full fence and reads the other's flag, so at least one side sees
+//! the other.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::task::Waker;
+
+use crate::io::ring::system;
+
+/// The queue through which other cores wake one core's tasks.
+pub(super) struct RemoteWaker {
+    /// The eventfd that the core's ring polls.
+    event: OwnedFd,
+    asleep: AtomicBool,
+    has_wakers: AtomicBool,
+    /// Wakers queued by other cores, or `None` once this core has shut down.
+    wakers: Mutex<Option<Vec<Waker>>>,
+}
+
+impl RemoteWaker {
+    pub(super) fn new(event: OwnedFd) -> RemoteWaker {
+        RemoteWaker {
+            event,
+            asleep: AtomicBool::new(false),
+            has_wakers: AtomicBool::new(false),
+            wakers: Mutex::new(Some(Vec::new())),
+        }
+    }
+
+    /// Returns a duplicate of the eventfd descriptor.
+    pub(super) fn event(&self) -> std::io::Result<OwnedFd> {
+        self.event.try_clone()
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Vec<Waker>>> {
+        self.wakers.lock().expect("the remote waker mutex must not be poisoned")
+    }
+
+    /// Queues the waker of one of this core's tasks, and wakes the core if it is asleep. May be called from any core.
+    pub(super) fn wake(&self, waker: Waker) {
+        match self.lock().as_mut() {
+            Some(wakers) => wakers.push(waker),
+            None => return,
+        }
+        self.has_wakers.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        // The swap ensures that only one of several concurrent callers signals the core.
+        if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::Relaxed) {
+            system::signal(self.event.as_fd());
+        }
+    }
+
+    /// Announces that the owning core is about to sleep. Returns false if wakers are queued, in which case it must not
+    /// sleep.
+    pub(super) fn prepare_to_sleep(&self) -> bool {
+        self.asleep.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        !self.has_wakers.load(Ordering::Relaxed)
+    }
+
+    /// Marks the owning core as awake.
+    pub(super) fn mark_awake(&self) {
+        self.asleep.store(false, Ordering::Relaxed);
+    }
+
+    /// Invokes all queued wakers and returns their number. Must be called on the owning core.
+    pub(super) fn wake_queued(&self, spare: &mut Vec<Waker>) -> usize {
+        if !self.has_wakers.load(Ordering::Relaxed) || !self.has_wakers.swap(false, Ordering::Acquire) {
+            return 0;
+        }
+        if let Some(wakers) = self.lock().as_mut() {
+            std::mem::swap(wakers, spare);
+        }
+        let count = spare.len();
+        spare.drain(..).for_each(Waker::wake);
+        count
+    }
+
+    /// Stops accepting wakers and returns those still queued.
+    pub(super) fn close(&self) -> Option<Vec<Waker>> {
+        self.lock().take()
+    }
+}

@@ -1,0 +1,710 @@
+//! A core's memory budget, divided into classes by use.
+//!
+//! Code that holds data whose size clients control reserves memory first. If the class is full, it waits, shrinks,
+//! evicts or rejects. Partitions and connections are charged against the tail cache's share. Groups and transactional
+//! ids may grow into the rest of that share, which makes the cache evict more. This is accounting only: the module
+//! neither allocates nor knows what the bytes are for.
+//!
+//! Invariants: reserved bytes are released exactly once. A class never exceeds its limit, except through a reservation
+//! that grew while it was the only holder, and through the one reservation that holds the class's *overdraft* (see
+//! [`Reservation::grow_or_overdraw`]).
+
+mod queue;
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::Poll;
+
+use crate::limits::{MIN_MEMORY_PER_CORE, PARTITION_BYTES, SETTINGS_MEMORY_DIVISOR};
+use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
+
+/// A category of memory use. Each class has its own limit, so that none can starve another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(usize)]
+pub enum Class {
+    /// Small requests, from before their body is read until their response is ready.
+    RequestsSmall,
+    /// Requests of ordinary size.
+    Requests,
+    /// Large requests, kept separate so that they cannot block ordinary ones.
+    RequestsLarge,
+    /// Small responses, until they are written to the connection.
+    ResponsesSmall,
+    /// All other responses, until they are written to the connection.
+    Responses,
+    /// Finished responses that are waiting for memory in `ResponsesSmall` or `Responses`.
+    ResponsesWaiting,
+    /// Appended batches that have not been written to a segment yet.
+    Undrained,
+    /// Drained batches cached for consumers that read near the end of a log.
+    TailCache,
+    /// Per-partition state of idempotent and transactional producers.
+    Producers,
+    /// Per-partition state of incremental fetch sessions.
+    FetchSessions,
+    /// Per-partition state of share sessions.
+    ShareSessions,
+    /// Requests waiting for new records, charged for each partition that they wait on.
+    Purgatory,
+    /// Groups, their members and their offsets, and the states of share partitions.
+    Groups,
+    /// Transactional ids and open transactions.
+    Transactions,
+    /// Indexes of sealed segments that are kept open for reading.
+    Indexes,
+    /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
+    RequestProcessing,
+    /// The fixed overhead of each partition, as measured when idle.
+    Partitions,
+    /// The offset map of the log that is being compacted.
+    Compaction,
+    /// Indexes of active segments that are open for writing.
+    OpenSegments,
+    /// The fixed overhead of each connection, as measured when idle.
+    Connections,
+}
+
+impl Class {
+    /// All classes, in discriminant order.
+    pub const ALL: [Class; 20] = [
+        Class::RequestsSmall,
+        Class::Requests,
+        Class::RequestsLarge,
+        Class::ResponsesSmall,
+        Class::Responses,
+        Class::ResponsesWaiting,
+        Class::Undrained,
+        Class::TailCache,
+        Class::Producers,
+        Class::FetchSessions,
+        Class::ShareSessions,
+        Class::Purgatory,
+        Class::Groups,
+        Class::Transactions,
+        Class::Indexes,
+        Class::RequestProcessing,
+        Class::Partitions,
+        Class::Compaction,
+        Class::OpenSegments,
+        Class::Connections,
+    ];
+
+    fn index(self) -> usize {
+        self as usize
+    }
+
+    /// Returns true if the class may grow into the tail cache's share, which costs only performance. These classes hold
+    /// state that cannot be evicted, or need a lot of memory temporarily.
+    fn may_borrow(self) -> bool {
+        matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
+    }
+}
+
+/// The number of equal shares into which a core's memory is divided.
+const TOTAL_SHARES: u64 = 64;
+
+/// Returns the number of shares assigned to `class`. The unassigned shares go to the pool of idle buffers; see
+/// [`crate::limits::POOL_SHARE`].
+const fn class_shares(class: Class) -> u64 {
+    match class {
+        // At the minimum memory per core: sixteen 64 KiB requests, or thousands of heartbeats.
+        Class::RequestsSmall => 2,
+        // In-flight requests of ordinary producers.
+        Class::Requests => 5,
+        // The same amount again, so that slow senders of large requests block only each other.
+        Class::RequestsLarge => 5,
+        // Separate, so that clients that do not read their responses block only responses of the same class.
+        Class::ResponsesSmall => 2,
+        // Lagging consumers read 1 MiB at a time; buffering more does not make the disks faster.
+        Class::Responses => 8,
+        // A log is drained at 512 KiB, so with 1 GiB per core this fits hundreds of busy logs.
+        Class::Undrained => 10,
+        // The remaining shares; see also `TAIL_IDLE_MEMORY_DIVISOR`.
+        Class::TailCache => 11,
+        // 167,000 producers with 1 GiB per core; see `PRODUCER_BYTES`.
+        Class::Producers => 4,
+        // 60,000 partitions with 1 GiB per core; see `FETCH_SESSION_PARTITION_BYTES`.
+        Class::FetchSessions => 1,
+        // Share sessions need less per partition than fetch sessions.
+        Class::ShareSessions => 1,
+        // About 75,000 awaited partitions with 1 GiB per core; see `WAITER_BYTES`.
+        Class::Purgatory => 2,
+        // Members, subscriptions and committed offsets: 300,000 offsets with 1 GiB per core.
+        Class::Groups => 4,
+        // About 80,000 ids with 1 GiB per core; see `TRANSACTIONAL_ID_BYTES`.
+        Class::Transactions => 3,
+        // With 1 GiB per core: the indexes of about twenty 1 GiB segments, or of thousands of small ones.
+        Class::Indexes => 1,
+        // Requests that need more run one at a time; the memory soon moves to a response or to the purgatory.
+        Class::RequestProcessing => 1,
+        // These borrow from the tail cache's share, all of it if necessary.
+        Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
+        // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
+        Class::ResponsesWaiting => 0,
+    }
+}
+
+/// Returns the bytes available for partition overhead on a core with `memory_bytes`.
+fn bytes_for_partitions(memory_bytes: u64) -> usize {
+    let shares = class_shares(Class::TailCache);
+    (memory_bytes.max(MIN_MEMORY_PER_CORE) / TOTAL_SHARES * shares) as usize
+}
+
+/// Returns the maximum number of partitions for a broker with `cores` cores of `memory_bytes` each.
+pub(crate) fn max_partitions(memory_bytes: u64, cores: usize) -> usize {
+    bytes_for_partitions(memory_bytes) * cores / PARTITION_BYTES
+}
+
+/// Returns the maximum number of connections for a core with `memory_bytes`. Connections may use half of the memory,
+/// because with that many open, most other classes are largely unused.
+pub fn max_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
+    memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 2 / connection_bytes
+}
+
+/// Returns the memory limit for configs, ACLs, quotas and credentials on a broker with `cores` cores of `memory_bytes`
+/// each.
+pub(crate) fn max_setting_bytes(memory_bytes: u64, cores: usize) -> usize {
+    (memory_bytes.max(MIN_MEMORY_PER_CORE) / SETTINGS_MEMORY_DIVISOR) as usize * cores
+}
+
+/// Returns the total memory that a broker needs to host `partitions` partitions, in bytes.
+pub(crate) fn memory_for_partitions(partitions: usize) -> u64 {
+    partitions as u64 * PARTITION_BYTES as u64 * TOTAL_SHARES / class_shares(Class::TailCache)
+}
+
+/// One core's memory limits and usage, by class. Clones share the same budget.
+#[derive(Clone)]
+pub struct MemoryBudget(Rc<[ClassBudget; Class::ALL.len()]>);
+
+#[derive(Default)]
+struct ClassBudget {
+    limit: usize,
+    used: Cell<usize>,
+    /// The number of non-empty reservations.
+    holders: Cell<usize>,
+    /// The reservations waiting for memory.
+    queue: WaitQueue,
+    /// True while a reservation holds the overdraft, the exclusive right to exceed the limit.
+    overdraft_taken: Cell<bool>,
+    /// The size of the reservation that holds the overdraft, in bytes.
+    overdraft_bytes: Cell<usize>,
+}
+
+impl MemoryBudget {
+    /// Creates the budget of a core that may use `memory_bytes` in total. Below [`MIN_MEMORY_PER_CORE`], only the tail
+    /// cache and undrained limits shrink further.
+    pub fn new(memory_bytes: u64) -> MemoryBudget {
+        let limits = Class::ALL.map(|class| {
+            let memory = match class {
+                Class::TailCache | Class::Undrained => memory_bytes,
+                Class::Partitions => return bytes_for_partitions(memory_bytes),
+                // Connections are limited across all cores together, and closing them can leave the cores unevenly
+                // loaded.
+                Class::Connections => return memory_bytes.max(MIN_MEMORY_PER_CORE) as usize,
+                // All members of a group get their responses at once, and these fit in twice the memory for groups.
+                Class::ResponsesWaiting => return memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 8,
+                _ => memory_bytes.max(MIN_MEMORY_PER_CORE),
+            };
+            (memory / TOTAL_SHARES * class_shares(class)) as usize
+        });
+        MemoryBudget::with_limits(limits)
+    }
+
+    fn with_limits(limits: [usize; Class::ALL.len()]) -> MemoryBudget {
+        MemoryBudget(Rc::new(limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() })))
+    }
+
+    /// Returns the class's current limit in bytes, adjusted for memory borrowed from the tail cache's share.
+    pub fn limit(&self, class: Class) -> usize {
+        let own = self.of(class).limit;
+        match class {
+            Class::TailCache => own.saturating_sub(self.lent(None)),
+            _ if class.may_borrow() => own + self.of(Class::TailCache).limit.saturating_sub(self.lent(Some(class))),
+            _ => own,
+        }
+    }
+
+    /// Returns the bytes that other classes have borrowed from the tail cache's share, not counting class `excluded`.
+    fn lent(&self, excluded: Option<Class>) -> usize {
+        let states = Class::ALL.into_iter().filter(|class| class.may_borrow() && Some(*class) != excluded);
+        let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
+        // Capped at half: with that many connections, most other classes are largely unused.
+        let of_connections = self.used(Class::Connections).min(self.of(Class::TailCache).limit / 2);
+        self.used(Class::Partitions) + of_connections + of_states
+    }
+
+    /// Returns the bytes currently reserved in `class`.
+    pub fn used(&self, class: Class) -> usize {
+        self.of(class).used.get()
+    }
+
+    /// Returns the number of non-empty reservations in `class`.
+    pub fn holders(&self, class: Class) -> usize {
+        self.of(class).holders.get()
+    }
+
+    /// Returns the bytes that can still be reserved in `class`.
+    pub fn available(&self, class: Class) -> usize {
+        self.limit(class).saturating_sub(self.used(class))
+    }
+
+    /// Returns the unused bytes in the shares of all classes other than the tail cache and undrained batches.
+    pub(crate) fn idle_bytes(&self) -> usize {
+        let is_other = |class: &Class| {
+            !matches!(
+                class,
+                Class::TailCache | Class::Undrained | Class::Partitions | Class::Connections | Class::ResponsesWaiting
+            )
+        };
+        let others = Class::ALL.into_iter().filter(is_other);
+        others.map(|class| self.of(class).limit.saturating_sub(self.used(class))).sum()
+    }
+
+    /// Returns the bytes currently reserved in all classes.
+    pub fn total(&self) -> usize {
+        Class::ALL.iter().map(|class| self.used(*class)).sum()
+    }
+
+    /// Returns true if any reservation is waiting for memory in `class`.
+    pub fn has_waiters(&self, class: Class) -> bool {
+        !self.of(class).queue.is_empty()
+    }
+
+    /// Returns the classes that exceed their limit beyond the permitted exceptions. Only [`Reservation::force_resize`]
+    /// can cause that.
+    pub fn exceeded(&self) -> Vec<Class> {
+        Class::ALL.into_iter().filter(|class| !self.of(*class).is_within(self.limit(*class))).collect()
+    }
+
+    /// Reserves `bytes` in `class`, or returns `None` if that would require waiting.
+    pub fn try_reserve(&self, class: Class, bytes: usize) -> Option<Reservation> {
+        let mut reservation = self.empty_reservation(class);
+        reservation.try_grow(bytes).then_some(reservation)
+    }
+
+    /// Reserves `bytes` in `class`, waiting until they are available.
+    #[cfg(test)]
+    pub(crate) async fn reserve(&self, class: Class, bytes: usize) -> Reservation {
+        let mut reservation = self.empty_reservation(class);
+        reservation.grow(bytes).await;
+        reservation
+    }
+
+    /// Returns a reservation of zero bytes in `class`, to be grown later.
+    pub fn empty_reservation(&self, class: Class) -> Reservation {
+        Reservation { budget: self.clone(), class, bytes: 0, has_overdraft: false }
+    }
+
+    fn of(&self, class: Class) -> &ClassBudget {
+        &self.0[class.index()]
+    }
+}
+
+impl ClassBudget {
+    fn is_within(&self, limit: usize) -> bool {
+        let overdraft_bytes = self.overdraft_bytes.get();
+        self.used.get() - overdraft_bytes <= limit || self.holders.get() - usize::from(overdraft_bytes > 0) <= 1
+    }
+
+    /// Wakes the waiters whose requests can now be satisfied.
+    fn wake_waiters(&self) {
+        if !self.queue.is_empty() {
+            self.queue.wake(Capacity {
+                limit: self.limit,
+                used: self.used.get(),
+                has_single_holder: self.holders.get() <= 1,
+                overdraft_is_free: !self.overdraft_taken.get(),
+            });
+        }
+    }
+}
+
+/// An entry in a class's wait queue. Dropping it leaves the queue, so a wait can be cancelled.
+struct WaitGuard<'a> {
+    class_budget: &'a ClassBudget,
+    key: WaiterKey,
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        if self.class_budget.queue.remove(self.key) {
+            // The memory offered to this waiter may now be available to others.
+            self.class_budget.wake_waiters();
+        }
+    }
+}
+
+/// Bytes reserved in one memory class. They are released on drop.
+pub struct Reservation {
+    budget: MemoryBudget,
+    class: Class,
+    bytes: usize,
+    /// True while this reservation may exceed the class's limit. Ends on drop, or when it shrinks and the class is
+    /// within its limit again.
+    has_overdraft: bool,
+}
+
+impl Reservation {
+    /// Returns the memory class that the reservation is charged to.
+    pub fn class(&self) -> Class {
+        self.class
+    }
+
+    /// Returns the number of bytes reserved.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns true if the reservation is non-empty and belongs to `class`.
+    pub fn holds(&self, class: Class) -> bool {
+        self.class == class && self.bytes > 0
+    }
+
+    /// Tries to reserve `more` bytes without waiting. Succeeds if they fit, if no other reservation holds memory in the
+    /// class, or if this one holds the overdraft. An empty reservation does not overtake waiters.
+    pub fn try_grow(&mut self, more: usize) -> bool {
+        let overtakes = self.bytes == 0 && more > 0 && self.budget.has_waiters(self.class);
+        !overtakes && self.grow_now(more)
+    }
+
+    fn grow_now(&mut self, more: usize) -> bool {
+        let class_budget = self.budget.of(self.class);
+        let used = class_budget.used.get();
+        let is_sole_holder = used == self.bytes;
+        let has_capacity = used.saturating_add(more) <= self.budget.limit(self.class);
+        let may_grow = has_capacity || is_sole_holder || self.has_overdraft || more == 0;
+        if may_grow {
+            self.resize(self.bytes + more);
+        }
+        may_grow
+    }
+
+    /// Reserves `more` bytes, waiting until they are available.
+    pub async fn grow(&mut self, more: usize) {
+        self.wait(more, false).await;
+    }
+
+    /// Reserves `more` bytes, waiting until they are available or this reservation gets the overdraft.
+    ///
+    /// The overdraft lets one reservation per class at a time exceed the limit. Without it, reservations that grow in
+    /// steps could deadlock, each waiting for the others' memory.
+    pub async fn grow_or_overdraw(&mut self, more: usize) {
+        self.wait(more, true).await;
+    }
+
+    async fn wait(&mut self, more: usize, may_overdraw: bool) {
+        if self.try_grow(more) {
+            return;
+        }
+        let budget = self.budget.clone();
+        let class_budget = budget.of(self.class);
+        let need = MemoryRequest { held: self.bytes, more, may_overdraw };
+        let wait = WaitGuard { class_budget, key: class_budget.queue.push(need) };
+        class_budget.wake_waiters();
+        poll_fn(|cx| {
+            let is_granted = class_budget.queue.is_granted(wait.key);
+            if is_granted && (self.grow_now(more) || may_overdraw && self.take_overdraft(more)) {
+                return Poll::Ready(());
+            }
+            if class_budget.queue.wait(wait.key, cx.waker()) {
+                // Another reservation took the memory first. Later waiters may need less.
+                class_budget.wake_waiters();
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn take_overdraft(&mut self, more: usize) -> bool {
+        let overdraft_taken = &self.budget.of(self.class).overdraft_taken;
+        if overdraft_taken.replace(true) {
+            return false;
+        }
+        self.has_overdraft = true;
+        self.resize(self.bytes + more);
+        true
+    }
+
+    /// Shrinks the reservation to `bytes`. Releases the overdraft if the class is then within its limit.
+    ///
+    /// # Panics
+    /// If the reservation holds fewer than `bytes`.
+    pub fn shrink_to(&mut self, bytes: usize) {
+        assert!(bytes <= self.bytes, "cannot shrink a reservation of {} bytes to {bytes}", self.bytes);
+        self.resize(bytes);
+        if self.has_overdraft && self.budget.used(self.class) <= self.budget.limit(self.class) {
+            self.release_overdraft();
+        }
+    }
+
+    /// Sets the reservation to `bytes`, ignoring the limit. For memory that is already allocated; the caller must free
+    /// capacity beforehand or immediately afterwards.
+    pub fn force_resize(&mut self, bytes: usize) {
+        self.resize(bytes);
+    }
+
+    fn release_overdraft(&mut self) {
+        self.has_overdraft = false;
+        let class_budget = self.budget.of(self.class);
+        class_budget.overdraft_bytes.set(0);
+        class_budget.overdraft_taken.set(false);
+        class_budget.wake_waiters();
+    }
+
+    fn resize(&mut self, bytes: usize) {
+        let class_budget = self.budget.of(self.class);
+        let others = class_budget
+            .used
+            .get()
+            .checked_sub(self.bytes)
+            .expect("a reservation's bytes are included in its class's usage");
+        class_budget.used.set(others + bytes);
+        let holders = class_budget.holders.get() + usize::from(bytes > 0);
+        class_budget.holders.set(
+            holders
+                .checked_sub(usize::from(self.bytes > 0))
+                .expect("a non-empty reservation is included in its class's holder count"),
+        );
+        if self.has_overdraft {
+            class_budget.overdraft_bytes.set(bytes);
+        }
+        let freed = bytes < self.bytes;
+        self.bytes = bytes;
+        if freed {
+            class_budget.wake_waiters();
+        }
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.resize(0);
+        if self.has_overdraft {
+            self.release_overdraft();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+    use crate::limits::POOL_SHARE;
+
+    const CLASS: Class = Class::Responses;
+
+    fn budget() -> MemoryBudget {
+        MemoryBudget::with_limits([100; Class::ALL.len()])
+    }
+
+    #[test]
+    fn shares_sum_to_total_and_classes_are_independent() {
+        let of_pool = TOTAL_SHARES / POOL_SHARE;
+        let shares = Class::ALL.into_iter().map(class_shares).sum::<u64>();
+        assert_eq!(shares + of_pool, TOTAL_SHARES);
+        let memory = 3 * MIN_MEMORY_PER_CORE;
+        let budget = MemoryBudget::new(memory);
+        let own = Class::ALL
+            .into_iter()
+            .filter(|class| !matches!(class, Class::Partitions | Class::Connections | Class::ResponsesWaiting));
+        let limits = own.map(|class| budget.of(class).limit as u64).sum::<u64>();
+        assert_eq!(limits + memory / POOL_SHARE, memory);
+        assert!(Class::ALL.iter().enumerate().all(|(index, class)| class.index() == index));
+        let all =
+            budget.try_reserve(Class::Producers, budget.limit(Class::Producers)).expect("there is enough capacity");
+        assert!(budget.try_reserve(Class::Producers, 1).is_none());
+        let other = budget.try_reserve(Class::Groups, 1).expect("another class has capacity");
+        assert_eq!(budget.total(), all.bytes() + other.bytes());
+        assert!(MemoryBudget::new(1).limit(Class::Requests) > 0);
+        assert_eq!(MemoryBudget::new(1).limit(Class::TailCache), 0);
+    }
+
+    #[test]
+    fn full_classes_borrow_from_tail_cache() {
+        let budget = budget();
+        assert_eq!((budget.limit(Class::Groups), budget.limit(Class::TailCache)), (200, 100));
+        let mut groups = budget.try_reserve(Class::Groups, 100).expect("the class's own share is available");
+        assert_eq!((budget.limit(Class::Transactions), budget.limit(Class::TailCache)), (200, 100));
+        assert!(groups.try_grow(70));
+        assert_eq!((budget.limit(Class::Transactions), budget.limit(Class::TailCache)), (130, 30));
+        let ids =
+            budget.try_reserve(Class::Transactions, 130).expect("the rest of the tail cache's share is available");
+        assert_eq!((budget.available(Class::Groups), budget.limit(Class::TailCache)), (0, 0));
+        assert!(budget.exceeded().is_empty());
+        drop((groups, ids));
+        assert_eq!((budget.limit(Class::Groups), budget.limit(Class::TailCache)), (200, 100));
+    }
+
+    #[test]
+    fn idle_bytes_counts_unused_shares() {
+        let budget = budget();
+        let others = Class::ALL.len() - 5;
+        assert_eq!(budget.idle_bytes(), 100 * others);
+        let _held = budget.try_reserve(Class::Responses, 60).expect("there is enough capacity");
+        let mut more = budget.empty_reservation(Class::Groups);
+        more.force_resize(150);
+        assert_eq!(budget.idle_bytes(), 100 * others - 160);
+        let _of_logs = budget.try_reserve(Class::Undrained, 50).expect("there is enough capacity");
+        assert_eq!(budget.idle_bytes(), 100 * others - 160);
+    }
+
+    #[test]
+    fn reservations_stay_within_limit() {
+        let budget = budget();
+        let first = budget.try_reserve(CLASS, 60).expect("there is enough capacity");
+        assert!(budget.try_reserve(CLASS, 41).is_none());
+        let second = budget.try_reserve(CLASS, 40).expect("there is enough capacity");
+        drop(first);
+        assert!(budget.try_reserve(CLASS, 61).is_none());
+        drop(second);
+        assert_eq!(budget.used(CLASS), 0);
+    }
+
+    #[test]
+    fn sole_holder_may_exceed_limit() {
+        let budget = budget();
+        let small = budget.try_reserve(CLASS, 1).expect("there is enough capacity");
+        assert!(budget.try_reserve(CLASS, 1000).is_none());
+        drop(small);
+        let mut large = budget.try_reserve(CLASS, 50).expect("there is enough capacity");
+        assert!(large.try_grow(950));
+        assert!(budget.try_reserve(CLASS, 1).is_none());
+        assert!(budget.exceeded().is_empty());
+        drop(large);
+        assert_eq!(budget.used(CLASS), 0);
+    }
+
+    #[test]
+    fn overdraft_has_one_holder_at_a_time() {
+        let poll = |future: &mut std::pin::Pin<Box<dyn Future<Output = ()> + '_>>| {
+            futures_lite::future::block_on(futures_lite::future::poll_once(future)).is_some()
+        };
+        let budget = budget();
+        let mut first = budget.try_reserve(CLASS, 50).expect("there is enough capacity");
+        let mut second = budget.try_reserve(CLASS, 50).expect("there is enough capacity");
+        futures_lite::future::block_on(first.grow_or_overdraw(30));
+        futures_lite::future::block_on(first.grow_or_overdraw(30));
+        assert!(budget.exceeded().is_empty());
+        let mut wait: std::pin::Pin<Box<dyn Future<Output = ()> + '_>> = Box::pin(second.grow_or_overdraw(70));
+        assert!(!poll(&mut wait), "the first reservation holds the overdraft");
+        drop(first);
+        assert!(poll(&mut wait));
+        drop(wait);
+        assert_eq!((budget.used(CLASS), budget.exceeded()), (120, vec![]));
+        drop(second);
+        assert_eq!(budget.used(CLASS), 0);
+        assert!(budget.try_reserve(CLASS, 60).is_some());
+    }
+
+    #[test]
+    fn forced_resize_is_reported_as_exceeded() {
+        let budget = budget();
+        let (mut first, mut second) = (budget.empty_reservation(CLASS), budget.empty_reservation(CLASS));
+        first.force_resize(70);
+        second.force_resize(70);
+        assert_eq!(budget.exceeded(), [CLASS]);
+        assert_eq!(budget.available(CLASS), 0);
+        first.force_resize(10);
+        assert!(budget.exceeded().is_empty());
+    }
+
+    #[test]
+    fn waiter_is_queued_until_served_or_cancelled() {
+        let budget = budget();
+        let first = budget.try_reserve(CLASS, 100).expect("there is enough capacity");
+        let mut wait = Box::pin(budget.reserve(CLASS, 1));
+        assert!(futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait)).is_none());
+        assert!(budget.has_waiters(CLASS));
+        drop(wait);
+        assert!(!budget.has_waiters(CLASS));
+        let mut wait = Box::pin(budget.reserve(CLASS, 1));
+        assert!(futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait)).is_none());
+        drop(first);
+        let second = futures_lite::future::block_on(futures_lite::future::poll_once(&mut wait));
+        assert_eq!(second.map(|reservation| reservation.bytes()), Some(1));
+        drop(wait);
+        assert!(!budget.has_waiters(CLASS));
+        assert_eq!(budget.used(CLASS), 0);
+    }
+
+    #[test]
+    fn existing_holders_are_served_before_new_waiters() {
+        let budget = budget();
+        let [mut half, other] =
+            [50, 50].map(|bytes| budget.try_reserve(CLASS, bytes).expect("there is enough capacity"));
+        let woken: [_; 3] = std::array::from_fn(|_| Arc::new(Woken::default()));
+        let (mut first, mut second) = (Box::pin(budget.reserve(CLASS, 30)), Box::pin(budget.reserve(CLASS, 30)));
+        assert!(poll(&mut first, &woken[0]).is_pending() && poll(&mut second, &woken[1]).is_pending());
+        let mut more = Box::pin(half.grow(30));
+        assert!(poll(&mut more, &woken[2]).is_pending());
+        drop(other);
+        assert!(budget.try_reserve(CLASS, 10).is_none(), "a new reservation does not overtake waiters");
+        assert!(poll(&mut second, &woken[1]).is_pending(), "the freed memory goes to a waiter with higher priority");
+        assert!(poll(&mut more, &woken[2]).is_ready());
+        drop(more);
+        assert_eq!((half.bytes(), woken.map(|woken| woken.0.load(Ordering::Relaxed))), (80, [0, 0, 1]));
+        drop(half);
+        assert!(poll(&mut first, &Arc::default()).is_ready() && poll(&mut second, &Arc::default()).is_ready());
+    }
+
+    /// A waker that counts its wakeups.
+    #[derive(Default)]
+    struct Woken(AtomicUsize);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Woken>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn poll<F: Future>(future: &mut Pin<Box<F>>, woken: &Arc<Woken>) -> Poll<F::Output> {
+        future.as_mut().poll(&mut Context::from_waker(&Waker::from(woken.clone())))
+    }
+
+    #[test]
+    fn wakes_only_waiters_that_fit_in_order() {
+        let budget = budget();
+        let mut held: Vec<_> =
+            (0..10).map(|_| budget.try_reserve(CLASS, 10).expect("there is enough capacity")).collect();
+        let woken: Vec<_> = (0..1000).map(|_| Arc::new(Woken::default())).collect();
+        let mut waits: Vec<_> = woken.iter().map(|_| Box::pin(budget.reserve(CLASS, 10))).collect();
+        assert!(waits.iter_mut().zip(&woken).all(|(wait, woken)| poll(wait, woken).is_pending()));
+        let count = || woken.iter().map(|woken| woken.0.swap(0, Ordering::Relaxed)).collect::<Vec<_>>();
+        held.truncate(8);
+        let now = count();
+        assert_eq!((now.iter().sum::<usize>(), &now[..2]), (2, &[1, 1][..]));
+        // A woken waiter is cancelled, so its memory goes to the next waiter.
+        drop(waits.remove(0));
+        assert_eq!(count()[2], 1);
+        let taken = [poll(&mut waits[0], &woken[1]), poll(&mut waits[1], &woken[2])];
+        assert!(taken.iter().all(Poll::is_ready));
+        assert!(poll(&mut waits[2], &woken[3]).is_pending());
+    }
+
+    #[test]
+    fn waiters_stay_asleep_while_overdraft_uses_the_memory() {
+        let budget = budget();
+        let (first, second) =
+            (budget.try_reserve(CLASS, 50).expect("there is enough capacity"), budget.try_reserve(CLASS, 50));
+        let woken: [_; 4] = std::array::from_fn(|_| Arc::new(Woken::default()));
+        let mut reservations: [_; 4] = std::array::from_fn(|_| budget.empty_reservation(CLASS));
+        let [large, small, overdrawing, next] = &mut reservations;
+        let (mut large, mut small) = (Box::pin(large.grow(80)), Box::pin(small.grow(20)));
+        assert!(poll(&mut large, &woken[0]).is_pending() && poll(&mut small, &woken[1]).is_pending());
+        let mut overdrawing = Box::pin(overdrawing.grow_or_overdraw(90));
+        assert!(poll(&mut overdrawing, &woken[2]).is_ready(), "the reservation gets the overdraft");
+        drop(overdrawing);
+        let mut next = Box::pin(next.grow_or_overdraw(90));
+        assert!(poll(&mut next, &woken[3]).is_pending());
+        drop((first, second));
+        let count = || woken.iter().map(|woken| woken.0.swap(0, Ordering::Relaxed)).collect::<Vec<_>>();
+        assert_eq!(count(), [0, 0, 0, 0], "the overdraft holder leaves too little memory for any waiter");
+        drop((large, small, next));
+        assert!(!budget.has_waiters(CLASS));
+    }
+}

@@ -1,0 +1,60 @@
+//! The disk generation: a counter that detects a broker disk restored from an older copy.
+//!
+//! A broker in a cluster increments the counter every minute, first on its disk and then in the cluster metadata.
+//! Incarnation ids already detect a copy made before the last startup (replication R14: an older disk loses
+//! eligibility). The generation also detects a copy made while the broker was running, provided that it ran for two
+//! more minutes. An unreadable counter is not taken as evidence either way.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut};
+
+use crate::io::buffer::{BLOCK, Buffer};
+use crate::io::{Io, OpenMode};
+use crate::quorum::METADATA_DIRECTORY;
+
+/// Magic number of the disk generation file, format version 1.
+const MAGIC: u32 = u32::from_le_bytes(*b"CLA1");
+
+/// Handle to the file that stores the disk generation.
+pub(super) struct DiskGeneration {
+    io: Io,
+    directory: PathBuf,
+}
+
+impl DiskGeneration {
+    /// Returns a handle to the generation file in the metadata directory of `data_dir`.
+    pub(super) fn new(io: &Io, data_dir: &Path) -> DiskGeneration {
+        DiskGeneration { io: io.clone(), directory: data_dir.join(METADATA_DIRECTORY) }
+    }
+
+    /// Reads the generation. Returns 0 if it was never written, and `None` if the file is unreadable or corrupt.
+    pub(super) async fn read(&self) -> Option<u64> {
+        let file = match self.io.open(&self.directory.join("age"), OpenMode::Read).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Some(0),
+            file => file.ok()?,
+        };
+        let block = file.read_at(0, BLOCK).await.ok()?;
+        let mut bytes = &block[..];
+        let (magic, generation, crc) =
+            (bytes.try_get_u32_le().ok()?, bytes.try_get_u64_le().ok()?, bytes.try_get_u32_le().ok()?);
+        (magic == MAGIC && crc == crc32c::crc32c(&generation.to_le_bytes())).then_some(generation)
+    }
+
+    /// Writes the generation durably.
+    ///
+    /// # Errors
+    /// Any I/O error. The file then holds the new value, holds the old value, or is unreadable.
+    pub(super) async fn write(&self, generation: u64) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        bytes.put_u32_le(MAGIC);
+        bytes.put_u64_le(generation);
+        bytes.put_u32_le(crc32c::crc32c(&generation.to_le_bytes()));
+        let mut block = Buffer::copy_of(&bytes);
+        block.pad_to_block();
+        let file = self.io.open(&self.directory.join("age"), OpenMode::Create).await?;
+        file.write_durable_at(0, block.freeze()).await?;
+        self.io.sync_dir(&self.directory).await
+    }
+}

@@ -1,0 +1,282 @@
+//! A shard's startup recovery: it reads journals, adopts its logs and releases the old journal files.
+//!
+//! Records that were not yet drained to segments are copied into a new journal file under a new owner epoch, and a
+//! checkpoint is written. The old files are released only after every shard has done so.
+//!
+//! Invariant: a crash at any point leaves either the old files or their complete replacement.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use crate::shard::message::owner;
+use crate::shard::replicas::Cluster;
+use crate::shard::storage::data_dirs::DataDirs;
+use crate::shard::{Shard, ShardStart};
+
+use super::StartError;
+use super::core::{Core, Message, ShardRecovery};
+use super::data_dir::{journal_dir, journals_dir, make_dir, quarantine_dir};
+use crate::io::buffer::set_pool_limit;
+use crate::io::fault::{DiskFault, Exhausted};
+use crate::io::{Class, Io, OpenMode};
+use crate::limits::{
+    COORDINATOR_SNAPSHOT_BYTES, JOURNAL_FILES, MIN_MEMORY_PER_CORE, POOL_SHARE, max_ordinary_batch_bytes,
+    segment_descriptors,
+};
+use crate::log::journal::reserve::StartupReserve;
+use crate::log::journal::{Journal, JournalConfig, JournalStart, lock};
+use crate::log::recovery::checkpoint::{self, Checkpoint};
+use crate::log::recovery::{self, JournalScan, RecoveredJournal};
+use crate::log::{Log, PartitionId};
+use crate::metadata::configs::effective::{TopicConfig, TopicConfigResolver};
+use crate::protocol::Uuid;
+
+/// The shard's side of startup.
+impl Core {
+    pub(super) async fn start_shard(&self) -> Result<(), StartError> {
+        let metadata = self.shards();
+        let mut early = VecDeque::new();
+        let start = loop {
+            match self.next_startup_message(&mut early).await {
+                Message::ReadJournals(journals) => {
+                    let read = self.read_journals(journals).await;
+                    self.send(metadata, Message::JournalsRead(read));
+                }
+                Message::Start(start) => break *start,
+                Message::Ready(Err(error)) => return Err(error),
+                _ => unreachable!("expected ReadJournals or Start as a shard's first startup messages"),
+            }
+        };
+        let old = start.journal.clone();
+        let adopted = self.adopt(start).await;
+        self.send(metadata, Message::Adopted(adopted.clone()));
+        let mut requests = VecDeque::new();
+        let mut has_released = false;
+        loop {
+            match self.next_startup_message(&mut early).await {
+                Message::Release => {
+                    assert!(adopted.is_ok(), "old journal files must be kept until recovery has succeeded");
+                    let released = self.release(old.as_ref()).await;
+                    has_released = released.is_ok();
+                    self.send(metadata, Message::Released(released));
+                }
+                Message::Ready(ready) => {
+                    ready?;
+                    adopted?;
+                    assert!(has_released, "a shard must release its old journal files before serving requests");
+                    let shard = self.0.shard.borrow().clone().expect("successful recovery must have created the shard");
+                    shard.run();
+                    if self.config().cluster.is_some() {
+                        let (core, shard) = (self.clone(), shard.clone());
+                        self.0.io.spawn(Class::Replication, async move { core.send_isr_changes(&shard).await });
+                    }
+                    let core = self.clone();
+                    self.0.io.spawn(Class::Foreground, async move { core.forward(&shard).await });
+                    requests.into_iter().chain(early).for_each(|message| self.receive(message));
+                    return Ok(());
+                }
+                // Another core received `Ready` first and is already sending requests.
+                request => requests.push_back(request),
+            }
+        }
+    }
+
+    async fn read_journals(&self, journals: Vec<(usize, usize)>) -> Result<Vec<JournalScan>, StartError> {
+        let mut readings = Vec::with_capacity(journals.len());
+        for (data_dir, number) in journals {
+            let data_dir = &self.0.config.data_dirs[data_dir];
+            let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
+            let read = recovery::read_journal(&self.0.io, &root, number, Some(&quarantine)).await;
+            readings.push(read.map_err(StartError::io(journal_dir(data_dir, number).display()))?);
+        }
+        Ok(readings)
+    }
+
+    /// Releases the previous run's journal files, now that every core has adopted their contents.
+    async fn release(&self, old: Option<&RecoveredJournal>) -> Result<(), StartError> {
+        let Some(shard) = self.0.shard.borrow().clone() else { return Ok(()) };
+        match old {
+            Some(old) => self.recycle_old_files(old, &shard).await.map_err(StartError::io(old.dir.display()))?,
+            None => {
+                shard.health.ensure_startup_reserve().await;
+            }
+        }
+        shard.health.reserve_startup_files().await;
+        Ok(())
+    }
+
+    /// Opens the journal, durably copies all undrained records into it and writes a checkpoint. Adds a remedy to the
+    /// error if the disk is full.
+    async fn adopt(&self, start: ShardRecovery) -> Result<(), StartError> {
+        let config = &self.0.config;
+        let dir = config.own_journal_dir(self.0.io.core());
+        let Err(error) = self.adopt_into(start, dir.clone()).await else { return Ok(()) };
+        let exhausted = DiskFault::exhausted(&error);
+        let error = StartError::io(dir.display())(error);
+        if exhausted != Some(Exhausted::Space) {
+            return Err(error);
+        }
+        let space = self.0.io.disk_space(&dir).await;
+        Err(match space.is_ok_and(|space| space.files_available == 0) {
+            true => error.with_remedy("the filesystem is out of inodes (see df -i); delete some files"),
+            false => error.with_remedy(
+                "free some disk space. Starting with the same --cores, --journal and --data-dir order as \
+                 last time needs no extra space, unless a batch is larger than 1/16 of a core's journal",
+            ),
+        })
+    }
+
+    async fn adopt_into(&self, start: ShardRecovery, dir: PathBuf) -> io::Result<()> {
+        let (io, config) = (&self.0.io, &self.0.config);
+        assert!(self.0.shard.borrow().is_none(), "a shard must run startup recovery only once");
+        let file_bytes = config.journal_file_bytes();
+        let known = start.journal;
+        make_dir(io, &dir).await?;
+        let free = known.as_ref().map(|journal| journal.free.clone()).unwrap_or_default();
+        let reusable = open_reusable(io, &dir, &free, file_bytes, JOURNAL_FILES).await?;
+        let reusable = reusable.into_iter().map(|(_, file)| file).collect();
+        let begin = known.as_ref().map_or_else(|| JournalStart::new(io), |journal| journal.start);
+        let next_name = known.as_ref().map_or(0, |journal| journal.next_name);
+        let generation = known.as_ref().map_or(0, |journal| journal.generation);
+        let journal = Journal::new(
+            io.clone(),
+            JournalConfig { dir: dir.clone(), file_bytes },
+            begin,
+            reusable,
+            next_name,
+            self.0.failure.clone(),
+        );
+        let reserve = StartupReserve::from_existing(io, &dir, config.startup_reserve_bytes()).await;
+        let mut checkpoint = Checkpoint::after(io.clone(), dir.clone(), generation);
+        if known.is_none_or(|journal| journal.generation == 0 && journal.needed.is_empty()) {
+            checkpoint.write_first(begin.file_sequence).await?;
+        }
+        journal.start().await?;
+        let replay_from = journal.current_file_sequence();
+        let memory = config.memory_bytes / config.shards as u64;
+        set_pool_limit((memory / POOL_SHARE) as usize);
+        *self.0.published.borrow_mut() = start.image.clone();
+        let data_dirs = DataDirs::new(&config.data_dirs, config.active_dirs(), io.core());
+        data_dirs.refresh_free_space(io).await;
+        let shard = Shard::new(ShardStart {
+            io: io.clone(),
+            data_dirs,
+            journal_dir: config.journal_data_dir(io.core()),
+            settings: config.settings.clone(),
+            image: start.image.clone(),
+            cluster: start
+                .sender
+                .zip(config.cluster.as_ref())
+                .map(|(own, cluster)| Cluster::new(io, own, cluster.trust.clone(), &config.settings)),
+            published: self.0.published.clone(),
+            number: (io.core(), config.shards),
+            journal: journal.clone(),
+            failure: self.0.failure.clone(),
+            max_batch_bytes: max_ordinary_batch_bytes(file_bytes),
+            checkpoint,
+            memory_budget: self.0.memory_budget.clone(),
+            journal_bypass: config.journal_bypass_bytes.unwrap_or(usize::MAX),
+            snapshot_after_bytes: config.snapshot_after_bytes.unwrap_or(COORDINATOR_SNAPSHOT_BYTES),
+            max_extent_bytes: (file_bytes * JOURNAL_FILES as u64).min(memory.max(MIN_MEMORY_PER_CORE) / 2),
+            max_replay_bytes: memory.max(MIN_MEMORY_PER_CORE) / 2,
+            descriptors: segment_descriptors(config.descriptors, config.shards),
+            found_dirs: start.locations.found,
+            reserve,
+            max_disk: config.max_disk,
+            journal_bytes: config.all_journal_bytes(),
+            clock_s: start.clock_s,
+        });
+        shard.spawn_commit_task();
+        let configs = TopicConfigResolver::new(start.image.broker_values(&config.settings));
+        // Logs are sorted by topic, so cache the last topic's config.
+        let mut last: Option<(Uuid, TopicConfig)> = None;
+        let mut found = Vec::with_capacity(start.logs.len());
+        for recovered in start.logs {
+            let topic = start
+                .image
+                .topics
+                .get(&recovered.record.id.topic_id)
+                .expect("every recovered log must belong to a topic in the image");
+            let owner_epoch = recovered.record.owner_epoch + 1;
+            let (assignment, dir) = shard.locate_partition(topic, recovered.record.id);
+            let mut log = Log::restore(recovered.record, dir, Default::default());
+            log.set_owner_epoch(owner_epoch);
+            if config.accept_loss && log.is_suspended() {
+                tracing::warn!(partition = %log.id, "records may be missing from the end of this log; resuming the partition because of \
+                     --accept-loss");
+                log.accept_loss();
+            }
+            let id = log.id;
+            assert_eq!(owner(id, config.shards), io.core(), "partition {id} was recovered on the wrong shard");
+            let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
+            let (_, topic_config) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.resolve(&topic.configs))));
+            shard.add_partition(topic, &topic_config, log, assignment);
+            let mut pieces = recovered.steps;
+            if planted!(TakenOverWithoutCopy) {
+                pieces.clear();
+            }
+            found.push((id, pieces));
+        }
+        // Replay only after all logs are restored: producer state in the journal is newer than that in any checkpoint.
+        for (id, pieces) in found {
+            shard.adopter.adopt(id, pieces).await?;
+        }
+        let is_lost = |id: PartitionId| start.is_unproved || start.locations.recreated.contains(&id);
+        shard.create_missing_partitions(&start.image, |id| is_lost(id) && !config.accept_loss);
+        shard.update_partition_memory();
+        shard.moves.resume_moves(start.locations.moves).await;
+        journal.wait_until_flushed_or_failed(&self.0.failure).await;
+        if self.0.failure.is_set() {
+            return Err(io::Error::other("the disk failed during log recovery"));
+        }
+        shard.housekeeper.write_checkpoint(replay_from).await?;
+        journal.enforce_file_limit();
+        *self.0.shard.borrow_mut() = Some(shard);
+        Ok(())
+    }
+
+    /// Recycles or deletes the journal and checkpoint files of earlier runs, which are no longer needed.
+    async fn recycle_old_files(&self, old: &RecoveredJournal, shard: &Rc<Shard>) -> io::Result<()> {
+        let io = &self.0.io;
+        checkpoint::remove_others(io, &old.dir, Some(shard.housekeeper.checkpoint_generation())).await?;
+        // On a nearly full disk, keep no more files than before: any extra space is needed for other cores' startup
+        // reserves.
+        let max_files = match shard.health.is_startup_space_low().await? {
+            true => old.needed.len().saturating_sub(shard.adopter.journal_files_created()),
+            false => JOURNAL_FILES,
+        };
+        let mut files = open_reusable(io, &old.dir, &old.needed, self.0.config.journal_file_bytes(), max_files).await?;
+        while !shard.health.ensure_startup_reserve().await
+            && let Some((path, _)) = files.pop()
+        {
+            io.remove_file(&path).await?;
+        }
+        shard.adopter.add_free_journal_files(files.into_iter().map(|(_, file)| file).collect());
+        Ok(())
+    }
+}
+
+/// Opens and locks up to `max_files` of the named files that are `file_bytes` long, for the journal to reuse. Deletes
+/// the rest.
+async fn open_reusable(
+    io: &Io,
+    dir: &Path,
+    names: &[String],
+    file_bytes: u64,
+    max_files: usize,
+) -> io::Result<Vec<(PathBuf, crate::io::File)>> {
+    let mut files = Vec::new();
+    for name in names {
+        let path = dir.join(name);
+        let file = io.open(&path, OpenMode::ReadWrite).await?;
+        if file.len().await? == file_bytes && files.len() < max_files {
+            lock(io, &file).await?;
+            files.push((path, file));
+        } else {
+            io.remove_file(&path).await?;
+        }
+    }
+    Ok(files)
+}

@@ -1,0 +1,306 @@
+//! The bootstrap protocol, by which the listed controllers form exactly one cluster (rules F1 to F6 of the bootstrap
+//! model).
+//!
+//! Each node repeatedly sends a [`Hello`] to the others. The node with the lowest id, the initiator, collects all
+//! directory ids, confirms in a second round that every node is still empty, and creates the bootstrap record. Every
+//! node that has the record offers it to the others.
+//!
+//! The module does no I/O and reads no clock. The caller must make a returned record durable before sending the next
+//! hello, and the [`Identity`] before the first (F0).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::link::field::fields;
+use crate::metadata::random_id;
+use crate::protocol::Uuid;
+
+/// The identity of a node's metadata directory, written at its first startup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The node's id.
+    pub node_id: i32,
+    /// A random id generated when the directory was initialized.
+    pub directory_id: Uuid,
+    /// The node ids in `--controllers` at the first startup. Includes this node if it is an initial controller.
+    pub controllers: BTreeSet<i32>,
+}
+fields!(Identity { node_id, directory_id, controllers });
+
+/// The record that creates a cluster: its id and initial voters. A directory never accepts a second one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BootstrapRecord {
+    /// The cluster's id.
+    pub cluster_id: Uuid,
+    /// The initial voters: the directory id of each listed node, by node id.
+    pub voters: BTreeMap<i32, Uuid>,
+}
+fields!(BootstrapRecord { cluster_id, voters });
+
+impl BootstrapRecord {
+    /// Returns true if `identity` is an initial voter, matching both node id and directory id.
+    pub fn includes(&self, identity: &Identity) -> bool {
+        self.voters.get(&identity.node_id) == Some(&identity.directory_id)
+    }
+}
+
+/// The bootstrap message that listed controllers exchange (bootstrap F1).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hello {
+    /// The sender's identity.
+    pub identity: Identity,
+    /// The sender's bootstrap record, which it thereby offers. `None` while the sender is empty.
+    pub bootstrap: Option<BootstrapRecord>,
+    /// The sender accepts an offered record only from a hello that echoes this nonce.
+    pub nonce: u64,
+    /// The last nonce that the sender received from the receiver.
+    pub echo: Option<u64>,
+    /// The id of the confirmation round: requested by the initiator, echoed by the other nodes.
+    pub round: Option<u64>,
+}
+fields!(Hello { identity, bootstrap, nonce, echo, round });
+
+/// The reason why bootstrap has not completed, for reporting to the operator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BootstrapWait {
+    /// No hello has arrived from these listed nodes. If one will never start, all must start over with a shorter list.
+    MissingNodes(Vec<i32>),
+    /// This node was started with a different controller list.
+    ListMismatch(i32, BTreeSet<i32>),
+    /// The cluster was bootstrapped with a different directory of this node, so this one joins as a non-voter
+    /// (bootstrap F5).
+    BootstrappedWithout(BootstrapRecord),
+    /// All listed nodes are reachable and bootstrap is in progress.
+    InProgress,
+}
+
+impl std::fmt::Display for BootstrapWait {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            BootstrapWait::MissingNodes(nodes) => write!(
+                f,
+                "cluster bootstrap is waiting for nodes {nodes:?}; if one of them will never start, empty \
+                 the data directories of all nodes and restart them with a shorter --controllers list"
+            ),
+            BootstrapWait::ListMismatch(node, controllers) => {
+                write!(
+                    f,
+                    "cluster bootstrap is blocked because node {node} lists the controllers {controllers:?}; all nodes \
+                     need the same --controllers"
+                )
+            }
+            BootstrapWait::BootstrappedWithout(bootstrap) => write!(
+                f,
+                "cluster {} was bootstrapped with a different data directory for this node, so it joins as a \
+                 non-voter; if the original disk is just not mounted, stop the node and mount it",
+                bootstrap.cluster_id
+            ),
+            BootstrapWait::InProgress => write!(f, "cluster bootstrap is in progress"),
+        }
+    }
+}
+
+/// The bootstrap state machine of one listed controller.
+#[derive(Debug)]
+pub struct Bootstrapper {
+    identity: Identity,
+    record: Option<BootstrapRecord>,
+    nonce: u64,
+    /// The last hello received from each other listed node. It may be arbitrarily old.
+    hellos: BTreeMap<i32, Hello>,
+    /// The confirmation round that this node is running as the initiator, or last responded to.
+    round: Option<u64>,
+    /// On the initiator, the nodes that have confirmed the current round.
+    confirmed: BTreeSet<i32>,
+}
+
+impl Bootstrapper {
+    /// Creates the state machine at startup, from the stored identity and bootstrap record, if any.
+    pub fn new(identity: Identity, record: Option<BootstrapRecord>, random: &mut dyn FnMut() -> u64) -> Bootstrapper {
+        assert!(
+            identity.controllers.contains(&identity.node_id),
+            "only a node listed in --controllers may take part in bootstrap"
+        );
+        Bootstrapper {
+            identity,
+            record,
+            nonce: random(),
+            hellos: BTreeMap::new(),
+            round: None,
+            confirmed: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the bootstrap record, if this node has one. Raft then starts with its voters (bootstrap F4).
+    pub fn bootstrap(&self) -> Option<&BootstrapRecord> {
+        self.record.as_ref()
+    }
+
+    /// Returns the hello to send to node `to`.
+    pub fn hello(&self, to: i32) -> Hello {
+        let echo = self.hellos.get(&to).map(|hello| hello.nonce);
+        Hello {
+            identity: self.identity.clone(),
+            bootstrap: self.record.clone(),
+            nonce: self.nonce,
+            echo,
+            round: self.round,
+        }
+    }
+
+    /// Handles a hello. If this node thereby creates or accepts a bootstrap record, returns it for the caller to
+    /// persist.
+    pub fn on_hello(&mut self, hello: Hello, random: &mut dyn FnMut() -> u64) -> Option<&BootstrapRecord> {
+        let from = hello.identity.node_id;
+        if from == self.identity.node_id || !self.identity.controllers.contains(&from) {
+            return None;
+        }
+        let before = self.hellos.insert(from, hello.clone());
+        if let Some(held) = &self.record {
+            if planted!(HolderAccepts) {
+                let other = hello.bootstrap.filter(|it| it != held && self.is_named_in(it));
+                return other.map(|other| self.store(other, random));
+            }
+            return None;
+        }
+        let is_unchanged =
+            before.is_some_and(|it| (it.identity, it.bootstrap) == (hello.identity.clone(), hello.bootstrap.clone()));
+        if self.is_initiator(self.identity.node_id) && !is_unchanged {
+            if planted!(OneRound) {
+                self.confirmed.retain(|node| *node != from);
+            } else {
+                self.round = None;
+                self.confirmed.clear();
+            }
+        }
+        if !self.has_same_list(&hello) {
+            return None;
+        }
+        if planted!(OnlyInitiatorOffers) && hello.bootstrap.is_some() && !self.is_initiator(from) {
+            return None;
+        }
+        match hello.bootstrap {
+            Some(offered) => self.accept(offered, hello.echo, random),
+            None if self.is_initiator(self.identity.node_id) => {
+                self.confirmed.extend((self.round.is_some() && hello.round == self.round).then_some(from));
+                self.try_bootstrap(random)
+            }
+            None => {
+                if self.is_initiator(from) && hello.round.is_some() && hello.round != self.round {
+                    // Bootstrap F3: this node is confirming that it is empty, so a new nonce must invalidate all
+                    // earlier offers.
+                    self.round = hello.round;
+                    if planted!(LateOffer) {
+                        return None;
+                    }
+                    self.nonce = random();
+                }
+                None
+            }
+        }
+    }
+
+    /// Creates the bootstrap record if this node is the initiator and all listed nodes were empty at the same moment
+    /// (bootstrap F2). Call it at startup too, since a sole controller receives no hellos.
+    pub fn try_bootstrap(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&BootstrapRecord> {
+        let is_empty = |hello: &&Hello| hello.bootstrap.is_none() && self.has_same_list(hello);
+        let mut others = self.identity.controllers.len() - 1;
+        if planted!(BootstrapWithMajority) {
+            others = self.identity.controllers.len() / 2;
+        }
+        let knows_all = self.hellos.values().filter(is_empty).count() >= others;
+        if self.record.is_some() || !self.is_initiator(self.identity.node_id) || !knows_all {
+            return None;
+        }
+        // The round id is generated after all directories are known, so every node that echoes it was still empty at
+        // this moment.
+        self.round.get_or_insert_with(&mut *random);
+        let mut needs_confirmations = self.confirmed.len() < others;
+        if planted!(StaleHello) {
+            needs_confirmations = false;
+        }
+        if needs_confirmations {
+            return None;
+        }
+        let all = self.hellos.values().map(|hello| &hello.identity).chain([&self.identity]);
+        let voters = all.map(|identity| (identity.node_id, identity.directory_id)).collect();
+        Some(self.store(BootstrapRecord { cluster_id: random_id(random), voters }, random))
+    }
+
+    /// Accepts an offered record if it lists this directory, no peer has a different one, and the offer echoes the
+    /// current nonce (bootstrap F3).
+    fn accept(
+        &mut self,
+        offered: BootstrapRecord,
+        echo: Option<u64>,
+        random: &mut dyn FnMut() -> u64,
+    ) -> Option<&BootstrapRecord> {
+        assert!(self.record.is_none(), "a bootstrapped node must not accept a second bootstrap offer");
+        let mut is_named = self.is_named_in(&offered);
+        if planted!(AcceptByNode) {
+            is_named = true;
+        }
+        let is_only_one = self.hellos.values().flat_map(|hello| &hello.bootstrap).all(|held| *held == offered);
+        (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.store(offered, random))
+    }
+
+    /// Stores the record and changes the nonce, so that any hello echoing the new nonce is known to be more recent.
+    fn store(&mut self, bootstrap: BootstrapRecord, random: &mut dyn FnMut() -> u64) -> &BootstrapRecord {
+        self.nonce = random();
+        self.record.insert(bootstrap)
+    }
+
+    fn is_initiator(&self, node_id: i32) -> bool {
+        self.identity.controllers.first() == Some(&node_id)
+    }
+
+    fn has_same_list(&self, hello: &Hello) -> bool {
+        if planted!(ListsNotCompared) {
+            return true;
+        }
+        hello.identity.controllers == self.identity.controllers
+    }
+
+    fn is_named_in(&self, bootstrap: &BootstrapRecord) -> bool {
+        bootstrap.includes(&self.identity)
+    }
+
+    fn missing_nodes(&self) -> Vec<i32> {
+        let is_missing = |id: &i32| *id != self.identity.node_id && !self.hellos.contains_key(id);
+        self.identity.controllers.iter().copied().filter(is_missing).collect()
+    }
+
+    /// Returns the reason why bootstrap is incomplete, or `None` if this node has a bootstrap record.
+    pub fn wait_reason(&self) -> Option<BootstrapWait> {
+        let records = self.hellos.values().filter(|hello| self.has_same_list(hello)).flat_map(|hello| &hello.bootstrap);
+        let without = records.into_iter().find(|bootstrap| !self.is_named_in(bootstrap));
+        let other = self.hellos.values().find(|hello| !self.has_same_list(hello)).map(|hello| &hello.identity);
+        let missing_nodes = self.missing_nodes();
+        match (without, other) {
+            _ if self.record.is_some() => None,
+            (Some(bootstrap), _) => Some(BootstrapWait::BootstrappedWithout(bootstrap.clone())),
+            (_, Some(other)) => Some(BootstrapWait::ListMismatch(other.node_id, other.controllers.clone())),
+            _ if !missing_nodes.is_empty() => Some(BootstrapWait::MissingNodes(missing_nodes)),
+            _ => Some(BootstrapWait::InProgress),
+        }
+    }
+
+    /// Returns true if too few of the record's directories remain to ever form a majority. An operator may then abort
+    /// the bootstrap, which needs an empty Raft log and assigns a new directory id (bootstrap F6). Only hellos that
+    /// echo the current nonce count as evidence.
+    pub fn has_failed(&self) -> bool {
+        let Some(bootstrap) = &self.record else { return false };
+        let is_lost = |hello: &&Hello| {
+            let is_named = bootstrap.includes(&hello.identity);
+            hello.echo == Some(self.nonce)
+                && !(is_named && hello.bootstrap.as_ref().is_none_or(|held| held == bootstrap))
+        };
+        let remaining = bootstrap.voters.len() - self.hellos.values().filter(is_lost).count();
+        if planted!(AbandonUnheard) {
+            return 2 * (remaining - self.missing_nodes().len()) <= bootstrap.voters.len();
+        }
+        if planted!(AbandonUnchecked) {
+            return self.missing_nodes().is_empty();
+        }
+        self.missing_nodes().is_empty() && 2 * remaining <= bootstrap.voters.len()
+    }
+}

@@ -1,0 +1,548 @@
+//! The event loop of a quorum member.
+//!
+//! Each iteration handles received messages, advances timers, proposes an entry ([`super::active`]), persists and sends
+//! Raft's output ([`super::voter`]), applies committed entries, and sends metadata and replies to other nodes
+//! ([`super::publisher`]).
+//!
+//! Every node runs Raft, so that it can respond as soon as it becomes a voter. A non-voter, or a voter behind the
+//! retained entries, gets metadata directly from the active controller, so its image can be ahead of its log.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures_lite::future::or;
+
+use super::active::QuorumController;
+use super::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
+use super::forwarder::ControllerContact;
+use super::member::{Member, MemberConfig};
+use super::message::{ControllerHeartbeat, Lease, Message, NodeHeartbeat};
+use super::publisher::Publisher;
+use super::storage::metadata_log::COMPACT_AFTER_BYTES;
+use super::storage::raft_log::{RaftLog, RaftLogRecord};
+use super::voter::Voter;
+use crate::controller::sessions::Sessions;
+use crate::controller::{Controller, ControllerReply};
+use crate::io::{Instant, Io};
+use crate::link::connection::RECONNECT_DELAY;
+use crate::link::frame::Sender;
+use crate::link::peers::{AddressBook, Event, Peers};
+use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
+
+/// Maximum idle time between two iterations of the event loop.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between hellos while the node has no bootstrap record.
+const HELLO_INTERVAL: Duration = Duration::from_millis(50);
+/// How long an empty node listens before bootstrapping as the sole controller. If it already belonged to a cluster,
+/// those nodes keep trying to connect.
+const SOLE_BOOTSTRAP_DELAY: Duration = RECONNECT_DELAY.saturating_mul(10);
+/// Minimum interval between log messages about what the node is waiting for.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A quorum member's main task: bootstraps or joins the cluster, then drives Raft and the controller.
+pub(super) struct EventLoop<'a> {
+    member: &'a Member,
+    io: &'a Io,
+    config: &'a MemberConfig,
+    peers: &'a Rc<Peers<Message>>,
+    identity: Identity,
+    /// The bootstrap state machine, if this node is or may become an initial voter.
+    bootstrapper: Option<Bootstrapper>,
+    next_hello: Instant,
+    next_warning: Instant,
+    /// When this node's broker registration was last rejected.
+    rejected_at: Option<Instant>,
+}
+
+/// The components that exist once the node belongs to a cluster.
+struct Components {
+    bootstrap: BootstrapRecord,
+    voter: Voter,
+    active: QuorumController,
+    publisher: Publisher,
+    /// The nonce last broadcast to all nodes.
+    announced: Option<u64>,
+}
+
+impl<'a> EventLoop<'a> {
+    pub(super) fn new(
+        member: &'a Member,
+        io: &'a Io,
+        config: &'a MemberConfig,
+        peers: &'a Rc<Peers<Message>>,
+        identity: Identity,
+        log: &RaftLog,
+    ) -> EventLoop<'a> {
+        let held = log.persistent().bootstrap.clone();
+        let is_initial_voter = identity.controllers.contains(&identity.node_id)
+            && held.as_ref().is_none_or(|held| held.includes(&identity));
+        let bootstrapper = is_initial_voter.then(|| Bootstrapper::new(identity.clone(), held, &mut || io.random_u64()));
+        let event_loop = EventLoop {
+            member,
+            io,
+            config,
+            peers,
+            identity,
+            bootstrapper,
+            next_hello: io.now(),
+            next_warning: io.now() + WARNING_INTERVAL,
+            rejected_at: None,
+        };
+        peers.set_address_book(event_loop.address_book(&MetadataImage::default()));
+        event_loop
+    }
+
+    /// Runs the bootstrap protocol until a bootstrap record is stored, either a new one or that of an existing cluster.
+    pub(super) async fn bootstrap(&mut self, log: &mut RaftLog) -> io::Result<()> {
+        if log.persistent().bootstrap.is_none() && self.config.is_sole_controller() {
+            self.check_no_existing_cluster(log).await?;
+        }
+        while log.persistent().bootstrap.is_none() {
+            let (seen, mut welcome) = (self.member.notify.generation(), None);
+            if let Some(bootstrapper) = &mut self.bootstrapper {
+                bootstrapper.try_bootstrap(&mut || self.io.random_u64());
+            }
+            for event in self.member.take_events() {
+                match event {
+                    Event::Message(from, Message::Hello(hello), _) => self.on_hello(from, hello),
+                    Event::Message(_, Message::Welcome(bootstrap, epochs), _)
+                        if !bootstrap.includes(&self.identity) =>
+                    {
+                        welcome = Some((bootstrap, epochs))
+                    }
+                    _ => {}
+                }
+            }
+            let created = self.bootstrapper.as_ref().and_then(Bootstrapper::bootstrap).cloned();
+            if let Some((bootstrap, epochs)) = created.map(|bootstrap| (bootstrap, Vec::new())).or(welcome) {
+                if planted!(OfferBeforeDurable) {
+                    self.next_hello = self.io.now();
+                    self.send_hellos(false);
+                }
+                log.append(vec![RaftLogRecord::Bootstrap(bootstrap.clone()), RaftLogRecord::ClusterEpochs(epochs)])
+                    .await?;
+                let cluster_epoch = log.persistent().cluster_epoch();
+                self.peers.set_identity(Sender {
+                    cluster_id: bootstrap.cluster_id,
+                    cluster_epoch,
+                    ..self.peers.identity()
+                });
+                match self.bootstrapper.take_if(|bootstrapper| bootstrapper.bootstrap().is_none()) {
+                    Some(_) => tracing::warn!("{}", BootstrapWait::BootstrappedWithout(bootstrap)),
+                    None => tracing::info!(cluster_id = %bootstrap.cluster_id, "joined cluster"),
+                }
+            }
+            self.send_hellos(log.persistent().bootstrap.is_none());
+            let wait = self.bootstrapper.as_ref().and_then(Bootstrapper::wait_reason);
+            self.warn_periodically(|| {
+                wait.map_or(
+                    "waiting to join: no node in --controllers has reported a running cluster yet".to_owned(),
+                    |it| it.to_string(),
+                )
+            });
+            or(self.member.notify.notified_since(seen), self.io.sleep(POLL_INTERVAL)).await;
+        }
+        Ok(())
+    }
+
+    /// Listens before bootstrapping as the sole controller, and fails if a node of an existing cluster connects. This
+    /// node may have belonged to a cluster that has grown since (bootstrap F8).
+    async fn check_no_existing_cluster(&self, log: &mut RaftLog) -> io::Result<()> {
+        self.io.sleep(SOLE_BOOTSTRAP_DELAY).await;
+        let Some(Sender { node_id, cluster_id, .. }) = self.peers.last_inbound_peer() else { return Ok(()) };
+        // Nothing was sent yet, so drop the identity to allow a restart with a different controller list.
+        log.reset(Vec::new()).await?;
+        Err(io::Error::other(format!(
+            "node {node_id} expects this node to belong to cluster {cluster_id}, but its data directory is \
+             empty; not bootstrapping a second cluster. If the disk is just not mounted, mount it; if it is \
+             lost, add the other voters to --controllers"
+        )))
+    }
+
+    /// Runs the event loop after bootstrap. Returns only on a fatal error.
+    pub(super) async fn run(&mut self, mut log: RaftLog) -> io::Result<()> {
+        let (io, began) = (self.io, self.io.now());
+        let mut controller = Controller::new(self.config.settings.clone());
+        controller.set_limits(self.config.limits);
+        let mut active = QuorumController::new(io, controller, Sessions::new(io.now(), self.config.timing));
+        log.take_snapshot().try_for_each(|part| active.receive_snapshot_part(part))?;
+        let bootstrap =
+            log.persistent().bootstrap.clone().expect("the event loop must not run without a bootstrap record");
+        let mut components = Components {
+            bootstrap,
+            voter: Voter::new(io, log),
+            active,
+            publisher: Publisher::new(io),
+            announced: None,
+        };
+        // Apply the stored entries first, so that Raft knows the current voters before its first tick.
+        self.advance(&mut components).await?;
+        loop {
+            let seen = self.member.notify.generation();
+            self.member.iteration_started.set(io.now());
+            for event in self.member.take_events() {
+                match event {
+                    Event::Message(from, message, _) if self.is_of_other_epoch(from) => {
+                        self.on_other_cluster_epoch(from, message, &mut components).await?
+                    }
+                    Event::Message(_, Message::Raft(message, stored), _)
+                        if let Some(lost) = components.voter.lost_entry(&message, stored) =>
+                    {
+                        return self.on_restored_disk(components.voter.log(), lost).await;
+                    }
+                    event => self.handle_event(event, &mut components)?,
+                }
+            }
+            components.voter.tick();
+            self.advance(&mut components).await?;
+            if components.voter.has_vote() {
+                let first = |controller: &Controller| self.first_records(controller, &components.bootstrap);
+                components.active.propose_next(first, |data| components.voter.propose(data)).await;
+                self.announce(&mut components);
+                self.advance(&mut components).await?;
+            }
+            self.send_to_peers(&mut components);
+            components
+                .voter
+                .compact_if_grown(&components.active, self.config.snapshot_after_bytes.unwrap_or(COMPACT_AFTER_BYTES))
+                .await?;
+            components.voter.persist_peer_progress().await?;
+            self.send_hellos(false);
+            self.check_bootstrap_failed(components.voter.log()).await?;
+            let last_contact = self.member.last_controller_contact().max(self.rejected_at);
+            if io.now().since(last_contact.unwrap_or(began)) > WARNING_INTERVAL {
+                self.warn_periodically(|| {
+                    "no contact with an active controller; check that a majority of the voters is running \
+                     and reachable"
+                        .to_owned()
+                });
+            }
+            or(self.member.notify.notified_since(seen), io.sleep(POLL_INTERVAL)).await;
+        }
+    }
+
+    fn is_of_other_epoch(&self, from: Sender) -> bool {
+        let own = self.peers.identity();
+        from.cluster_id == own.cluster_id && from.cluster_epoch != own.cluster_epoch
+    }
+
+    /// Handles a message from another cluster epoch (see [`super::unsafe_recovery`]). A node in an ancestor epoch
+    /// discards its metadata and exits, because its shards have already applied that metadata. Sibling epochs have
+    /// issued the same leader epochs and must never mix.
+    async fn on_other_cluster_epoch(
+        &mut self,
+        from: Sender,
+        message: Message,
+        components: &mut Components,
+    ) -> io::Result<()> {
+        let (log, own) = (components.voter.log(), self.peers.identity().cluster_epoch);
+        let descends_from = |epochs: &[u32], epoch| epoch == 0 || epochs.contains(&epoch);
+        match message {
+            _ if descends_from(&log.persistent().cluster_epochs, from.cluster_epoch) => {
+                self.peers.reply(
+                    from,
+                    Message::Welcome(components.bootstrap.clone(), log.persistent().cluster_epochs.clone()),
+                );
+            }
+            Message::Welcome(bootstrap, epochs) if descends_from(&epochs, own) => {
+                let survivor = *bootstrap.voters.keys().next().unwrap_or(&from.node_id);
+                log.join_cluster_epoch(bootstrap, epochs).await?;
+                return Err(io::Error::other(format!(
+                    "force-standalone was run on node {survivor}, so this node has discarded its metadata \
+                     and its vote; restart it with that node in --controllers"
+                )));
+            }
+            _ => self.warn_periodically(|| {
+                format!(
+                    "node {} follows a different voter on which force-standalone was also run; keep one of the \
+                     two clusters, and restart the other's nodes with empty disks",
+                    from.node_id
+                )
+            }),
+        }
+        Ok(())
+    }
+
+    /// Drops the vote of a disk found to be an older copy, and returns the error with which the node exits. Having
+    /// forgotten entries and votes, it could otherwise elect a voter that is missing committed entries.
+    async fn on_restored_disk(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
+        let (last, node_id) = (log.persistent().last_index(), self.identity.node_id);
+        log.replace_directory_id(random_id(&mut || self.io.random_u64()), None).await?;
+        Err(io::Error::other(format!(
+            "this voter had acknowledged entry {lost}, but its log ends at {last}: the data directory is an \
+             older copy and has now lost its vote; start with the original directory, or restart with this \
+             one and run `corelog cluster replace-disk {node_id}`"
+        )))
+    }
+
+    /// While the Raft log is empty, records and logs that the bootstrap has failed if it can never reach a majority
+    /// (bootstrap F6).
+    async fn check_bootstrap_failed(&mut self, log: &mut RaftLog) -> io::Result<()> {
+        if log.persistent().last_index() > 0 {
+            return Ok(());
+        }
+        if !log.persistent().bootstrap_failed && self.bootstrapper.as_ref().is_some_and(Bootstrapper::has_failed) {
+            log.append(vec![RaftLogRecord::BootstrapFailed]).await?;
+        }
+        if log.persistent().bootstrap_failed {
+            self.warn_periodically(|| {
+                "the founding cannot succeed, for most of the disks that it was begun with are gone; stop this node, and see `corelog \
+                 cluster abort-bootstrap`"
+                    .to_owned()
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the records with which a cluster's first entry begins, including the initial voters. Empty once they
+    /// have been applied.
+    fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
+        let mut records = controller.bootstrap_records(|| bootstrap.cluster_id);
+        if controller.image().voters.is_empty() {
+            for (id, directory_id) in &bootstrap.voters {
+                let address = self.config.controllers.get(id).cloned().unwrap_or_default();
+                records.push(MetadataRecord::Voter {
+                    id: *id,
+                    voter: Some(brokers::Voter { directory_id: *directory_id, address }),
+                });
+            }
+        }
+        records
+    }
+
+    fn handle_event(&mut self, event: Event<Message>, components: &mut Components) -> io::Result<()> {
+        let Components { bootstrap, voter, active, publisher, .. } = components;
+        let (from, message) = match event {
+            Event::Message(from, message, _) => (from, message),
+            Event::Refused(node) => {
+                voter.on_dead(node);
+                let image = active.image().clone();
+                publisher
+                    .latest_incarnation(node)
+                    .into_iter()
+                    .for_each(|last| active.sessions.on_connection_refused(&image, node, last.incarnation));
+                return Ok(());
+            }
+            Event::Stream(..) => unreachable!("replication connections go to the shards, not to the quorum event loop"),
+        };
+        match message {
+            // Bootstrap F5: an empty node that is not an initial voter joins as a non-voter. Wait for the first entry,
+            // because until then the bootstrap may be aborted.
+            Message::Hello(hello)
+                if hello.bootstrap.is_none() && !bootstrap.includes(&hello.identity) && active.image().offset > 0 =>
+            {
+                self.peers
+                    .reply(from, Message::Welcome(bootstrap.clone(), voter.log().persistent().cluster_epochs.clone()));
+            }
+            Message::Hello(hello) => self.on_hello(from, hello),
+            Message::Raft(message, _) => voter.step(from.node_id, message, active),
+            Message::NodeHeartbeat(node_heartbeat) => self.on_node_heartbeat(from, node_heartbeat, components),
+            Message::Register(registration, echo) => {
+                drop(active.registrations.insert(from.node_id, (from, *registration, echo)))
+            }
+            Message::NotRegistered(reason) => {
+                self.rejected_at = Some(self.io.now());
+                self.warn_periodically(|| format!("this broker is not registered yet: {reason}"));
+            }
+            Message::Entries(first, entries) => {
+                (first..).zip(entries).try_for_each(|(index, (term, data))| active.apply(index, term, data))?;
+            }
+            Message::Snapshot(part) => active.receive_snapshot_part(part)?,
+            Message::Request(request) if active.term().is_some() => {
+                publisher.on_request(from, request, active).into_iter().for_each(|reply| self.peers.reply(from, reply));
+            }
+            Message::Voters(offset, addresses) if offset > active.image().offset.max(self.member.hints.borrow().0) => {
+                self.member.hints.replace((offset, addresses));
+                self.peers.set_address_book(self.address_book(active.image()));
+            }
+            Message::Request(_) | Message::Welcome(..) | Message::Voters(..) => {}
+            Message::ControllerHeartbeat(_) | Message::Reply(..) => {
+                unreachable!("controller heartbeats and replies are handled before they reach the event loop")
+            }
+        }
+        Ok(())
+    }
+
+    fn on_node_heartbeat(
+        &self,
+        from: Sender,
+        node_heartbeat: NodeHeartbeat,
+        Components { voter, active, publisher, .. }: &mut Components,
+    ) {
+        let image = active.image().clone();
+        publisher.on_heartbeat(from, node_heartbeat, &image);
+        voter.on_stored(node_heartbeat.directory_id, node_heartbeat.stored);
+        node_heartbeat
+            .heartbeat
+            .into_iter()
+            .for_each(|heartbeat| active.sessions.on_heartbeat(self.io.now(), &image, heartbeat));
+        let term = active.term().filter(|term| Some(*term) == voter.active_term());
+        if let Some((term, nonce)) = term.zip(active.sessions.nonce()) {
+            let is_alive = image.incarnation(from.node_id) == Some(from.incarnation) && !image.is_fenced(from.node_id);
+            let lease = is_alive.then(|| Lease { sent: node_heartbeat.sent, unconfirmed: voter.unconfirmed() });
+            self.peers.reply(
+                from,
+                Message::ControllerHeartbeat(ControllerHeartbeat { term, committed: image.offset, nonce, lease }),
+            );
+        } else if self.has_id_of_controller(from, &node_heartbeat, &image) {
+            // That node sends its controller messages to itself, so only the other voters can report the conflict.
+            let reason = format!(
+                "Another running process has node id {}. Start this one with a different --node-id.",
+                from.node_id
+            );
+            self.peers.reply(from, Message::NotRegistered(reason));
+        } else if node_heartbeat.applied < image.offset {
+            // Send the current voters: the active controller may not be in that node's list (bootstrap F7: the list is
+            // only a hint).
+            let addresses = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone())).collect();
+            self.peers.reply(from, Message::Voters(image.offset, addresses));
+        }
+    }
+
+    /// Returns true if the heartbeat has the active controller's node id but a different directory id.
+    fn has_id_of_controller(&self, from: Sender, node_heartbeat: &NodeHeartbeat, image: &MetadataImage) -> bool {
+        let is_alive = |contact: ControllerContact| {
+            contact.node_id == from.node_id && self.io.now().since(contact.at) < self.config.timing.lease
+        };
+        self.member.controller().is_some_and(is_alive)
+            && image.voters.get(&from.node_id).is_some_and(|voter| voter.directory_id != node_heartbeat.directory_id)
+    }
+
+    /// Persists and sends Raft's output, applies newly committed entries, and hands the resulting image to the member.
+    async fn advance(
+        &mut self,
+        Components { bootstrap, voter, active, publisher, .. }: &mut Components,
+    ) -> io::Result<()> {
+        for entry in voter.advance(|to, message, stored| self.peers.send(to, Message::Raft(message, stored))).await? {
+            active.apply(entry.index, entry.term, entry.data)?;
+        }
+        assert!(voter.stored() >= self.member.stored.get(), "the durable commit index must not decrease");
+        self.member.stored.set(voter.stored());
+        let (image, own) = (active.image().clone(), self.peers.identity());
+        // An image from a later term shows that this leader was deposed, even if Raft does not know yet. The applied
+        // entries are then not its own.
+        let mut term = voter.active_term().filter(|term| *term == active.applied_term());
+        if planted!(DecidesBeforeOwnEntry) {
+            term = voter.active_term();
+        }
+        if active.term() != term {
+            publisher.on_new_term();
+            term.into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));
+        }
+        self.member.is_active.set(term.is_some());
+        for (to, mut reply) in active.set_term(term) {
+            if let (ControllerReply::DescribeQuorum(Ok(state)), Some(term)) = (&mut reply, active.term()) {
+                *state = Some(publisher.describe(&image, own.node_id, term));
+            }
+            publisher.hold(to, image.offset, reply);
+        }
+        voter.sync_voters(&image, bootstrap);
+        self.member.set_receiving(active.receiving());
+        if image.offset > self.member.image().offset {
+            if let Some((feature, level)) = features::unsupported(&image) {
+                return Err(io::Error::other(format!(
+                    "the cluster has finalized {feature} at level {level}, which this version of Corelog \
+                     does not support; upgrade this node"
+                )));
+            }
+            if self.config.is_sole_controller() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
+                tracing::warn!(
+                    "--controllers lists only this node; add the other voters before the next restart, or \
+                     starting on an empty disk could bootstrap a second cluster"
+                );
+            }
+            let was_registered = self.member.is_registered();
+            if image.offset >= self.member.hints.borrow().0 {
+                self.member.hints.take();
+            }
+            self.peers.set_address_book(self.address_book(&image));
+            self.member.set_image(image, active.take_delta());
+            if self.member.is_registered() && !was_registered {
+                voter.log().append(vec![RaftLogRecord::Registered(own.incarnation)]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Broadcasts a new controller nonce immediately, without waiting for the nodes' next heartbeats.
+    fn announce(&self, Components { active, publisher, announced, .. }: &mut Components) {
+        let nonce = active.sessions.nonce();
+        if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
+            publisher.senders().for_each(|to| {
+                self.peers.reply(
+                    to,
+                    Message::ControllerHeartbeat(ControllerHeartbeat {
+                        term,
+                        committed: active.image().offset,
+                        nonce,
+                        lease: None,
+                    }),
+                )
+            });
+        }
+    }
+
+    fn send_to_peers(&self, Components { voter, active, publisher, .. }: &mut Components) {
+        active.rejected.drain(..).for_each(|(to, reason)| self.peers.reply(to, Message::NotRegistered(reason)));
+        let metadata =
+            if voter.leads_with(active.image()) { publisher.metadata_to_send(active, voter.log()) } else { Vec::new() };
+        metadata
+            .into_iter()
+            .chain(publisher.release(active.image()))
+            .for_each(|(to, message)| self.peers.reply(to, message));
+    }
+
+    /// Returns the addresses to stay connected to. Every node connects to the voters. Voters also connect to each
+    /// broker, in order to detect when its process exits.
+    fn address_book(&self, image: &MetadataImage) -> AddressBook {
+        let is_voter = image.voters.contains_key(&self.identity.node_id);
+        let from_flags = self.config.controllers.iter().map(|(id, address)| (*id, address.clone()));
+        let from_voters = image.voters.iter().map(|(id, voter)| (*id, voter.address.clone()));
+        let brokers = image.brokers.values().filter(|broker| is_voter || image.voters.contains_key(&broker.id));
+        let from_brokers = brokers.filter_map(|broker| Some((broker.id, broker.cluster_address()?)));
+        let from_hints = self.member.hints.borrow().1.clone();
+        let mut book: AddressBook = BTreeMap::new();
+        for (id, address) in from_flags
+            .chain(from_voters)
+            .chain(from_brokers)
+            .chain(from_hints)
+            .filter(|(_, address)| !address.is_empty())
+        {
+            let known = book.entry(id).or_default();
+            if !known.contains(&address) {
+                known.push(address);
+            }
+        }
+        book
+    }
+
+    fn on_hello(&mut self, from: Sender, hello: Hello) {
+        if let Some(bootstrapper) = self.bootstrapper.as_mut().filter(|_| hello.identity.node_id == from.node_id) {
+            bootstrapper.on_hello(hello, &mut || self.io.random_u64());
+        }
+    }
+
+    /// Sends hellos to the listed controllers when due. An initial voter continues after bootstrap, to offer the record
+    /// to the others.
+    fn send_hellos(&mut self, is_empty: bool) {
+        if self.io.now() < self.next_hello || (!is_empty && self.bootstrapper.is_none()) {
+            return;
+        }
+        self.next_hello = self.io.now() + if is_empty { HELLO_INTERVAL } else { self.config.timing.heartbeat };
+        let non_voter_hello =
+            || Hello { identity: self.identity.clone(), bootstrap: None, nonce: 0, echo: None, round: None };
+        for to in self.config.controllers.keys().filter(|id| **id != self.identity.node_id) {
+            self.peers
+                .send(*to, Message::Hello(self.bootstrapper.as_ref().map_or_else(non_voter_hello, |it| it.hello(*to))));
+        }
+    }
+
+    fn warn_periodically(&mut self, message: impl FnOnce() -> String) {
+        if self.io.now() >= self.next_warning {
+            self.next_warning = self.io.now() + WARNING_INTERVAL;
+            tracing::warn!("{}", message());
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! Tracks the other nodes through their heartbeats, and sends them metadata and replies on behalf of the active
+//! controller.
+//!
+//! Non-voters receive committed entries, one message per heartbeat. Any node that is behind the retained entries, voter
+//! or not, receives a snapshot. A reply is held briefly until every broker has published the corresponding image, so
+//! that the client can go to any broker next. None of this state is persisted.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::active::{QuorumController, Requester};
+use super::message::{ForwardedRequest, Message, NodeHeartbeat, SnapshotPart};
+use super::snapshot_batches;
+use super::storage::raft_log::RaftLog;
+use crate::controller::voters::{NodeState, QuorumState};
+use crate::controller::{ControllerReply, ControllerRequest};
+use crate::io::{Instant, Io};
+use crate::link::frame::Sender;
+use crate::metadata::MetadataImage;
+use crate::protocol::{ApiError, ErrorCode, Uuid};
+
+/// A peer incarnation is dropped after this long without a heartbeat. At most `MAX_PEERS` are tracked.
+const PEER_EXPIRY: Duration = Duration::from_secs(120);
+const MAX_PEERS: usize = 4096;
+/// Maximum time that a reply is held while waiting for brokers to publish its metadata.
+const MAX_REPLY_HOLD: Duration = Duration::from_millis(500);
+/// Maximum size of the entries in one message, in bytes.
+const WINDOW_BYTES: u64 = 4 << 20;
+/// The cached snapshot is dropped after being unused for this long.
+const SNAPSHOT_CACHE_TTL: Duration = Duration::from_secs(10);
+/// A voter counts as alive if its last heartbeat is more recent than this.
+const VOTER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node can be added as a voter only if it was fully caught up within this many milliseconds.
+const CAUGHT_UP_WITHIN_MS: i64 = 5_000;
+
+/// Tracks each node's metadata progress, deduplicates its requests, and decides which metadata and replies to send to
+/// it.
+pub(super) struct Publisher {
+    io: Io,
+    /// The known peers, by incarnation id.
+    peers: BTreeMap<Uuid, PeerState>,
+    held: VecDeque<HeldReply>,
+    snapshot: Option<Snapshot>,
+}
+
+struct PeerState {
+    sender: Sender,
+    node_heartbeat: NodeHeartbeat,
+    last_seen: Instant,
+    last_seen_ms: i64,
+    caught_up_ms: i64,
+    /// True if no metadata has been sent to the peer since its last heartbeat.
+    is_ready_for_metadata: bool,
+    /// The lowest request number that the peer still waits for; see [`ForwardedRequest::oldest`].
+    oldest: u64,
+    /// The peer's requests in this term by number, each with its reply once sent. Used for deduplication.
+    requests: BTreeMap<u64, Option<Message>>,
+}
+
+struct HeldReply {
+    to: Requester,
+    offset: i64,
+    reply: ControllerReply,
+    until: Instant,
+}
+
+struct Snapshot {
+    index: u64,
+    term: u64,
+    parts: Vec<Bytes>,
+    used: Instant,
+}
+
+impl Publisher {
+    pub(super) fn new(io: &Io) -> Publisher {
+        Publisher { io: io.clone(), peers: BTreeMap::new(), held: VecDeque::new(), snapshot: None }
+    }
+
+    pub(super) fn on_heartbeat(&mut self, sender: Sender, node_heartbeat: NodeHeartbeat, image: &MetadataImage) {
+        let (last_seen, last_seen_ms) = (self.io.now(), self.io.wall_clock_ms());
+        if !self.peers.contains_key(&sender.incarnation) {
+            self.peers.retain(|_, it| last_seen.since(it.last_seen) < PEER_EXPIRY);
+            if self.peers.len() >= MAX_PEERS {
+                return;
+            }
+        }
+        let (oldest, requests) = Default::default();
+        let new = PeerState {
+            sender,
+            node_heartbeat,
+            last_seen,
+            last_seen_ms,
+            caught_up_ms: -1,
+            is_ready_for_metadata: true,
+            oldest,
+            requests,
+        };
+        let it = self.peers.entry(sender.incarnation).or_insert(new);
+        (it.node_heartbeat, it.last_seen, it.last_seen_ms, it.is_ready_for_metadata) =
+            (node_heartbeat, last_seen, last_seen_ms, true);
+        if node_heartbeat.applied >= image.offset {
+            it.caught_up_ms = last_seen_ms;
+        }
+    }
+
+    /// Returns all peer incarnations that sent a heartbeat recently.
+    pub(super) fn senders(&self) -> impl Iterator<Item = Sender> {
+        self.peers.values().map(|it| it.sender)
+    }
+
+    /// Returns the incarnation of `node_id` that sent the most recent heartbeat.
+    pub(super) fn latest_incarnation(&self, node_id: i32) -> Option<Sender> {
+        self.newest(node_id).map(|it| it.sender)
+    }
+
+    fn newest(&self, node_id: i32) -> Option<&PeerState> {
+        self.peers.values().filter(|it| it.sender.node_id == node_id).max_by_key(|it| it.last_seen)
+    }
+
+    /// Forgets requests that have no reply yet, since a term change may have dropped them. Their retries are then
+    /// handled as new.
+    pub(super) fn on_new_term(&mut self) {
+        self.peers.values_mut().for_each(|it| it.requests.retain(|_, reply| reply.is_some()));
+    }
+
+    /// Queues a request for the controller unless it is a duplicate. For a duplicate, returns the cached reply if there
+    /// is one.
+    pub(super) fn on_request(
+        &mut self,
+        from: Sender,
+        forwarded: ForwardedRequest,
+        active: &mut QuorumController,
+    ) -> Option<Message> {
+        let it = self.peers.get_mut(&from.incarnation)?;
+        it.oldest = it.oldest.max(forwarded.oldest);
+        it.requests = it.requests.split_off(&it.oldest);
+        if planted!(RetryExecutedTwice) {
+            it.requests.remove(&forwarded.number);
+        }
+        if forwarded.number < it.oldest || it.requests.contains_key(&forwarded.number) {
+            return it.requests.get(&forwarded.number)?.clone();
+        }
+        it.requests.insert(forwarded.number, None);
+        match self.check_voter_change(&forwarded.request, active.image()) {
+            Ok(()) => active.enqueue((from, forwarded.number), forwarded.request),
+            Err(reason) => self.hold((from, forwarded.number), -1, forwarded.request.rejected(&reason)),
+        }
+        None
+    }
+
+    /// Rejects voter changes that could leave the quorum without a live majority: adding a node that has not caught up,
+    /// or removing one while too few others are alive.
+    fn check_voter_change(&self, request: &ControllerRequest, image: &MetadataImage) -> Result<(), ApiError> {
+        if let ControllerRequest::RemoveVoter(id, _) = request {
+            let remaining: Vec<Uuid> =
+                image.voters.iter().filter(|(other, _)| *other != id).map(|(_, it)| it.directory_id).collect();
+            let is_alive = |it: &PeerState| self.io.now().since(it.last_seen) < VOTER_LIVENESS_TIMEOUT;
+            let alive = remaining
+                .iter()
+                .filter(|id| self.peers.values().any(|it| it.node_heartbeat.directory_id == **id && is_alive(it)))
+                .count();
+            let reason = format!("Removing node {id} would leave the quorum without a majority of live voters.");
+            return (remaining.is_empty() || 2 * alive > remaining.len())
+                .then_some(())
+                .ok_or(ApiError::new(ErrorCode::RequestTimedOut, reason));
+        }
+        let ControllerRequest::AddVoter(id, voter) = request else { return Ok(()) };
+        let reason = match self.newest(*id) {
+            _ if image.voters.contains_key(id) => return Ok(()),
+            Some(it) if it.node_heartbeat.directory_id != voter.directory_id => {
+                format!("Node {id} has directory id {}, not {}.", it.node_heartbeat.directory_id, voter.directory_id)
+            }
+            Some(it) if self.io.wall_clock_ms() - it.caught_up_ms < CAUGHT_UP_WITHIN_MS => return Ok(()),
+            _ => format!("Node {id} is not replicating the metadata log, or has not caught up yet."),
+        };
+        Err(ApiError::new(ErrorCode::RequestTimedOut, reason))
+    }
+
+    /// Queues a reply that is based on the image at `offset`. If clients depend on that image, the reply waits until
+    /// all brokers have published it.
+    pub(super) fn hold(&mut self, to: Requester, offset: i64, reply: ControllerReply) {
+        let is_for_clients = !matches!(
+            reply,
+            ControllerReply::AlterPartitions(_)
+                | ControllerReply::AllocateProducerIds(_)
+                | ControllerReply::DescribeQuorum(_)
+        );
+        let until = self.io.now() + if is_for_clients { MAX_REPLY_HOLD } else { Duration::ZERO };
+        self.held.push_back(HeldReply { to, offset, reply, until });
+    }
+
+    /// Takes the replies whose image all unfenced brokers have published, or whose hold time has expired.
+    pub(super) fn release(&mut self, image: &MetadataImage) -> Vec<(Sender, Message)> {
+        if self.held.is_empty() {
+            return Vec::new();
+        }
+        let unfenced = image.brokers.values().filter(|broker| broker.status.fence.is_none());
+        let published = unfenced
+            .map(|broker| self.peers.get(&broker.incarnation).map_or(-1, |it| it.node_heartbeat.published))
+            .min();
+        let (now, published) = (self.io.now(), published.unwrap_or(i64::MAX));
+        let (due, held) = self.held.drain(..).partition(|held| held.offset <= published || held.until <= now);
+        self.held = held;
+        let cache_reply = |HeldReply { to: (sender, number), offset, reply, .. }| {
+            let message = Message::Reply(number, offset, reply);
+            if let Some(it) = self.peers.get_mut(&sender.incarnation) {
+                it.requests.insert(number, Some(message.clone()));
+            }
+            (sender, message)
+        };
+        VecDeque::into_iter(due).map(cache_reply).collect()
+    }
+
+    /// Returns the entries or snapshot parts to send to lagging peers. The Raft leader calls this even before it is the
+    /// active controller, because it may need a lagging voter to get there.
+    pub(super) fn metadata_to_send(&mut self, active: &QuorumController, log: &RaftLog) -> Vec<(Sender, Message)> {
+        let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
+        self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_CACHE_TTL);
+        for it in
+            self.peers.values_mut().filter(|it| it.is_ready_for_metadata && it.node_heartbeat.applied < image.offset)
+        {
+            let next = it.node_heartbeat.applied.max(0) as u64 + 1;
+            let voter = image.voters.get(&it.sender.node_id);
+            let message = if next <= log.base_index() {
+                let snapshot = self.snapshot.get_or_insert_with(|| Snapshot::of(active));
+                snapshot.used = now;
+                Message::Snapshot(snapshot.part_after(it.node_heartbeat.receiving))
+            } else if !it.node_heartbeat.has_vote
+                || voter.is_none_or(|voter| voter.directory_id != it.node_heartbeat.directory_id)
+            {
+                let entries = log.entries_within(next..image.offset as u64 + 1, WINDOW_BYTES);
+                Message::Entries(next, entries.into_iter().map(|entry| (entry.term, entry.data)).collect())
+            } else {
+                continue;
+            };
+            it.is_ready_for_metadata = false;
+            messages.push((it.sender, message));
+        }
+        messages
+    }
+
+    /// Builds the DescribeQuorum result, as seen by the active controller `leader` in `term`.
+    pub(super) fn describe(&self, image: &MetadataImage, leader: i32, term: u64) -> QuorumState {
+        let state = |id, directory_id, is_voter| {
+            let of_directory = self.peers.values().filter(|it| it.node_heartbeat.directory_id == directory_id);
+            let (applied, last_seen_ms, caught_up_ms) = match of_directory.max_by_key(|it| it.last_seen) {
+                _ if is_voter && id == leader => (image.offset, self.io.wall_clock_ms(), self.io.wall_clock_ms()),
+                Some(it) => (it.node_heartbeat.applied, it.last_seen_ms, it.caught_up_ms),
+                None => (-1, -1, -1),
+            };
+            NodeState { id, directory_id, is_voter, applied, last_contact_ms: last_seen_ms, caught_up_ms }
+        };
+        let mut nodes: Vec<NodeState> = image.voters.iter().map(|(id, it)| state(*id, it.directory_id, true)).collect();
+        for it in self.peers.values() {
+            if nodes.iter().all(|known| known.directory_id != it.node_heartbeat.directory_id) {
+                nodes.push(state(it.sender.node_id, it.node_heartbeat.directory_id, false));
+            }
+        }
+        nodes.sort_by_key(|node| node.id);
+        QuorumState { leader, term, committed: image.offset, nodes }
+    }
+}
+
+impl Snapshot {
+    fn of(active: &QuorumController) -> Snapshot {
+        let parts = snapshot_batches(active.image()).into_iter().map(|(_, records)| records).collect();
+        Snapshot { index: active.image().offset as u64, term: active.applied_term(), parts, used: Instant::default() }
+    }
+
+    fn part_after(&self, received: Option<(u64, u32)>) -> SnapshotPart {
+        let (index, term, count) = (self.index, self.term, self.parts.len() as u32);
+        let number = received.filter(|(of, number)| *of == index && *number < count).map_or(0, |(_, number)| number);
+        SnapshotPart { index, term, number, count, records: self.parts[number as usize].clone() }
+    }
+}

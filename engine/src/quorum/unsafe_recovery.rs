@@ -1,0 +1,169 @@
+//! Disaster recovery for a quorum that has permanently lost its majority or had disks restored. An operator runs these
+//! operations on the metadata log of a stopped node. See server/docs/recovery.md.
+
+use std::io;
+use std::path::Path;
+
+use super::bootstrap::{BootstrapRecord, Identity};
+use super::storage::raft_log::{RaftLog, RaftLogRecord};
+use crate::io::Io;
+use crate::metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
+use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use crate::metadata::{MetadataImage, MetadataRecord, random_id};
+use crate::protocol::Uuid;
+
+/// Added to the next producer id to skip ids issued in lost entries. [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the term
+/// and the metadata offset.
+const PRODUCER_ID_LEAP: i64 = 1 << 32;
+
+/// A stopped node on which `force-standalone` can run: a voter, or a former voter that was marked as restored and has
+/// not regained its vote.
+pub struct Survivor {
+    log: RaftLog,
+    identity: Identity,
+    image: MetadataImage,
+}
+
+impl Survivor {
+    /// Reads the metadata log in `directory`.
+    ///
+    /// # Errors
+    /// If the log cannot be read or is not a voter's. The message is meant for the operator.
+    pub async fn open(io: &Io, directory: &Path) -> io::Result<Survivor> {
+        let (mut log, identity) = open(io, directory).await?;
+        let Some(image) = take_voter_image(&mut log, &identity)? else {
+            return Err(io::Error::other(
+                "this node is not a voter and does not have the full metadata; run this command on a voter",
+            ));
+        };
+        Ok(Survivor { log, identity, image })
+    }
+
+    /// Returns the surviving node's id.
+    pub fn node_id(&self) -> i32 {
+        self.identity.node_id
+    }
+
+    /// Returns the image built from all local entries, including those not known to be committed: any of them may have
+    /// reached a majority.
+    pub fn image(&self) -> &MetadataImage {
+        &self.image
+    }
+
+    /// Atomically makes this node the only voter, in a new cluster epoch. Nodes that learn of that epoch discard their
+    /// own metadata.
+    ///
+    /// # Errors
+    /// If the log cannot be written.
+    pub async fn force_standalone(mut self, io: &Io) -> io::Result<()> {
+        for record in self.records() {
+            self.image.apply(&record).map_err(io::Error::other)?;
+        }
+        self.image.offset += i64::from(UNSAFE_RECOVERY_EPOCH_BUMP);
+        let state = self.log.persistent();
+        let cluster_id = state.bootstrap.as_ref().expect("a voter must have a bootstrap record").cluster_id;
+        let bootstrap =
+            BootstrapRecord { cluster_id, voters: [(self.identity.node_id, self.identity.directory_id)].into() };
+        // The epoch is random, so that two survivors that were both forced can detect the conflict.
+        let epochs = [&state.cluster_epochs[..], &[(io.random_u64() as u32).max(1)]].concat();
+        self.log.force_standalone(bootstrap, epochs, &self.image, UNSAFE_RECOVERY_EPOCH_BUMP as u64).await
+    }
+
+    fn records(&self) -> Vec<MetadataRecord> {
+        let others = self.image.voters.keys().filter(|id| **id != self.identity.node_id);
+        let mut records: Vec<_> = others.map(|id| MetadataRecord::Voter { id: *id, voter: None }).collect();
+        let Identity { node_id, directory_id, .. } = self.identity;
+        let own = Voter { directory_id, ..self.image.voters[&node_id].clone() };
+        records.push(MetadataRecord::Voter { id: node_id, voter: Some(own) });
+        records.push(MetadataRecord::ProducerIds { next: self.image.next_producer_id + PRODUCER_ID_LEAP });
+        for broker in self.image.brokers.values() {
+            // Clear the incarnation: the broker may have registered again in a lost entry, and would then not recognize
+            // this one.
+            let status = BrokerStatus { fence: Some(FenceReason::Restarted), survived_connection_refused: false };
+            let reset = Broker { incarnation: Uuid::ZERO, status, ..Broker::clone(broker) };
+            records.push(MetadataRecord::RegisterBroker(reset));
+        }
+        for topic in self.image.topics.values() {
+            for (partition, before) in (0..).zip(&topic.partitions) {
+                let state = PartitionState {
+                    leader: NO_LEADER,
+                    leader_epoch: before.leader_epoch + UNSAFE_RECOVERY_EPOCH_BUMP,
+                    partition_epoch: before.partition_epoch + UNSAFE_RECOVERY_EPOCH_BUMP,
+                    // Treat the next election as unclean (replication R22): a lost entry may have removed these
+                    // replicas from the ISR or ELR.
+                    unclean_epoch: before.leader_epoch + UNSAFE_RECOVERY_EPOCH_BUMP + 1,
+                    ..before.clone()
+                };
+                records.push(MetadataRecord::Partition { topic_id: topic.id, partition, state });
+            }
+        }
+        records
+    }
+}
+
+/// Resets a node to empty, with a new directory id, if its bootstrap can never reach a majority (bootstrap F6).
+///
+/// # Errors
+/// If the node has not recorded that its bootstrap failed, or on an I/O error. The message is meant for the operator.
+pub async fn abort_bootstrap(io: &Io, directory: &Path) -> io::Result<()> {
+    let (mut log, identity) = open(io, directory).await?;
+    let mut has_entries = log.persistent().last_index() > 0;
+    if planted!(AbandonWithEntry) {
+        has_entries = false;
+    }
+    let error = match log.persistent() {
+        state if state.bootstrap.is_none() => "this node has no bootstrap to abort",
+        _ if has_entries => {
+            "this node's cluster has already been running; if its quorum is lost, see `corelog metadata \
+             force-standalone`"
+        }
+        state if !state.bootstrap_failed => {
+            "this node's bootstrap may still succeed; start all nodes listed in --controllers, and this node \
+             will log a warning if it cannot"
+        }
+        _ => {
+            if planted!(AbandonKeepsDirectory) {
+                return log.reset(vec![RaftLogRecord::Identity(identity)]).await;
+            }
+            let directory_id = random_id(&mut || io.random_u64());
+            return log.reset(vec![RaftLogRecord::Identity(Identity { directory_id, ..identity })]).await;
+        }
+    };
+    Err(io::Error::other(error))
+}
+
+/// Gives a restored disk a new directory id, so that it loses its vote and its ISR and ELR memberships: it cannot know
+/// what it acknowledged after the copy was made. A voter's metadata is saved, in case most voters are marked and no
+/// other copy remains. Returns the node id.
+///
+/// # Errors
+/// If the node is the only voter or not part of a cluster, or on an I/O error. The message is meant for the operator.
+pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
+    let (mut log, identity) = open(io, directory).await?;
+    let image = take_voter_image(&mut log, &identity)?;
+    if image.as_ref().is_some_and(|image| image.voters.len() == 1) {
+        return Err(io::Error::other(
+            "this node is the only voter and has the only copy of the metadata; start it without marking it as \
+             restored",
+        ));
+    }
+    log.replace_directory_id(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)
+}
+
+/// Takes the node's image if it is a voter, or else the image saved when it was marked as restored.
+fn take_voter_image(log: &mut RaftLog, identity: &Identity) -> io::Result<Option<MetadataImage>> {
+    let has_vote = |image: &MetadataImage| {
+        image.voters.get(&identity.node_id).is_some_and(|voter| voter.directory_id == identity.directory_id)
+    };
+    Ok(log.take_last_image()?.filter(has_vote).or(log.take_saved_image()?))
+}
+
+async fn open(io: &Io, directory: &Path) -> io::Result<(RaftLog, Identity)> {
+    let (log, _) = RaftLog::open(io, directory).await?;
+    let identity = log
+        .persistent()
+        .identity
+        .clone()
+        .ok_or(io::Error::other("this data directory does not belong to a node of a cluster"))?;
+    Ok((log, identity))
+}

@@ -1,0 +1,24 @@
+//! An error code with an optional message, as returned to clients.
+
+use super::ErrorCode;
+
+/// The error code and message with which one item of a request is rejected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiError {
+    /// The Kafka error code. Never `NONE`.
+    pub error: ErrorCode,
+    /// The error message for the client. With `None`, the error code's default message applies.
+    pub message: Option<String>,
+}
+
+impl ApiError {
+    /// Creates an error with a message.
+    pub fn new(error: ErrorCode, message: impl Into<String>) -> ApiError {
+        ApiError { error, message: Some(message.into()) }
+    }
+
+    /// Creates an error without a message.
+    pub fn plain(error: ErrorCode) -> ApiError {
+        ApiError { error, message: None }
+    }
+}

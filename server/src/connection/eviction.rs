@@ -1,0 +1,227 @@
+//! Closes idle and stalled connections, and evicts slow connections that hold memory which others need.
+//!
+//! Invariant: a connection is closed before its own timeout only if memory is scarce ([`is_scarce`]) or another request
+//! is waiting for memory.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::{BYTES_COPIED_PER_COST, Instant, YieldBudget};
+use engine::memory;
+
+use super::reader::request_memory_class;
+use super::{Connection, Connections};
+use crate::broker::Broker;
+use crate::client::ClientState;
+use crate::request::Concurrency;
+use crate::response_memory::is_scarce;
+use crate::{allocator, limits};
+
+/// Memory classes that never exceed their limit, whatever clients do.
+const STRICTLY_LIMITED: [memory::Class; 7] = [
+    memory::Class::RequestsSmall,
+    memory::Class::Requests,
+    memory::Class::RequestsLarge,
+    memory::Class::ResponsesSmall,
+    memory::Class::FetchSessions,
+    memory::Class::ShareSessions,
+    memory::Class::Purgatory,
+];
+
+/// Periodic task that closes idle and stalled connections, and copies unread responses out of shared buffers. Also
+/// releases freed memory and ticks the audit log.
+pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
+    let yield_budget = YieldBudget::new(broker.io());
+    while !broker.is_stopping() {
+        broker.io().sleep(limits::REAPER_INTERVAL).await;
+        allocator::release_free_memory();
+        broker.audit.tick(broker.io().wall_clock_ms());
+        if broker.io().core() == 0 {
+            broker.config.security.audit.tick(broker.io().wall_clock_ms());
+        }
+        // Fetches that wait for record memory do not signal memory pressure themselves.
+        broker.memory_pressure.notify();
+        let now = broker.io().now();
+        let exceeded = broker.core.memory_budget().exceeded();
+        debug_assert!(
+            !exceeded.iter().any(|class| STRICTLY_LIMITED.contains(class)),
+            "memory classes {exceeded:?} exceed their limits"
+        );
+        for connection in connections.list() {
+            yield_budget.spend(1).await;
+            connection.detect_disconnect(now);
+            if connection.has_timed_out(now) {
+                tracing::debug!(peer = %connection.client.peer, "closing idle or stalled connection");
+                connection.stream.shutdown();
+            } else if connection.is_unread_for(limits::SHARED_RESPONSE_STALL, now) {
+                yield_budget.spend(connection.copy_out().div_ceil(BYTES_COPIED_PER_COST)).await;
+            }
+        }
+    }
+}
+
+const RESPONSE_CLASSES: [memory::Class; 3] =
+    [memory::Class::ResponsesSmall, memory::Class::Responses, memory::Class::ResponsesWaiting];
+
+/// Task that evicts connections with stalled responses while response memory is scarce. Each round closes a quarter of
+/// them, longest stalled first.
+pub async fn evict_slow_readers(broker: Rc<Broker>, connections: Rc<Connections>) {
+    let scarce = || RESPONSE_CLASSES.into_iter().filter(|class| is_scarce(broker.core.memory_budget(), *class));
+    loop {
+        broker.memory_pressure.wait_until(|| scarce().next()).await;
+        let (now, mut stalled) = (broker.io().now(), connections.list());
+        stalled.retain(|connection| {
+            !connection.is_evicted.get() && scarce().any(|class| connection.is_evictable(class, now))
+        });
+        stalled.sort_by_key(|connection| connection.stalled_since());
+        let quarter = stalled.len().div_ceil(4);
+        for connection in stalled.into_iter().take(quarter) {
+            connection.warn_closed(
+                "response memory is low, and this client's responses are not being read or are queued behind a \
+                 waiting request",
+            );
+            connection.evict();
+        }
+        broker.io().sleep(limits::EVICTION_DELAY).await;
+    }
+}
+
+impl Connections {
+    /// Frees request memory of `class` for waiting requests by evicting connections.
+    ///
+    /// Connections with a stalled request are always evicted. Those whose requests arrive slowly, or are queued behind
+    /// an earlier request or response, are evicted slowest first until they hold at most half of the class. If all
+    /// clients are slow merely because there are many, the remaining ones can then make progress.
+    pub(super) fn evict_slow_senders(&self, broker: &Broker, class: memory::Class) {
+        let now = broker.io().now();
+        let recently = |last: Instant| now.since(last) < limits::EVICTION_DELAY;
+        if self.last_eviction_at.get().is_some_and(recently) {
+            return;
+        }
+        self.last_eviction_at.set(Some(now));
+        let responses_stalled = self.list().iter().any(|connection| {
+            connection.is_unread_for(limits::RESPONSE_STALL, now)
+                || connection.is_starved_for(limits::LARGE_RESPONSE_STALL, now)
+        });
+        let is_candidate = |connection: &Rc<Connection>| {
+            let body = connection.partial_request.get().filter(|body| body.class() == class && body.is_slow(now));
+            let slow = body.map(|body| (!body.is_stalled(now), body.rate(now), body.held));
+            let waiting = || {
+                connection.unread_bytes(class, now).or_else(|| connection.parked_bytes(class, responses_stalled, now))
+            };
+            let slow = slow.or_else(|| waiting().map(|bytes| (true, 0, bytes)));
+            slow.filter(|_| !connection.is_evicted.get())
+        };
+        let mut slow: Vec<_> = self
+            .list()
+            .into_iter()
+            // On a tie, evict the newest connection first.
+            .rev()
+            .filter_map(|connection| {
+                is_candidate(&connection).map(|(is_progressing, rate, held)| (is_progressing, rate, held, connection))
+            })
+            .collect();
+        slow.sort_by_key(|(is_progressing, rate, ..)| (*is_progressing, *rate));
+        let mut held_by_slow: usize = slow.iter().map(|(_, _, held, _)| held).sum();
+        for (is_progressing, _, held, connection) in slow {
+            if is_progressing && held_by_slow <= broker.core.memory_budget().limit(class) / 2 {
+                break;
+            }
+            held_by_slow -= held;
+            connection.warn_closed(
+                "request memory is low, and this client's request is arriving slowly or is blocked behind an \
+                 earlier one",
+            );
+            connection.evict();
+        }
+    }
+}
+
+impl Connection {
+    /// Returns the bytes of `class` held by a blocked request. A request is blocked if it is queued behind one that may
+    /// wait for a long time, or if it needs response memory while `responses_stalled` is true.
+    fn parked_bytes(&self, class: memory::Class, responses_stalled: bool, now: Instant) -> Option<usize> {
+        let waits_for_disk = self.window.borrow().concurrency == Concurrency::Produce;
+        let starving = self
+            .client
+            .starved_since
+            .get()
+            .filter(|_| responses_stalled)
+            .map(|since| (self.last_request_bytes.get(), since));
+        let (bytes, since) =
+            self.parked.get().or(starving).filter(|(bytes, _)| request_memory_class(*bytes) == class)?;
+        (!waits_for_disk && now.since(since) >= limits::EVICTION_DELAY).then_some(bytes)
+    }
+
+    /// Returns the bytes of `class` held by requests queued behind a response that the client is not reading.
+    fn unread_bytes(&self, class: memory::Class, now: Instant) -> Option<usize> {
+        let window = self.window.borrow();
+        let sizes = window.queue.iter().map(|started| started.bytes).chain(self.parked.get().map(|(bytes, _)| bytes));
+        Some(sizes.filter(|bytes| request_memory_class(*bytes) == class).sum())
+            .filter(|bytes| *bytes > 0 && self.is_unread_for(limits::RESPONSE_STALL, now))
+    }
+
+    /// Returns true if the current socket write has been blocked for at least `time`.
+    fn is_unread_for(&self, time: Duration, now: Instant) -> bool {
+        self.writing_since.get().is_some_and(|since| now.since(since) >= time)
+    }
+
+    /// Returns true if a request has waited at least `time` for large-response memory.
+    fn is_starved_for(&self, time: Duration, now: Instant) -> bool {
+        self.client.starved_since.get().is_some_and(|since| now.since(since) >= time)
+    }
+
+    /// Returns true if the client is waiting for the broker: for a response, for memory, or for a throttle to end.
+    fn is_client_waiting(&self, now: Instant) -> bool {
+        self.window.borrow().in_flight > 0 || self.client.starved_since.get().is_some() || now < self.muted_until.get()
+    }
+
+    /// Returns when the writer last made progress, or `None` if no response is outstanding.
+    fn stalled_since(&self) -> Option<Instant> {
+        self.writing_since.get().or(self.awaiting_since.get())
+    }
+
+    /// Returns true if the connection's responses hold memory of `class` and have stalled long enough to justify
+    /// eviction under memory pressure.
+    fn is_evictable(&self, class: memory::Class, now: Instant) -> bool {
+        let timeout = match class {
+            // A consumer may legitimately leave records unread between polls.
+            memory::Class::Responses if self.client.is_consumer.get() && self.writing_since.get().is_some() => {
+                limits::WRITE_TIMEOUT
+            }
+            memory::Class::Responses => limits::LARGE_RESPONSE_STALL,
+            _ => limits::RESPONSE_STALL,
+        };
+        self.stalled_since().is_some_and(|since| now.since(since) >= timeout) && self.holds(class)
+    }
+
+    /// Checks whether the client disconnected during a long-waiting request. The reader may not be reading at that
+    /// time, and would then miss the end of the stream.
+    fn detect_disconnect(&self, now: Instant) {
+        let waits = self.is_client_waiting(now);
+        let is_quiet = now.since(self.last_active.get()) >= limits::REAPER_INTERVAL;
+        if waits && is_quiet && self.client.state() == ClientState::Connected && self.stream.is_peer_closed() {
+            self.client.advance_state(ClientState::Closing);
+        }
+    }
+
+    /// Returns true if a write, a partial request or the idle connection has exceeded its timeout.
+    fn has_timed_out(&self, now: Instant) -> bool {
+        let quiet = now.since(self.last_active.get());
+        let waits = self.is_client_waiting(now);
+        let stalled = self.is_unread_for(limits::WRITE_TIMEOUT, now);
+        let in_body = self.partial_request.get().is_some_and(|body| body.reading_since.is_some());
+        stalled
+            || in_body && quiet > limits::PARTIAL_REQUEST_TIMEOUT
+            || !waits && quiet > self.broker.limits.idle_timeout
+    }
+
+    /// Closes the connection to free its memory for others.
+    fn evict(&self) {
+        self.broker.io().stats().rejections.slow.add(1);
+        self.is_evicted.set(true);
+        self.client.advance_state(ClientState::Disconnected);
+        self.stream.shutdown();
+        self.changed.notify();
+    }
+}

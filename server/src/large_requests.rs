@@ -1,0 +1,56 @@
+//! Limits how much response memory large requests may hold while they are being handled.
+//!
+//! Invariant: the requests of one pool hold at most half of the response memory. Handling one can take a long time, and
+//! its memory cannot be reclaimed in the meantime.
+
+use std::cell::Cell;
+
+use engine::io::local::{FifoLock, Notify};
+use engine::memory::Class;
+use engine::node::Core;
+use futures_lite::future;
+
+use crate::client::Client;
+
+/// A FIFO pool of memory for one kind of large request, sized at half of the response memory.
+#[derive(Default)]
+pub struct LargeRequestPool {
+    used: Cell<usize>,
+    queue: FifoLock,
+    freed: Notify,
+}
+
+/// One request's share of a [`LargeRequestPool`], released on drop.
+pub struct PoolPermit<'a> {
+    pool: &'a LargeRequestPool,
+    /// Size of the share in bytes.
+    pub bytes: usize,
+}
+
+impl LargeRequestPool {
+    /// Waits for `bytes` of the pool, capped at the pool's size. Returns `None` if the client disconnects first.
+    pub async fn acquire(&self, core: &Core, client: &Client, bytes: usize) -> Option<PoolPermit<'_>> {
+        let max = core.memory_budget().limit(Class::Responses) / 2;
+        let bytes = bytes.min(max);
+        let acquired = async {
+            let _guard = self.queue.lock().await;
+            self.freed.wait_until(|| (self.used.get() + bytes <= max).then_some(())).await;
+            self.used.update(|used| used + bytes);
+            client.starved_since.set(None);
+            Some(PoolPermit { pool: self, bytes })
+        };
+        let closing = async {
+            client.starved_since.set(Some(core.io().now()));
+            client.closing().await;
+            None
+        };
+        future::or(acquired, closing).await
+    }
+}
+
+impl Drop for PoolPermit<'_> {
+    fn drop(&mut self) {
+        self.pool.used.update(|used| used - self.bytes);
+        self.pool.freed.notify();
+    }
+}

@@ -1,0 +1,454 @@
+//! The context of a request being handled, and its encoded response.
+//!
+//! Invariant: requests and responses own their reservations from the core's memory budget and release them on drop. API
+//! semantics are left to the handlers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::io::Instant;
+use engine::limits::WAITER_BYTES;
+use engine::memory::{Class as Memory, MemoryBudget, Reservation};
+use engine::node::coordinators::Stopping;
+use engine::protocol::frame::PREFIX_BYTES;
+use engine::protocol::messages::{FetchRequest, JoinGroupRequest, ProduceRequest, ShareFetchRequest, SyncGroupRequest};
+use engine::protocol::{
+    ApiKey, DecodeError, Decoder, EncodeError, Encoder, MAX_ELEMENTS, Message, Request, RequestHeader, ResponseHeader,
+};
+use engine::stats::RequestRejections;
+
+use crate::apis::Api;
+use crate::client::Client;
+use crate::quota::QuotaManager;
+use crate::{limits, stats};
+
+/// Which other requests on the same connection may be processed concurrently with a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Concurrency {
+    /// May run concurrently with other Produce requests.
+    Produce,
+    /// May run concurrently with other Fetch requests.
+    Fetch,
+    /// Must not run concurrently with any other request.
+    Barrier,
+}
+
+/// An error in handling a request that closes the connection.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectionError {
+    /// The request cannot be decoded.
+    #[error("malformed request: {0}")]
+    Malformed(#[from] DecodeError),
+    /// The request has more array elements in total than the given limit.
+    #[error("the request has more than {0} array elements; the limit is one element per 4 KiB of --memory")]
+    TooManyElements(usize),
+    /// The API or its version is not supported.
+    #[error("{} version {version} is not supported", api_key.name())]
+    Unsupported {
+        /// The API key in the request header.
+        api_key: ApiKey,
+        /// The API version in the request header.
+        version: i16,
+    },
+    /// The response cannot be encoded in the request's API version.
+    #[error("cannot encode the response: {0}")]
+    Encode(#[from] EncodeError),
+    /// The client has not authenticated, or its session is no longer valid.
+    #[error("{0}")]
+    Unauthenticated(&'static str),
+    /// The client disconnected while the request was waiting for memory.
+    #[error("the client disconnected")]
+    Disconnected,
+    /// This broker's metadata is stale and is not being updated. See [`engine::node::Core::has_stale_metadata`].
+    #[error(
+        "this broker's metadata is stale and is not being updated; closing the connection so that the client \
+         tries another broker"
+    )]
+    StaleMetadata,
+    /// The node is stopping.
+    #[error("the node is stopping")]
+    Stopping,
+}
+
+impl ConnectionError {
+    /// Increments the rejected-request counter that matches this error, if there is one.
+    pub fn count(&self, rejections: &RequestRejections) {
+        match self {
+            ConnectionError::Unauthenticated(_) | ConnectionError::Disconnected => {}
+            ConnectionError::TooManyElements(_) => rejections.size.add(1),
+            ConnectionError::Malformed(_) => rejections.malformed.add(1),
+            ConnectionError::Unsupported { .. } => rejections.unsupported.add(1),
+            ConnectionError::Encode(_) | ConnectionError::StaleMetadata | ConnectionError::Stopping => {
+                rejections.no_response.add(1)
+            }
+        }
+    }
+}
+
+impl From<Stopping> for ConnectionError {
+    fn from(_: Stopping) -> ConnectionError {
+        ConnectionError::Stopping
+    }
+}
+
+/// A request being handled: its decoded header, its still encoded body, its client, and its quota and memory
+/// accounting.
+pub struct RequestContext {
+    /// The API being called.
+    pub api: Api,
+    /// The API key from the request header.
+    pub api_key: ApiKey,
+    /// The API version of the request and its response.
+    pub version: i16,
+    /// The client that sent the request.
+    pub client: Rc<Client>,
+    /// The quota manager that the request is charged to.
+    pub quotas: Rc<QuotaManager>,
+    /// See [`crate::security::changes::catch_up`].
+    pub has_stale_acls: Cell<bool>,
+    /// The throttle time that the request has incurred so far.
+    throttle: Cell<Duration>,
+    /// Processing time that has not yet been charged to the request quota.
+    processing_time: Cell<Duration>,
+    /// Start of the current stretch of processing; `None` while the request is not being timed.
+    processing_since: Cell<Option<Instant>>,
+    /// When the request header was decoded.
+    started_at: Instant,
+    correlation_id: i32,
+    frame: Bytes,
+    client_id: Bytes,
+    body: usize,
+    /// Maximum total number of array elements allowed in the request.
+    max_elements: usize,
+    /// Memory reserved for the frame.
+    reservation: RefCell<Reservation>,
+    /// For a large request, the memory reserved for its decoded form and its response.
+    pub decode_memory: RefCell<Vec<Reservation>>,
+}
+
+impl RequestContext {
+    /// Decodes the request header in `frame` and takes over the frame's memory reservation.
+    ///
+    /// # Errors
+    /// If the header is malformed, or the API or version is not supported on the client's listener.
+    pub fn open(
+        frame: Bytes,
+        reservation: Reservation,
+        client: Rc<Client>,
+        quotas: Rc<QuotaManager>,
+        max_elements: usize,
+    ) -> Result<RequestContext, ConnectionError> {
+        let mut decoder = Decoder::new(&frame);
+        let header = RequestHeader::decode(&mut decoder)?;
+        let (api_key, version) = (header.api_key, header.api_version);
+        let is_known = header.is_supported_version() || api_key == ApiKey::ApiVersions;
+        let is_supported = |api: &Api| is_known && api.is_supported_on(client.endpoint_type());
+        let api = Api::of(api_key).filter(is_supported).ok_or(ConnectionError::Unsupported { api_key, version })?;
+        let client_id = header.client_id.as_deref().map_or(Bytes::new(), |id| frame.slice_ref(id.as_bytes()));
+        let body = frame.len() - decoder.remaining().len();
+        let correlation_id = header.correlation_id;
+        let (throttle, processing_time, processing_since) = Default::default();
+        let started_at = stats::record_request(&quotas, api_key, frame.len() + PREFIX_BYTES);
+        Ok(RequestContext {
+            api,
+            api_key,
+            version,
+            client,
+            quotas,
+            throttle,
+            processing_time,
+            processing_since,
+            started_at,
+            correlation_id,
+            client_id,
+            body,
+            max_elements,
+            frame,
+            reservation: RefCell::new(reservation),
+            decode_memory: RefCell::default(),
+            has_stale_acls: Cell::new(false),
+        })
+    }
+
+    /// Returns the name of the listener that received the request. Responses advertise the broker endpoints of this
+    /// listener.
+    pub fn listener(&self) -> &str {
+        self.client.listener.config.name()
+    }
+
+    /// Returns which requests on the same connection may run concurrently with this one.
+    pub fn concurrency(&self) -> Concurrency {
+        match self.api_key {
+            ApiKey::Produce => Concurrency::Produce,
+            ApiKey::Fetch => Concurrency::Fetch,
+            _ => Concurrency::Barrier,
+        }
+    }
+
+    /// Returns the client id from the request header, or an empty string if it is null.
+    pub fn client_id(&self) -> &str {
+        std::str::from_utf8(&self.client_id).expect("the client id was validated as UTF-8 when the header was decoded")
+    }
+
+    /// Decodes the request body. Trailing bytes are ignored, as in Kafka.
+    ///
+    /// # Errors
+    /// If the body is malformed or has too many array elements.
+    pub fn decode<'a, R: Request<'a>>(&'a self) -> Result<R, ConnectionError> {
+        let mut decoder = Decoder::with_max_elements(self.body(), self.max_elements);
+        R::decode(&mut decoder, self.version).map_err(|error| match error {
+            DecodeError::TooManyElements if self.max_elements < MAX_ELEMENTS => {
+                ConnectionError::TooManyElements(self.max_elements)
+            }
+            error => error.into(),
+        })
+    }
+
+    /// Returns true if the request has so many array elements that its decoded form is far larger than its frame. Only
+    /// checks Produce, Fetch, ShareFetch, JoinGroup and SyncGroup.
+    pub fn has_many_elements(&self) -> bool {
+        fn exceeds_limit<'a, R: Request<'a>>(context: &'a RequestContext) -> bool {
+            let mut decoder = Decoder::with_max_elements(context.body(), limits::MAX_UNRESERVED_ELEMENTS);
+            matches!(R::decode(&mut decoder, context.version), Err(DecodeError::TooManyElements))
+        }
+        self.size() > limits::SMALL_REQUEST
+            && match self.api_key {
+                ApiKey::Produce => exceeds_limit::<ProduceRequest<'_>>(self),
+                ApiKey::Fetch => exceeds_limit::<FetchRequest<'_>>(self),
+                ApiKey::ShareFetch => exceeds_limit::<ShareFetchRequest<'_>>(self),
+                ApiKey::JoinGroup => exceeds_limit::<JoinGroupRequest<'_>>(self),
+                ApiKey::SyncGroup => exceeds_limit::<SyncGroupRequest<'_>>(self),
+                _ => false,
+            }
+    }
+
+    /// Returns the encoded request without its header.
+    pub fn body(&self) -> &[u8] {
+        &self.frame[self.body..]
+    }
+
+    /// Converts `slice`, which borrows from the request frame, to `Bytes` without copying.
+    ///
+    /// # Panics
+    /// If `slice` is not part of the frame.
+    pub fn share(&self, slice: &[u8]) -> Bytes {
+        if slice.is_empty() { Bytes::new() } else { self.frame.slice_ref(slice) }
+    }
+
+    /// Encodes `response` in the request's API version.
+    ///
+    /// # Errors
+    /// If the response has a value that this version cannot represent.
+    pub fn respond<'r>(&self, response: &impl Message<'r>) -> Result<Response, ConnectionError> {
+        self.respond_with_version(response, self.version)
+    }
+
+    /// Encodes `response` in the given API version instead of the request's.
+    ///
+    /// # Errors
+    /// If the response has a value that `version` cannot represent.
+    pub fn respond_with_version<'r>(
+        &self,
+        response: &impl Message<'r>,
+        version: i16,
+    ) -> Result<Response, ConnectionError> {
+        let throttle = self.charge_time();
+        let mut encoder = Encoder::frame();
+        encoder.throttle(i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX));
+        ResponseHeader { correlation_id: self.correlation_id }.encode(&mut encoder, self.api_key, version);
+        response.encode(&mut encoder, version);
+        let chunks = encoder.finish()?;
+        let memory = match self.api_key {
+            ApiKey::Fetch | ApiKey::ShareFetch => chunks.iter().map(Bytes::len).sum(),
+            _ => distinct_bytes(&chunks),
+        };
+        Ok(Response {
+            chunks,
+            memory,
+            reservation: None,
+            interim_reservation: None,
+            close: false,
+            throttle,
+            has_own_memory: false,
+        })
+    }
+
+    /// Records the response's size and the request's latency in the metrics, unless nothing is sent.
+    pub fn record_response(&self, response: &Response) {
+        if !response.chunks.is_empty() {
+            stats::record_response(&self.quotas, self.api_key, self.started_at, response.bytes());
+        }
+    }
+
+    /// Returns the time until which the request may wait for new records on `partitions` partitions. The result is
+    /// `Ok(deadline)` if purgatory memory could be reserved. Otherwise it is `Err` with a near deadline, so that the
+    /// client retries soon.
+    pub fn wait_deadline(
+        &self,
+        memory_budget: &MemoryBudget,
+        partitions: usize,
+        deadline: Instant,
+    ) -> Result<Instant, Instant> {
+        match self.try_enter_purgatory(memory_budget, partitions) {
+            true => Ok(deadline),
+            false => Err(deadline.min(self.quotas.now() + limits::WAIT_WITHOUT_MEMORY)),
+        }
+    }
+
+    /// Tries to reserve purgatory memory for a request that will wait on `partitions` partitions or on other clients.
+    /// On success, releases its request memory, so that waiting requests cannot block the requests they are waiting
+    /// for.
+    pub fn try_enter_purgatory(&self, memory_budget: &MemoryBudget, partitions: usize) -> bool {
+        if self.reservation.borrow().class() == Memory::Purgatory {
+            return true;
+        }
+        let bytes = self.size() + partitions * WAITER_BYTES;
+        let waiting = memory_budget.try_reserve(Memory::Purgatory, bytes);
+        let is_reserved = waiting.is_some();
+        if let Some(waiting) = waiting {
+            self.reservation.replace(waiting);
+            self.decode_memory.take();
+        }
+        is_reserved
+    }
+
+    /// Returns the size of the request in bytes, including the length prefix.
+    pub fn size(&self) -> usize {
+        self.frame.len() + PREFIX_BYTES
+    }
+
+    /// Raises the request's throttle time to at least `time`.
+    pub fn throttle(&self, time: Duration) {
+        self.throttle.set(self.throttle.get().max(time));
+    }
+
+    /// Returns the throttle time that the request has incurred so far.
+    pub fn throttle_time(&self) -> Duration {
+        self.throttle.get()
+    }
+
+    /// Charges the processing time to the client's request quota and returns the resulting overall throttle time.
+    fn charge_time(&self) -> Duration {
+        let quotas = &self.quotas;
+        if quotas.has_quotas() {
+            let running = self.processing_since.get().map(|since| quotas.now().since(since)).unwrap_or_default();
+            let processing_time = self.processing_time.replace(Duration::ZERO) + running;
+            self.processing_since.set(self.processing_since.get().map(|_| quotas.now()));
+            self.throttle(quotas.record_time(&self.client, self.client_id(), processing_time));
+        }
+        self.throttle.get()
+    }
+
+    /// Runs `work` and, if any quotas are set, adds its duration to the request's processing time.
+    pub fn timed<T>(&self, work: impl FnOnce() -> T) -> T {
+        if !self.quotas.has_quotas() {
+            return work();
+        }
+        self.processing_since.set(Some(self.quotas.now()));
+        let done = work();
+        if let Some(since) = self.processing_since.take() {
+            self.processing_time.set(self.processing_time.get() + self.quotas.now().since(since));
+        }
+        done
+    }
+}
+
+/// An encoded response, with the memory reserved for it.
+pub struct Response {
+    /// The buffers to send; empty if the client expects no response.
+    pub chunks: Vec<Bytes>,
+    /// Memory used by `chunks`, in bytes. May be less than their total length, because a buffer can appear more than
+    /// once.
+    pub memory: usize,
+    /// Memory reserved for the response.
+    pub reservation: Option<Reservation>,
+    /// A temporary reservation that covers the remainder of the response until its full size can be reserved.
+    pub interim_reservation: Option<Reservation>,
+    /// Whether to close the connection after sending the response.
+    pub close: bool,
+    /// How long to stop reading from the connection after this response.
+    pub throttle: Duration,
+    /// True if `chunks` share no buffer with anything else, and so pin no extra memory.
+    pub has_own_memory: bool,
+}
+
+fn buffer_key(chunk: &Bytes) -> (usize, usize) {
+    (chunk.as_ptr().addr(), chunk.len())
+}
+
+/// Returns the total length of `chunks`, counting a repeated buffer once.
+fn distinct_bytes(chunks: &[Bytes]) -> usize {
+    match chunks {
+        [one] => one.len(),
+        _ => chunks.iter().map(buffer_key).collect::<BTreeSet<_>>().into_iter().map(|(_, len)| len).sum(),
+    }
+}
+
+/// Replaces each chunk with a private copy, copying a repeated buffer only once. Returns the number of bytes copied.
+pub fn copy_out<'a>(chunks: impl IntoIterator<Item = &'a mut Bytes>) -> usize {
+    // Keep the originals alive until the end, so that no copy reuses the address of an original.
+    let mut copies: BTreeMap<(usize, usize), (Bytes, Bytes)> = BTreeMap::new();
+    for chunk in chunks {
+        let copied = copies.entry(buffer_key(chunk)).or_insert_with(|| (chunk.clone(), Bytes::copy_from_slice(chunk)));
+        *chunk = copied.1.clone();
+    }
+    copies.into_keys().map(|(_, len)| len).sum()
+}
+
+impl Response {
+    /// Returns a response that sends nothing and keeps the connection open.
+    pub fn empty() -> Response {
+        Response {
+            chunks: Vec::new(),
+            memory: 0,
+            reservation: None,
+            interim_reservation: None,
+            close: false,
+            throttle: Duration::ZERO,
+            has_own_memory: true,
+        }
+    }
+
+    /// Returns a response that sends nothing and closes the connection.
+    pub fn close_connection() -> Response {
+        Response { close: true, ..Response::empty() }
+    }
+
+    /// Copies the chunks so that the response no longer pins shared buffers. Returns the number of bytes copied.
+    pub fn copy_out(&mut self) -> usize {
+        if std::mem::replace(&mut self.has_own_memory, true) {
+            return 0;
+        }
+        copy_out(&mut self.chunks)
+    }
+
+    /// Returns true if the response holds a reservation of the memory class `class`.
+    pub fn holds(&self, class: Memory) -> bool {
+        self.reservation.iter().chain(&self.interim_reservation).any(|reservation| reservation.holds(class))
+    }
+
+    /// Returns the number of bytes to send.
+    pub fn bytes(&self) -> usize {
+        self.chunks.iter().map(Bytes::len).sum()
+    }
+}
+
+/// Returns the memory class for a response of `bytes` bytes.
+pub fn response_memory_class(bytes: usize) -> Memory {
+    if bytes <= limits::SMALL_RESPONSE { Memory::ResponsesSmall } else { Memory::Responses }
+}
+
+/// Tries to reserve memory for the whole response without waiting. Returns the response in `Err` if there is not
+/// enough.
+pub fn try_reserve_response(memory_budget: &MemoryBudget, mut response: Response) -> Result<Response, Response> {
+    let bytes = response.memory;
+    let class = response_memory_class(bytes);
+    let reservation = response.reservation.take().filter(|reservation| reservation.class() == class);
+    let mut reservation = reservation.unwrap_or_else(|| memory_budget.empty_reservation(class));
+    let has_capacity = reservation.try_grow(bytes.saturating_sub(reservation.bytes()));
+    response.reservation = Some(reservation);
+    if has_capacity { Ok(Response { interim_reservation: None, ..response }) } else { Err(response) }
+}

@@ -1,0 +1,98 @@
+//! Reserves memory for responses, waiting for it if necessary.
+//!
+//! Invariant: a wait for memory ends when the client disconnects.
+
+use std::pin::pin;
+
+use engine::memory::{Class, MemoryBudget, Reservation};
+use futures_lite::future;
+
+use crate::broker::Broker;
+use crate::client::{Client, ClientState};
+use crate::limits;
+use crate::request::{ConnectionError, Response, try_reserve_response};
+
+/// Grows `reservation` by `more` bytes and returns it. While waiting, triggers the eviction of clients that do not read
+/// their responses.
+///
+/// # Errors
+/// If the client disconnects first.
+pub async fn wait_for_memory(
+    broker: &Broker,
+    client: &Client,
+    mut reservation: Reservation,
+    more: usize,
+) -> Result<Reservation, ConnectionError> {
+    let class = reservation.class();
+    {
+        let mut grown = pin!(async {
+            reservation.grow_or_overdraw(more).await;
+            true
+        });
+        let timeout = async || {
+            future::or(broker.io().sleep(limits::EVICTION_DELAY), client.disconnected()).await;
+            false
+        };
+        while !future::or(grown.as_mut(), timeout()).await {
+            if client.state() == ClientState::Disconnected {
+                return Err(ConnectionError::Disconnected);
+            }
+            broker.memory_pressure.notify();
+            if class == Class::Responses && client.starved_since.get().is_none() {
+                client.starved_since.set(Some(broker.io().now()));
+            }
+        }
+    }
+    client.starved_since.set(None);
+    Ok(reservation)
+}
+
+/// Waits until memory is reserved for the whole response. If the client disconnects first, returns an empty response
+/// that closes the connection.
+pub async fn with_memory(broker: &Broker, client: &Client, response: Response) -> Response {
+    match try_reserve_response(broker.core.memory_budget(), response) {
+        Ok(response) => response,
+        Err(mut response) => {
+            let reservation =
+                response.reservation.take().expect("a failed attempt to reserve leaves a reservation on the response");
+            let more = response.memory - reservation.bytes();
+            let reservation = wait_for_memory(broker, client, reservation, more).await;
+            reservation.map_or_else(
+                |_| Response::close_connection(),
+                |reservation| Response { reservation: Some(reservation), interim_reservation: None, ..response },
+            )
+        }
+    }
+}
+
+/// Reserves interim memory for a response that was built before its size was known, to cover it until it is written.
+///
+/// If there is no memory, drops the response and closes the connection. Otherwise a client could pile up a megabyte of
+/// group assignment for every tiny request it sends.
+pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
+    let missing = response.memory.saturating_sub(response.reservation.as_ref().map_or(0, Reservation::bytes));
+    if missing <= limits::TINY_RESPONSE {
+        return response;
+    }
+    let memory_budget = broker.core.memory_budget();
+    let interim_reservation = memory_budget.try_reserve(Class::ResponsesWaiting, missing);
+    if is_scarce(memory_budget, Class::ResponsesWaiting) {
+        broker.memory_pressure.notify();
+    }
+    match interim_reservation {
+        Some(_) => Response { interim_reservation, ..response },
+        None => try_reserve_response(memory_budget, response).unwrap_or_else(|_| {
+            broker.io().stats().rejections.no_response.add(1);
+            Response::close_connection()
+        }),
+    }
+}
+
+/// Returns true if response memory of `class` is short enough to justify evictions. [`reserve_interim`] cannot wait, so
+/// its class counts as scarce once it is more than half full.
+pub fn is_scarce(memory_budget: &MemoryBudget, class: Class) -> bool {
+    match class {
+        Class::ResponsesWaiting => memory_budget.used(class) > memory_budget.limit(class) / 2,
+        _ => memory_budget.has_waiters(class),
+    }
+}

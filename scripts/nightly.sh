@@ -33,8 +33,8 @@ step_deny() { cargo_deny bans licenses sources; }
 step_advisories() { cargo_deny advisories; }
 step_models() { scripts/check/models.sh; }
 step_planted_bugs() { cargo_test --package corelog --package corelog-engine --features corelog/planted planted; }
-step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation -- --skip replicated:: --skip secured::; }
-step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation -- replicated:: secured::; }
+step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }
+step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation cluster_seeds::; }
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount

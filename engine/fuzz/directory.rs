@@ -31,7 +31,7 @@ pub const KINDS: [(&str, &str); 8] = [
 
 /// A snapshot of a node's data directory, with one file of each kind selected for fuzzing.
 pub struct Directory {
-    left: written::Left,
+    snapshot: written::DiskSnapshot,
     /// The path of the selected file for each entry of `KINDS`.
     chosen: [PathBuf; KINDS.len()],
 }
@@ -39,24 +39,30 @@ pub struct Directory {
 impl Directory {
     /// Builds the data directory of a killed node. It has segments, and records that are only in the journals.
     pub fn of_killed_node() -> Directory {
-        let mut left = written::with_news(written::left(1, true, 300), 3);
+        let mut snapshot = written::with_undrained_batches(written::write_snapshot(1, true, 300), 3);
         // Reserve files only hold disk space and are never read.
-        left.files.retain(|path, _| !path.ends_with("reserve"));
+        snapshot.files.retain(|path, _| !path.ends_with("reserve"));
         let chosen = KINDS.map(|(kind, ending)| {
-            let is_meant = |path: &&PathBuf| {
+            let is_of_kind = |path: &&PathBuf| {
                 let path = path.to_string_lossy();
                 path.ends_with(ending) && (kind != "checkpoint" || path.contains(kind))
             };
-            let is_free = |path: &&PathBuf| kind == "journal" && left.older.get(*path) == left.files.get(*path);
+            let is_free = |path: &&PathBuf| kind == "journal" && snapshot.older.get(*path) == snapshot.files.get(*path);
             // A partition's first segment is a sealed one.
-            left.files.keys().filter(is_meant).min_by_key(is_free).expect("the fixture must contain a file of each kind").clone()
+            snapshot
+                .files
+                .keys()
+                .filter(is_of_kind)
+                .min_by_key(is_free)
+                .expect("the fixture must contain a file of each kind")
+                .clone()
         });
-        Directory { left, chosen }
+        Directory { snapshot, chosen }
     }
 
     /// Returns the contents of the selected file of the given kind.
     pub fn content(&self, kind: u8) -> &[u8] {
-        &self.left.files[self.path(kind)]
+        &self.snapshot.files[self.path(kind)]
     }
 
     fn path(&self, kind: u8) -> &Path {
@@ -66,7 +72,7 @@ impl Directory {
     /// Creates a simulated node with this directory, in which the file of the given kind is replaced by `content`. Also
     /// returns that file's path.
     pub fn with_file(&self, kind: u8, content: &[u8]) -> (Rc<World>, NodeId, PathBuf) {
-        let (world, node) = self.left.on_disk(1);
+        let (world, node) = self.snapshot.restore(1);
         world.put_file(node, self.path(kind), content);
         // Empty the index, so that the segment is scanned.
         if self.path(kind).extension().is_some_and(|ending| ending == "log") {

@@ -32,7 +32,7 @@ pub const JOURNAL_FILES: usize = 8;
 pub(crate) const JOURNAL_FILE_STEP: u64 = 64 << 10;
 
 /// Minimum journal size per shard, in bytes. Its files must fit a batch of the default maximum size (see
-/// [`max_ordinary_batch_bytes`]).
+/// `max_ordinary_batch_bytes`).
 pub const MIN_JOURNAL_BYTES: u64 = JOURNAL_FILES as u64 * (4 << 20);
 
 /// Returns the size of the largest batch stored in ordinary journal files of `file_bytes`: half a file, so that a file

@@ -148,29 +148,29 @@ pub enum Bug {
     TruncationDropsWholeRange,
     /// Producer state is not rolled back after a truncation.
     TruncationKeepsProducers,
-    /// A checkpoint does not record which truncation its segments reflect (`no-cut-in-checkpoint` in the `truncation`
+    /// A checkpoint does not record which truncation its segments reflect (`no-truncation-in-checkpoint` in the `truncation`
     /// model).
     NoTruncationInCheckpoint,
-    /// Journal replay skips everything written before the last truncation (`older-cut-dropped`).
+    /// Journal replay skips everything written before the last truncation (`older-truncation-dropped`).
     OlderTruncationDropped,
     /// Journal replay skips everything written before the truncation that the checkpoint records
-    /// (`checkpoint-cut-enough`).
+    /// (`checkpoint-truncation-enough`).
     CheckpointTruncationEnough,
-    /// Appends after a truncation are treated as if they had the previous truncation count (`append-keeps-cut`).
+    /// Appends after a truncation are treated as if they had the previous truncation count (`append-keeps-truncation`).
     AppendKeepsTruncationCount,
-    /// A truncation is ignored if its commit group is corrupt (`lost-cut-ignored`).
+    /// A truncation is ignored if its commit group is corrupt (`lost-truncation-ignored`).
     LostTruncationIgnored,
-    /// Recovery does not apply truncations made since the checkpoint to the segments (`no-cut-at-recovery`).
+    /// Recovery does not apply truncations made since the checkpoint to the segments (`no-truncation-at-recovery`).
     NoTruncationAtRecovery,
-    /// Segment files are truncated before the truncation is in the journal (`segments-cut-early`).
+    /// Segment files are truncated before the truncation is in the journal (`segments-truncated-early`).
     SegmentsTruncatedEarly,
-    /// A truncation takes effect before it is durable (`recycled-by-undurable-cut`).
+    /// A truncation takes effect before it is durable (`recycled-by-undurable-truncation`).
     TruncationCountsBeforeDurable,
-    /// A checkpoint records a truncation that its segments do not reflect (`checkpoint-before-cut`,
+    /// A checkpoint records a truncation that its segments do not reflect (`checkpoint-before-truncation`,
     /// `checkpoint-mixed`).
     CheckpointBeforeTruncation,
     /// A journal file that contains a truncation is recycled before a checkpoint records the truncation
-    /// (`cut-recycled-early`).
+    /// (`truncation-recycled-early`).
     TruncationRecycledEarly,
     /// A log protects only the journal file that contains its end from being recycled (`recycled-by-end`).
     RecycledByEnd,
@@ -184,7 +184,7 @@ pub enum Bug {
     /// A log can be truncated within the range that is being compacted (`holes-after-the-pass` in the `compaction`
     /// model).
     HolesAfterThePass,
-    /// Compaction drops unreadable records (`clean-over-damage`).
+    /// Compaction drops unreadable records (`clean-over-corruption`).
     CleanOverCorruption,
     /// Compaction can remove a tombstone before all the values that it deletes (`settled-early`).
     SettledEarly,
@@ -273,7 +273,7 @@ pub enum Bug {
     TruncateToHw,
     /// A follower accepts an append from a stale leader epoch (`zombie-append`).
     ZombieAppend,
-    /// A broker stays in the ISR or ELR after restarting with an empty or outdated disk (`blank-disk-stays`).
+    /// A broker stays in the ISR or ELR after restarting with an empty or outdated disk (`empty-disk-stays`).
     EmptyDiskStays,
     /// A follower matches an append by offset only, ignoring the epoch of the preceding record (`match-offset-only`).
     MatchOffsetOnly,
@@ -295,7 +295,7 @@ pub enum Bug {
     AckUnmatched,
     /// A follower's acknowledgements still count after it restarts (`ack-without-incarnation`).
     AckWithoutIncarnation,
-    /// The last ISR member stays electable after restarting with an empty disk (`blank-last-isr-stays`).
+    /// The last ISR member stays electable after restarting with an empty disk (`empty-last-isr-stays`).
     EmptyLastIsrStays,
     /// A broker accepts replicated appends before it has applied its own registration (`unregistered-follows`).
     UnregisteredFollows,
@@ -344,9 +344,9 @@ pub enum Bug {
     /// A node that has accepted one bootstrap offer accepts another (`holder-accepts`).
     HolderAccepts,
     /// Only the node that initiated the bootstrap sends the offer; other nodes do not pass it on
-    /// (`founder-alone-offers`).
+    /// (`only-initiator-offers`).
     OnlyInitiatorOffers,
-    /// Bootstrap requires only a majority of the listed controllers instead of all (`found-with-majority`).
+    /// Bootstrap requires only a majority of the listed controllers instead of all (`bootstrap-with-majority`).
     BootstrapWithMajority,
     /// A bootstrap is aborted although it can still reach a majority (`abandon-unchecked`).
     AbandonUnchecked,

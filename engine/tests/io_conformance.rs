@@ -71,7 +71,7 @@ macro_rules! cases {
 }
 
 cases! {
-    a_file_keeps_what_was_written,
+    file_returns_written_data,
     a_durable_write_is_read_back,
     a_read_past_the_end_is_short,
     a_file_is_truncated_and_allocated,
@@ -152,7 +152,7 @@ macro_rules! on_core_0 {
     };
 }
 
-async fn a_file_keeps_what_was_written(io: Io, world: Arc<World>) {
+async fn file_returns_written_data(io: Io, world: Arc<World>) {
     on_core_0!(io);
     let file = create_file(&io, &world, "file").await;
     for (position, blocks) in [(0, 4), (4, 1), (100, 300), (2, 2)] {

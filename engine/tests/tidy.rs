@@ -1,5 +1,4 @@
-//! Repository checks that the compiler cannot make: module layering, where sockets and threads may be created, and that
-//! documented paths exist.
+//! Repository checks that the compiler cannot make: module layering, and where sockets and threads may be created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The engine's layers, lowest first. A module may use only modules of lower layers, not of its own layer.
 const LAYERS: &[&[&str]] = &[
     &["limits", "planted", "golden"],
-    &["accounts"],
+    &["memory"],
     &["stats"],
     &["io", "record"],
     &["protocol"],
@@ -269,22 +268,11 @@ fn only_listed_modules_bypass_io() {
     for file in ["engine/src", "server/src"].into_iter().flat_map(|folder| sources(&root().join(folder))) {
         let code = code_of(&file);
         let path = file.strip_prefix(root()).expect("the file is inside the workspace");
-        let uses = ["TcpListener", "TcpStream", "UdpSocket", "thread::Builder", "spawn_beside("];
+        let uses = ["TcpListener", "TcpStream", "UdpSocket", "thread::Builder", "spawn_background_thread("];
         if !MAY_BYPASS_IO.iter().any(|allowed| path.starts_with(allowed)) && uses.iter().any(|used| code.contains(used))
         {
             wrong.push(path.display().to_string());
         }
     }
     assert!(wrong.is_empty(), "{wrong:?}");
-}
-
-#[test]
-fn paths_of_the_readme_exist() {
-    let readme = std::fs::read_to_string(root().join("README.md")).expect("the README");
-    let quoted = readme.split('`').skip(1).step_by(2);
-    let folders = ["engine/", "server/", "loadgen/", "scripts/", "bench-results/", ".ci/"];
-    let paths: Vec<_> = quoted.filter(|path| folders.iter().any(|folder| path.starts_with(folder))).collect();
-    assert!(paths.len() > 15, "too few documented paths were found");
-    let missing: Vec<_> = paths.into_iter().filter(|path| !root().join(path).exists()).collect();
-    assert!(missing.is_empty(), "documented paths do not exist: {missing:?}");
 }

@@ -543,7 +543,7 @@ def _(it):
     lines = [json.loads(line) for line in it.text("audit")[before:].split("\n")[:-1]]
     assert not any(line["event"] == "forged" for line in lines)
     is_counted = any(line["event"] == "missing" and line["of"] == "denied" for line in lines)
-    return f"{'counted' if is_counted else 'not counted'}, a change is " + ("not lost" if any(line.get("what") == ["in-the-flood"] for line in lines) else "lost")
+    return f"{'counted' if is_counted else 'not counted'}, a change is " + ("not lost" if any(line.get("changes") == ["in-the-flood"] for line in lines) else "lost")
 
 
 @attack("audit: a change after long events and file rotation", "True")

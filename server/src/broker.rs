@@ -205,7 +205,7 @@ impl Broker {
         let has_tls = self.config.security.listeners.iter().any(|listener| listener.tls.is_some());
         let per_core = max_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
         let max = max.min(self.config.node.serving_cores() * per_core.min(CONNECTIONS_PER_CORE));
-        // Each shard has two connections to each broker, and so has the metadata core.
+        // Each shard has two connections to each broker, as does the metadata core.
         let inter_node = |all| {
             if self.config.node.cluster.is_some() {
                 max_unauthenticated_peers(all) + 2 * cores * image.brokers.len()

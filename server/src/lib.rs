@@ -3,13 +3,14 @@
 //! A good reading order follows a request:
 //! - [`broker`] holds the state of each core.
 //! - [`listener`] accepts connections.
-//! - [`authentication`] identifies the client.
+//! - [`security::authentication`] identifies the client.
 //! - [`connection`] splits the stream into requests.
 //! - [`dispatch`] selects the handler.
 //! - [`handlers`] call the shards and the controller.
 //!
 //! All I/O goes through the engine's `Io`, and only the binary chooses its backend. The exceptions are the threads of
-//! [`logging`] and of [`metrics`], which exports the counters recorded by [`stats`].
+//! [`logging`] and of [`http`], which exports the counters recorded by [`stats`]. The operator commands in [`cli`] also
+//! use blocking I/O.
 
 /// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
 /// without the `planted` feature.

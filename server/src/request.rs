@@ -107,7 +107,7 @@ pub struct RequestContext {
     pub client: Rc<Client>,
     /// The quota manager that the request is charged to.
     pub quotas: Rc<QuotaManager>,
-    /// See [`crate::security::changes::catch_up`].
+    /// Set if this node could not confirm that its ACLs are up to date. See [`crate::security::changes::sync_acls`].
     pub has_stale_acls: Cell<bool>,
     /// The throttle time that the request has incurred so far.
     throttle: Cell<Duration>,

@@ -1,4 +1,4 @@
-//! Records the per-core request statistics that [`crate::metrics`] exports.
+//! Records the per-core request statistics that [`crate::http`] exports.
 //!
 //! The request path calls one function here per event. The statistics never affect behaviour.
 

@@ -9,10 +9,10 @@
 
 use std::cell::RefCell;
 
+use libfuzzer_sys::fuzz_target;
 use wire::record::compression::{CompressionError, compress, decompress};
 use wire::record::validate::{Append, Origin};
 use wire::record::{BatchView, Codec, Scratch, TimestampType, TopicRules, Validated, batches, validate};
-use libfuzzer_sys::fuzz_target;
 
 const NOW: i64 = 1_700_000_000_000;
 /// Maximum decompressed size of a batch, in bytes.
@@ -116,7 +116,8 @@ fn check(validated: &Validated<'_>, input: &[u8], rules: &TopicRules, append: &A
     let before = BatchView::parse(input).expect("accepted input must parse as a batch");
     assert_eq!(plain(&before, scratch), plain(&view, scratch), "validation must not change the records");
     if validated.log_append_time_ms.is_none() {
-        let again = validate(&validated.batch, rules, append, scratch).expect("a validated batch must pass validation again");
+        let again =
+            validate(&validated.batch, rules, append, scratch).expect("a validated batch must pass validation again");
         assert_eq!(again.batch, validated.batch);
     }
 }

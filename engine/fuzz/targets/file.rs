@@ -17,10 +17,10 @@ fuzz_target!(|data: &[u8]| {
     let Some((kind, content)) = data.split_first() else { return };
     let (world, node, path) = DIRECTORY.with(|directory| directory.with_file(*kind, content));
     world.block_on(node, |io| async move {
-        let mut show = |line: inspect::Line| drop(line.to_string());
+        let mut emit = |line: inspect::ReportLine| drop(line.to_string());
         let data_dirs = ["/data".into()];
-        let _ = inspect::dump(&io, &path, true, &mut show).await;
-        let _ = inspect::checkpoints(&io, &data_dirs, &mut show).await;
-        let _ = inspect::verify(&io, &data_dirs, false, &mut |_, _| {}, &mut show).await;
+        let _ = inspect::dump(&io, &path, true, &mut emit).await;
+        let _ = inspect::checkpoints(&io, &data_dirs, &mut emit).await;
+        let _ = inspect::verify(&io, &data_dirs, false, &mut |_, _| {}, &mut emit).await;
     });
 });

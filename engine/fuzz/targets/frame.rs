@@ -5,11 +5,11 @@
 #![no_main]
 
 use bytes::{Bytes, BytesMut};
-use wire::protocol::frame::{FrameError, PREFIX_BYTES, declared_size, next_frame};
 use libfuzzer_sys::fuzz_target;
+use wire::protocol::frame::{FrameError, PREFIX_BYTES, declared_size, next_frame};
 
 /// Feeds `stream` in chunks of `piece` bytes. Returns the frames, the leftover bytes and the first error.
-fn cut(stream: &[u8], piece: usize, max: usize) -> (Vec<Bytes>, BytesMut, Option<FrameError>) {
+fn split_frames(stream: &[u8], piece: usize, max: usize) -> (Vec<Bytes>, BytesMut, Option<FrameError>) {
     let (mut buffer, mut frames) = (BytesMut::new(), Vec::new());
     let mut error = None;
     for part in stream.chunks(piece) {
@@ -33,8 +33,8 @@ fn cut(stream: &[u8], piece: usize, max: usize) -> (Vec<Bytes>, BytesMut, Option
 fuzz_target!(|data: &[u8]| {
     let [piece, max, stream @ ..] = data else { return };
     let max = usize::from(*max) * 16;
-    let (whole, rest, error) = cut(stream, stream.len().max(1), max);
-    let pieces = cut(stream, usize::from(*piece).max(1), max);
+    let (whole, rest, error) = split_frames(stream, stream.len().max(1), max);
+    let pieces = split_frames(stream, usize::from(*piece).max(1), max);
     assert_eq!((&whole, &rest, error), (&pieces.0, &pieces.1, pieces.2));
     let handed_out: usize = whole.iter().map(|frame| PREFIX_BYTES + frame.len()).sum();
     assert_eq!(handed_out + rest.len(), stream.len(), "every input byte must be in a frame or still buffered");

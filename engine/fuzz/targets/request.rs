@@ -4,9 +4,9 @@
 //! encoder.
 #![no_main]
 
+use libfuzzer_sys::fuzz_target;
 use wire::protocol::messages::*;
 use wire::protocol::{ApiKey, Decoder, Encoder, Message, RequestHeader};
-use libfuzzer_sys::fuzz_target;
 
 macro_rules! read_and_write {
     ($type:ident, $decoder:expr, $version:expr) => {{
@@ -45,7 +45,7 @@ macro_rules! apis {
 fuzz_target!(|data: &[u8]| {
     let mut decoder = Decoder::new(data);
     let Ok(header) = RequestHeader::decode(&mut decoder) else { return };
-    if header.is_known() {
+    if header.is_supported_version() {
         let written = write(|e| header.encode(e));
         assert_eq!(RequestHeader::decode(&mut Decoder::new(&written)), Ok(header.clone()));
     }

@@ -57,11 +57,11 @@ pub mod bug {
         3 BY_NODE "accept-by-node" "F3: a node accepts P if its node id is named, whatever its directory";
         4 LISTS "lists-not-compared" "F1: lists are not compared";
         5 HOLDER_ACCEPTS "holder-accepts" "F3: a holder without an entry accepts another bootstrap record";
-        6 NO_REOFFER "founder-alone-offers" "F3: only the initiator's directory offers P";
+        6 NO_REOFFER "only-initiator-offers" "F3: only the initiator's directory offers P";
         7 ABANDON_UNCHECKED "abandon-unchecked" "F6: the bootstrap is aborted although a majority of P's directories remain";
         8 ABANDON_KEEPS "abandon-keeps-directory" "F6: an abort keeps the directory id";
         9 ABANDON_ENTRY "abandon-with-entry" "F6: an abort is allowed with an entry that is not known to be committed";
-        10 MAJORITY "found-with-majority" "F2: hellos from a majority of the list suffice";
+        10 MAJORITY "bootstrap-with-majority" "F2: hellos from a majority of the list suffice";
         11 IDENTITY "identity-not-durable" "F0: an empty node loses its directory id in a crash";
         14 OLD_DISK "old-disk-returns" "a fault outside F0-F7: a disk that was replaced comes back";
         13 LATE_OFFER "late-offer" "F3: an offer is accepted regardless of its age, even from a lost disk";
@@ -73,10 +73,10 @@ use bug::*;
 #[derive(Clone, Copy, Debug)]
 pub struct Cfg {
     name: &'static str,
-    disks: u8,     // maximum disk replacements
+    disks: u8,      // maximum disk replacements
     bootstraps: u8, // maximum bootstrap records created
-    dead: bool,    // node 0 may fail permanently
-    lists: bool,   // node 2 may have another list
+    dead: bool,     // node 0 may fail permanently
+    lists: bool,    // node 2 may have another list
     liveness: bool,
     returns: bool,    // a disk that was replaced may come back
     split_only: bool, // check only for a split into two clusters
@@ -91,12 +91,12 @@ pub struct Node {
     entry: bool,
     up: bool,
     dead: bool,
-    offered: u8, // mask of the records offered under this node's current nonce (F3)
+    offered: u8,    // mask of the records offered under this node's current nonce (F3)
     volatile: bool, // planted: P is not flushed yet
-    held: u8,    // ghost state: the record this directory has held
+    held: u8,       // ghost state: the record this directory has held
     newest: u8,
     old: Option<(u8, u8, bool, u8)>, // the replaced disk: (disk, holds, entry, held)
-    hello_sent: u8,                        // mask of this node's directories that sent a hello while empty
+    hello_sent: u8,                  // mask of this node's directories that sent a hello while empty
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -104,9 +104,9 @@ pub struct Bootstrap {
     list: u8,
     dirs: [u8; N],
     committed: bool,
-    quorum: u8, // ghost state: nodes that had the entry at commit
-    lost: u8,   // ghost state: nodes whose disk was replaced
-    aborted: u8,   // ghost state: nodes that aborted this bootstrap
+    quorum: u8,  // ghost state: nodes that had the entry at commit
+    lost: u8,    // ghost state: nodes whose disk was replaced
+    aborted: u8, // ghost state: nodes that aborted this bootstrap
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -191,7 +191,8 @@ impl Cfg {
     fn new_directory(&self, s: &mut State, n: usize) {
         let old = s.node[n];
         let newest = old.newest + 1;
-        s.node[n] = Node { disk: newest, newest, list: old.list, hello_sent: old.hello_sent, old: old.old, ..Node::default() };
+        s.node[n] =
+            Node { disk: newest, newest, list: old.list, hello_sent: old.hello_sent, old: old.old, ..Node::default() };
         self.forget(s, n);
     }
 
@@ -543,14 +544,18 @@ impl Model for Cfg {
             Property::always("no quorum without the committed entry is elected", |_, s: &State| !s.forgotten),
             Property::always("a directory never holds two bootstrap records", |_, s: &State| !s.held_two),
             Property::always("P names no directory of another list", |_, s: &State| !s.foreign),
-            Property::always("a committed bootstrap loses its majority only through disk loss", |c: &Cfg, s: &State| {
-                (0..s.created as usize).all(|p| {
-                    let f = &s.bootstrap[p];
-                    let dead = f.lost | s.node[0].dead as u8;
-                    let enough = (f.list & !dead).count_ones() >= majority(f.list);
-                    !f.committed || f.quorum & f.aborted == 0 && (!enough || c.truly_possible(s, p) >= majority(f.list))
-                })
-            }),
+            Property::always(
+                "a committed bootstrap loses its majority only through disk loss",
+                |c: &Cfg, s: &State| {
+                    (0..s.created as usize).all(|p| {
+                        let f = &s.bootstrap[p];
+                        let dead = f.lost | s.node[0].dead as u8;
+                        let enough = (f.list & !dead).count_ones() >= majority(f.list);
+                        !f.committed
+                            || f.quorum & f.aborted == 0 && (!enough || c.truly_possible(s, p) >= majority(f.list))
+                    })
+                },
+            ),
         ];
         if self.bugs & (STALE_HELLO | ONE_ROUND | LATE_OFFER) == 0 {
             all.push(Property::always("two bootstrap records for one list are never held at once", |_, s: &State| {
@@ -581,12 +586,12 @@ impl Run for Cfg {
         self.bugs != 0 && !self.name.ends_with("does-not-split")
     }
     fn size(&self) -> Size {
-        if self.name == "founding-4-disks" { Size::Long } else { Size::Quick }
+        if self.name == "bootstrap-4-disks" { Size::Long } else { Size::Quick }
     }
     fn format_state(s: &State) -> String {
         let node = |(i, n): (usize, &Node)| {
             let holds = if n.holds == 0 {
-                "blank".into()
+                "empty".into()
             } else {
                 format!("P{}{}", n.holds, if n.entry { "+entry" } else { "" })
             };
@@ -621,14 +626,14 @@ impl Run for Cfg {
         };
         let with = |b: u64, c: Cfg| Cfg { name: ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
         vec![
-            Cfg { name: "founding-no-disk-fault", disks: 0, liveness: true, ..base },
-            Cfg { name: "founding-live-1-disk", disks: 1, liveness: true, ..base },
-            Cfg { name: "founding-live-2-disks", liveness: true, ..base },
-            Cfg { name: "founding-3-disks", disks: 3, bootstraps: 3, ..base },
-            Cfg { name: "founding-smallest-gone", dead: true, ..base },
-            Cfg { name: "founding-lists", lists: true, ..base },
-            Cfg { name: "founding-live-3-disks", disks: 3, bootstraps: 3, liveness: true, ..base },
-            Cfg { name: "founding-4-disks", disks: 4, bootstraps: 4, ..base },
+            Cfg { name: "bootstrap-no-disk-fault", disks: 0, liveness: true, ..base },
+            Cfg { name: "bootstrap-live-1-disk", disks: 1, liveness: true, ..base },
+            Cfg { name: "bootstrap-live-2-disks", liveness: true, ..base },
+            Cfg { name: "bootstrap-3-disks", disks: 3, bootstraps: 3, ..base },
+            Cfg { name: "bootstrap-smallest-gone", dead: true, ..base },
+            Cfg { name: "bootstrap-lists", lists: true, ..base },
+            Cfg { name: "bootstrap-live-3-disks", disks: 3, bootstraps: 3, liveness: true, ..base },
+            Cfg { name: "bootstrap-4-disks", disks: 4, bootstraps: 4, ..base },
             Cfg { name: "old-disk-returns", returns: true, bugs: OLD_DISK, ..base },
             Cfg { name: "old-disk-returns-splits", returns: true, split_only: true, bugs: OLD_DISK, ..base },
             with(STALE_HELLO, base),

@@ -8,8 +8,8 @@
 //!
 //! `TRACE=1` also prints the traces of planted bugs. `SECONDS_EACH` (default 300) and `STATES` limit each run.
 
-mod compaction;
 mod bootstrap;
+mod compaction;
 mod replication;
 mod truncation;
 
@@ -120,7 +120,7 @@ fn main() {
     let runs = [
         run::<truncation::Cfg>("truncation", &which),
         run::<compaction::Cfg>("compaction", &which),
-        run::<bootstrap::Cfg>("founding", &which),
+        run::<bootstrap::Cfg>("bootstrap", &which),
         run::<replication::Model>("replication", &which),
     ];
     let (count, wrong) = runs.iter().fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));

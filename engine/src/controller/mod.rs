@@ -55,7 +55,7 @@ pub(crate) struct Context<'a> {
 pub struct MetadataLimits {
     /// Maximum total number of partitions, including those of internal topics.
     pub partitions: usize,
-    /// Maximum memory for configs, ACLs, quotas and credentials; see [`MetadataImage::setting_bytes`].
+    /// Maximum memory for configs, ACLs, quotas and credentials; see `MetadataImage::setting_bytes`.
     pub setting_bytes: usize,
 }
 

@@ -59,7 +59,7 @@ pub enum ControllerRequest {
     },
     /// Reserves a block of unique producer ids.
     AllocateProducerIds {
-        /// The number of ids, clamped to between 1 and [`super::producer_ids::MAX_BLOCK`].
+        /// The number of ids, clamped to between 1 and `super::producer_ids::MAX_BLOCK`.
         count: i32,
     },
     /// Registers the broker of a single-node cluster, which is never fenced.

@@ -10,7 +10,7 @@ use crate::metadata::records::MetadataRecord;
 use crate::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 use crate::protocol::{ApiError, ErrorCode};
 
-/// The lowest accepted SCRAM iteration count. The highest is [`MAX_ITERATIONS`].
+/// The lowest accepted SCRAM iteration count. The highest is `MAX_ITERATIONS`.
 pub const MIN_ITERATIONS: i32 = 4096;
 /// The highest accepted SCRAM iteration count.
 pub(crate) const MAX_ITERATIONS: i32 = 16_384;

@@ -2,7 +2,7 @@
 //!
 //! A pattern is parsed as RE2/J 1.8 parses it and translated for the `regex-automata` crate. Flags are resolved during
 //! translation, so each translated element means the same in any context. The same patterns are valid as in RE2/J,
-//! except that a pattern is also rejected if it compiles to more than [`PATTERN_BYTES`], has character classes that are
+//! except that a pattern is also rejected if it compiles to more than `PATTERN_BYTES`, has character classes that are
 //! too expensive to build, or is nested too deeply.
 //!
 //! Invariant: a pattern must match the whole name. The tests compare against RE2/J's recorded results for several

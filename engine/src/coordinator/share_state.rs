@@ -1,7 +1,7 @@
 //! The share coordinator (KIP-932): the durable state of share partitions in one partition of `__share_group_state`.
 //!
 //! A share partition's state is a snapshot record followed by update records that contain only changes. A new snapshot
-//! is written after a configured number of updates, and the log before the latest snapshots is deleted ([`pruning`]).
+//! is written after a configured number of updates, and the log before the latest snapshots is deleted (`pruning`).
 //! Replay therefore reads a limited number of records per share partition.
 //!
 //! The state epoch distinguishes initializations of a share partition, and the leader epoch distinguishes its leaders.

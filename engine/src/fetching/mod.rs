@@ -79,7 +79,7 @@ pub struct FetchSessionRequest {
     /// The client's principal. A session is visible only to the principal that created it, because it would reveal
     /// topic names.
     pub principal: Rc<str>,
-    /// The session id, or [`NO_SESSION`].
+    /// The session id, or `NO_SESSION`.
     pub session_id: i32,
     /// The session epoch of the request.
     pub epoch: i32,
@@ -125,7 +125,7 @@ pub struct FetchResultSummary {
 /// The session id and the set of partitions to put in a Fetch response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchSessionResponse {
-    /// The session id for the client's next request, or [`NO_SESSION`].
+    /// The session id for the client's next request, or `NO_SESSION`.
     pub session_id: i32,
     /// For each entry of [`Fetch::requested`], whether the response includes that partition.
     pub included: Vec<bool>,

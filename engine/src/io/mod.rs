@@ -1,7 +1,7 @@
 //! The I/O abstraction: clocks, randomness, disk, network, tasks and inter-core mailboxes.
 //!
 //! All other engine code performs I/O through an [`Io`], a concrete handle with two backends: [`uring`], a glommio
-//! executor with a dedicated io_uring per core, and [`sim`], a seeded simulation. This module does not interpret the
+//! executor with a dedicated io_uring per core, and `sim`, a seeded simulation. This module does not interpret the
 //! bytes it transfers.
 //!
 //! Invariants:

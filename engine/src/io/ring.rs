@@ -395,7 +395,7 @@ impl Inner {
             match result {
                 Ok(submitted) => return (submitted, submitted < queued),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The completion queue is full or memory is short: reaping comes first.
+                // The completion queue is full or memory is short: process completions first.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EBUSY | libc::EAGAIN | libc::ENOMEM)) => {
                     return (0, true);
                 }

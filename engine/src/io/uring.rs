@@ -1,7 +1,7 @@
 //! The production I/O backend: a glommio executor per core, plus a separate io_uring for all I/O.
 //!
 //! glommio only schedules tasks, using queues with CPU shares. Files, sockets, timers and cross-core wake-ups go
-//! through [`super::ring`]. The reactor task submits operations to the ring and reaps their completions.
+//! through `super::ring`. The reactor task submits operations to the ring and reaps their completions.
 //!
 //! Invariant: the reactor keeps running while any task is runnable. Otherwise the core sleeps in its ring until a
 //! completion, a timer or another core wakes it.

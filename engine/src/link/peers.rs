@@ -5,7 +5,7 @@
 //! by reconnecting, which detects a dead process long before its lease expires.
 //!
 //! Invariant: regardless of the peer's behaviour, a connection buffers at most one inbound frame, and
-//! [`MAX_QUEUED_BYTES`] plus one frame outbound.
+//! `MAX_QUEUED_BYTES` plus one frame outbound.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -2,9 +2,12 @@
 //!
 //! Each shard has one [`journal`], a write-ahead log shared by all its partitions, so that one disk write makes the
 //! appends of many partitions durable. In the background, each partition's [`Log`] is *drained*: its batches are copied
-//! into [`segment`] files in Kafka's format. A [`checkpoint`] records how far the drain has got, after which journal
-//! files are reused. Large appends can be written [`direct`]ly to their segment, and the journal then stores only their
-//! location. At startup, [`recovery`] loads the checkpoint and replays the journal.
+//! into `segment` files in Kafka's format. A checkpoint records how far the drain has got, after which journal
+//! files are reused. Large appends can be written directly to their segment, and the journal then stores only their
+//! location. At startup, `recovery` loads the checkpoint and replays the journal.
+//!
+//! [`partition`] holds the write and read paths of a log, `producers` tracks idempotent and transactional producers,
+//! and `maintenance` implements retention, compaction, scrubbing, repair, moves and truncation.
 //!
 //! Invariant: every acknowledged byte is at all times in a durable commit group of the journal, or in a flushed segment
 //! that the checkpoint lists. This module knows nothing about replicas, leaders or clients.

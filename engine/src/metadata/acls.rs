@@ -67,7 +67,7 @@ codes! {
 codes! {
     /// How a pattern's name is matched against resource names (Kafka's `PatternType`).
     PatternType {
-        /// Matches the exact name, or every name if the pattern is [`WILDCARD`].
+        /// Matches the exact name, or every name if the pattern is `WILDCARD`.
         Literal = 3,
         /// Matches resource names that start with the pattern.
         Prefixed = 4,

@@ -100,9 +100,9 @@ pub struct ShardRecovery {
     pub(super) journal: Option<RecoveredJournal>,
     pub(super) logs: Vec<RecoveredLog>,
     /// True if the contents of a corrupt journal commit group are unknown, so partitions missing from the journal may
-    /// have lost records; see [`Recovered::is_unproved`].
-    pub(super) is_unproved: bool,
-    /// The last trusted wall-clock time; see [`Recovered::clock_s`].
+    /// have lost records.
+    pub(super) has_unknown_loss: bool,
+    /// The last trusted wall-clock time, in seconds since the Unix epoch.
     pub(super) clock_s: u32,
     pub(super) locations: PartitionLocations,
     /// The identity that this node puts on frames to other nodes. `None` in single-node mode.

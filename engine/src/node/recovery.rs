@@ -223,7 +223,7 @@ impl Core {
         for (id, pieces) in found {
             shard.adopter.adopt(id, pieces).await?;
         }
-        let is_lost = |id: PartitionId| start.is_unproved || start.locations.recreated.contains(&id);
+        let is_lost = |id: PartitionId| start.has_unknown_loss || start.locations.recreated.contains(&id);
         shard.create_missing_partitions(&start.image, |id| is_lost(id) && !config.accept_loss);
         shard.update_partition_memory();
         shard.moves.resume_moves(start.locations.moves).await;

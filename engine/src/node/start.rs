@@ -198,7 +198,7 @@ impl Core {
         sender: Option<Sender>,
     ) -> Result<(), StartError> {
         let shards = self.shards();
-        let Recovered { logs, mut journals, has_unknown_loss: is_unproved, clock_s, .. } = recovered;
+        let Recovered { logs, mut journals, has_unknown_loss, clock_s, .. } = recovered;
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
         // their logs.
         for journal in &journals {
@@ -221,7 +221,7 @@ impl Core {
             image: image.clone(),
             journal: journal_of(shard),
             logs: Vec::new(),
-            is_unproved,
+            has_unknown_loss,
             clock_s,
             locations: locations.for_shard(shard, shards),
             sender,

@@ -288,8 +288,8 @@ impl<'a> EventLoop<'a> {
         }
         if log.persistent().bootstrap_failed {
             self.warn_periodically(|| {
-                "the founding cannot succeed, for most of the disks that it was begun with are gone; stop this node, and see `corelog \
-                 cluster abort-bootstrap`"
+                "cluster bootstrap cannot succeed because too many of its original disks are gone; stop this node and \
+                 see `corelog cluster abort-bootstrap`"
                     .to_owned()
             });
         }

@@ -1,8 +1,8 @@
 //! A node's membership in the controller quorum. The member bootstraps or joins the cluster, replicates the metadata,
 //! votes if it is a voter, and keeps its broker registered.
 //!
-//! It consists of three tasks. The event loop ([`super::event_loop`]) may wait for the disk. The other two never do:
-//! one sends the node's heartbeats, and one forwards its controller requests ([`super::forwarder`]).
+//! It consists of three tasks. The event loop (`super::event_loop`) may wait for the disk. The other two never do:
+//! one sends the node's heartbeats, and one forwards its controller requests (`super::forwarder`).
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,6 +1,6 @@
 //! Runs the controller on the metadata core: turns controller requests into durable metadata records and new images.
 //!
-//! In single-node mode this is [`SingleNodeController`], where a record is committed as soon as it is durable. In a
+//! In single-node mode this is `SingleNodeController`, where a record is committed as soon as it is durable. In a
 //! cluster, [`member`] does the same with Raft. The caller must publish a new image to all cores before sending the
 //! replies.
 //!
@@ -117,7 +117,7 @@ impl SingleNodeController {
         Ok(single_node)
     }
 
-    /// Sets the limits on partition count and config size; see [`Controller::bound`].
+    /// Sets the limits on partition count and config size; see [`Controller::set_limits`].
     pub(crate) fn set_limits(&mut self, limits: MetadataLimits) {
         self.controller.set_limits(limits);
     }

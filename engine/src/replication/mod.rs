@@ -1,7 +1,7 @@
 //! The ISR replication protocol, as a state machine for one replica of one partition.
 //!
 //! A [`Replica`] is fed metadata, peer messages and the offsets of its log. It decides what to send, append or
-//! truncate, and what is committed. The [`leader`] pushes batches, a [`follower`] accepts or rejects them, and
+//! truncate, and what is committed. The `leader` pushes batches, a `follower` accepts or rejects them, and
 //! [`lease`] decides whether a leader may keep serving without a controller. The module does no I/O and reads no clock.
 //!
 //! Invariant: the records below the high watermark are on stable storage on every electable replica (ISR or ELR

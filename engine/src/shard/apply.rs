@@ -187,7 +187,7 @@ impl Shard {
     }
 
     /// Removes the partitions of the given topics. In single-node mode their directory names are free on return; in a
-    /// cluster, wait with [`Shard::wait_for_free_names`].
+    /// cluster, wait with [`super::storage::removal::Removal::wait_for_free_names`].
     async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
         let partitions_of = |topic_id: &Uuid| {
             let id = |partition| PartitionId { topic_id: *topic_id, partition };

@@ -72,7 +72,7 @@ const BATCH_OVERHEAD: usize = 128;
 pub(crate) struct Coordinators {
     context: Rc<ShardContext>,
     health: Rc<DiskHealth>,
-    house: Rc<Housekeeper>,
+    housekeeper: Rc<Housekeeper>,
     fetcher: Rc<Fetcher>,
     deleter: Rc<RecordDeleter>,
     replicas: Upcall<dyn ReplicaEvents>,
@@ -182,7 +182,7 @@ impl Coordinators {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         health: &Rc<DiskHealth>,
-        house: &Rc<Housekeeper>,
+        housekeeper: &Rc<Housekeeper>,
         fetcher: &Rc<Fetcher>,
         deleter: &Rc<RecordDeleter>,
         replicas: &Upcall<dyn ReplicaEvents>,
@@ -191,7 +191,7 @@ impl Coordinators {
         Coordinators {
             context: context.clone(),
             health: health.clone(),
-            house: house.clone(),
+            housekeeper: housekeeper.clone(),
             fetcher: fetcher.clone(),
             deleter: deleter.clone(),
             replicas: replicas.clone(),
@@ -332,7 +332,7 @@ impl Coordinators {
 
     /// Returns true if the partition's coordinator has produced records that are not in the log yet. Code that appends
     /// to the partition directly (a transaction marker) must wait until this is false, then append and call
-    /// [`Shard::notify_coordinator_of_marker`] with no await in between.
+    /// [`Self::notify_coordinator_of_marker`] with no await in between.
     pub(super) fn is_appending(&self, id: PartitionId) -> bool {
         self.slots.borrow().get(&id).is_some_and(|slot| slot.appending)
     }
@@ -498,10 +498,10 @@ impl Coordinators {
             if !has_space {
                 // Expirations that need a record stay due, so retry after a delay.
                 self.tick_at.set(now_ms + JOURNAL_SPACE_RETRY_DELAY.as_millis() as u64);
-                self.house.wake();
+                self.housekeeper.wake();
             }
             if !self.health.accepts_internal_appends() {
-                self.replicas.get().note_hindered(id);
+                self.replicas.get().append_failed(id);
             }
             self.run_step(id, None, None, has_space, StateMachine::tick).await;
         }
@@ -548,10 +548,10 @@ impl Coordinators {
     fn defer_input(self: &Rc<Self>, input: Input) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
-            this.house.wake();
+            this.housekeeper.wake();
             let until = this.context.io.now() + JOURNAL_SPACE_RETRY_DELAY;
             let has_space = this.context.journal.has_capacity(COORDINATOR_BATCH_BYTES);
-            if has_space || !this.house.wait_for_journal_space(COORDINATOR_BATCH_BYTES, until).await {
+            if has_space || !this.housekeeper.wait_for_journal_space(COORDINATOR_BATCH_BYTES, until).await {
                 this.context.io.sleep_until(until).await;
             }
             this.push(input);
@@ -658,7 +658,7 @@ impl Coordinators {
                 self.set_appending(id, true);
                 let has_space = self.health.accepts_internal_appends()
                     && self
-                        .house
+                        .housekeeper
                         .wait_for_journal_space(batch.len(), self.context.io.now() + JOURNAL_SPACE_TIMEOUT)
                         .await;
                 self.set_appending(id, false);
@@ -673,7 +673,7 @@ impl Coordinators {
             };
             first_offset.get_or_insert(partition.log.borrow().log_end_offset());
             partition.append_internal(&self.context.journal, &batch);
-            self.replicas.get().tell_followers(partition);
+            self.replicas.get().records_appended(partition);
         }
         let mut slots = self.slots.borrow_mut();
         if let (Some(first), Some(SlotState::Active(machine))) =

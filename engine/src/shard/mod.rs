@@ -1,8 +1,11 @@
 //! A shard: the partitions owned by one core, and the tasks that serve them.
 //!
-//! Requests enter through [`Shard::handle`]. Produce batches are validated and appended in the order of those calls, so
+//! Requests enter through `Shard::handle`. Produce batches are validated and appended in the order of those calls, so
 //! each partition sees a connection's batches in the order they were sent. A request that must wait for stable storage
-//! is parked in the [`purgatory`] and does not block later ones. [`node`] connects the shards of a broker.
+//! is parked in the `purgatory` and does not block later ones. [`crate::node`] connects the shards of a broker.
+//!
+//! `Shard` itself runs the produce path and replication. The other work belongs to the services in `storage`,
+//! `maintenance`, `fetch`, `coordinator` and `share_partitions`, whose common state is in `context`.
 
 mod apply;
 mod clock;
@@ -531,19 +534,19 @@ impl Shard {
 }
 
 impl upcalls::RequestRouter for Shard {
-    fn ask(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply> {
+    fn route_to_shard(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply> {
         Shard::send_request(&self, shard, request)
     }
 
-    fn ask_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+    fn route_to_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         Shard::send_to_leader(&self, id, request)
     }
 
-    fn ask_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+    fn route_to_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply> {
         Shard::send_to_broker(&self, broker, id, request)
     }
 
-    fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
+    fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
         Shard::leader_shard(self, image, id)
     }
 }

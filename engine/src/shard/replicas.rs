@@ -451,11 +451,11 @@ fn accept_loss(log: &mut Log) {
 }
 
 impl super::upcalls::ReplicaEvents for Shard {
-    fn tell_followers(&self, partition: &Partition) {
+    fn records_appended(&self, partition: &Partition) {
         Shard::notify_followers(self, partition)
     }
 
-    fn note_hindered(&self, id: PartitionId) {
+    fn append_failed(&self, id: PartitionId) {
         Shard::report_disk_problem(self, id)
     }
 }

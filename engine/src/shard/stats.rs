@@ -1,6 +1,6 @@
 //! Shard metrics.
 //!
-//! Counters are updated where the event occurs. Gauges are sampled periodically by [`Shard::publish_stats`]. No
+//! Counters are updated where the event occurs. Gauges are sampled periodically by [`super::Shard::publish_stats`]. No
 //! behaviour depends on these values.
 
 use std::cell::RefCell;

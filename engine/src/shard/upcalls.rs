@@ -14,26 +14,26 @@ use crate::metadata::MetadataImage;
 /// Sends requests to shards of this broker and of other brokers.
 pub(crate) trait RequestRouter {
     /// Sends `request` to a shard of this broker, which may be the calling shard.
-    fn ask(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply>;
+    fn route_to_shard(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply>;
 
     /// Sends `request` to the partition's leader. If no reply arrives, the request may still have been executed.
-    fn ask_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply>;
+    fn route_to_leader(self: Rc<Self>, id: PartitionId, request: Request) -> local::Receiver<Reply>;
 
     /// Sends `request` to the shard that owns the partition on another broker. Panics on a single-node broker.
-    fn ask_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply>;
+    fn route_to_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply>;
 
     /// Returns the broker id and shard number of the partition's leader.
-    fn place_of_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize);
+    fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize);
 }
 
 /// Reports the outcome of a service's own appends to replication. Has no effect on a single-node broker.
 pub(crate) trait ReplicaEvents {
     /// Schedules the newly appended records of `partition` for sending to its followers.
-    fn tell_followers(&self, partition: &Partition);
+    fn records_appended(&self, partition: &Partition);
 
     /// Reports that the local disk prevented an append, so that another replica can take over as leader.
     /// The caller must not hold a borrow of the partitions.
-    fn note_hindered(&self, id: PartitionId);
+    fn append_failed(&self, id: PartitionId);
 }
 
 /// A service's reference to one of the traits above. The reference is weak because the shard owns the service.
@@ -61,8 +61,8 @@ impl<T: ?Sized> Clone for Upcall<T> {
 
 impl Upcall<dyn RequestRouter> {
     /// Sends a disk quota request to a shard of this broker. Returns [`DiskReply::Done`] if no reply arrives.
-    pub(super) async fn ask_of_disk(&self, shard: usize, request: DiskRequest) -> DiskReply {
-        match self.get().ask(shard, Request::Disk(request)).await {
+    pub(super) async fn send_disk_request(&self, shard: usize, request: DiskRequest) -> DiskReply {
+        match self.get().route_to_shard(shard, Request::Disk(request)).await {
             Some(Reply::Disk(reply)) => reply,
             _ => DiskReply::Done,
         }

@@ -16,7 +16,7 @@ use crate::protocol::{ErrorCode, Uuid};
 
 /// The epoch of a request that opens a share session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;
-/// The epoch of a request that closes a share session; compare [`INITIAL_EPOCH`].
+/// The epoch of a request that closes a share session; compare `INITIAL_EPOCH`.
 pub const FINAL_EPOCH: i32 = -1;
 
 /// A topic id and partition index.

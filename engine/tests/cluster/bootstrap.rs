@@ -6,7 +6,7 @@ use engine::link::frame::Sender;
 use engine::metadata::random_id;
 use engine::quorum::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
 
-use crate::chance::Rng;
+use crate::rng::Rng;
 use crate::{failing_seeds, frame_round_trip, seeds};
 
 const ALL: [i32; 3] = [0, 1, 2];

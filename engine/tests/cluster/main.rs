@@ -9,10 +9,10 @@
 //! seeds, starting at `SEED`. With `--features planted`, the models' planted bugs are injected into the engine.
 
 mod bootstrap;
-#[path = "../node/chance.rs"]
-mod chance;
 mod quorum;
 mod replication;
+#[path = "../node/rng.rs"]
+mod rng;
 
 use std::ops::Range;
 use std::panic::catch_unwind;

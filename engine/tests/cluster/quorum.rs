@@ -19,7 +19,7 @@ use engine::protocol::{ErrorCode, Uuid};
 use engine::quorum::member::{Member, MemberConfig};
 use engine::quorum::unsafe_recovery;
 
-use crate::chance::Rng;
+use crate::rng::Rng;
 use crate::{failing_seeds, ms, seeds};
 
 const PORT: u16 = 9093;
@@ -503,7 +503,7 @@ fn an_older_copy_of_a_disk_has_no_vote() {
         [copied, behind].into_iter().for_each(|id| cluster.start(id));
         cluster.run_for(ms(5_000));
         assert_eq!(cluster.active(), None);
-        assert!(cluster.nodes[copied].error.take().is_some_and(|why| why.contains("older copy")));
+        assert!(cluster.nodes[copied].error.take().is_some_and(|error| error.contains("older copy")));
         cluster.start(3 - copied - behind);
         cluster.wait_for("a controller", ms(5_000), |it| it.active().is_some());
         cluster.assert_acknowledged_changes_kept(
@@ -594,7 +594,7 @@ fn disk_of_another_node_is_rejected() {
     }
     cluster.start(1);
     cluster.wait_for("the node to exit", ms(1_000), |it| it.nodes[1].error.borrow().is_some());
-    assert_eq!(cluster.nodes[1].error.take().as_deref(), Some("/a is that of node 0, and this is node 1"));
+    assert_eq!(cluster.nodes[1].error.take().as_deref(), Some("/a belongs to node 0, but this is node 1"));
 }
 
 #[test]
@@ -671,7 +671,7 @@ fn bootstrap_that_lost_its_majority_can_be_aborted() {
         "the directory id must change, or a delayed offer of the first bootstrap would match it"
     );
     cluster.world.crash(machine, CrashKind::PowerLoss);
-    assert!(abort_bootstrap(&cluster).expect_err("the metadata log has entries").contains("has been at work"));
+    assert!(abort_bootstrap(&cluster).expect_err("the metadata log has entries").contains("has already been running"));
 }
 
 #[test]

@@ -19,8 +19,8 @@ use engine::record::{BatchBuilder, BatchFilter, Codec};
 use engine::shard::message::{ProducePart, Read, Verification, VerificationGuard};
 
 use crate::broker::Broker;
-use crate::chance::Rng;
 use crate::committed::each_committed;
+use crate::rng::Rng;
 use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 4;

@@ -22,7 +22,7 @@ use engine::shard::message::Read;
 use engine::stats::HousekeepingStats;
 
 use crate::broker::Broker;
-use crate::chance::Rng;
+use crate::rng::Rng;
 use crate::test_node::TestNode;
 use crate::written::{
     DiskSnapshot, PARTITIONS, compacted, config, files, read_partition, with_undrained_batches, write_snapshot,
@@ -253,7 +253,7 @@ fn sweep(
 }
 
 fn samples() -> u64 {
-    std::env::var("PLACES").ok().and_then(|samples| samples.parse().ok()).unwrap_or(3)
+    std::env::var("SAMPLES").ok().and_then(|samples| samples.parse().ok()).unwrap_or(3)
 }
 
 fn check(snapshot: &DiskSnapshot, is_clean: bool) {

@@ -30,7 +30,7 @@ use engine::shard::message::{
     DeleteRecords, PartitionId, Produce, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, owner,
 };
 
-use crate::chance::Rng;
+use crate::rng::Rng;
 use crate::test_node::TestNode;
 
 const PARTITIONS: i32 = 50;

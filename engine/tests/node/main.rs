@@ -4,7 +4,6 @@
 mod appends;
 mod backpressure;
 mod broker;
-mod chance;
 mod clock;
 mod committed;
 mod compaction;
@@ -19,6 +18,7 @@ mod idle_partitions;
 mod lifecycle;
 mod maintenance;
 mod reads;
+mod rng;
 mod segments;
 mod slow_path;
 mod test_node;

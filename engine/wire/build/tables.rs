@@ -35,7 +35,7 @@ pub(crate) fn rust_api_key(items: &[Item]) -> String {
     let by_key: BTreeMap<i16, usize> =
         items.iter().enumerate().map(|(i, item)| (item.key.expect("every API must have a key"), i)).collect();
     let last = *by_key.keys().next_back().expect("the schema must define at least one API");
-    line!(out, "const PLACE: [u8; {}] = [", last + 1);
+    line!(out, "const INDEX_BY_KEY: [u8; {}] = [", last + 1);
     for key in 0..=last {
         line!(out, "{},", by_key.get(&key).copied().unwrap_or(255));
     }

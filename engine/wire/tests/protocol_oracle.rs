@@ -235,14 +235,14 @@ fn check_corrupted(mut bytes: Vec<u8>, r: &mut Random, decodes: impl Fn(&[u8]) -
     }
 }
 
-macro_rules! damage_all {
+macro_rules! corrupt_all {
     ($($api:ident $request:ident $response:ident,)*) => {
         /// Decoding a mutated message never panics, and decoding a truncated message always fails.
         #[test]
-        fn damaged_messages_never_panic() {
+        fn corrupt_messages_never_panic() {
             $({
                 use wire::protocol::messages::{$request, $response};
-                fn damaged(version: i16, seed: u64) {
+                fn corrupted(version: i16, seed: u64) {
                     let r = &mut Random(seed);
                     let mut e = Encoder::new();
                     $request::arbitrary(r, version).encode(&mut e, version);
@@ -258,14 +258,14 @@ macro_rules! damage_all {
                     });
                 }
                 for version in $request::API_KEY.versions() {
-                    (0..ROUNDS).for_each(|seed| damaged(version, seed));
+                    (0..ROUNDS).for_each(|seed| corrupted(version, seed));
                 }
             })*
         }
     };
 }
 
-every_api!(damage_all);
+every_api!(corrupt_all);
 
 macro_rules! compare_data_with_oracle {
     ($($test:ident $data:ident,)*) => {

@@ -158,7 +158,7 @@ class Bulk:
         for failure in report["failures"]["first"]:
             if "does not keep up" in failure:
                 self.not_kept_up += 1
-            elif "was acknowledged before" in failure or "is next" in failure:
+            elif "was acknowledged before" in failure or ", expected " in failure:
                 self.clients.log.broken("Order", topic, failure)
             elif not disturbed:
                 self.clients.log.broken("Stuck", topic, failure)

@@ -1,6 +1,6 @@
 //! The `corelog cluster` and `corelog metadata` subcommands.
 //!
-//! Commands for a running cluster use Kafka's admin APIs ([`admin`]), so Kafka's tools can do the same. Recovery
+//! Commands for a running cluster use Kafka's admin APIs (`crate::admin`), so Kafka's tools can do the same. Recovery
 //! commands work offline on the disk of a stopped node ([`engine::quorum::unsafe_recovery`]).
 
 use std::io::{self, BufRead};

@@ -1,7 +1,7 @@
 //! The Kafka request handlers, one module per family of APIs.
 //!
-//! A handler decodes its request, authorizes it ([`crate::access`]), calls the shards or the controller, and builds the
-//! response. Handlers never touch sockets or files.
+//! A handler decodes its request, authorizes it ([`crate::security::access`]), calls the shards or the controller, and
+//! builds the response. Handlers never touch sockets or files.
 
 pub mod acls;
 pub mod api_versions;

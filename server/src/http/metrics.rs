@@ -1,7 +1,7 @@
-//! Figures as Prometheus' text, version 0.0.4.
+//! Names the metrics and renders them in the Prometheus text format, version 0.0.4.
 //!
-//! The invariant: each family is told once, with its help and type before its samples; `server/docs/metrics.md` names them all,
-//! and `tests/process` holds that. It decides what a figure is called and nothing else.
+//! Invariant: each metric family appears once, with its HELP and TYPE lines before its samples.
+//! `server/docs/metrics.md` is generated from this output.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};

@@ -144,7 +144,7 @@ impl Authorizer {
 /// Per-core cache of recently allowed topic operations. Producers and consumers repeat the same checks on every
 /// request.
 ///
-/// The cache is set-associative with [`WAYS`] entries per set, and a new entry replaces the oldest in its set. An entry
+/// The cache is set-associative with `WAYS` entries per set, and a new entry replaces the oldest in its set. An entry
 /// is valid only for the metadata image it was computed from.
 #[derive(Default)]
 pub struct AuthorizationCache(Vec<[CacheEntry; WAYS]>);

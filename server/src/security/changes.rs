@@ -92,7 +92,7 @@ fn write(broker: &Broker, context: &RequestContext, mut lists: Vec<Vec<String>>,
             broker.io().wall_clock_ms(),
             event,
             &context.client.audit_actor(),
-            || json!({ "api": context.api_key.name(), "what": descriptions, "result": result }),
+            || json!({ "api": context.api_key.name(), "changes": descriptions, "result": result }),
         );
     }
 }

@@ -156,8 +156,8 @@ impl Cluster {
     /// Retries a voter change until it succeeds, since the controller may not yet have seen the node start or stop.
     fn await_voters(&self, through: u8, words: &[&str], voters: &str) {
         let is_done = || {
-            let message = self.cluster_command(through, words).unwrap_or_else(|why| why);
-            (message.contains(voters) || message.contains("has a vote already")).then_some(())
+            let message = self.cluster_command(through, words).unwrap_or_else(|error| error);
+            (message.contains(voters) || message.contains("is already a voter")).then_some(())
         };
         await_some(voters, is_done);
     }
@@ -280,10 +280,10 @@ fn killed_leader_rejoins_with_empty_disk() {
     let error = cluster
         .cluster_command(1, &["remove-controller", "2"])
         .expect_err("one of the two remaining voters would be down");
-    assert!(error.contains("no majority"), "{error}");
+    assert!(error.contains("Removing node 2 would leave"), "{error}");
 
     cluster.restart(0);
-    cluster.await_log(0, "joins without a vote");
+    cluster.await_log(0, "joins as a non-voter");
     cluster.await_voters(1, &["replace-disk", "0"], "[0, 1, 2]");
     cluster.await_status(1, "a healthy cluster", is_healthy);
     // Fencing node 1 now requires the vote of the replaced disk.
@@ -322,7 +322,7 @@ fn single_node_grows_to_three_and_is_removed() {
             .expect("force-standalone succeeds on a voter");
         cluster.restart(number);
     }
-    cluster.await_log(1, "only one of the two can be kept");
+    cluster.await_log(1, "keep one of the two clusters");
     (1..3).for_each(|number| {
         drop(cluster.await_status(number, "the node to be its own controller", |status| status["controller"] == number))
     });
@@ -336,12 +336,12 @@ fn first_node_with_empty_disk_does_not_bootstrap_again() {
     cluster.produce(0, b"first");
     cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
     cluster.await_voters(0, &["add-controller", "2"], "[0, 1, 2]");
-    cluster.await_log(0, "add the other voters");
+    cluster.await_log(0, "add the other voters before the next restart");
     cluster.lose_disk(0);
     cluster.produce(1, b"second");
     cluster.start(0, &[]);
     cluster.await_exit(0);
-    cluster.await_log(0, "it would found a second cluster");
+    cluster.await_log(0, "not bootstrapping a second cluster");
 
     cluster.listed = vec![0, 1, 2];
     cluster.restart(0);
@@ -356,7 +356,7 @@ fn old_voters_rejoin_after_force_standalone() {
     (0..3).for_each(|number| cluster.kill(number));
     let data = cluster.folders[0].data().display().to_string();
     let error = cluster.run(&["metadata", "force-standalone", &data]).expect_err("the command requires confirmation");
-    assert!(error.contains("nothing is changed"), "{error}");
+    assert!(error.contains("nothing was changed"), "{error}");
     let error = cluster.run(&["cluster", "abort-bootstrap", &data]).expect_err("the metadata log has entries");
     assert!(error.contains("force-standalone"), "{error}");
     cluster
@@ -371,7 +371,7 @@ fn old_voters_rejoin_after_force_standalone() {
     (1..3).for_each(|number| cluster.start(number, &[]));
     for number in 1..3 {
         cluster.await_exit(number);
-        cluster.await_log(number, "start it again");
+        cluster.await_log(number, "restart it with that node");
     }
     (1..3).for_each(|number| cluster.restart(number));
     cluster.await_voters(0, &["add-controller", "1"], "[0, 1]");
@@ -407,7 +407,7 @@ fn partition_waits_for_last_electable_replica_until_unclean_election() {
     let (data, unmounted) = (cluster.folders[2].data(), cluster.folders[2].path("unmounted"));
     fs::rename(&data, &unmounted).expect("the path exists");
     cluster.start(2, &[]);
-    cluster.await_log(2, "Give it its own directory back");
+    cluster.await_log(2, "Restore its data directory");
     cluster.lose_disk(2);
     assert_eq!(cluster.leader(0), None);
 
@@ -463,7 +463,7 @@ fn a_cluster_whose_voters_are_all_marked_as_restored_still_has_its_metadata() {
         cluster.run(&["cluster", "mark-restored", &data[number]]).expect("mark-restored succeeds on a stopped node");
     }
     cluster.start(0, &[]);
-    cluster.await_log(0, "journals are read");
+    cluster.await_log(0, "finished reading journals");
     cluster.kill(0);
 
     cluster
@@ -570,12 +570,12 @@ fn controller_listener_works_with_or_without_broker_role() {
 fn incomplete_bootstrap_restarts_with_two_nodes() {
     let mut cluster = Cluster::new(6, &[0, 1, 2]);
     (0..2).for_each(|number| cluster.start(number, &[]));
-    cluster.await_log(0, "before the nodes [2] are heard");
+    cluster.await_log(0, "bootstrap is waiting for nodes [2]");
     (0..2).for_each(|number| cluster.kill(number));
     cluster.listed.pop();
     cluster.start(0, &[]);
     cluster.await_exit(0);
-    cluster.await_log(0, "empty it on every node to begin anew");
+    cluster.await_log(0, "empty this directory on every node");
     (0..2).for_each(|number| fs::remove_dir_all(cluster.folders[number].data()).expect("the data directory exists"));
     (0..2).for_each(|number| cluster.start(number, &[]));
     cluster.await_status(0, "a healthy cluster", |status| is_healthy(status) && status["nodes"][1]["id"] == 1);
@@ -607,12 +607,12 @@ fn cluster_listener_accepts_only_node_certificates() {
         std::net::TcpStream::connect_timeout(&cluster.address(0, 14_001), std::time::Duration::from_secs(60))
             .expect("the broker is listening");
     client.complete_io(&mut socket).expect("the certificate is signed by the CA");
-    cluster.await_log(0, "lacks the name corelog-node");
+    cluster.await_log(0, "does not have the subject alternative name corelog-node");
 
     let node = cluster.client_address(2).ip();
     corelog(&certs, &format!("cert other --node {node}")).expect("a second CA is created");
     fs::rename(path(&format!("other/node-{node}.pem")), path(&format!("node-{node}.pem"))).expect("the path exists");
-    cluster.await_log(2, "other nodes would not take the new certificate");
+    cluster.await_log(2, "other nodes would reject the new certificate");
 }
 
 #[test]
@@ -627,6 +627,6 @@ fn cluster_listener_requires_the_shared_secret() {
     cluster.create_topic(&[0, 1, 2]);
     cluster.produce(0, b"first");
     cluster.start(3, &["--cluster-secret", &other]);
-    cluster.await_log(3, "do not take each other for nodes");
+    cluster.await_log(3, "all nodes need the same --cluster-secret");
     assert_eq!(listening(&cluster.log(3)), None);
 }

@@ -111,7 +111,7 @@ fn a_failed_flush_ends_the_process_and_loses_nothing() {
         let Some((ended, acknowledged)) = with_failing_flush(&folder, number) else { break };
         injected += 1;
         // No record depends on meta.properties, so failing to write it is not fatal.
-        let is_harmless = ended.status.success() && ended.log.contains("meta.properties cannot be written");
+        let is_harmless = ended.status.success() && ended.log.contains("meta.properties; continuing without");
         assert!(is_harmless || ended.failed_cleanly(), "flush {number}: {ended:?}");
         let kept = if acknowledged > 0 { values(&folder) } else { Vec::new() };
         assert!(kept.len() >= acknowledged, "flush {number}: {} of {acknowledged}", kept.len());
@@ -145,6 +145,6 @@ fn a_broker_whose_journal_or_metadata_is_removed_ends() {
         let broker = Broker::start(&folder, "").expect("the broker starts");
         fs::remove_dir_all(folder.data().join(removed)).expect("the folder is writable");
         let ended = broker.wait_for_exit();
-        assert!(ended.failed_cleanly() && ended.log.contains("removed under this broker"), "{removed}: {ended:?}");
+        assert!(ended.failed_cleanly() && ended.log.contains("deleted while the broker"), "{removed}: {ended:?}");
     }
 }

@@ -88,7 +88,7 @@ fn broker_works_with_few_file_descriptors() {
     }
     // More connections than the broker accepts, but few enough to fit in the listen backlog.
     let idle: Vec<_> = (0..DESCRIPTORS / 2).filter_map(|_| TcpStream::connect(broker.address).ok()).collect();
-    await_some("the connection limit warning", || broker.log().contains("new ones wait").then_some(()));
+    await_some("the connection limit warning", || broker.log().contains("new clients wait").then_some(()));
     // Existing connections are still served, and partition files can still be opened.
     produce(&mut client, 0..AT_ONCE);
     drop(idle);

@@ -36,7 +36,7 @@ fn inspects_data_directory_and_reports_corruption() {
     }
     let while_running = run_log_command(&["inspect"], &folder.data());
     assert!(while_running.status.success());
-    assert!(String::from_utf8_lossy(&while_running.stderr).contains("A broker runs here"), "{while_running:?}");
+    assert!(String::from_utf8_lossy(&while_running.stderr).contains("A broker is using"), "{while_running:?}");
     assert!(broker.stop().status.success());
 
     let partitions = lines(&run_log_command(&["inspect", "--json"], &folder.data()));
@@ -52,7 +52,7 @@ fn inspects_data_directory_and_reports_corruption() {
     let payloads = dumped.iter().filter_map(|line| line.get("payload")?.as_str());
     assert!(payloads.eq((0..RECORDS).map(|number| format!("value {number}"))));
     let intact = run_log_command(&["verify"], &folder.data());
-    assert!(intact.status.success() && String::from_utf8_lossy(&intact.stdout).contains("everything is as it was"));
+    assert!(intact.status.success() && String::from_utf8_lossy(&intact.stdout).contains("no corruption found"));
 
     let mut content = fs::read(segment(&folder)).expect("the segment");
     *content.last_mut().expect("the segment is not empty") ^= 1;

@@ -185,7 +185,12 @@ fn default_metrics_port_in_use_only_warns() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--memory", "64MiB", "--journal", "16MiB", "--listen", "127.0.0.1:0", "--data-dir"]);
     let broker = Broker::spawn(&folder, command.arg(folder.data())).expect("the broker starts without metrics");
-    assert_eq!(broker.log().matches("no metrics: cannot listen on 127.0.0.1:9644").count(), 1, "{}", broker.log());
+    assert_eq!(
+        broker.log().matches("metrics are disabled: cannot listen on 127.0.0.1:9644").count(),
+        1,
+        "{}",
+        broker.log()
+    );
     assert!(Client::connect(broker.address).and_then(|mut client| client.create_topic()).is_ok_and(|error| error == 0));
     drop(occupied);
     assert!(broker.stop().status.success());

@@ -76,7 +76,7 @@ impl Member {
                 _ => self.connection.pause(self.rng.between(5, 150)).await,
             }
             let newest = shared.groups.borrow().newest(CLASSIC);
-            let code = if self.rng.one_in(3) { self.heartbeat().await? } else { self.consume(newest).await? };
+            let code = if self.rng.one_in(3) { self.classic_heartbeat().await? } else { self.consume(newest).await? };
             match code {
                 ErrorCode::None => {}
                 ErrorCode::RebalanceInProgress => return Ok(()),
@@ -151,7 +151,7 @@ impl Member {
         }
     }
 
-    async fn heartbeat(&mut self) -> Result<ErrorCode, MembershipEnd> {
+    async fn classic_heartbeat(&mut self) -> Result<ErrorCode, MembershipEnd> {
         let request = HeartbeatRequest {
             group_id: CLASSIC.into(),
             generation_id: self.committer.generation,

@@ -9,7 +9,7 @@
 //! acknowledged data and accept more.
 //!
 //! By default every 13th operation fails, starting at `FROM`. `EVERY=1 cargo test -p corelog --test simulation
-//! injection` covers all of them. `LIFE` selects one script, `CODE` one error and `NTH` one operation.
+//! injection` covers all of them. `SCRIPT` selects one script, `CODE` one error and `NTH` one operation.
 
 pub(crate) mod full;
 pub(crate) mod stuck;
@@ -102,7 +102,7 @@ const SCRIPTS: [Script; 15] = [
         ],
     ),
     script(
-        "idle_beside_hot",
+        "idle_and_hot",
         1,
         &[Create("t", 2, NO_ROLL_MS), Append("t", 1, 2, 50), Append("t", 0, 16, 20_000), Append("t", 1, 1, 50)],
     ),
@@ -186,7 +186,7 @@ const SCRIPTS: [Script; 15] = [
     Script {
         journal_bypass_bytes: Some(6000),
         ..script(
-            "past_journal",
+            "journal_bypass",
             1,
             &[Create("t", 2, NO_ROLL_MS), Append("t", 0, 3, 20_000), Append("t", 0, 3, 100), Append("t", 1, 6, 20_000)],
         )
@@ -483,7 +483,7 @@ fn inject_errors(
         let script = &SCRIPTS[*number];
         tallies.lock().expect("the lock is not poisoned").entry(script.name).or_default().runs += 1;
         let result = execute(ScriptRun::new(script, *number as u64), *nth, *error)
-            .map_err(|description| format!("LIFE={} CODE={error:?} NTH={nth}: {description}", script.name))?;
+            .map_err(|description| format!("SCRIPT={} CODE={error:?} NTH={nth}: {description}", script.name))?;
         let mut tallies = tallies.lock().expect("the lock is not poisoned");
         let tally = tallies.entry(script.name).or_default();
         tally.injected += u64::from(result.injected);
@@ -524,7 +524,7 @@ fn run_jobs<J: Sync + std::fmt::Debug>(
 
 /// Returns the (script index, error, operation index) combinations to run.
 fn jobs(errors: &[InjectedError], every: u64) -> Vec<(usize, InjectedError, u64)> {
-    let (only, code) = (std::env::var("LIFE").ok(), std::env::var("CODE").ok());
+    let (only, code) = (std::env::var("SCRIPT").ok(), std::env::var("CODE").ok());
     let mut jobs = Vec::new();
     for (number, script) in SCRIPTS.iter().enumerate() {
         if only.as_ref().is_some_and(|only| only != script.name) {

@@ -19,7 +19,7 @@
 //! `replicated` has the cluster workloads; `secured` and `guarded` cover SASL and ACLs.
 //!
 //! `cargo test -p corelog --test simulation` runs 200 seeds of the first workload and 100 of the second. `SEEDS` sets
-//! the count, `SEED` the first seed (default 0) and `THREAD_COUNT_CONFIGS` the parallelism (default 2). `SEED=123 cargo test -p
+//! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
 //! corelog --test simulation NAME` replays one seed of the named test; add `CORELOG_LOG=info` for the broker's log.
 
 mod classic;
@@ -70,7 +70,7 @@ const RECORDS: WorkloadSpec = WorkloadSpec {
 };
 /// Groups and transactions.
 const COORDINATORS: WorkloadSpec = WorkloadSpec {
-    test: "coordinators_keep_their_word",
+    test: "groups_and_transactions_stay_consistent",
     run_seed: coordinators::run_seed,
     min_acknowledged: coordinators::MIN_ACKNOWLEDGED,
     corrupts_disk: false,
@@ -78,30 +78,33 @@ const COORDINATORS: WorkloadSpec = WorkloadSpec {
 
 /// A cluster of three brokers.
 const THREE_BROKERS: WorkloadSpec = WorkloadSpec {
-    test: "three_brokers_keep_what_they_acknowledge",
+    test: "three_brokers_keep_acknowledged_records",
     run_seed: replicated::run_three_brokers,
     min_acknowledged: replicated::MIN_ACKNOWLEDGED,
     corrupts_disk: false,
 };
 /// A cluster of five brokers.
 const FIVE_BROKERS: WorkloadSpec = WorkloadSpec {
-    test: "five_brokers_keep_what_they_acknowledge",
+    test: "five_brokers_keep_acknowledged_records",
     run_seed: replicated::run_five_brokers,
     ..THREE_BROKERS
 };
 /// Bit flips on one of three replicas.
-const REPAIRS: WorkloadSpec =
-    WorkloadSpec { test: "damage_on_one_replica_is_repaired", run_seed: replicated::run_corruption, ..THREE_BROKERS };
+const REPAIRS: WorkloadSpec = WorkloadSpec {
+    test: "corruption_on_one_replica_is_repaired",
+    run_seed: replicated::run_corruption,
+    ..THREE_BROKERS
+};
 /// A compacted partition whose replicas are reassigned and crash.
 const COMPACTED: WorkloadSpec = WorkloadSpec {
-    test: "replicas_of_a_compacted_log_are_alike",
+    test: "compacted_replicas_converge",
     run_seed: replicated::compacted::run_seed,
     min_acknowledged: 100,
     corrupts_disk: false,
 };
 /// Disaster recovery in which one of three voters is forced to continue standalone.
 const UNSAFE_RECOVERY: WorkloadSpec = WorkloadSpec {
-    test: "a_voter_that_goes_on_alone_gets_the_others_back",
+    test: "cluster_recovers_after_force_standalone",
     run_seed: replicated::unsafe_recovery::run_seed,
     ..COMPACTED
 };
@@ -160,62 +163,72 @@ fn check_workload(kind: WorkloadSpec, seeds: u64) {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-#[test]
-fn acknowledged_records_are_kept() {
-    check_workload(RECORDS, 200);
+/// Seeded tests of one broker. Scripts select them by the name of this module.
+mod node_seeds {
+    use super::*;
+
+    #[test]
+    fn acknowledged_records_are_kept() {
+        check_workload(RECORDS, 200);
+    }
+
+    #[test]
+    fn groups_and_transactions_stay_consistent() {
+        check_workload(COORDINATORS, 100);
+    }
+
+    #[test]
+    fn records_are_kept_over_sasl() {
+        let run_seed = |seed| guarded::run_seed(RECORDS.run_seed, seed);
+        check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 16);
+    }
+
+    #[test]
+    fn coordinators_stay_consistent_over_sasl() {
+        let run_seed = |seed| guarded::run_seed(COORDINATORS.run_seed, seed);
+        check_workload(WorkloadSpec { test: "coordinators_stay_consistent_over_sasl", run_seed, ..COORDINATORS }, 8);
+    }
 }
 
-#[test]
-fn coordinators_keep_their_word() {
-    check_workload(COORDINATORS, 100);
-}
+/// Seeded tests of a cluster. Scripts select them by the name of this module.
+mod cluster_seeds {
+    use super::*;
 
-#[test]
-fn three_brokers_keep_what_they_acknowledge() {
-    check_workload(THREE_BROKERS, 24);
-}
+    #[test]
+    fn three_brokers_keep_acknowledged_records() {
+        check_workload(THREE_BROKERS, 24);
+    }
 
-#[test]
-fn damage_on_one_replica_is_repaired() {
-    check_workload(REPAIRS, 4);
-}
+    #[test]
+    fn corruption_on_one_replica_is_repaired() {
+        check_workload(REPAIRS, 4);
+    }
 
-#[test]
-fn replicas_of_a_compacted_log_are_alike() {
-    check_workload(COMPACTED, 20);
-}
+    #[test]
+    fn compacted_replicas_converge() {
+        check_workload(COMPACTED, 20);
+    }
 
-#[test]
-fn a_voter_that_goes_on_alone_gets_the_others_back() {
-    check_workload(UNSAFE_RECOVERY, 8);
-}
+    #[test]
+    fn cluster_recovers_after_force_standalone() {
+        check_workload(UNSAFE_RECOVERY, 8);
+    }
 
-#[test]
-fn five_brokers_keep_what_they_acknowledge() {
-    check_workload(FIVE_BROKERS, 6);
-}
+    #[test]
+    fn five_brokers_keep_acknowledged_records() {
+        check_workload(FIVE_BROKERS, 6);
+    }
 
-#[test]
-fn three_brokers_keep_transactions_and_offsets() {
-    check_workload(MOVING_COORDINATORS, 12);
-}
+    #[test]
+    fn three_brokers_keep_transactions_and_offsets() {
+        check_workload(MOVING_COORDINATORS, 12);
+    }
 
-#[test]
-fn records_are_kept_over_sasl() {
-    let run_seed = |seed| guarded::run_seed(RECORDS.run_seed, seed);
-    check_workload(WorkloadSpec { test: "records_are_kept_over_sasl", run_seed, ..RECORDS }, 16);
-}
-
-#[test]
-fn groups_and_transactions_hold_over_sasl() {
-    let run_seed = |seed| guarded::run_seed(COORDINATORS.run_seed, seed);
-    check_workload(WorkloadSpec { test: "groups_and_transactions_hold_over_sasl", run_seed, ..COORDINATORS }, 8);
-}
-
-#[test]
-fn a_cluster_holds_over_sasl() {
-    let run_seed = |seed| guarded::run_seed(MOVING_COORDINATORS.run_seed, seed);
-    check_workload(WorkloadSpec { test: "a_cluster_holds_over_sasl", run_seed, ..MOVING_COORDINATORS }, 2);
+    #[test]
+    fn cluster_stays_consistent_over_sasl() {
+        let run_seed = |seed| guarded::run_seed(MOVING_COORDINATORS.run_seed, seed);
+        check_workload(WorkloadSpec { test: "cluster_stays_consistent_over_sasl", run_seed, ..MOVING_COORDINATORS }, 2);
+    }
 }
 
 #[test]

@@ -8,7 +8,6 @@
 mod atomic;
 pub(crate) mod compacted;
 mod corruption;
-mod holdups;
 mod known;
 mod load;
 mod nemesis;
@@ -16,6 +15,7 @@ mod router;
 mod scenarios;
 mod scripted;
 mod sharing;
+mod stalls;
 pub(crate) mod unsafe_recovery;
 mod voters;
 

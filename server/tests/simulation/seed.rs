@@ -141,7 +141,7 @@ pub(crate) fn random_faults(seed: u64, corruption: bool, rng: &mut TestRng, read
 
 /// Enables descriptor and memory exhaustion faults in some seeds.
 pub(crate) fn add_exhaustion_faults(seed: u64, faults: &mut Faults) {
-    if env_number("LACKS").unwrap_or(EXHAUSTION_DEFAULT) == 1 {
+    if env_number("EXHAUSTION").unwrap_or(EXHAUSTION_DEFAULT) == 1 {
         let mut rng = TestRng::new(seed, EXHAUSTION_STREAM);
         faults.no_descriptors = if rng.one_in(3) { 0.02 * rng.below(100) as f64 / 100.0 } else { 0.0 };
         faults.no_memory = if rng.one_in(3) { 0.001 * rng.below(100) as f64 / 100.0 } else { 0.0 };
@@ -325,8 +325,7 @@ fn check_run(mut run: SeedRun<Clients>) -> Outcome {
 fn loss_cause(run: &SeedRun<Clients>, violation: &Violation) -> Option<LossCause> {
     let partition = violation.partition?;
     let directory = run.clients.directory(partition);
-    let was_reported =
-        violation.description.ends_with("CORRUPT_MESSAGE") || violation.description.ends_with("CORRUPT_MESSAGE was");
+    let was_reported = violation.description.ends_with("CORRUPT_MESSAGE");
     let of_value = |value| {
         let since = run.clients.crashes_when_observed(value);
         run.ledger.loss_cause(partition, &directory, violation.offset, since, was_reported)

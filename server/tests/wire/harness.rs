@@ -90,7 +90,7 @@ impl TestBroker {
         self.0.world.time_polls(self.0.broker);
     }
 
-    /// See [`World::longest_poll`].
+    /// See [`World::max_poll_time`].
     pub(crate) fn max_poll(&self) -> Duration {
         self.0.world.max_poll_time()
     }

@@ -123,9 +123,12 @@ fn goal_reached(start: &State, s: &State, back: Mask) -> bool {
         if c.isr | c.elr == 0 {
             return (0..N).all(|b| !has(first.isr | first.elr, b) || start.replica[b].lost);
         }
-        if (0..N)
-            .any(|b| has(c.isr | c.elr, b) && s.replica[b].hole != 0 && start.replica[b].hole != 0 && !holes_are_repairable(start, b))
-        {
+        if (0..N).any(|b| {
+            has(c.isr | c.elr, b)
+                && s.replica[b].hole != 0
+                && start.replica[b].hole != 0
+                && !holes_are_repairable(start, b)
+        }) {
             return true;
         }
         let Some(l) = (0..N).find(|&b| b == c.leader as usize) else {

@@ -50,7 +50,7 @@ pub mod bug {
         5 TRUNCATE_VOLATILE "truncation-not-durable" "a truncation is only in memory when the range is overwritten";
         6 ALTER_EARLY "alter-before-commit" "the leader acts on its AlterPartition request before it is committed";
         7 ZOMBIE_APPEND "zombie-append" "a follower accepts an append from an epoch older than the newest it knows";
-        8 EMPTY_DISK_STAYS "blank-disk-stays" "a broker that returns with an empty or older disk stays in the ISR or ELR";
+        8 EMPTY_DISK_STAYS "empty-disk-stays" "a broker that returns with an empty or older disk stays in the ISR or ELR";
         9 OFFSET_ONLY "match-offset-only" "an append is matched by offset only, without the epoch of the record before";
         10 STALE_ELR "stale-elr" "ELR is not cleared when the ISR is back at min.insync.replicas";
         11 NO_INCARNATION_ALTER "alter-without-incarnation" "AlterPartition does not name the incarnation of the member to add";
@@ -62,7 +62,7 @@ pub mod bug {
         17 ACK_UNMATCHED "ack-unmatched" "a follower acknowledges its durable end before its log is matched";
         18 ACK_NO_INCARNATION "ack-without-incarnation" "the leader counts a durable end from another incarnation of the follower";
         19 TRUNCATE_BY_NUMBER "truncate-by-number" "the leader orders truncation to an offset, and the follower obeys a delayed duplicate";
-        20 EMPTY_LAST_STAYS "blank-last-isr-stays" "the last ISR member stays in the ISR even if it returns with an empty disk";
+        20 EMPTY_LAST_STAYS "empty-last-isr-stays" "the last ISR member stays in the ISR even if it returns with an empty disk";
         21 UNREGISTERED_FOLLOWS "unregistered-follows" "a restarted broker accepts appends before it has applied its own registration";
         22 STALE_REGISTRATION "stale-registration-leads" "a restarted broker takes a leader role from metadata older than its registration";
         23 SHRINK_BEFORE_COMMIT "shrink-before-commit" "the leader stops waiting for a member as soon as it has asked for its removal";
@@ -72,12 +72,12 @@ pub mod bug {
         28 Q_SHRINK_UNCHECKED "q-shrink-unchecked" "option Q only: the leader shrinks the ISR to members that are missing records below HW";
         29 NO_WITHDRAW "no-withdraw" "liveness: a rejected request is only retried, never withdrawn by a new partition epoch";
         30 LAST_IS_ALL "elr-never-elected" "liveness: the controller elects from the ISR only, never from ELR";
-        31 HOT_COPY "hot-copy-without-seat" "not a bug: an older disk goes undetected if the broker is not electable after registration";
+        31 HOT_COPY "hot-copy-not-electable" "not a bug: an older disk goes undetected if the broker is not electable after registration";
         32 REGISTER_FIRST "register-before-fence" "liveness: a registration removes a broker from the ISR although the remaining members are unresponsive";
         33 FENCE_SINGLY "fence-one-by-one" "liveness: members that die together are fenced one by one, so only the last stays in the ISR";
         34 HOLE_YIELDS "hole-yields-to-silent" "liveness: a member with a hole leaves the ISR in favour of an intact but unresponsive one";
-        35 REMEMBERED "remembered-seat" "a broker removed from the ISR by its registration joins the ELR if it has the same disk";
-        36 UNCLEAN_EARLY "unclean-beside-a-seat" "an unclean election although an ELR member is alive and unfenced";
+        35 REMEMBERED "remembered-eligibility" "a broker removed from the ISR by its registration joins the ELR if it has the same disk";
+        36 UNCLEAN_EARLY "unclean-despite-elr" "an unclean election although an ELR member is alive and unfenced";
         37 UNCLEAN_UNMARKED "unclean-unmarked" "the partition record does not mark an epoch as unclean, so followers truncate below their HW";
         38 HW_KEPT "hw-kept-across-unclean" "a replica that passes an unclean epoch keeps its HW";
         39 REPAIR_ANY "repair-any-epoch" "a hole is filled from a replica that has another epoch at this offset";
@@ -115,7 +115,7 @@ pub struct Cfg {
     pub alters: bool,           // only AlterPartition is parked, shrinks too
     pub cold: bool,             // all brokers may lose power, and some never return
     pub unclean: bool,          // one unclean election
-    pub corruptions: u8,            // reboots that find a hole
+    pub corruptions: u8,        // reboots that find a hole
     pub lag: u8,                // metadata versions that the slowest broker may lag behind, at most H - 1
     pub shrink: bool,           // the leader may request an ISR shrink at any time
     pub prefix: &'static [Act], // a directed scenario: the search starts after these events
@@ -176,8 +176,8 @@ pub struct Replica {
     pub matched: u8, // follower: end up to which the log is known to equal the leader's in this epoch
     pub hw: u8,
     pub unclean_epoch: u8, // newest unclean epoch known; `hw` was learnt since, and is checkpointed with it
-    pub hole: u8,   // offsets whose bytes are unreadable; their epochs are known from the epoch list
-    pub lost: bool, // the disk lost durable records, and the controller does not know yet
+    pub hole: u8,          // offsets whose bytes are unreadable; their epochs are known from the epoch list
+    pub lost: bool,        // the disk lost durable records, and the controller does not know yet
     // leader only
     pub start: u8, // epoch start offset
     pub acked: [u8; N],
@@ -206,9 +206,9 @@ pub struct State {
     pub losses: u8,
     pub corruptions: u8,
     pub power_lost: bool, // the total power loss has happened
-    pub dead: Mask, // brokers that never return after the power loss
-    pub due: bool,  // an ISR removal has become due since the power loss
-    pub cold: Mask, // returning brokers that were electable and had their disks at the power loss
+    pub dead: Mask,       // brokers that never return after the power loss
+    pub due: bool,        // an ISR removal has become due since the power loss
+    pub cold: Mask,       // returning brokers that were electable and had their disks at the power loss
     // Ghost state: records acknowledged with acks=all or exposed to consumers, and the epoch that first committed each.
     pub committed: [Record; L],
     pub committed_len: u8,
@@ -539,7 +539,9 @@ impl Model {
                 true
             }
             Act::RequestExpand { leader, add } => self.request_isr_change(&mut s, leader as usize, add as usize, true),
-            Act::RequestShrink { leader, remove } => self.request_isr_change(&mut s, leader as usize, remove as usize, false),
+            Act::RequestShrink { leader, remove } => {
+                self.request_isr_change(&mut s, leader as usize, remove as usize, false)
+            }
             Act::Withdraw(_) if self.bug(bug::NO_WITHDRAW) => false,
             Act::Withdraw(l) => {
                 let m = s.metadata[s.replica[l as usize].applied as usize];

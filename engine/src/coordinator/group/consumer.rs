@@ -1,13 +1,13 @@
 //! A consumer group (KIP-848), in which the coordinator computes the assignment and delivers it in heartbeat responses.
 //!
 //! Every change of membership, subscriptions or subscribed topics bumps the group epoch. The next heartbeat computes
-//! the target assignment for that epoch. Each member then converges on its target independently ([`reconcile`]), so the
+//! the target assignment for that epoch. Each member then converges on its target independently (`reconcile`), so the
 //! group never stops as a whole.
 //!
 //! Invariant: a partition is owned by at most one member at a time. A partition pending revocation still counts as
 //! owned.
 //!
-//! All state except deadlines is built from [`records`]. [`migration`] lets classic members take part in the group.
+//! All state except deadlines is built from `records`. `migration` lets classic members take part in the group.
 
 pub(crate) mod migration;
 pub(crate) mod reconcile;

@@ -1,6 +1,6 @@
 //! The group coordinator: the groups and committed offsets of one `__consumer_offsets` partition.
 //!
-//! This module validates requests and routes them to their group. [`classic`] implements the protocol with client-side
+//! This module validates requests and routes them to their group. `classic` implements the protocol with client-side
 //! assignment, [`consumer`] the protocol with broker-side assignment (KIP-848), and [`share`] share groups (KIP-932). A
 //! group exists as long as it has members, offsets or a record in the log.
 //!

@@ -4,11 +4,11 @@
 //! members, so a member reaches its target immediately.
 //!
 //! The share coordinator stores each partition's delivery state, and must create that state before the partition is
-//! assigned. A partition is therefore *initializing* until the driver confirms this ([`ShareGroup::initialized`]), and
+//! assigned. A partition is therefore *initializing* until the driver confirms this (`ShareGroup::initialized`), and
 //! *initialized* afterwards.
 //!
 //! Invariant: target assignments contain only initialized partitions. All state except deadlines is built from
-//! [`records`].
+//! `records`.
 
 pub(crate) mod assignor;
 pub mod offsets;

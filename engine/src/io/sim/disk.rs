@@ -631,7 +631,7 @@ impl Disk {
 
     fn lose_directory_changes(&mut self, total: bool, coverage: &mut Coverage) {
         let pending = std::mem::take(&mut self.pending);
-        // A journaling file system keeps a prefix of its changes; POSIX promises not even that.
+        // A journaling file system keeps a prefix of its changes; POSIX does not guarantee this.
         let in_order = self.random.coin();
         let kept = self.random.between(0, pending.len() as u64) as usize;
         for (index, PendingChange { change, .. }) in pending.into_iter().enumerate() {

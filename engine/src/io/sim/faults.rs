@@ -37,7 +37,7 @@ pub struct Faults {
     /// Probability that an operation fails with ENOMEM, with no effect. Flushes are exempt, because the durable state
     /// would be unknown afterwards; use [`super::World::fail_operations`] for those.
     pub no_memory: f64,
-    /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that a few sectors become unreadable, either
+    /// Probability, per node and `Faults::PERIODIC_FAULT_INTERVAL`, that a few sectors become unreadable, either
     /// permanently or until rewritten.
     pub unreadable: f64,
     /// Probability that a disk operation takes 20 to 1000 times as long as usual.
@@ -48,7 +48,7 @@ pub struct Faults {
     pub lost_write: f64,
     /// Probability that a write goes to the wrong block, in the same or another file.
     pub misdirected_write: f64,
-    /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that a stored bit flips.
+    /// Probability, per node and `Faults::PERIODIC_FAULT_INTERVAL`, that a stored bit flips.
     pub bit_flip: f64,
     /// Restricts corruption to matching files. `None` allows all files.
     pub corruption_filter: Option<PathFilter>,
@@ -62,10 +62,10 @@ pub struct Faults {
     pub reset: f64,
     /// Probability that an accept fails with ECONNABORTED or EMFILE.
     pub accept_error: f64,
-    /// Probability, per [`Faults::PERIODIC_FAULT_INTERVAL`], of a temporary one-way or two-way network partition
+    /// Probability, per `Faults::PERIODIC_FAULT_INTERVAL`, of a temporary one-way or two-way network partition
     /// between two nodes.
     pub partition: f64,
-    /// Probability, per node and [`Faults::PERIODIC_FAULT_INTERVAL`], that the wall clock jumps by up to a year in
+    /// Probability, per node and `Faults::PERIODIC_FAULT_INTERVAL`, that the wall clock jumps by up to a year in
     /// either direction.
     pub clock_jump: f64,
     /// Probability that an inter-core message is delayed by up to 1 ms.

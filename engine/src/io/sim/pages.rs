@@ -193,7 +193,7 @@ impl FileData {
         match random.below(3) {
             0 => self.durable_len,
             1 => self.len,
-            // A growing file may have been caught half-way.
+            // A file that was growing may have reached only part of its new length.
             _ if self.len > self.durable_len => {
                 let blocks = (self.len - self.durable_len) / PAGE as u64;
                 (self.durable_len + random.between(0, blocks) * PAGE as u64).min(self.len)

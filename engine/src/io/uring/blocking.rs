@@ -29,7 +29,7 @@ pub(in crate::io) async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (done, outcome) = std::sync::mpsc::channel();
-    super::spawn_background_thread("beside", None, move || drop(done.send(work())))?;
+    super::spawn_background_thread("blocking", None, move || drop(done.send(work())))?;
     loop {
         match outcome.try_recv() {
             Err(TryRecvError::Empty) => io.sleep(POLL_INTERVAL).await,

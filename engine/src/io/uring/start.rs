@@ -361,7 +361,7 @@ fn make_queues() -> Queues {
         replication: queue(500, "replication"),
         catch_up: queue(200, "catch-up"),
         background: queue(100, "background"),
-        maintenance: queue(50, "upkeep"),
+        maintenance: queue(50, "maintenance"),
     }
 }
 

@@ -58,9 +58,10 @@ pub enum EntryKind {
     /// Advances the log start offset to `base_offset`. Has no payload.
     LogStart = 2,
     /// Appends batches that bypassed the journal and are already durable in a segment. The payload is their
-    /// [`super::direct::Extent`].
+    /// `crate::log::segment::extent::Extent`.
     Extent = 3,
-    /// Truncates the log to `end_offset` and its segments to `base_offset`. Has no payload. See [`super::truncation`].
+    /// Truncates the log to `end_offset` and its segments to `base_offset`. Has no payload. See
+    /// `crate::log::maintenance::truncation`.
     Truncate = 4,
 }
 

@@ -1,6 +1,6 @@
 //! A shard's write-ahead journal, with group commit across all its partitions.
 //!
-//! Appends are added to the open commit group. Up to [`GROUPS_IN_FLIGHT`] groups are written concurrently, each with
+//! Appends are added to the open commit group. Up to `GROUPS_IN_FLIGHT` groups are written concurrently, each with
 //! its own flush (`RWF_DSYNC`). Files are zero-filled in advance, so a flush does not update file system metadata. The
 //! journal does not interpret its entries.
 //!

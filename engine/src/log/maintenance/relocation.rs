@@ -84,7 +84,7 @@ pub(crate) struct Relocation<'a> {
     data_dir: PathBuf,
     copy: PathBuf,
     copied: BTreeMap<SegmentName, CopyProgress>,
-    /// The value of [`super::Log::rewrites`] when copying started.
+    /// The value of [`crate::log::Log::rewrites`] when copying started.
     rewrites: (u32, u32),
 }
 

@@ -7,7 +7,7 @@
 //! There are two differences from Kafka. A batch is never treated as a duplicate of one in a transaction that has
 //! ended. All five batches survive a restart, whereas Kafka's snapshot keeps only the last.
 //!
-//! The state is derived solely from the log's batches; [`super::producer_memory`] decides what to evict. Each producer
+//! The state is derived solely from the log's batches; [`super::cache`] decides what to evict. Each producer
 //! is tracked as of the log end and, while that differs, as of the drained end, which is the state that checkpoints
 //! store.
 //!

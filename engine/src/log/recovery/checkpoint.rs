@@ -272,7 +272,7 @@ impl Checkpoint {
         buffer.freeze()
     }
 
-    /// See [`crate::log::journal::Journal::is_there`].
+    /// Returns false if an open checkpoint file has been unlinked. See [`crate::log::journal::Journal::files_exist`].
     pub(crate) fn files_exist(&self) -> bool {
         self.files.iter().flatten().all(File::is_linked)
     }

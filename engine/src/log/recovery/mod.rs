@@ -13,9 +13,9 @@
 //!
 //! Everything read is flushed before it is trusted, because after a kill it may exist only in the device's cache.
 //!
-//! After a truncation (see [`super::truncation`]), earlier entries count only below the truncation offset.
-//! Copied-forward entries appear out of order, so an entry's truncation count decides this, not its position in the
-//! journal (rule T3 of the `truncation` model).
+//! After a truncation (see [`crate::log::maintenance::truncation`]), earlier entries count only below the truncation
+//! offset. Copied-forward entries appear out of order, so an entry's truncation count decides this, not its position in
+//! the journal (rule T3 of the `truncation` model).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -530,15 +530,15 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
         record.owner_epoch = record.owner_epoch.max(entry.owner_epoch);
         // An extent's data is in a segment, so it is lost from the point where the segments were truncated.
         let is_in_segment = entry.kind == EntryKind::Extent;
-        let cut = if is_in_segment {
+        let truncated_at = if is_in_segment {
             history.segments_valid_end(entry.truncations)
         } else {
             history.entries_valid_end(entry.truncations)
         };
-        if entry.base_offset >= cut && entry.kind != EntryKind::LogStart {
+        if entry.base_offset >= truncated_at && entry.kind != EntryKind::LogStart {
             continue;
         }
-        entry.end_offset = entry.end_offset.min(cut).max(entry.base_offset);
+        entry.end_offset = entry.end_offset.min(truncated_at).max(entry.base_offset);
         assigned_end = assigned_end.max(entry.end_offset);
         match payload {
             _ if entry.kind == EntryKind::LogStart => {
@@ -578,8 +578,8 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
         end = assigned_end;
     }
     record.log_start_offset = record.log_start_offset.min(end);
-    let (owner_epoch, cut, start) = (record.owner_epoch, record.truncations, record.log_start_offset);
-    tracing::debug!(partition = %record.id, owner_epoch, cut, start, drained_end, end, destroyed, suspended = record.suspended, "recovered log");
+    let (owner_epoch, truncations, start) = (record.owner_epoch, record.truncations, record.log_start_offset);
+    tracing::debug!(partition = %record.id, owner_epoch, truncations, start, drained_end, end, destroyed, suspended = record.suspended, "recovered log");
     RecoveredLog { record, steps }
 }
 

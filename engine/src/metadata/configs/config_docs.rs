@@ -1,7 +1,7 @@
-//! What each config is for, in one sentence of ours: DescribeConfigs shows it to who asks for documentation.
+//! The description of every config, which DescribeConfigs returns when the client asks for documentation.
 //!
-//! Two tables, sorted by name, hold all configs of all resources between them: those that act here, and those that
-//! are kept and shown and do nothing more, because tools set them. `server/docs/configuration.md` lists the latter.
+//! Each config of every resource type is in one of two tables, sorted by name: configs that take effect, and configs
+//! that are only stored and reported because tools set them. `server/docs/configuration.md` lists both.
 
 use std::borrow::Cow;
 
@@ -414,7 +414,7 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ),
     (
         "share.coordinator.state.topic.min.isr",
-        "The minimum number of in-sync replicas for the share group state topic.",
+        "The minimum ISR size of the share group state topic. Takes precedence over broker-level min.insync.replicas. If nodes have different values, the highest applies.",
     ),
     (
         "share.coordinator.state.topic.num.partitions",
@@ -487,7 +487,10 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "Whether the broker verifies that a partition was added to the transaction before it appends \
          transactional records.",
     ),
-    ("transaction.state.log.min.isr", "The minimum number of in-sync replicas for the transaction state topic."),
+    (
+        "transaction.state.log.min.isr",
+        "The minimum ISR size of the transaction state topic. Takes precedence over broker-level min.insync.replicas. If nodes have different values, the highest applies.",
+    ),
     (
         "transaction.state.log.num.partitions",
         "The number of partitions with which the transaction state topic is created.",

@@ -526,7 +526,7 @@ impl RaftLog {
     }
 
     /// True if the term and the vote of `state` are on disk.
-    pub(super) fn is_vote_durable(&self, state: &HardState) -> bool {
+    pub(in crate::quorum) fn is_vote_durable(&self, state: &HardState) -> bool {
         (self.persistent.hard_state.term, self.persistent.hard_state.vote) == (state.term, state.vote)
     }
 }

@@ -96,9 +96,9 @@ impl Coordinators {
         }
         let until = *queued.space_deadline.get_or_insert(now + JOURNAL_SPACE_TIMEOUT);
         if now >= until || self.is_starved.get() || !self.health.accepts_internal_appends() {
-            self.house.wake();
+            self.housekeeper.wake();
             if !has_space {
-                self.replicas.get().note_hindered(queued.id);
+                self.replicas.get().append_failed(queued.id);
             }
             return Some((queued, has_space));
         }
@@ -117,7 +117,7 @@ impl Coordinators {
                 .wait_until(first)
                 .await
                 .expect("a request waiting for journal space must have a deadline");
-            let has_space = self.house.wait_for_journal_space(COORDINATOR_BATCH_BYTES, until).await;
+            let has_space = self.housekeeper.wait_for_journal_space(COORDINATOR_BATCH_BYTES, until).await;
             self.is_starved.set(!has_space);
             // Requeue at the front to preserve arrival order.
             let mut inputs = self.inputs.borrow_mut();

@@ -124,7 +124,7 @@ impl Coordinators {
                     self.context.io.sleep(LOAD_RETRY_DELAY).await;
                 }
                 Ok(ReadOutcome::Corrupt) => {
-                    let end = self.fetcher.end_of_damage(&log, replay.offset).await;
+                    let end = self.fetcher.find_end_of_corruption(&log, replay.offset).await;
                     let end = end.unwrap_or(0).max(replay.offset + 1);
                     tracing::error!(
                         partition = %id,

@@ -102,12 +102,12 @@ impl MarkerSender {
             };
             let id = PartitionId { topic_id: found.id, partition };
             let part = MarkerPart { id, marker, bumped: markers.bumped };
-            by_shard.entry(self.router.get().place_of_leader(&image, id)).or_default().push(((topic, partition), part));
+            by_shard.entry(self.router.get().locate_leader(&image, id)).or_default().push(((topic, partition), part));
         }
         let mut in_flight = Vec::with_capacity(by_shard.len());
         for parts in by_shard.into_values() {
             let (names, parts): (Vec<_>, Vec<_>) = parts.into_iter().unzip();
-            in_flight.push((names, self.router.get().ask_leader(parts[0].id, Request::WriteMarkers(parts))));
+            in_flight.push((names, self.router.get().route_to_leader(parts[0].id, Request::WriteMarkers(parts))));
         }
         let mut to_retry = Vec::new();
         for (names, reply) in in_flight {

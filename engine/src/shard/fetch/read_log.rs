@@ -36,7 +36,7 @@ impl Fetcher {
     }
 
     /// Returns the offset at which reading can resume after the corrupt range that contains `offset`.
-    pub(in crate::shard) async fn end_of_damage(&self, log: &SharedLog, offset: i64) -> io::Result<i64> {
+    pub(in crate::shard) async fn find_end_of_corruption(&self, log: &SharedLog, offset: i64) -> io::Result<i64> {
         reader::end_of_corruption(&self.context.io, log, &self.store.open_segments, offset).await
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Every `log.cleaner.backoff.ms`, logs are compacted in descending order of dirty ratio until none is eligible. If
 //! compaction of a log fails, the failure is logged, counted in a metric and retried later; other logs are not
-//! affected. [`crate::log::cleaner`] describes a single compaction pass.
+//! affected. [`crate::log::maintenance::cleaner`] describes a single compaction pass.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -59,7 +59,8 @@ impl Compactor {
         }
     }
 
-    /// Counts `bytes` appended to a compacted log. Compaction stops yielding to producers when it falls behind this count.
+    /// Counts `bytes` appended to a compacted log. Compaction stops yielding to producers when it falls behind this
+    /// count.
     pub(in crate::shard) fn record_dirtied(&self, bytes: u64) {
         self.dirtied_bytes.set(self.dirtied_bytes.get() + bytes);
     }

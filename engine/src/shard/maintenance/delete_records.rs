@@ -18,12 +18,16 @@ use crate::shard::storage::housekeeping::Housekeeper;
 pub(crate) struct RecordDeleter {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    house: Rc<Housekeeper>,
+    housekeeper: Rc<Housekeeper>,
 }
 
 impl RecordDeleter {
-    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, house: &Rc<Housekeeper>) -> RecordDeleter {
-        RecordDeleter { context: context.clone(), store: store.clone(), house: house.clone() }
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        housekeeper: &Rc<Housekeeper>,
+    ) -> RecordDeleter {
+        RecordDeleter { context: context.clone(), store: store.clone(), housekeeper: housekeeper.clone() }
     }
 
     /// Advances the log start offsets of the requested partitions. All are written to the journal first, so they wait
@@ -86,7 +90,7 @@ impl RecordDeleter {
             return Ok((log, start));
         }
         if !self.context.journal.has_capacity(0) {
-            if !self.house.wait_for_journal_space(0, deadline).await {
+            if !self.housekeeper.wait_for_journal_space(0, deadline).await {
                 return Err(ErrorCode::RequestTimedOut);
             }
             (log, start) = find()?;

@@ -2,7 +2,7 @@
 //!
 //! Partitions move one at a time, in the background, and stay readable and writable. The only durable record of a
 //! pending move is the directory that receives the copy: if startup finds one, the move begins again.
-//! [`crate::log::relocation`] describes how a single log is moved.
+//! [`crate::log::maintenance::relocation`] describes how a single log is moved.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -60,7 +60,7 @@ struct PendingMove {
 pub(crate) struct Moves {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    house: Rc<Housekeeper>,
+    housekeeper: Rc<Housekeeper>,
     pending: RefCell<BTreeMap<PartitionId, PendingMove>>,
     notify: Notify,
     last_number: Cell<u64>,
@@ -75,13 +75,13 @@ impl Moves {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
-        house: &Rc<Housekeeper>,
+        housekeeper: &Rc<Housekeeper>,
         max_disk: Option<MaxDisk>,
     ) -> Moves {
         Moves {
             context: context.clone(),
             store: store.clone(),
-            house: house.clone(),
+            housekeeper: housekeeper.clone(),
             pending: RefCell::default(),
             notify: Notify::default(),
             last_number: Cell::default(),
@@ -316,7 +316,7 @@ impl Moves {
                     break;
                 }
                 waits += 1;
-                self.house.wake();
+                self.housekeeper.wake();
                 self.context.io.sleep(POLL_INTERVAL).await;
                 continue;
             };

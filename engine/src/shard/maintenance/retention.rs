@@ -1,8 +1,8 @@
 //! Enforces time and size retention in the background.
 //!
 //! All logs are checked every `log.retention.check.interval.ms`. A log is also checked after each drain, so that
-//! `retention.bytes` holds at any write rate. [`crate::log::retention`] computes the new log start offset, this module
-//! writes it to the journal, and housekeeping deletes the files.
+//! `retention.bytes` holds at any write rate. [`crate::log::maintenance::retention`] computes the new log start offset,
+//! this module writes it to the journal, and housekeeping deletes the files.
 //!
 //! A wrong clock must not delete recent records. Nothing expires by age until the wall clock has run without a jump for
 //! one check interval (at most five minutes). If startup finds the clock behind the last trusted time, or far ahead of
@@ -23,12 +23,12 @@ const MAX_STABILITY_PERIOD: Duration = Duration::from_mins(5);
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.
 pub(crate) struct RetentionEnforcer {
     context: Rc<ShardContext>,
-    house: Rc<Housekeeper>,
+    housekeeper: Rc<Housekeeper>,
 }
 
 impl RetentionEnforcer {
-    pub(crate) fn new(context: &Rc<ShardContext>, house: &Rc<Housekeeper>) -> RetentionEnforcer {
-        RetentionEnforcer { context: context.clone(), house: house.clone() }
+    pub(crate) fn new(context: &Rc<ShardContext>, housekeeper: &Rc<Housekeeper>) -> RetentionEnforcer {
+        RetentionEnforcer { context: context.clone(), housekeeper: housekeeper.clone() }
     }
 
     /// The retention task. Checks all logs periodically until the shard shuts down.
@@ -56,10 +56,10 @@ impl RetentionEnforcer {
                 // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
                 // change.
                 behind_s.into_iter().for_each(|(since_s, by_s)| log.borrow_mut().correct_receive_times(since_s, by_s));
-                self.house.apply_retention(&log, now_ms);
+                self.housekeeper.apply_retention(&log, now_ms);
             }
             if now_ms.is_some() && !self.context.is_shutting_down() {
-                self.house.drain_overdue().await;
+                self.housekeeper.drain_overdue().await;
             }
         }
     }

@@ -1,7 +1,7 @@
 //! The scrub: verifies all stored records once per `log.scrub.interval.ms`, at an even rate and the lowest priority.
 //!
 //! A corrupt range that no other replica can repair is logged and counted in a metric. Reads of that range fail with
-//! `CORRUPT_MESSAGE`; other reads are unaffected. [`crate::log::scrub`] performs the verification.
+//! `CORRUPT_MESSAGE`; other reads are unaffected. [`crate::log::maintenance::scrub`] performs the verification.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -58,7 +58,7 @@ impl Scrubber {
                 .scrubbed_s
                 .set(i64::from(ceil_seconds(self.context.io.wall_clock_ms())));
             let (took, ranges) = (self.context.io.now().since(began), corruption.values().map(Vec::len).sum::<usize>());
-            tracing::info!(bytes, ?took, damaged_ranges = ranges, "finished scrubbing this core's logs");
+            tracing::info!(bytes, ?took, corrupt_ranges = ranges, "finished scrubbing this core's logs");
             self.context.io.sleep(Duration::from_secs(1)).await;
             self.context.sleep_config_interval(began, "log.scrub.interval.ms").await;
         }

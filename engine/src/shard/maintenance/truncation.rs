@@ -16,7 +16,7 @@ use crate::shard::storage::housekeeping::Housekeeper;
 pub(crate) struct Truncator {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    house: Rc<Housekeeper>,
+    housekeeper: Rc<Housekeeper>,
     repairs: Rc<Repairs>,
 }
 
@@ -24,10 +24,15 @@ impl Truncator {
     pub(crate) fn new(
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
-        house: &Rc<Housekeeper>,
+        housekeeper: &Rc<Housekeeper>,
         repairs: &Rc<Repairs>,
     ) -> Truncator {
-        Truncator { context: context.clone(), store: store.clone(), house: house.clone(), repairs: repairs.clone() }
+        Truncator {
+            context: context.clone(),
+            store: store.clone(),
+            housekeeper: housekeeper.clone(),
+            repairs: repairs.clone(),
+        }
     }
 
     /// Truncates the given logs one at a time and returns their new end offsets.
@@ -71,8 +76,8 @@ impl Truncator {
         match result {
             Ok(end) => {
                 // The truncated data can be deleted from disk only after the next checkpoint.
-                self.house.schedule_pruning([log]);
-                self.house.wake();
+                self.housekeeper.schedule_pruning([log]);
+                self.housekeeper.wake();
                 Ok(end)
             }
             Err(error) => {

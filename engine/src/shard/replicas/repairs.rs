@@ -1,7 +1,7 @@
 //! Repairs corruption found by a read or by the scrub with data from another replica, while the reader waits.
 //!
 //! Checksum ranges are repaired one at a time. Any replica can be the source, leader or not, because
-//! [`crate::log::repair`] verifies the bytes.
+//! [`crate::log::maintenance::repair`] verifies the bytes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -143,7 +143,7 @@ impl Repairs {
             self.context.io.sleep(COPY_TIMEOUT).await;
             None
         };
-        match or(self.router.get().ask_broker(broker, id, Request::CopyRange(range)), timeout).await? {
+        match or(self.router.get().route_to_broker(broker, id, Request::CopyRange(range)), timeout).await? {
             Reply::CopyRange(chunks) => Some(chunks.concat()),
             _ => None,
         }

@@ -97,7 +97,7 @@ impl Shares {
                 ErrorCode::CorruptMessage => {
                     let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
                     let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
-                    let end = self.fetcher.end_of_damage(&log, offset).await;
+                    let end = self.fetcher.find_end_of_corruption(&log, offset).await;
                     let end = end.map_err(|_| ErrorCode::KafkaStorageError)?;
                     tracing::error!(partition = %id, group, offset, end, "skipping corrupt records; they will not be delivered to this share group");
                     self.with_active(id, group, |machine| machine.skip(offset, end));

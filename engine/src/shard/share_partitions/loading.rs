@@ -123,7 +123,7 @@ impl Shares {
         let partition = partition_of(&key.coordinator_key(), topic.partitions.len());
         let at = PartitionId { topic_id: topic.id, partition };
         let request = coordinator::Request::Share(ShareRequest { key: key.clone(), action });
-        match self.router.get().ask_leader(at, Request::Coordinate(at, request)).await {
+        match self.router.get().route_to_leader(at, Request::Coordinate(at, request)).await {
             Some(Reply::Coordinate(coordinator::Reply::Share(reply))) => Ok(reply),
             Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
             _ => Err(ErrorCode::CoordinatorNotAvailable),

@@ -85,7 +85,7 @@ pub(crate) struct DiskQuota {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
-    house: Rc<Housekeeper>,
+    housekeeper: Rc<Housekeeper>,
     max_disk_enforcer: MaxDiskEnforcer,
     router: Upcall<dyn RequestRouter>,
     /// Notified when the shard is granted disk quota.
@@ -99,7 +99,7 @@ impl DiskQuota {
         context: &Rc<ShardContext>,
         store: &Rc<LogStore>,
         health: &Rc<DiskHealth>,
-        house: &Rc<Housekeeper>,
+        housekeeper: &Rc<Housekeeper>,
         max_disk_enforcer: MaxDiskEnforcer,
         router: &Upcall<dyn RequestRouter>,
     ) -> DiskQuota {
@@ -107,7 +107,7 @@ impl DiskQuota {
             context: context.clone(),
             store: store.clone(),
             health: health.clone(),
-            house: house.clone(),
+            housekeeper: housekeeper.clone(),
             max_disk_enforcer,
             router: router.clone(),
             quota_granted: Notify::default(),
@@ -167,7 +167,7 @@ impl DiskQuota {
             }
         }
         for (shard, grants) in grants.into_iter().enumerate() {
-            self.router.ask_of_disk(shard, DiskRequest::Grant(grants)).await;
+            self.router.send_disk_request(shard, DiskRequest::Grant(grants)).await;
         }
         is_enough
     }
@@ -175,7 +175,7 @@ impl DiskQuota {
     async fn collect_usage(&self) -> Vec<ShardUsage> {
         let mut usages = Vec::with_capacity(self.context.shards);
         for shard in 0..self.context.shards {
-            usages.push(match self.router.ask_of_disk(shard, DiskRequest::Usage).await {
+            usages.push(match self.router.send_disk_request(shard, DiskRequest::Usage).await {
                 DiskReply::Usage { bytes, data_dirs } => ShardUsage { bytes, data_dirs },
                 // That shard is shutting down.
                 _ => ShardUsage { bytes: 0, data_dirs: vec![DirUsage::default(); self.store.data_dirs.len()] },
@@ -247,7 +247,7 @@ impl DiskQuota {
     }
 
     async fn disk_usage(&self) -> DiskReply {
-        let (busy, deleting) = (self.store.dirty_logs.busy(), self.house.deleting());
+        let (busy, deleting) = (self.store.dirty_logs.busy(), self.housekeeper.deleting());
         let bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
         let mut data_dirs = self.store.data_dirs.release_quota();
         data_dirs[self.store.journal_dir].pending_writes += self.context.journal.remaining_growth_bytes();

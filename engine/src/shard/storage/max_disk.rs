@@ -216,7 +216,7 @@ impl MaxDiskEnforcer {
             let mut oldest = Vec::with_capacity(self.context.shards);
             for shard in 0..self.context.shards {
                 if let DiskReply::Oldest(Some(oldest_s)) =
-                    self.router.ask_of_disk(shard, DiskRequest::Oldest(data_dirs.to_vec())).await
+                    self.router.send_disk_request(shard, DiskRequest::Oldest(data_dirs.to_vec())).await
                 {
                     oldest.push((oldest_s, shard));
                 }
@@ -226,7 +226,7 @@ impl MaxDiskEnforcer {
             // Stop where another shard's oldest segment would be next.
             let newest_s = oldest.get(1).map_or(u32::MAX, |next| next.0);
             let request = DiskRequest::DeleteOldest { data_dirs: data_dirs.to_vec(), newest_s, bytes };
-            match self.router.ask_of_disk(shard, request).await {
+            match self.router.send_disk_request(shard, request).await {
                 DiskReply::Deleted(released) if released > 0 => bytes = bytes.saturating_sub(released),
                 _ => break,
             }

@@ -33,6 +33,7 @@ use crate::protocol::Uuid;
 use crate::shard::context::ShardContext;
 
 /// Name prefix of a directory that is pending deletion.
+// The prefix is part of the on-disk format.
 pub(crate) const PENDING_DELETE_PREFIX: &str = "@doomed-";
 
 /// Maximum number of in-memory batches of a deleted log that are freed before yielding.
@@ -187,7 +188,7 @@ impl Removal {
         }
     }
 
-    /// Runs `work`, retrying on resource exhaustion; see [`fault::retry_on_exhaustion`].
+    /// Runs `work`, retrying on resource exhaustion; see [`retry_on_exhaustion`].
     async fn retry_on_exhaustion<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
         retry_on_exhaustion(&self.context.io, "the removal of a partition", work).await
     }

@@ -74,7 +74,7 @@ impl Tails {
         self.update_tail_memory();
     }
 
-    /// Calls [`Shard::evict`] repeatedly, yielding in between, until the cache is within budget or all buffers were
+    /// Calls [`Self::evict`] repeatedly, yielding in between, until the cache is within budget or all buffers were
     /// examined.
     pub(super) async fn evict_all(&self) {
         let mut left = self.cache.borrow().len();

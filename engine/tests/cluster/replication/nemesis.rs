@@ -9,7 +9,7 @@ use engine::io::Instant;
 use super::disk::Disk;
 use super::net::CONTROLLER;
 use super::{Cluster, TOPIC, ms, partitions};
-use crate::chance::Rng;
+use crate::rng::Rng;
 use crate::{failing_seeds, seeds};
 
 const FAULTS: usize = 40;
@@ -24,7 +24,7 @@ enum Fault {
     Stop,
     PowerLoss,
     Pause,
-    CutOneWay,
+    BlockOneWay,
     Isolate,
     SlowLink,
     StalledDisk,
@@ -48,7 +48,7 @@ const ALL: [Fault; 18] = {
         Stop,
         PowerLoss,
         Pause,
-        CutOneWay,
+        BlockOneWay,
         Isolate,
         SlowLink,
         StalledDisk,
@@ -163,12 +163,12 @@ impl FaultRun {
             }
             Fault::PowerLoss => self.cluster.ids().for_each(|id| self.crash(id)),
             Fault::Pause => self.cluster.broker_mut(id).faults.pause = until,
-            Fault::CutOneWay if lasts.is_multiple_of(2) => self.cluster.net.cut(id, other, lasts),
-            Fault::CutOneWay => self.cluster.net.cut(other, id, lasts),
+            Fault::BlockOneWay if lasts.is_multiple_of(2) => self.cluster.net.block_link(id, other, lasts),
+            Fault::BlockOneWay => self.cluster.net.block_link(other, id, lasts),
             Fault::Isolate => {
                 for other in self.cluster.ids().chain([CONTROLLER]).filter(|_| self.rng.below(4) > 0) {
-                    self.cluster.net.cut(id, other, lasts);
-                    self.cluster.net.cut(other, id, lasts);
+                    self.cluster.net.block_link(id, other, lasts);
+                    self.cluster.net.block_link(other, id, lasts);
                 }
             }
             Fault::SlowLink => {

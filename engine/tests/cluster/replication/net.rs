@@ -14,7 +14,7 @@ use engine::protocol::Uuid;
 use engine::replication::message::Message;
 
 use super::ms;
-use crate::chance::Rng;
+use crate::rng::Rng;
 
 /// The controller's address, used in place of a broker id.
 pub(super) const CONTROLLER: i32 = 0;
@@ -55,7 +55,7 @@ pub(super) struct Net {
     sent: u64,
     /// End time of each link's outage, keyed by (from, to). The next two maps hold its maximum delay and latest
     /// delivery time.
-    cut_until: BTreeMap<(i32, i32), Instant>,
+    blocked_until: BTreeMap<(i32, i32), Instant>,
     pub delay_ms: BTreeMap<(i32, i32), u64>,
     last_at: BTreeMap<(i32, i32), Instant>,
 }
@@ -70,7 +70,7 @@ impl Net {
             held: Vec::new(),
             in_flight: BTreeMap::new(),
             sent: 0,
-            cut_until: BTreeMap::new(),
+            blocked_until: BTreeMap::new(),
             delay_ms: BTreeMap::new(),
             last_at: BTreeMap::new(),
         }
@@ -81,12 +81,12 @@ impl Net {
     }
 
     /// Drops all messages from `from` to `to` for the given time.
-    pub(super) fn cut(&mut self, from: i32, to: i32, milliseconds: u64) {
-        self.cut_until.insert((from, to), self.now + ms(milliseconds));
+    pub(super) fn block_link(&mut self, from: i32, to: i32, milliseconds: u64) {
+        self.blocked_until.insert((from, to), self.now + ms(milliseconds));
     }
 
     pub(super) fn heal(&mut self) {
-        (self.cut_until, self.delay_ms, self.duplicates_per_mille) = (BTreeMap::new(), BTreeMap::new(), 0);
+        (self.blocked_until, self.delay_ms, self.duplicates_per_mille) = (BTreeMap::new(), BTreeMap::new(), 0);
     }
 
     pub(super) fn lose_all(&mut self) {
@@ -98,7 +98,7 @@ impl Net {
         if (self.hold_filter)(&envelope) {
             return self.held.push(envelope);
         }
-        if self.cut_until.get(&(from, to)).is_some_and(|until| self.now < *until) {
+        if self.blocked_until.get(&(from, to)).is_some_and(|until| self.now < *until) {
             return self.lose(&envelope);
         }
         if self.rng.below(1_000) < self.duplicates_per_mille {

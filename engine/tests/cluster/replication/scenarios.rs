@@ -39,8 +39,8 @@ impl Cluster {
     }
 
     fn disconnect(&mut self, one: i32, other: i32) {
-        self.net.cut(one, other, FOREVER);
-        self.net.cut(other, one, FOREVER);
+        self.net.block_link(one, other, FOREVER);
+        self.net.block_link(other, one, FOREVER);
     }
 
     fn wait_for_isr(&mut self, isr: &[i32]) {
@@ -170,7 +170,7 @@ fn controller_pause_does_not_fence_brokers() {
     let entries = cluster.quorum.entries;
     cluster.net.lose_all();
     cluster.net.now = cluster.now() + ms(10_000);
-    cluster.net.cut(3, CONTROLLER, 1_000);
+    cluster.net.block_link(3, CONTROLLER, 1_000);
     cluster.run_for(ms(3_000));
     assert_eq!(cluster.quorum.entries, entries);
 }
@@ -354,7 +354,7 @@ fn append_announces_unclean_election_before_metadata() {
     cluster.commit(1);
     cluster.disconnect(1, CONTROLLER);
     cluster.wait_for("no leader", ms(3_000), |it| it.state(0).leader == NO_LEADER);
-    cluster.net.cut(1, 2, 500);
+    cluster.net.block_link(1, 2, 500);
     cluster.start(2);
     cluster.wait_for_registration(2);
     cluster.elect(ElectionType::Unclean, 0);

@@ -20,7 +20,7 @@ struct ApiInfo {
 impl ApiKey {
     /// Returns the API with the numeric `key`, or `None` if the key is unknown.
     pub fn from_code(key: i16) -> Option<ApiKey> {
-        let index = *PLACE.get(usize::try_from(key).ok()?)?;
+        let index = *INDEX_BY_KEY.get(usize::try_from(key).ok()?)?;
         ApiKey::ALL.get(usize::from(index)).copied()
     }
 
@@ -31,7 +31,7 @@ impl ApiKey {
 
     fn info(self) -> &'static ApiInfo {
         let key = usize::try_from(self.code()).expect("API keys are never negative");
-        &INFO[usize::from(PLACE[key])]
+        &INFO[usize::from(INDEX_BY_KEY[key])]
     }
 
     /// Kafka's name of the API.

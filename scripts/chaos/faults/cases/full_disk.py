@@ -115,7 +115,7 @@ def stop(c):
     status = broker.stop(30)
     printed = broker.printed()
     promises = "everything is on stable storage" in printed
-    incomplete = "clean stop did not complete" in printed
+    incomplete = "clean shutdown did not complete" in printed
     c.check(
         "the shutdown message and the exit status agree",
         status is not None and not (incomplete and (promises or status == 0)),

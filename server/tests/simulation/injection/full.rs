@@ -173,10 +173,10 @@ fn cases(script: &Script) -> Vec<FullDiskCase> {
     cases
 }
 
-/// Runs all cases on threads that call `prepare` first, and returns the failures. `LIFE` selects one script, `NTH` one
+/// Runs all cases on threads that call `prepare` first, and returns the failures. `SCRIPT` selects one script, `NTH` one
 /// step.
 fn fill_disks(prepare: impl Fn() + Sync) -> Vec<String> {
-    let only = std::env::var("LIFE").ok();
+    let only = std::env::var("SCRIPT").ok();
     let scripts = SCRIPTS.iter().enumerate();
     let jobs: Vec<_> = scripts
         .filter(|(_, script)| only.as_ref().is_none_or(|only| only == script.name))
@@ -193,7 +193,7 @@ fn fill_disks(prepare: impl Fn() + Sync) -> Vec<String> {
         }
         let name = SCRIPTS[*number].name;
         run.run_with_full_disk(*full)
-            .map_err(|description| format!("LIFE={name} NTH={} {full:?}: {description}", full.step))
+            .map_err(|description| format!("SCRIPT={name} NTH={} {full:?}: {description}", full.step))
     })
 }
 

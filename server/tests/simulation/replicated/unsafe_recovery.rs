@@ -33,7 +33,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
         let start = |broker: &Broker, shards| {
             let failures = broker.take_failures();
             let yields_to_survivor =
-                |reason: &String| reason.contains("go on alone") && broker.node_id != survivor.node_id;
+                |reason: &String| reason.contains("force-standalone was run") && broker.node_id != survivor.node_id;
             assert!(failures.iter().all(yields_to_survivor), "broker {}: {failures:?}", broker.node_id);
             broker.start(shards, false);
         };

@@ -199,18 +199,18 @@ fn listener_connection_limit_is_enforced() {
         assert_eq!(change(&mut client, BROKER_1, name, SET, "2").await.0, ACCEPTED);
         let mut second = Client::connect(&io, address, "c").await;
         second.request(&ApiVersionsRequest::default(), 0).await;
-        let is_answered = Rc::new(Cell::new(false));
-        let (io_of_third, answered) = (io.clone(), is_answered.clone());
+        let has_response = Rc::new(Cell::new(false));
+        let (io_of_third, responded) = (io.clone(), has_response.clone());
         io.spawn(Class::Foreground, async move {
             let mut third = Client::connect(&io_of_third, address, "c").await;
             third.request(&ApiVersionsRequest::default(), 0).await;
-            answered.set(true);
+            responded.set(true);
         });
         io.sleep(Duration::from_secs(5)).await;
-        assert!(!is_answered.get(), "a third connection waits at the limit");
+        assert!(!has_response.get(), "a third connection waits at the limit");
         assert_eq!(change(&mut client, BROKER_1, name, DELETE, "").await.0, ACCEPTED);
         io.sleep(Duration::from_secs(5)).await;
-        assert!(is_answered.get(), "the third connection is served once the limit is removed");
+        assert!(has_response.get(), "the third connection is served once the limit is removed");
     });
 }
 

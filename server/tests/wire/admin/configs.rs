@@ -224,6 +224,7 @@ fn every_config_has_documentation_on_request() {
     TestBroker::new(64, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         client.request(&topic("t", 1), 7).await;
+        client.request(&altered(4, "", "min.insync.replicas", "2", true), 1).await;
         for (kind, resource) in [(2, "t"), (4, "1"), (4, ""), (16, "m"), (32, "g")] {
             let mut request = described(kind, resource, &[]);
             let observed = client.request(&request, 4).await;

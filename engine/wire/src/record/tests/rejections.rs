@@ -33,8 +33,8 @@ fn invalid_batches_get_kafka_error_codes() {
     assert_eq!(rejection(b""), (87, false), "no batch");
     assert_eq!(rejection(&good[..good.len() - 1]), (87, false), "a partial batch");
     assert_eq!(rejection(&good.repeat(2)), (87, false), "two batches");
-    for (garbage, why) in [(vec![0; 20], "no length"), ([&good[..16], &[3, 0]].concat(), "no magic")] {
-        assert_eq!(rejection(&[&good[..], &garbage].concat()), (2, false), "{why}");
+    for (garbage, case) in [(vec![0; 20], "no length"), ([&good[..16], &[3, 0]].concat(), "no magic")] {
+        assert_eq!(rejection(&[&good[..], &garbage].concat()), (2, false), "{case}");
     }
     // A trailing partial batch is ignored.
     for torn in [&[0][..], &[0; 11], &good[..16], &good[..good.len() - 1]] {

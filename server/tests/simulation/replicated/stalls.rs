@@ -154,14 +154,14 @@ fn metadata_request_just_before_lease_expiry_returns_new_leader() {
             .map(|(_, at, _)| *at)
             .min()
             .expect("a new leader is elected");
-        for (sent, answered, is_new) in reported {
+        for (sent, responded, is_new) in reported {
             let before = failover.since(sent.min(failover));
             assert!(
                 is_new || before > ms(250),
                 "a request sent {before:?} before the failover returned the unresponsive leader"
             );
             assert!(
-                answered.since(sent) < ms(100) || before < ms(1_000),
+                responded.since(sent) < ms(100) || before < ms(1_000),
                 "a request sent {before:?} before the failover was delayed"
             );
         }

@@ -44,7 +44,7 @@ fn main() -> ExitCode {
             ExitCode::from(u8::from(!report.violations.is_empty()))
         }
         Err(reason) => {
-            eprintln!("judge: {reason}");
+            eprintln!("check-history: {reason}");
             ExitCode::from(2)
         }
     }

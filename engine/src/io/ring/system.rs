@@ -24,6 +24,7 @@ pub(in crate::io) fn monotonic_ns() -> u64 {
 }
 
 /// Returns the CPU time used by the current thread, in nanoseconds.
+#[cfg(feature = "sim")]
 pub(in crate::io) fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.

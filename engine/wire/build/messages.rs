@@ -93,7 +93,7 @@ fn rust_default(out: &mut String, message: &Message, s: &Struct) {
 fn rust_into_static(out: &mut String, message: &Message, s: &Struct) {
     line!(out, "impl IntoStatic for {}<'_> {{", s.name);
     line!(out, "type Static = {}<'static>;", s.name);
-    line!(out, "fn into_static(self) -> Self::Static {{ {} {{", s.name);
+    line!(out, "#[inline] fn into_static(self) -> Self::Static {{ {} {{", s.name);
     for field in &s.fields {
         let name = field.rust_name();
         match message.borrows(&field.ty) {
@@ -113,8 +113,17 @@ pub(crate) fn flexible(item: &Item) -> String {
     }
 }
 
+/// Marks the next function `#[inline]` if the name of `message` ends with `suffix`, so that only crates that call the
+/// function compile it. This halves the generated code in a broker, which rarely writes requests or reads responses.
+fn compile_on_demand(out: &mut String, message: &Message, suffix: &str) {
+    if message.structs[0].name.ends_with(suffix) {
+        line!(out, "#[inline]");
+    }
+}
+
 fn rust_read(out: &mut String, item: &Item, message: &Message, s: &Struct) {
     let decoder = if message.struct_borrows(s) { "Decoder<'a>" } else { "Decoder<'_>" };
+    compile_on_demand(out, message, "Response");
     line!(out, "fn read(d: &mut {decoder}, version: i16) -> Result<Self, DecodeError> {{");
     line!(out, "let _ = version;");
     line!(out, "let flexible = {};", flexible(item));
@@ -193,6 +202,7 @@ fn read_value(item: &Item, message: &Message, ty: &Type, nullable: bool) -> Stri
 }
 
 fn rust_write(out: &mut String, item: &Item, message: &Message, s: &Struct) {
+    compile_on_demand(out, message, "Request");
     line!(out, "fn write(&self, e: &mut Encoder, version: i16) {{");
     line!(out, "let _ = version;");
     line!(out, "let flexible = {};", flexible(item));
@@ -317,11 +327,13 @@ fn rust_message(out: &mut String, item: &Item, message: &Message) {
     line!(out, "impl<'a> Message<'a> for {} {{", message.struct_rust(top, "'a"));
     line!(out, "const NAME: &'static str = \"{}\";", top.name);
     line!(out, "const VERSIONS: RangeInclusive<i16> = {lo}..={hi};");
+    compile_on_demand(out, message, "Response");
     line!(
         out,
         "fn decode(d: &mut Decoder<'a>, version: i16) -> Result<Self, DecodeError> {{ \
          check_version::<Self>(version)?; Self::read(d, version) }}"
     );
+    compile_on_demand(out, message, "Request");
     line!(
         out,
         "fn encode(&self, e: &mut Encoder, version: i16) {{ \

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Minimum memory per core, in bytes. With this much, the budget for ordinary requests fits the largest such request,
-/// which holds one batch of the default maximum size.
+/// Minimum memory per core, in bytes. With this much, the share set aside for ordinary requests can hold a Produce
+/// request with one batch of the default maximum size.
 pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 
 /// Measured memory of an idle partition in bytes, including its part of the metadata images. A core with 1 GiB fits
@@ -11,7 +11,7 @@ pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 pub(crate) const PARTITION_BYTES: usize = 2_750;
 
 /// Configs, ACLs, quotas and credentials may use the broker's memory divided by this number; 1 GiB allows 130,000
-/// entries. They are not charged to a core, but use the part of `--memory` left to the process.
+/// entries. This comes out of the portion of `--memory` that is not divided among the cores.
 pub(crate) const SETTINGS_MEMORY_DIVISOR: u64 = 16;
 
 /// The part of a broker's partition limit reserved for internal topics, which groups and transactions require.
@@ -21,8 +21,8 @@ pub(crate) const INTERNAL_PARTITIONS: usize = 200;
 /// commits/s with a fifth of the CPU of serial writes. More only add latency.
 pub(crate) const GROUPS_IN_FLIGHT: usize = 8;
 
-/// Size in bytes at which a commit group is full. Larger groups hold memory longer and gain no throughput, because the
-/// device saturates at 256 KiB. A larger batch forms a group of its own.
+/// Maximum bytes of batches combined into one write to the write-ahead journal. Larger writes hold memory longer and
+/// gain no throughput, because the device saturates at 256 KiB. A larger batch is written by itself.
 pub(crate) const COMMIT_GROUP_BYTES: usize = 1 << 20;
 
 /// The number of files in a journal. Journal space is recycled one file at a time.
@@ -35,35 +35,39 @@ pub(crate) const JOURNAL_FILE_STEP: u64 = 64 << 10;
 /// `max_ordinary_batch_bytes`).
 pub const MIN_JOURNAL_BYTES: u64 = JOURNAL_FILES as u64 * (4 << 20);
 
-/// Returns the size of the largest batch stored in ordinary journal files of `file_bytes`: half a file, so that a file
-/// switch never wastes more than that. A larger batch gets a dedicated file.
+/// Returns the size of the largest batch stored in regular journal files of `file_bytes`; a larger batch gets a
+/// dedicated file. The limit is half a file, because a batch that does not fit in the current file leaves the rest of
+/// that file unused.
 pub(crate) const fn max_ordinary_batch_bytes(file_bytes: u64) -> usize {
     (file_bytes / 2) as usize
 }
 
-/// Bytes preallocated in each metadata log mirror for the broker's registration at startup. On a full disk, the new
-/// journal files would otherwise take that space first.
+/// Bytes preallocated in each of the metadata log's two files, so that the broker can record its registration at
+/// startup. On a nearly full disk, the journal files created earlier in startup would otherwise take that space.
 pub(crate) const METADATA_START_BYTES: u64 = 64 << 10;
 
-/// Disk space reserved for a startup on a full disk: its metadata log appends, and both mirrors of a checkpoint with on
-/// the order of ten thousand partitions.
+/// Disk space set aside so that the broker can start on a full disk. It covers the metadata log appends at startup, and
+/// both copies of a checkpoint of roughly ten thousand partitions.
 pub const CHECKPOINT_RESERVE_BYTES: u64 = (4 << 20) + 4 * METADATA_START_BYTES;
 
-/// Bytes of a journal file that recovery reads at a time: four full commit groups, so that few groups are read twice.
+/// Bytes of a journal file that recovery reads at a time. This is four times a full journal write, so that few writes
+/// straddle two reads and must be read again.
 pub(crate) const JOURNAL_READ_BYTES: usize = 4 << 20;
 
-/// Idle time after which the journal writes an empty commit group, to record that the previous one was durable.
+/// Idle time after which the journal makes an empty write, to record that the previous write completed. Recovery can
+/// then tell later corruption of that write from an interruption by a crash.
 pub(crate) const SEAL_AFTER: Duration = Duration::from_millis(50);
 
-/// Undrained bytes at which a partition's batches are automatically written to its segment.
+/// A partition's batches are written to its segment file once this many bytes of them are stored only in the
+/// write-ahead journal.
 pub(crate) const DRAIN_BYTES: usize = 512 << 10;
 
-/// How many times a small log's undrained data is copied forward in the journal before it is written to a segment.
-/// Prevents copying an idle partition forever.
+/// To free an old journal file, the few batches of a quiet partition are copied to a newer one instead of being written
+/// to a segment. This limits how often, so that they are not copied forever.
 pub(crate) const MAX_FORWARD_COPIES: u32 = 2;
 
-/// Maximum number of small logs drained per checkpoint for having reached `MAX_FORWARD_COPIES`. Each one costs files
-/// and flushes.
+/// Maximum number of quiet partitions per checkpoint whose batches are written to segments because they have already
+/// been copied between journal files `MAX_FORWARD_COPIES` times. Each one needs files opened and flushed.
 pub(crate) const MAX_IDLE_DRAINS_PER_CHECKPOINT: usize = 256;
 
 /// Connection limit per core. Each connection has a read in flight. The core's io_uring is sized for somewhat more,
@@ -76,47 +80,49 @@ pub const CONNECTION_BYTES: usize = 11 << 10;
 /// Memory of an idle TLS connection in bytes, including keys, peer certificates and a ciphertext read buffer.
 pub const TLS_CONNECTION_BYTES: usize = 32 << 10;
 
-/// Tail cache buffers examined for eviction after each durable commit group: enough to keep up with appends, yet cheap
-/// when most buffers are pinned.
+/// How many buffers in the cache of recent batches are examined for eviction after each journal write: enough to keep
+/// up with appends, yet cheap when most buffers cannot be evicted.
 pub(crate) const TAIL_EVICTION_BATCH: usize = 64;
 
-/// The tail cache may also use the unused memory of other classes, divided by this number. The remainder serves new
-/// reservations until the cache has shrunk, which takes at most one commit group.
+/// The cache of recent batches may borrow the memory that other uses leave idle, divided by this number. The rest stays
+/// free for those uses until the cache has shrunk again, which takes at most one journal write.
 pub(crate) const TAIL_IDLE_MEMORY_DIVISOR: usize = 2;
 
-/// A core's buffer pool may retain the core's memory divided by this number.
+/// Limits the idle buffers that a core keeps for reuse to the core's memory divided by this number.
 pub(crate) const POOL_SHARE: u64 = 16;
 
 /// How often a core frees the pooled buffers that it has not used.
 pub(crate) const POOL_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The number of segment rolls after which one drain ignores `segment.ms` and `segment.index.bytes`; the next drain
-/// honors them again. Both settings can demand a roll per batch, and each roll costs files and flushes that can stall
-/// all producers on the core.
+/// Limits the segment rolls that `segment.ms` and `segment.index.bytes` can cause each time a partition's pending
+/// batches are written to segments. Beyond it, both settings are ignored until the next time. They can demand a roll
+/// per batch, and the resulting file creations and flushes could stall all producers on the core.
 pub(crate) const MAX_EARLY_ROLLS: usize = 16;
 
 /// Maximum bytes in one segment write, unless a single batch is larger.
 pub(crate) const SEGMENT_WRITE_BYTES: usize = 1 << 20;
 
-/// Batches that bypass the journal share one extent up to this many bytes. Recovery reads and replays an extent at a
-/// time.
+/// When batches are written directly to a segment, the journal stores only their location (an extent). Consecutive
+/// batches share one such entry up to this many bytes, which recovery reads and replays together.
 pub(crate) const EXTENT_BYTES: usize = 64 << 10;
 
-/// Journal capacity in bytes needed for the extents of one segment write. Two adjacent extents together exceed
-/// [`EXTENT_BYTES`], so there are at most 33, of 85 bytes each.
+/// Journal space in bytes needed to record the locations of the batches in one direct segment write. Any two adjacent
+/// location entries cover more than [`EXTENT_BYTES`], so a 1 MiB write needs at most 33 entries, of 85 bytes each.
 pub(crate) const EXTENTS_JOURNAL_BYTES: usize = 4 << 10;
 
-/// Size in bytes at which a partition's journal bypass queue is full and appends wait.
+/// Size limit in bytes of a partition's queue of large batches waiting to be written directly to the segment. Appends
+/// wait while the queue is full.
 pub(crate) const DIRECT_QUEUE_BYTES: usize = 4 << 20;
 
-/// Maximum number of partitions that one core drains concurrently.
+/// Maximum number of partitions for which one core concurrently writes journaled batches to segment files.
 pub(crate) const MAX_CONCURRENT_DRAINS: usize = 8;
 
-/// Maximum number of segments that one core flushes concurrently. The file system batches concurrent flushes, so
-/// checkpointing a thousand partitions takes only tens of commits.
+/// Maximum number of segments that one core flushes concurrently. The file system combines concurrent flushes, so
+/// flushing a thousand partitions takes only tens of file system commits.
 pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 32;
 
-/// Maximum bytes of batches under one checksum in the offset index. A larger batch forms a checksum range of its own.
+/// Maximum bytes of consecutive batches covered by one checksum in a segment's offset index. A larger batch gets a
+/// checksum of its own.
 pub(crate) const CHECKSUM_RANGE_BYTES: usize = 64 << 10;
 
 /// Maximum bytes read from one partition's segment at a time, unless a single batch is larger.
@@ -126,25 +132,26 @@ pub(crate) const DISK_READ_BYTES: usize = 1 << 20;
 /// The copy is also cheaper than another element in a vectored write.
 pub(crate) const COPIED_SLICE_BYTES: usize = 4 << 10;
 
-/// Bytes of a log that one scrub step checks for corruption. Files stay open for the duration of a step.
+/// Bytes of a log that the background corruption check verifies at a time, keeping the files open meanwhile.
 pub(crate) const SCRUB_BYTES: u64 = 16 << 20;
 
-/// Minimum scrub rate per core in bytes per second, so that a small broker finishes quickly.
+/// Minimum rate of the background corruption check, in bytes per second per core, so that a broker with little data
+/// finishes quickly.
 pub(crate) const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// Lower limit on the decompressed batch size that compaction can process, in bytes. The actual limit depends on
-/// memory, and larger batches are left uncompacted.
+/// Compaction can always process batches up to this decompressed size in bytes. More memory raises the limit; batches
+/// above it are left uncompacted.
 pub(crate) const MIN_CLEANED_BATCH_BYTES: usize = 8 << 20;
 
 /// Upper limit on the decompressed batch size that compaction processes, in bytes, regardless of memory.
 pub(crate) const MAX_CLEANED_BATCH_BYTES: usize = 64 << 20;
 
-/// The step in bytes by which a segment file is preallocated (`fallocate`), outside the acknowledgement path. Smaller
-/// files double in size instead.
+/// Segment files are preallocated (`fallocate`) this many bytes at a time, without delaying produce acknowledgements.
+/// Smaller files double in size instead.
 pub(crate) const SEGMENT_STEP: u64 = 1 << 20;
 
-/// Returns the free space below which a disk of `bytes` counts as full for producers. The margin is for draining the
-/// journal and for the broker's own records.
+/// Returns the free space below which a disk of `bytes` counts as full for producers. The margin lets the broker still
+/// write already journaled batches to segments, and write its own records.
 pub(crate) fn disk_full_threshold(bytes: u64) -> u64 {
     (256 << 20).min(bytes / 50)
 }
@@ -152,7 +159,7 @@ pub(crate) fn disk_full_threshold(bytes: u64) -> u64 {
 /// The initial disk allocation of a segment file, in bytes.
 pub(crate) const MIN_SEGMENT_ALLOCATION: u64 = 16 << 10;
 
-/// Maximum number of sealed segments whose offset indexes one core caches.
+/// Maximum number of rolled (no longer active) segments whose offset indexes one core caches.
 pub(crate) const CACHED_INDEXES: usize = 256;
 
 /// File descriptors reserved for uses other than logs and connections: io_uring instances, eventfds, standard streams
@@ -171,11 +178,12 @@ pub fn max_unauthenticated_peers(descriptors: usize) -> usize {
     (descriptors / 64).clamp(4, 64)
 }
 
-/// Log file descriptors not assigned to any core: for the metadata log and, during startup, for the journal being read.
+/// File descriptors set aside before those for logs are divided among the cores. They serve the metadata log and,
+/// during startup, the journal being read.
 pub const METADATA_DESCRIPTORS: usize = 16;
 
-/// File descriptors of a core's share set aside for its journal files, one file being created, two checkpoint
-/// generations, the startup reserve, and the segments that compaction reads and writes.
+/// File descriptors that each core sets aside for its journal files, one file being created, the old and new checkpoint
+/// files, the file that reserves disk space for the next startup, and the segments that compaction reads and writes.
 pub const JOURNAL_DESCRIPTORS: usize = JOURNAL_FILES + 13;
 
 /// Limits on a core's segment I/O, derived from its share of file descriptors.
@@ -183,18 +191,19 @@ pub const JOURNAL_DESCRIPTORS: usize = JOURNAL_FILES + 13;
 pub(crate) struct SegmentDescriptors {
     /// Maximum open active segments, at two descriptors each.
     pub active: usize,
-    /// Maximum sealed segments kept open for reading, at one descriptor each.
+    /// Maximum rolled (no longer active) segments kept open for reading, at one descriptor each.
     pub cached: usize,
     /// Maximum concurrent disk reads, at two descriptors each.
     pub reads: usize,
-    /// Maximum concurrent drains. Each opens one extra index file or directory.
+    /// Maximum partitions whose journaled batches are being written to segments at once. Each opens one extra index
+    /// file or directory.
     pub drains: usize,
     /// Maximum concurrent flushes. Each opens one extra directory.
     pub flushes: usize,
 }
 
-/// Divides a core's share of `descriptors` (`None` means unlimited): half for active segments, a quarter for reads, and
-/// a quarter for drains and flushes. Every limit is at least one.
+/// Divides a core's share of the process's file `descriptors` (`None` means unlimited): half for active segments, a
+/// quarter for reads, and a quarter for segment writes and flushes. Every limit is at least one.
 pub(crate) fn segment_descriptors(descriptors: Option<usize>, shards: usize) -> SegmentDescriptors {
     let share =
         descriptors.map_or(usize::MAX, |all| log_descriptors(all).saturating_sub(METADATA_DESCRIPTORS) / shards);
@@ -212,15 +221,16 @@ pub(crate) fn segment_descriptors(descriptors: Option<usize>, shards: usize) -> 
 /// journal capacity before each operation, although most write one record of a few hundred bytes.
 pub(crate) const COORDINATOR_BATCH_BYTES: usize = 64 << 10;
 
-/// Bytes of records appended to a coordinator's log before it writes a new snapshot. Fifty coordinators on one core
-/// then load about 100 MB, which takes half a second.
+/// Bytes of records appended to a coordinator's log before it writes a new snapshot of its state. This limits load
+/// time: fifty coordinators on one core read about 100 MB, which takes half a second.
 pub(crate) const COORDINATOR_SNAPSHOT_BYTES: u64 = 1 << 20;
 
-/// Bytes of records written in one step of a coordinator snapshot. Less than [`COORDINATOR_BATCH_BYTES`], so that a
-/// step is normally one batch.
+/// A coordinator writes a snapshot of its state incrementally, this many bytes of records at a time. Less than
+/// [`COORDINATOR_BATCH_BYTES`], so that each increment is normally one batch.
 pub(crate) const SNAPSHOT_STEP_BYTES: usize = 48 << 10;
 
-/// Offsets, members or transactional ids visited in one step of a coordinator snapshot: about a millisecond of work.
+/// How many offsets, members or transactional ids a coordinator visits at a time while writing a snapshot of its state:
+/// about a millisecond of work.
 pub(crate) const SNAPSHOT_STEP_ITEMS: usize = 4_096;
 
 /// Bytes of a coordinator's log held in memory at a time while its state is loaded.
@@ -230,8 +240,8 @@ pub(crate) const COORDINATOR_LOAD_BYTES: usize = 1 << 20;
 /// others. Each may take 16 MiB when compiled.
 pub(crate) const MAX_CONCURRENT_REGEX_LOOKUPS: usize = 3;
 
-/// Maximum total size in bytes of the offsets that one request asks for by name. No real client needs this much, but a
-/// request that repeats one partition could otherwise exhaust memory.
+/// Maximum total size in bytes of the committed offsets returned for the partitions that one request lists explicitly.
+/// No real client needs this much, but a request that repeats one partition could otherwise exhaust memory.
 pub const NAMED_OFFSETS_BYTES: usize = 64 << 20;
 
 /// Memory charged per transactional id in bytes, in addition to twice its record's size. Ids of clients that generate a
@@ -253,10 +263,11 @@ pub(crate) const BATCHES_PER_PRODUCER: usize = 5;
 /// map and the core's LRU list, which may be only half full.
 pub(crate) const PRODUCER_BYTES: usize = 400;
 
-/// Additional memory charged per producer and partition while the producer has undrained batches, in bytes.
+/// Additional memory charged per producer and partition, in bytes, while some of the producer's batches are not yet
+/// written to a segment.
 pub(crate) const PRODUCER_COPY_BYTES: usize = 256;
 
-/// Idle producers expired in one step: about a millisecond of work.
+/// How many idle producers are expired at a time: about a millisecond of work.
 pub(crate) const PRODUCER_EXPIRY_BATCH: usize = 4_096;
 
 /// Memory charged for remembering that a producer asked to open a transaction in a partition or had a batch rejected,
@@ -279,14 +290,16 @@ pub(crate) const SHARE_COORDINATOR_RETRY: Duration = Duration::from_millis(50);
 /// How long a share partition's leader retries its share coordinator before returning an error to the group's members.
 pub(crate) const SHARE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of same-state offset ranges in a share partition, at on the order of a hundred bytes each.
-/// Acknowledgements that would fragment it further are rejected. The maximum `group.share.partition.max.record.locks`
-/// leads to 10,000 ranges, unless batches hold far more records than that.
+/// Maximum number of ranges (consecutive offsets with the same delivery state, roughly a hundred bytes each) that a
+/// share partition tracks. Acknowledgements that would create more are rejected. Even the highest
+/// `group.share.partition.max.record.locks` needs only 10,000 ranges, unless single batches hold far more records than
+/// that.
 pub(crate) const MAX_SHARE_RANGES: usize = 20_000;
 
-/// Maximum number of state batches (same-state offset ranges, 20 bytes each) persisted for a share partition. Its
-/// snapshot must fit in one batch of the smallest journal (see [`MIN_JOURNAL_BYTES`]). The leader has at most
-/// [`MAX_SHARE_RANGES`], but the persisted state can lag behind.
+/// Maximum number of state batches (offset ranges with one delivery state, 20 bytes each) persisted for a share
+/// partition. All of them must fit in one record batch, even with the smallest journal (see [`MIN_JOURNAL_BYTES`]). The
+/// limit exceeds the leader's [`MAX_SHARE_RANGES`], because the persisted state can lag behind and hold ranges that the
+/// leader has dropped.
 pub(crate) const SHARE_STATE_BATCHES: usize = 40_000;
 
 /// Memory that a share coordinator charges per share partition in bytes, excluding the group id and the state batches.
@@ -312,8 +325,9 @@ pub(crate) const SHARE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How often idle and failed share partitions are checked for eviction.
 pub(crate) const SHARE_EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Memory limit in bytes for compiling and matching a client's regular expression, held for one pass over the names. An
-/// alternation of names as long as the protocol's longest string needs a quarter of it, even if case-insensitive.
+/// Memory limit in bytes for compiling a client's regular expression and matching it against all names once. The limit
+/// is generous: a pattern such as `name1|name2|...` that fills the protocol's maximum string length needs only about 4
+/// MiB, even if case-insensitive.
 pub(crate) const PATTERN_BYTES: usize = 16 << 20;
 
 /// Time limit for matching a client's regular expression against all names. For 10,000 names an ordinary pattern takes

@@ -1,12 +1,13 @@
-//! A core's memory budget, divided into classes by use.
+//! A core's memory budget, divided into classes by use (requests, responses, producer state and so on).
 //!
-//! Code that holds data whose size clients control reserves memory first. If the class is full, it waits, shrinks,
-//! evicts or rejects. Partitions and connections are charged against the tail cache's share. Groups and transactional
-//! ids may grow into the rest of that share, which makes the cache evict more. This is accounting only: the module
-//! neither allocates nor knows what the bytes are for.
+//! Code that holds data whose size clients control reserves memory first. If the class is full, that code waits,
+//! shrinks, evicts or rejects. Memory for partitions and connections is taken from the share of the tail cache, which
+//! holds recently appended batches. Groups and transactional ids may grow into the rest of that share, which makes the
+//! cache evict more. This is accounting only: the module neither allocates nor knows what the bytes are for.
 //!
-//! Invariants: reserved bytes are released exactly once. A class never exceeds its limit, except through a reservation
-//! that grew while it was the only holder, and through the one reservation that holds the class's *overdraft* (see
+//! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions. A
+//! reservation may grow freely while it is the only one in its class. And to prevent deadlock, one reservation per
+//! class at a time may get permission to exceed the limit, called the *overdraft* (see
 //! [`Reservation::grow_or_overdraw`]).
 
 mod queue;
@@ -37,7 +38,7 @@ pub enum Class {
     ResponsesWaiting,
     /// Appended batches that have not been written to a segment yet.
     Undrained,
-    /// Drained batches cached for consumers that read near the end of a log.
+    /// Recent batches that are already in a segment, cached for consumers that read near the end of a log.
     TailCache,
     /// Per-partition state of idempotent and transactional producers.
     Producers,
@@ -51,7 +52,7 @@ pub enum Class {
     Groups,
     /// Transactional ids and open transactions.
     Transactions,
-    /// Indexes of sealed segments that are kept open for reading.
+    /// Indexes of rolled (no longer active) segments that are kept open for reading.
     Indexes,
     /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
     RequestProcessing,
@@ -94,8 +95,8 @@ impl Class {
         self as usize
     }
 
-    /// Returns true if the class may grow into the tail cache's share, which costs only performance. These classes hold
-    /// state that cannot be evicted, or need a lot of memory temporarily.
+    /// Returns true if this kind of memory use may take memory from the cache of recent batches, whose shrinking costs
+    /// only performance. That applies to state that cannot be evicted, and to work that briefly needs a lot of memory.
     fn may_borrow(self) -> bool {
         matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
     }
@@ -104,8 +105,8 @@ impl Class {
 /// The number of equal shares into which a core's memory is divided.
 const TOTAL_SHARES: u64 = 64;
 
-/// Returns the number of shares assigned to `class`. The unassigned shares go to the pool of idle buffers; see
-/// [`crate::limits::POOL_SHARE`].
+/// Returns how many 64ths of a core's memory are assigned to `class`. The unassigned remainder goes to the pool of idle
+/// buffers; see [`crate::limits::POOL_SHARE`].
 const fn class_shares(class: Class) -> u64 {
     match class {
         // At the minimum memory per core: sixteen 64 KiB requests, or thousands of heartbeats.
@@ -156,8 +157,8 @@ pub(crate) fn max_partitions(memory_bytes: u64, cores: usize) -> usize {
     bytes_for_partitions(memory_bytes) * cores / PARTITION_BYTES
 }
 
-/// Returns the maximum number of connections for a core with `memory_bytes`. Connections may use half of the memory,
-/// because with that many open, most other classes are largely unused.
+/// Returns the maximum number of connections for a core with `memory_bytes`. Connections may use half of the memory.
+/// That overlaps the budgets for other uses, most of which are largely unused in workloads with so many connections.
 pub fn max_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
     memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 2 / connection_bytes
 }
@@ -173,7 +174,7 @@ pub(crate) fn memory_for_partitions(partitions: usize) -> u64 {
     partitions as u64 * PARTITION_BYTES as u64 * TOTAL_SHARES / class_shares(Class::TailCache)
 }
 
-/// One core's memory limits and usage, by class. Clones share the same budget.
+/// One core's memory limits and usage for each category of use (`Class`). Clones share the same budget.
 #[derive(Clone)]
 pub struct MemoryBudget(Rc<[ClassBudget; Class::ALL.len()]>);
 
@@ -185,15 +186,16 @@ struct ClassBudget {
     holders: Cell<usize>,
     /// The reservations waiting for memory.
     queue: WaitQueue,
-    /// True while a reservation holds the overdraft, the exclusive right to exceed the limit.
+    /// True while some reservation has permission to exceed the limit. One at a time may do so, which prevents
+    /// deadlock.
     overdraft_taken: Cell<bool>,
-    /// The size of the reservation that holds the overdraft, in bytes.
+    /// The size in bytes of the one reservation that is currently allowed to exceed the limit; 0 if there is none.
     overdraft_bytes: Cell<usize>,
 }
 
 impl MemoryBudget {
-    /// Creates the budget of a core that may use `memory_bytes` in total. Below [`MIN_MEMORY_PER_CORE`], only the tail
-    /// cache and undrained limits shrink further.
+    /// Creates the budget of a core that may use `memory_bytes` in total. A value below [`MIN_MEMORY_PER_CORE`] counts
+    /// as that minimum, except in the limits for cached batches and for batches not yet written to a segment.
     pub fn new(memory_bytes: u64) -> MemoryBudget {
         let limits = Class::ALL.map(|class| {
             let memory = match class {
@@ -215,7 +217,8 @@ impl MemoryBudget {
         MemoryBudget(Rc::new(limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() })))
     }
 
-    /// Returns the class's current limit in bytes, adjusted for memory borrowed from the tail cache's share.
+    /// Returns the current limit in bytes for the memory category `class`. The limit can vary, because some categories
+    /// borrow memory from the cache of recent batches.
     pub fn limit(&self, class: Class) -> usize {
         let own = self.of(class).limit;
         match class {
@@ -225,7 +228,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the bytes that other classes have borrowed from the tail cache's share, not counting class `excluded`.
+    /// Returns the bytes that other memory categories, except `excluded`, have borrowed from the cache of recent
+    /// batches.
     fn lent(&self, excluded: Option<Class>) -> usize {
         let states = Class::ALL.into_iter().filter(|class| class.may_borrow() && Some(*class) != excluded);
         let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
@@ -249,7 +253,8 @@ impl MemoryBudget {
         self.limit(class).saturating_sub(self.used(class))
     }
 
-    /// Returns the unused bytes in the shares of all classes other than the tail cache and undrained batches.
+    /// Returns the bytes that are budgeted but unused, leaving out the budgets for cached batches and for batches not
+    /// yet written to a segment. The cache may borrow some of this memory.
     pub(crate) fn idle_bytes(&self) -> usize {
         let is_other = |class: &Class| {
             !matches!(
@@ -271,8 +276,9 @@ impl MemoryBudget {
         !self.of(class).queue.is_empty()
     }
 
-    /// Returns the classes that exceed their limit beyond the permitted exceptions. Only [`Reservation::force_resize`]
-    /// can cause that.
+    /// Returns the memory categories that are over their limit, which only [`Reservation::force_resize`] can cause.
+    /// Excess due to a category's only reservation, or to the one reservation allowed to exceed the limit, does not
+    /// count.
     pub fn exceeded(&self) -> Vec<Class> {
         Class::ALL.into_iter().filter(|class| !self.of(*class).is_within(self.limit(*class))).collect()
     }
@@ -320,7 +326,7 @@ impl ClassBudget {
     }
 }
 
-/// An entry in a class's wait queue. Dropping it leaves the queue, so a wait can be cancelled.
+/// An entry in the queue of reservations waiting for memory. Dropping it leaves the queue, so a wait can be cancelled.
 struct WaitGuard<'a> {
     class_budget: &'a ClassBudget,
     key: WaiterKey,
@@ -335,7 +341,7 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Bytes reserved in one memory class. They are released on drop.
+/// Bytes reserved from a core's memory budget for one category of use. They are released on drop.
 pub struct Reservation {
     budget: MemoryBudget,
     class: Class,
@@ -361,8 +367,9 @@ impl Reservation {
         self.class == class && self.bytes > 0
     }
 
-    /// Tries to reserve `more` bytes without waiting. Succeeds if they fit, if no other reservation holds memory in the
-    /// class, or if this one holds the overdraft. An empty reservation does not overtake waiters.
+    /// Tries to reserve `more` bytes without waiting. Succeeds if they fit, if this is the only reservation in its
+    /// memory category, or if it has permission to exceed the limit. For fairness, an empty reservation fails while
+    /// others are waiting.
     pub fn try_grow(&mut self, more: usize) -> bool {
         let overtakes = self.bytes == 0 && more > 0 && self.budget.has_waiters(self.class);
         !overtakes && self.grow_now(more)
@@ -385,10 +392,10 @@ impl Reservation {
         self.wait(more, false).await;
     }
 
-    /// Reserves `more` bytes, waiting until they are available or this reservation gets the overdraft.
+    /// Reserves `more` bytes, waiting until they are available or this reservation gets permission to exceed the limit.
     ///
-    /// The overdraft lets one reservation per class at a time exceed the limit. Without it, reservations that grow in
-    /// steps could deadlock, each waiting for the others' memory.
+    /// One reservation per memory category at a time gets that permission (the overdraft). Without it, reservations
+    /// that grow gradually could deadlock, each waiting for the others' memory.
     pub async fn grow_or_overdraw(&mut self, more: usize) {
         self.wait(more, true).await;
     }
@@ -426,7 +433,8 @@ impl Reservation {
         true
     }
 
-    /// Shrinks the reservation to `bytes`. Releases the overdraft if the class is then within its limit.
+    /// Shrinks the reservation to `bytes`. If its memory category is then within the limit, the reservation loses any
+    /// permission to exceed that limit.
     ///
     /// # Panics
     /// If the reservation holds fewer than `bytes`.
@@ -458,13 +466,13 @@ impl Reservation {
             .used
             .get()
             .checked_sub(self.bytes)
-            .expect("a reservation's bytes are included in its class's usage");
+            .expect("memory accounting error: a reservation is larger than the total usage of its category");
         class_budget.used.set(others + bytes);
         let holders = class_budget.holders.get() + usize::from(bytes > 0);
         class_budget.holders.set(
             holders
                 .checked_sub(usize::from(self.bytes > 0))
-                .expect("a non-empty reservation is included in its class's holder count"),
+                .expect("memory accounting error: the count of non-empty reservations fell below zero"),
         );
         if self.has_overdraft {
             class_budget.overdraft_bytes.set(bytes);

@@ -9,7 +9,7 @@ use std::cell::Cell;
 /// refer to the equivalent bug in a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A journal commit group is treated as durable as soon as its write is submitted.
+    /// A journal write is treated as durable as soon as it is submitted.
     AcknowledgeBeforeFlush,
     /// The first matching allow ACL grants access before deny ACLs on other patterns are checked.
     DenyAfterAllow,
@@ -25,21 +25,23 @@ pub enum Bug {
     /// A replicated append starts at its first batch's offset instead of where the previous append ended
     /// (`frame-by-base`).
     AppendByBase,
-    /// While a replica is rebuilt from scratch, appends after the first are validated as an ordinary catch-up
-    /// (`restart-as-proposed`).
+    /// A follower that is copying a compacted log from scratch checks for missed tombstones as if it were only catching
+    /// up (model bug `restart-as-proposed`).
     RebuildAsCatchUp,
-    /// A replica rebuild continues with a new leader regardless of that leader's compaction progress (`rebuild-mixed`).
+    /// A follower that is copying a compacted log from scratch continues under a new leader, regardless of how far that
+    /// leader has compacted (model bug `rebuild-mixed`).
     RebuildMixed,
     /// A rebuilt replica does not inherit the offset up to which its leader has removed tombstones
     /// (`gone-not-inherited`).
     TombstoneRemovalNotInherited,
-    /// A rebuild that continues as a catch-up keeps its `settled` offset, below which tombstones are known to be fully
-    /// applied (`settled-kept`).
+    /// A follower that stops copying a compacted log from scratch, and catches up normally, keeps the former leader's
+    /// `settled` offset. It then wrongly assumes that all values deleted by tombstones below that offset are gone
+    /// (model bug `settled-kept`).
     SettledKept,
     /// A follower does not inherit the offset below which its leader's log has compaction gaps (`holes-not-inherited`).
     HolesNotInherited,
-    /// Replicated appends understate how far compaction gaps extend, by carrying the `settled` offset instead
-    /// (`holes-as-settled`).
+    /// A follower underestimates how far compaction has left offset gaps in its log: it records the lower offset up to
+    /// which tombstones are fully applied (model bug `holes-as-settled`).
     HolesAsSettled,
     /// A follower serves a compacted range before it has the newer records that superseded the removed ones
     /// (`serve-below-holes`).
@@ -57,8 +59,8 @@ pub enum Bug {
     AckPastHole,
     /// Lost records are repaired with batches from any leader epoch (`repair-any-epoch` in the `replication` model).
     RepairAnyEpoch,
-    /// A follower appends batches before the accompanying compaction offsets are durable (compaction K5, K7: a replica
-    /// inherits its leader's tombstone and gap offsets).
+    /// A follower appends compacted batches before it has durably recorded how far the leader had compacted them.
+    /// Violates rules K5 and K7 of the compaction model.
     BoundsNotCheckpointed,
     /// A batch that reuses a sequence number from a completed transaction is acknowledged as a duplicate.
     RepeatsEndedTransaction,
@@ -67,28 +69,29 @@ pub enum Bug {
     DeposedCoordinatorRejects,
     /// Keep-alives that were queued while the process was paused are treated as fresh.
     WaitingKeepAliveCounts,
-    /// A replica keeps its compacted log after an unclean leader election (compaction K10: it must restart with an
-    /// empty log).
+    /// A replica keeps its compacted log after an unclean leader election, instead of starting over with an empty one.
+    /// Violates rule K10 of the compaction model.
     HolesKeptAcrossUnclean,
     /// An acks=all request is acknowledged as soon as the leader has the batch.
     AcknowledgesWithoutFollowers,
     /// The controller executes a retried request a second time.
     RetryExecutedTwice,
-    /// A journal commit group is written without being flushed.
+    /// A journal write is not flushed.
     WriteWithoutFlush,
-    /// A journal commit group is treated as durable although an earlier one is not.
+    /// A journal write is treated as durable although an earlier one is not.
     AcknowledgePastGap,
-    /// Recovery accepts stale commit groups from a previous use of a recycled journal file.
+    /// Recovery accepts stale data left from a previous use of a recycled journal file.
     NoIncarnationGuard,
-    /// Recovery does not verify the checksums of commit groups and segment ranges.
+    /// Recovery does not verify the checksums of journal and segment data.
     NoCrcAtRecovery,
     /// A failed durable write is retried, and the retry's success is trusted.
     RetryFailedFlush,
-    /// Recovery treats a corrupt commit group in the middle of the journal as a torn end and stops there.
+    /// Recovery mistakes corruption in the middle of the journal for a final write interrupted by a crash, and stops
+    /// there.
     TruncateAtCorruptMiddle,
     /// Producer state starts empty after a restart.
     ForgetProducerState,
-    /// The offsets of a corrupt commit group are reassigned to new records.
+    /// The offsets of records lost in a corrupt journal write are reassigned to new records.
     IgnorePreviousDirectory,
     /// A journal file is recycled before the segments that hold its data are flushed.
     RecycleBeforeSegmentFlush,
@@ -104,7 +107,7 @@ pub enum Bug {
     SnapshotHoldsBatchPastEnd,
     /// A producer id is handed out before the allocation of its id block is durable.
     ProducerIdReused,
-    /// The journal references batches in a segment before they are flushed.
+    /// For batches written directly to a segment, the journal records their location before the segment is flushed.
     ExtentBeforeSegmentFlush,
     /// A partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
@@ -144,7 +147,7 @@ pub enum Bug {
     OlderDirectoryWins,
     /// Journal replay ignores a truncation and restores the truncated records.
     TruncationForgottenByReplay,
-    /// A truncation removes the whole checksum range that contains the truncation offset.
+    /// A truncation also removes earlier batches that share a segment checksum with the first truncated batch.
     TruncationDropsWholeRange,
     /// Producer state is not rolled back after a truncation.
     TruncationKeepsProducers,
@@ -156,9 +159,11 @@ pub enum Bug {
     /// Journal replay skips everything written before the truncation that the checkpoint records
     /// (`checkpoint-truncation-enough`).
     CheckpointTruncationEnough,
-    /// Appends after a truncation are treated as if they had the previous truncation count (`append-keeps-truncation`).
+    /// Journal entries appended after a log truncation are treated as if they had been written before it (model bug
+    /// `append-keeps-truncation`).
     AppendKeepsTruncationCount,
-    /// A truncation is ignored if its commit group is corrupt (`lost-truncation-ignored`).
+    /// A log truncation is ignored if the journal write that recorded it is corrupt (model bug
+    /// `lost-truncation-ignored`).
     LostTruncationIgnored,
     /// Recovery does not apply truncations made since the checkpoint to the segments (`no-truncation-at-recovery`).
     NoTruncationAtRecovery,
@@ -172,14 +177,16 @@ pub enum Bug {
     /// A journal file that contains a truncation is recycled before a checkpoint records the truncation
     /// (`truncation-recycled-early`).
     TruncationRecycledEarly,
-    /// A log protects only the journal file that contains its end from being recycled (`recycled-by-end`).
+    /// A journal file can be reused while a log still needs its records, because only the file with the log's last
+    /// record is protected (model bug `recycled-by-end`).
     RecycledByEnd,
-    /// Journal entries from an earlier owner epoch are replayed (`ownership-ignored`).
+    /// Recovery replays obsolete journal entries, written before a later startup moved the log to a new journal file
+    /// (model bug `ownership-ignored`).
     OwnerEpochIgnored,
     /// A log moves to another journal without the records that are not yet in a segment (`move-undrained`).
     TakenOverWithoutCopy,
-    /// The surviving part of a truncated checksum range is journaled in a different commit group than the truncation
-    /// (`rest-apart`).
+    /// When a truncation splits batches that share one checksum, the surviving batches and the truncation go into
+    /// separate journal writes, so a crash can persist only one (model bug `rest-apart`).
     RestApart,
     /// A log can be truncated within the range that is being compacted (`holes-after-the-pass` in the `compaction`
     /// model).
@@ -194,13 +201,15 @@ pub enum Bug {
     OffsetsChanged,
     /// A checkpoint does not record the offset up to which tombstones have been removed (`gone-not-durable`).
     TombstoneRemovalNotDurable,
-    /// Removing an abort marker is not tracked like removing a tombstone (`abort-not-counted`).
+    /// Compaction removes an abort marker without recording that a follower that missed it must rebuild its log, as it
+    /// does for a tombstone (model bug `abort-not-counted`).
     AbortNotCounted,
-    /// Removing a commit marker is tracked like removing a tombstone (`markers-in-d`).
+    /// Compaction records the removal of a commit marker like that of a tombstone, which needlessly makes lagging
+    /// followers rebuild their logs (model bug `markers-in-d`).
     CommitCounted,
     /// A log can be truncated immediately after the end of its compacted range (`holes-at-the-bound`).
     HolesAtTheBound,
-    /// A journal file does not record that it has a successor.
+    /// A journal file does not record that a newer file follows it, so the loss of the newer file goes unnoticed.
     NextFileUnannounced,
     /// A transaction whose marker was lost from the journal gets the outcome of the producer's next transaction.
     LostMarkerForgotten,
@@ -218,26 +227,28 @@ pub enum Bug {
     SnapshotLeavesOutPending,
     /// An incremental checkpoint omits a producer that changed after an earlier increment included it.
     CheckpointLeavesOutProducer,
-    /// Startup fails if a block is unreadable in just one of a checkpoint's mirrors.
+    /// Startup fails if a block is unreadable in just one of a checkpoint's two copies.
     MirrorFaultEndsStart,
     /// A Fetch request's waiters on other cores are not cancelled when the request completes.
     WaiterOutlivesFetch,
-    /// Tail cache eviction stops at the first buffer whose data is not yet in a segment.
+    /// Eviction from the cache of recent batches stops at the first buffer whose data is not yet in a segment, instead
+    /// of skipping it.
     EvictionStopsAtPinned,
-    /// The tail cache retains data of deleted topics.
+    /// The cache of recent batches retains data of deleted topics.
     RemovedTopicKeepsTail,
     /// Long-running work never yields to other tasks.
     LongWorkNeverYields,
     /// Running out of memory during a journal write is treated as a fatal disk failure.
     ExhaustionFailsJournal,
-    /// A read silently skips a corrupt checksum range.
+    /// A read silently skips batches that fail their segment checksum.
     ReaderSkipsCorruption,
     /// A request reserves memory for its declared size, including memory needed by small requests, and is never
     /// evicted.
     ReservedByAnnouncement,
     /// Failing to rename a partition's directory stops the broker.
     StuckDirectoryIsDiskFailure,
-    /// An unwritable partition's journal entries are copied forward only if the journal happens to have space.
+    /// The records of a partition whose segments are unwritable are copied to a newer journal file only if space
+    /// happens to be free. They can thus block the reuse of the old file.
     UnwritablePartitionPinsJournal,
     /// An unwritable partition's memory is counted as if it were about to be freed by writing to segments.
     UnwritablePartitionHoldsMemory,
@@ -247,7 +258,7 @@ pub enum Bug {
     StartKeepsNoReserve,
     /// Files written by an interrupted startup are kept, so the next startup needs as much disk space again.
     InterruptedStartCounts,
-    /// Coordinators wait for write capacity before they know whether a request writes anything.
+    /// Coordinators wait for journal space even for requests that turn out to write nothing.
     BackpressureBeforeDecision,
     /// A topic deletion takes effect only after its files are unlinked.
     ChangeWaitsForUnlinks,
@@ -279,7 +290,8 @@ pub enum Bug {
     MatchOffsetOnly,
     /// The ELR is not cleared when the ISR regains its minimum size (`stale-elr`).
     StaleElr,
-    /// A broker joins the ISR although a different incarnation of it was in sync (`alter-without-incarnation`).
+    /// A broker joins the ISR although it has restarted since the leader saw it catch up (model bug
+    /// `alter-without-incarnation`).
     AlterWithoutIncarnation,
     /// A restarted broker registers without being fenced first (`restart-keeps-epoch`, `register-before-fence`).
     RestartKeepsEpoch,
@@ -295,7 +307,7 @@ pub enum Bug {
     AckUnmatched,
     /// A follower's acknowledgements still count after it restarts (`ack-without-incarnation`).
     AckWithoutIncarnation,
-    /// The last ISR member stays electable after restarting with an empty disk (`empty-last-isr-stays`).
+    /// The last ISR member stays in the ISR after restarting with an empty disk (model bug `empty-last-isr-stays`).
     EmptyLastIsrStays,
     /// A broker accepts replicated appends before it has applied its own registration (`unregistered-follows`).
     UnregisteredFollows,
@@ -319,8 +331,8 @@ pub enum Bug {
     /// Followers learn of an unclean election only from metadata, not from the leader's appends
     /// (`unclean-not-in-append`).
     UncleanNotInAppend,
-    /// Fenced brokers are removed from the ISR without evidence that another member outlived them
-    /// (`settle-without-echo`, `fence-one-by-one`).
+    /// Fenced brokers are removed from the ISR without proof that any remaining member is still alive (model bugs
+    /// `settle-without-echo`, `fence-one-by-one`).
     SettleWithoutEcho,
     /// The controller accepts a leader's ISR change while a fenced member's removal is pending (`alter-while-pending`).
     AlterWhilePending,
@@ -331,20 +343,23 @@ pub enum Bug {
     HwSkipsPending,
     /// The controller accepts a broker registration no matter how long ago it was sent.
     LateRegistration,
-    /// A hello from a node with an empty disk counts towards bootstrap no matter how old it is (`stale-hello`).
+    /// A new cluster is formed on the basis of a node's report that its disk is empty, however old that report is
+    /// (model bug `stale-hello`).
     StaleHello,
-    /// A bootstrap offer sent before a second confirmation round is accepted after that round (`late-offer`).
+    /// A node accepts a delayed invitation to a new cluster, although it has since confirmed to a later bootstrap
+    /// attempt that it has no cluster (model bug `late-offer`).
     LateOffer,
-    /// A node accepts a bootstrap offer that names a different directory id than its own (`accept-by-node`).
+    /// A node becomes an initial voter of a new cluster whose voter list has its node id but a different directory id
+    /// (model bug `accept-by-node`).
     AcceptByNode,
     /// Nodes with different controller lists bootstrap a cluster together (`lists-not-compared`).
     ListsNotCompared,
     /// Bootstrap does not reconfirm all directory ids after one of them changes (`one-round`).
     OneRound,
-    /// A node that has accepted one bootstrap offer accepts another (`holder-accepts`).
+    /// A node that has joined one newly formed cluster accepts an invitation to another (model bug `holder-accepts`).
     HolderAccepts,
-    /// Only the node that initiated the bootstrap sends the offer; other nodes do not pass it on
-    /// (`only-initiator-offers`).
+    /// Nodes learn a new cluster's id and voters only from the node that created it, never from each other (model bug
+    /// `only-initiator-offers`).
     OnlyInitiatorOffers,
     /// Bootstrap requires only a majority of the listed controllers instead of all (`bootstrap-with-majority`).
     BootstrapWithMajority,
@@ -356,14 +371,15 @@ pub enum Bug {
     AbandonWithEntry,
     /// A node keeps its directory id after aborting a bootstrap (`abandon-keeps-directory`).
     AbandonKeepsDirectory,
-    /// A bootstrap offer is sent before it is durable (`offer-before-durable`).
+    /// A node announces a new cluster's id and voters before it has stored them durably (model bug
+    /// `offer-before-durable`).
     OfferBeforeDurable,
     /// A new node does not persist its directory id (`identity-not-durable`).
     IdentityNotDurable,
     /// A voter acknowledges an entry or grants a vote before persisting it.
     AcknowledgesEntryEarly,
-    /// A voter restored from an old disk image keeps voting until it hears from the leader to which it had acknowledged
-    /// more entries.
+    /// A voter restored from an older copy of its disk ignores other voters' evidence that it has lost entries. It
+    /// keeps voting until a leader's heartbeat reveals the loss.
     OlderDiskVotes,
     /// A new quorum leader handles requests before it has applied the entries committed by earlier leaders.
     DecidesBeforeOwnEntry,

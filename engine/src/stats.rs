@@ -121,11 +121,11 @@ pub struct Stages {
     /// Time from a request's first bytes until it is fully received, including any wait for memory. Covers only
     /// requests that did not arrive at once.
     pub receive: Histogram,
-    /// Time from a Produce request's arrival at its shard until processing starts.
+    /// Time from a Produce request's arrival at the core that owns the partition until processing starts.
     pub queue: Histogram,
     /// Time to validate and append all batches of a Produce request, including backpressure waits.
     pub append: Histogram,
-    /// Time from the first append to a commit group until the group is durable; one sample per group.
+    /// Time from adding the first batch to a journal write until that write is durable; one sample per write.
     pub flush: Histogram,
     /// Time from the start of a write to a connection until the peer's host has received all of it.
     pub respond: Histogram,
@@ -153,7 +153,8 @@ pub struct ConnectionRejections {
     pub address: Counter,
     /// The TLS handshake or SASL authentication failed.
     pub authentication: Counter,
-    /// The connection took too long to authenticate, or was evicted while others waited for a handshake slot.
+    /// The connection took too long to authenticate, or was closed because too many others were waiting to
+    /// authenticate.
     pub slow: Counter,
 }
 
@@ -204,14 +205,14 @@ impl ErrorCounts {
     }
 }
 
-/// Metrics of a core's journal.
+/// Metrics of a core's journal, the write-ahead log that its partitions share.
 #[derive(Debug, Default)]
 pub struct JournalStats {
     /// Payload bytes appended to the journal.
     pub appended_bytes: Counter,
-    /// Bytes written to journal files, including headers, entry directories and padding.
+    /// Bytes written to journal files, including headers, each write's list of entries, and padding.
     pub written_bytes: Counter,
-    /// The number of non-empty commit groups that became durable.
+    /// The number of non-empty journal writes (group commits) that became durable.
     pub commit_groups: Counter,
     /// Duration of each journal write, including its flush.
     pub flush: Histogram,
@@ -219,10 +220,10 @@ pub struct JournalStats {
     pub files: Gauge,
 }
 
-/// Metrics of background storage work: drains, checkpoints, retention, compaction and scrubbing.
+/// Metrics of background storage work: segment writes, checkpoints, retention, compaction and corruption checks.
 #[derive(Debug, Default)]
 pub struct HousekeepingStats {
-    /// Bytes evicted from the tail cache to stay within its budget.
+    /// Bytes evicted from the cache of recent batches to stay within its memory limit.
     pub evicted_bytes: Counter,
     /// Bytes of segments deleted by retention or at a client's request.
     pub deleted_bytes: Counter,
@@ -232,15 +233,16 @@ pub struct HousekeepingStats {
     pub compaction_retained_bytes: Counter,
     /// The number of partitions that cannot be fully compacted.
     pub uncleanable: Gauge,
-    /// Segment bytes that scrubbing has checked for corruption.
+    /// Segment bytes that the background corruption check has verified.
     pub scrubbed_bytes: Counter,
-    /// The number of corrupt offset ranges that scrubbing has found.
+    /// The number of corrupt offset ranges that the background check of segments has found.
     pub corrupt_ranges: Gauge,
-    /// When the core last finished scrubbing all its segments, in seconds since the Unix epoch; 0 if it has not yet.
+    /// When the core last finished checking all its segments for corruption, in seconds since the Unix epoch; 0 if it
+    /// has not yet.
     pub scrubbed_s: Gauge,
-    /// The number of segment writes made by drains.
+    /// The number of writes that copied journaled batches to segment files.
     pub drains: Counter,
-    /// Bytes of batches written to segments by drains.
+    /// Bytes of journaled batches copied to segment files.
     pub drained_bytes: Counter,
     /// Duration of each completed checkpoint, including the segment flushes before it.
     pub checkpoints: Histogram,
@@ -258,7 +260,7 @@ pub struct ReplicationStats {
     pub isr_expands: Counter,
     /// Per-peer metrics, by broker id.
     peers: Mutex<BTreeMap<i32, Arc<PeerStats>>>,
-    /// The number of corrupt checksum ranges repaired from another replica.
+    /// The number of corrupt segment ranges (consecutive batches under one checksum) repaired from another replica.
     pub repaired_ranges: Counter,
     /// The number of partitions led here with a replica outside the ISR, not counting replicas that a reassignment is
     /// adding.
@@ -269,8 +271,8 @@ pub struct ReplicationStats {
     pub offline: Gauge,
     /// The number of fenced brokers in the cluster.
     pub fenced_brokers: Gauge,
-    /// The number of brokers that proved to be alive after their ports had refused connections. Their failure is
-    /// detected only by lease expiry.
+    /// The number of brokers that were presumed dead because their ports refused connections, but proved to be alive. A
+    /// real failure of such a broker is detected more slowly, by missed heartbeats only.
     pub connection_refused_brokers: Gauge,
     /// The offset of the metadata image that this node serves to clients.
     pub metadata_offset: Gauge,
@@ -342,13 +344,13 @@ pub struct CoreStats {
     pub produce_errors: ErrorCounts,
     /// Journal throughput, latency and file usage.
     pub journal: JournalStats,
-    /// Background storage work such as drains, checkpoints and cache evictions.
+    /// Background storage work such as segment writes, checkpoints and cache evictions.
     pub housekeeping: HousekeepingStats,
     /// Replication and cluster state.
     pub replication: ReplicationStats,
     /// Open, accepted and rejected client connections.
     pub connections: ConnectionStats,
-    /// The number of requests waiting at the core's shard for durability or for new records.
+    /// The number of requests waiting on this core's partitions for durability or for new records.
     pub waiting: Gauge,
     /// Memory used by each class in bytes, in the order of [`crate::memory::Class::ALL`].
     pub memory: [Gauge; Class::ALL.len()],

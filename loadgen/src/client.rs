@@ -30,7 +30,7 @@ const READ_BYTES: usize = 64 << 10;
 /// How long to wait for a new topic's partitions to get leaders.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a response may take, beyond any requested wait, before the run fails.
+/// How long a response may take before the load test fails. For a Fetch, the request's maximum wait time is added.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The ListOffsets timestamp for the end of a partition. `EARLIEST` selects its start.

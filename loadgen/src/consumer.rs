@@ -95,7 +95,8 @@ struct Consumer {
     fetches: usize,
     scratch: Scratch,
     plain: Vec<u8>,
-    /// Id of this machine's monotonic clock.
+    /// Identifies this machine's monotonic clock. Latency is measured only for records whose send time came from the
+    /// same clock.
     clock: u16,
 }
 
@@ -170,8 +171,8 @@ impl Consumer {
         self.partitions.iter().all(|partition| partition.position >= partition.end)
     }
 
-    /// Sends a Fetch for the current positions. Rotates the partition order, because a full response omits the last
-    /// partitions.
+    /// Sends a Fetch for the current positions. Rotates the partition order each time, because a response that reaches
+    /// its size limit omits the last partitions, which would otherwise starve.
     async fn fetch(&mut self) -> Result<()> {
         self.fetches += 1;
         let args = &self.job.args;

@@ -58,12 +58,13 @@ pub(crate) fn local_clock_id() -> u16 {
     crc32c::crc32c(&boot) as u16
 }
 
-/// Extracts the clock id from a producer id.
+/// Extracts from a loadgen producer id the 16 bits that identify the monotonic clock of the producer's machine.
 pub(crate) fn clock_of(producer: u64) -> u16 {
     (producer >> 48) as u16
 }
 
-/// Builds a producer id from a clock id and random bits.
+/// Builds the id that a producer connection writes into its records: 16 bits that identify the machine's monotonic
+/// clock, and 48 random bits.
 pub(crate) fn producer_id(clock: u16, random: u64) -> u64 {
     u64::from(clock) << 48 | random >> 16
 }
@@ -159,7 +160,8 @@ fn advance(register: u32, bytes: &[u8]) -> u32 {
     !crc32c::crc32c_append(!register, bytes)
 }
 
-/// Lookup tables that advance a CRC register over a fixed number of zero bytes, one table per register byte.
+/// Lookup tables for updating a CRC without rereading bytes that never change. They advance the CRC state over a fixed
+/// number of zero bytes, with one table per byte of the state.
 struct Shift(Box<[[u32; 256]; 4]>);
 
 impl Shift {
@@ -182,15 +184,15 @@ impl Shift {
     }
 }
 
-/// The record positions and CRC tables shared by all copies of a template.
+/// The record positions and CRC tables shared by all copies of a prebuilt record batch.
 pub(crate) struct Layout {
     codec: Codec,
     /// Byte offset of each record value in the batch.
     values: Vec<usize>,
     /// Distance in bytes from the start of a record's key to its value; 0 without keys.
     key_distance: usize,
-    /// For each record, the index of the entry in `shifts` that skips from its stamp to the next stamp or the end of
-    /// the batch.
+    /// For each record, an index into `shifts`: the table that advances the batch CRC over the unchanging bytes after
+    /// the record's verification header.
     spans: Vec<usize>,
     shifts: Vec<Shift>,
 }
@@ -198,7 +200,7 @@ pub(crate) struct Layout {
 /// The values written into a batch for one send.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stamp {
-    /// Identifies the producing connection and its clock.
+    /// The id of the producing connection. Its top 16 bits identify the machine clock that the send time refers to.
     pub(crate) producer: u64,
     /// Index of the partition.
     pub(crate) partition: i32,
@@ -212,7 +214,8 @@ pub(crate) struct Stamp {
     pub(crate) idempotent: Option<(i64, i16, i32)>,
 }
 
-/// A prebuilt record batch that is stamped and reused for each send.
+/// A prebuilt record batch that is reused for each send. Only fields such as sequence numbers, times and checksums are
+/// rewritten.
 pub(crate) struct Template {
     bytes: Bytes,
     /// Number of distinct keys; `None` if records have no key.
@@ -224,7 +227,8 @@ pub(crate) struct Template {
 /// Precomputed CRCs of the constant parts of one record.
 struct FixedCrcs {
     filler_crc: u32,
-    /// The raw CRC, starting from zero, of the bytes between this stamp and the next.
+    /// The CRC of the unchanging bytes that follow this record's verification header, computed from zero and without
+    /// inversion.
     span_crc: u32,
 }
 
@@ -239,7 +243,10 @@ impl Template {
         codec: Codec,
         random: &mut Random,
     ) -> Template {
-        assert!(records > 0 && value_bytes >= STAMP_BYTES, "the record count and size were validated");
+        assert!(
+            records > 0 && value_bytes >= STAMP_BYTES,
+            "a batch needs at least one record, and each value must fit the verification header"
+        );
         let mut builder = BatchBuilder::new();
         let mut value = vec![0; value_bytes];
         for _ in 0..records {
@@ -253,8 +260,8 @@ impl Template {
         Template { bytes: Bytes::from(batch), keys, layout: Rc::new(layout), fixed }
     }
 
-    /// Stamps the batch and returns it for sending. Copies the buffer only if the previously returned batch is still
-    /// referenced.
+    /// Writes the producer, sequence numbers and times from `stamp` into the batch, and returns it for sending. Copies
+    /// the buffer only if the previously returned batch is still referenced.
     pub(crate) fn stamp(&mut self, stamp: &Stamp) -> Bytes {
         let bytes = std::mem::take(&mut self.bytes);
         let mut batch = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
@@ -271,13 +278,15 @@ impl Template {
         Bytes::from(compressed)
     }
 
-    /// Returns a copy with its own buffer, which can be stamped while this template's batch is in flight.
+    /// Returns a copy of the prebuilt batch with its own buffer, which can be prepared for sending while the original
+    /// is in flight.
     pub(crate) fn copy(&self) -> Template {
         let bytes = Bytes::copy_from_slice(&self.bytes);
         Template { bytes, keys: self.keys, layout: self.layout.clone(), fixed: self.fixed.clone() }
     }
 
-    /// Writes each record's stamp. With `CHECKSUM`, the return value is the batch CRC.
+    /// Writes the verification header (producer, partition, sequence, send time, checksum) into each record value. With
+    /// `CHECKSUM`, the return value is the batch CRC.
     fn stamp_records<const CHECKSUM: bool>(&self, batch: &mut [u8], stamp: &Stamp) -> u32 {
         let key_distance = self.layout.key_distance;
         let mut register = match CHECKSUM {
@@ -347,7 +356,8 @@ impl Layout {
     }
 }
 
-/// Returns, for each record, the range of constant bytes from the end of its stamp to the next stamped byte.
+/// Returns, for each record, the range of bytes that stay the same between sends: from the end of its verification
+/// header to the next record's key or value, or to the end of the batch.
 fn span_ranges(values: &[usize], key_distance: usize, end: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     let next = values[1..].iter().map(move |next| next - key_distance).chain([end]);
     values.iter().zip(next).map(|(at, next)| at + STAMP_BYTES..next)

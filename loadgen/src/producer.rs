@@ -57,7 +57,8 @@ struct InFlightRequest {
     correlation_id: i32,
     due_ns: u64,
     sent_ns: u64,
-    /// For each batch, its index in `partitions` and its template, which is reused afterwards.
+    /// For each batch in the request, the index of its partition in `partitions`, and its buffer, which is reused after
+    /// the acknowledgement.
     parts: Vec<(usize, Template)>,
 }
 
@@ -209,7 +210,8 @@ impl Producer {
         Ok(())
     }
 
-    /// Stamps the batches of one request and encodes it.
+    /// Builds one Produce request by filling in the sequence numbers and times of prebuilt batches, and adds it to
+    /// `outgoing`.
     fn prepare(
         &self,
         correlation_id: i32,
@@ -333,7 +335,7 @@ impl Producer {
         })
     }
 
-    /// Records a completed request in the statistics and recycles its templates.
+    /// Records a completed request in the statistics and makes its batch buffers available for reuse.
     fn complete(&self, sent: InFlightRequest) {
         let now = self.io.now();
         let records = self.job.args.records_in_request() as u64;

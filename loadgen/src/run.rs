@@ -17,14 +17,14 @@ use crate::report::ProcessTime;
 const FAILURES_KEPT: usize = 20;
 /// Delay between the last connection becoming ready and the start, so that every core learns the start time in advance.
 const START_DELAY: Duration = Duration::from_millis(20);
-/// How often the watcher polls the run's state.
+/// How often the measuring task checks the progress of the load test.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SECOND_NS: u64 = 1_000_000_000;
 
 /// The statistics of one core's connections.
 struct Counters {
     totals: Totals,
-    /// Latencies since the last progress row.
+    /// Latencies recorded since the last per-second progress report.
     second: Latencies,
     /// Latencies of the requests that were due after the warm-up.
     measured: Latencies,
@@ -43,7 +43,7 @@ pub(crate) struct Totals {
     last_ns: u64,
 }
 
-/// The progress of one connection, published for the watcher.
+/// The progress of one connection, shared with the task that reports progress every second.
 struct Gauge {
     /// When the next request is due; `u64::MAX` if none is or there is no schedule.
     next_due_ns: AtomicU64,
@@ -392,8 +392,11 @@ fn print_row(row: &Row) {
     );
 }
 
-/// Returns true if an open-loop run keeps falling behind: its final lag is significant and has grown since the middle
-/// of the measurement. Growth is a difference rather than a ratio, because lag also builds up during warm-up.
+/// Returns true if the broker does not keep up with `--rate`: sending ends well behind schedule, and that lag has grown
+/// since the middle of the measurement.
+///
+/// Growth is measured in milliseconds, not as a ratio, because lag accumulated during warm-up would make the ratio look
+/// small.
 pub(crate) fn backlog_grows(rows: &[Row]) -> bool {
     const LAG_TOLERANCE_MS: f64 = 250.0;
     let measured: Vec<&Row> = rows.iter().filter(|row| !row.warmup).collect();

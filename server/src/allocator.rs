@@ -31,8 +31,9 @@ unsafe extern "C" {
 /// Id of `mi_option_purge_delay`: how long mimalloc keeps freed memory, in milliseconds (default 1000).
 const PURGE_DELAY: libc::c_int = 15;
 
-/// Memory limit in bytes below which the purge delay is shortened. On such a node, memory freed in the last second can
-/// reach a tenth of the total, and `--memory` has no headroom for that.
+/// If `--memory` is below this many bytes, mimalloc is told to return freed memory to the OS sooner. By default it
+/// keeps freed memory for a second. On so small a node that can amount to a tenth of all memory, which would exceed the
+/// limit.
 const LOW_MEMORY_THRESHOLD: u64 = 1 << 30;
 
 /// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
@@ -44,8 +45,8 @@ pub fn tune_for_limit(memory_bytes: u64) {
     }
 }
 
-/// Returns this thread's freed memory to the OS once the purge delay has passed. mimalloc only does so by itself when
-/// the thread allocates, which an idle core does not.
+/// Returns to the OS the freed memory that mimalloc has cached for this thread for longer than its purge delay.
+/// mimalloc normally does this during allocations, so an idle thread would keep the memory indefinitely.
 pub fn release_free_memory() {
     // SAFETY: `mi_collect` may be called from any thread at any time.
     unsafe { mi_collect(false) };

@@ -146,7 +146,7 @@ impl Api {
     }
 
     /// Returns true if the API is available on listeners of `endpoint_type`. As in Kafka (KIP-919), a controller
-    /// listener offers only a subset: APIs that need no shard.
+    /// listener offers only a subset of the APIs, none of which access partition data.
     pub fn is_supported_on(self, endpoint_type: EndpointType) -> bool {
         endpoint_type == EndpointType::Broker
             || matches!(

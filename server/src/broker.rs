@@ -70,7 +70,7 @@ pub struct SharedState {
 
 /// State shared by the connections and request handlers of one core.
 pub struct Broker {
-    /// The engine on this core.
+    /// This core's handle to the storage and replication engine.
     pub core: Core,
     /// The node's startup configuration.
     pub config: Arc<BrokerConfig>,
@@ -94,12 +94,14 @@ pub struct Broker {
     pub quotas: Rc<QuotaManager>,
     /// Notified when the node begins to shut down.
     pub stopping: Notify,
-    /// Notified when a request is waiting for response memory.
+    /// Notified when a request is waiting for memory for its response. Wakes the task that frees memory by closing slow
+    /// connections.
     pub memory_pressure: Notify,
-    /// Memory for decoding large ListOffsets and DeleteRecords requests. They have a separate pool because they wait
-    /// for logs, and a topic's owner can make that wait arbitrarily long.
+    /// Memory for decoding large ListOffsets and DeleteRecords requests. These requests hold their memory while they
+    /// wait for partition logs, and a topic's owner can make that wait arbitrarily long. A separate pool keeps them
+    /// from blocking other large requests.
     pub large_log_requests: LargeRequestPool,
-    /// Memory for decoding all other large requests.
+    /// Memory for decoding large requests other than ListOffsets and DeleteRecords.
     pub large_requests: LargeRequestPool,
 }
 
@@ -185,7 +187,7 @@ impl Broker {
         self.core.io()
     }
 
-    /// Returns the newest metadata image that every core has applied.
+    /// Returns the newest snapshot of the cluster metadata that every core has applied.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.core.image()
     }

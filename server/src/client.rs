@@ -46,11 +46,13 @@ pub struct Client {
     pub listener: Arc<Listener>,
     /// Identifies the connection within its core. Ids are never reused.
     pub connection_id: u64,
-    /// Checksum of the partitions and offsets for which the client was last redirected to a preferred read replica.
+    /// Checksum of the partitions and offsets for which the client was last redirected to a preferred read replica. If
+    /// the client requests the same offsets again, the redirect did not work and the leader serves them itself.
     pub last_redirect: Cell<u32>,
     /// Whether the client has ever fetched records on this connection.
     pub is_consumer: Cell<bool>,
-    /// When one of the client's requests started waiting for large-response memory; `None` if none is waiting.
+    /// When one of the client's requests started waiting for memory to hold a large response; `None` if none is
+    /// waiting.
     pub starved_since: Cell<Option<Instant>>,
     state: Cell<ClientState>,
     changed: Notify,

@@ -165,18 +165,18 @@ pub struct Settings {
     pub cluster: Option<ClusterConfig>,
     /// Whether the node has the broker role and hosts partitions. False for a dedicated controller.
     pub is_broker: bool,
-    /// CPUs for the shards (`--cores`); `None` for the default.
+    /// CPUs for the threads that serve partitions and clients (`--cores`); `None` for the default.
     pub cores: Option<Vec<usize>>,
     /// CPUs for the metadata thread (`--metadata-cores`); `None` for the default.
     pub metadata_cores: Option<Vec<usize>>,
     /// Memory limit in bytes (`--memory`); `None` for the default.
     pub memory_bytes: Option<u64>,
-    /// Total journal size across all cores in bytes (`--journal`); `None` for the default.
+    /// Total size in bytes of the write-ahead journals of all cores (`--journal`); `None` for the default.
     pub journal_bytes: Option<u64>,
     /// Disk usage limit (`--max-disk`); `None` for no limit.
     pub max_disk: Option<MaxDisk>,
-    /// Minimum size in bytes of a batch that bypasses the journal and goes directly to its segment; `None` disables the
-    /// bypass.
+    /// Batches of at least this many bytes are written directly to their log segment instead of first to the
+    /// write-ahead journal. `None` sends all batches through the journal.
     pub journal_bypass_bytes: Option<usize>,
     /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
@@ -230,7 +230,8 @@ pub fn format_dirs(dirs: &[PathBuf]) -> String {
     dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(",")
 }
 
-/// Returns the given data directories (or the default) followed by the retired ones. Rejects duplicates.
+/// Returns the given data directories (or the default), followed by those being decommissioned (`--retire-dir`).
+/// Rejects duplicates.
 fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<PathBuf>, String> {
     if given.is_empty() && !retired.is_empty() {
         return Err("--retire-dir needs a --data-dir to move the data to.".to_owned());
@@ -565,7 +566,8 @@ pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
 
 /// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
 const MIN_UNITLESS_SIZE: u64 = 1 << 20;
-/// Smallest batch size accepted without a unit.
+/// Smallest value of `--journal-bypass` (a batch size) that is accepted without a unit such as KiB. A smaller number
+/// was probably not meant as bytes.
 const MIN_UNITLESS_BATCH_SIZE: u64 = 1 << 10;
 
 /// Parses the size given for `flag`. Rejects a number below `small` that has no unit, and suggests `units` in the
@@ -609,8 +611,8 @@ fn parse_max_disk(text: &str) -> Result<MaxDisk, String> {
     percent.map(MaxDisk::Percent).ok_or_else(|| format!("--max-disk {text} is not between 1% and 100%."))
 }
 
-/// Checks that `bytes` of memory is enough for `shards` shards and does not exceed the `max` available. Returns
-/// `bytes`.
+/// Validates `--memory`: `bytes` must be enough for `shards` cores and must not exceed the `max` bytes available.
+/// Returns `bytes`.
 ///
 /// # Errors
 /// A message that states the violated limit.
@@ -655,8 +657,9 @@ pub fn check_address_space(memory_bytes: u64, max: u64) -> Result<(), String> {
     ))
 }
 
-/// Checks that `max` file descriptors cover the io_uring instances, eventfds and journals of `shards` shards, plus a
-/// connection. Just above this minimum the broker works, but connections and partitions compete for descriptors.
+/// Checks that the open file limit `max` is enough to run `shards` cores, each with its io_uring instance, eventfd and
+/// write-ahead journal, and to accept a connection. Just above this minimum the broker works, but connections and
+/// partitions compete for descriptors.
 ///
 /// # Errors
 /// A message that states the required limit.

@@ -1,4 +1,5 @@
-//! Assigns the shards and the metadata thread to CPU cores. This module only plans; it starts no threads.
+//! Assigns CPU cores to the shards (the threads that serve partitions and clients) and to the metadata thread. This
+//! module only plans; it starts no threads.
 //!
 //! Invariant: no two shards share a core, and every assigned core is available to the process.
 
@@ -7,13 +8,15 @@ use std::fmt;
 /// The assignment of a node's threads to CPU cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorePlan {
-    /// The core of each shard, indexed by shard. Empty only on a dedicated controller.
+    /// The CPU core of each shard (a thread that serves partitions and clients), indexed by shard. Empty only on a
+    /// dedicated controller.
     pub shards: Vec<usize>,
-    /// The core of the metadata thread, which may also run a shard.
+    /// The CPU core of the metadata thread. It may be shared with a thread that serves partitions.
     pub metadata: usize,
 }
 
-/// Minimum number of cores for the metadata thread to get its own. With fewer, it shares the last shard's core.
+/// Minimum number of CPU cores at which the metadata thread gets a core to itself. With fewer, it shares the last core
+/// with a thread that serves partitions.
 const MIN_CORES_FOR_DEDICATED_METADATA: usize = 4;
 
 impl CorePlan {
@@ -52,7 +55,7 @@ impl CorePlan {
         Ok(CorePlan { shards, metadata: metadata.unwrap_or(last) })
     }
 
-    /// Returns true if the metadata thread shares a core with a shard.
+    /// Returns true if the metadata thread shares its CPU core with a thread that serves partitions.
     pub fn metadata_shares_core(&self) -> bool {
         self.shards.contains(&self.metadata)
     }

@@ -28,7 +28,7 @@ use crate::security::changes;
 pub enum PendingResponse {
     /// The response is ready; `None` once it has been taken.
     Ready(Option<Response>),
-    /// A Produce request whose batches have been sent to their shards.
+    /// A Produce request whose batches have been sent to the cores that own their partitions.
     Produce(Box<produce::InFlightProduce>),
     /// A separate task will deliver the response.
     Task(Receiver<Response>),
@@ -44,7 +44,8 @@ impl PendingResponse {
         }
     }
 
-    /// Copies the response, if it is ready, out of shared buffers. Returns the number of bytes copied.
+    /// If the response is ready, copies its data into its own allocations so that it no longer keeps larger shared
+    /// buffers alive. Returns the number of bytes copied.
     pub fn copy_out(&mut self) -> usize {
         let mut copied = 0;
         match self {
@@ -56,7 +57,7 @@ impl PendingResponse {
         copied
     }
 
-    /// Returns true if the response is ready and holds memory of `class`.
+    /// Returns true if the response is ready and has memory reserved from the budget category `class`.
     pub fn holds(&mut self, class: Memory) -> bool {
         let mut holds = false;
         match self {
@@ -78,8 +79,8 @@ impl PendingResponse {
     }
 }
 
-/// Starts handling a request. On return, a Produce has been queued on its shards; a Fetch, ShareFetch, JoinGroup or
-/// SyncGroup runs in its own task; any other request is complete.
+/// Starts handling a request. On return, a Produce has been queued on the cores that own its partitions; a Fetch,
+/// ShareFetch, JoinGroup or SyncGroup runs in its own task; any other request is complete.
 ///
 /// # Errors
 /// If the connection must be closed.
@@ -137,7 +138,7 @@ async fn reserve(
 }
 
 /// Reserves memory for decoding a large request and for its response; returns `None` for a small request. The very
-/// largest requests run one at a time per pool.
+/// largest requests take a whole memory pool, so they run one at a time.
 async fn reserve_for_large_request<'b>(
     broker: &'b Broker,
     context: &RequestContext,
@@ -159,8 +160,8 @@ async fn reserve_for_large_request<'b>(
     Ok(Some((part, reservation)))
 }
 
-/// Reserves decoding memory for a produce, fetch or group request with very many array elements. It comes from a
-/// separate class, so these requests wait only for each other and never for unread responses.
+/// Reserves memory for decoding a produce, fetch or group request with very many array elements. This memory is
+/// budgeted separately from responses, so clients that do not read their responses cannot delay these requests.
 async fn reserve_for_many_elements(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
     if context.has_many_elements() {
         let bytes = (context.size() * limits::DECODED_SIZE_FACTOR)
@@ -171,10 +172,10 @@ async fn reserve_for_many_elements(broker: &Broker, context: &RequestContext) ->
     Ok(())
 }
 
-/// Reserves memory for the non-record part of a fetch response, if that may be large. Even a tiny request can get a
-/// response that covers its whole session.
+/// Reserves memory for the per-partition fields of a fetch response (everything except the records), if they may be
+/// large. Even a tiny incremental fetch can get a response that lists every partition of its session.
 ///
-/// To avoid deadlock, response memory is always reserved before that of [`reserve_for_many_elements`].
+/// Must be called before [`reserve_for_many_elements`]: taking the two reservations in a fixed order avoids deadlock.
 async fn reserve_for_fetch_response(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
     let for_request =
         if context.size() > limits::SMALL_REQUEST { context.size() * limits::FETCH_RESPONSE_FACTOR } else { 0 };
@@ -304,7 +305,7 @@ fn serve<'c>(
         Api::DescribeProducers => Box::pin(handlers::transactions::describe_producers(broker, context)),
         Api::DescribeTransactions => Box::pin(handlers::transactions::describe(broker, context)),
         Api::ListTransactions => Box::pin(handlers::transactions::list(broker, context)),
-        Api::Produce => unreachable!("Produce requests are dispatched by produce::start"),
+        Api::Produce => unreachable!("a Produce request reached the general dispatcher instead of produce::start"),
     }
 }
 
@@ -329,8 +330,8 @@ async fn serve_in_task(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     let waits_for_members = matches!(context.api_key, ApiKey::JoinGroup | ApiKey::SyncGroup);
     if waits_for_members && !context.try_enter_purgatory(broker.core.memory_budget(), 0) {
         tracing::debug!(
-            "purgatory memory is exhausted; a JoinGroup or SyncGroup request keeps its request memory while it \
-             waits"
+            "the memory budget for waiting requests is exhausted; this JoinGroup or SyncGroup request stays \
+             charged to the budget for incoming requests while it waits"
         );
     }
     reserve_for_fetch_response(broker, context).await?;

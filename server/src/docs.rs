@@ -124,15 +124,16 @@ fn metrics_page() -> String {
     let mut page = METRICS_INTRO.to_owned() + &table_header(&["Name", "Type", "Labels", "Description"]);
     for family in crate::http::metrics::example().split("# HELP ").skip(1) {
         let lines: Vec<&str> = family.lines().collect();
-        assert!(lines.len() > 2, "the example needs a sample of {family}");
-        let (name, help) = lines[0].split_once(' ').expect("a HELP line");
-        let (_, kind) = lines[1].rsplit_once(' ').expect("a TYPE line");
+        assert!(lines.len() > 2, "the example metrics output has no sample for this metric: {family}");
+        let (name, help) = lines[0].split_once(' ').expect("a metric's HELP line contains its name and description");
+        let (_, kind) = lines[1].rsplit_once(' ').expect("a metric's TYPE line ends with its type");
         page += &table_row(&[&code_list([name]), kind, &labels(&lines[2..]), help]);
     }
     page
 }
 
-/// Lists the labels of a metric's samples. Values are listed for fixed sets, which have several values in the example.
+/// Formats the label names in a metric's `samples` for the reference page. A label that occurs with several values is
+/// taken to be an enumeration, and its values are listed too.
 fn labels(samples: &[&str]) -> String {
     let mut labels = std::collections::BTreeMap::<&str, Vec<&str>>::new();
     let pairs = samples.iter().filter_map(|sample| sample.split(['{', '}']).nth(1)).flat_map(|list| list.split(','));

@@ -1,7 +1,8 @@
-//! Limits how much response memory large requests may hold while they are being handled.
+//! Limits how much memory large requests may hold while they are being handled. This memory comes from the core's
+//! budget for responses.
 //!
-//! Invariant: the requests of one pool hold at most half of the response memory. Handling one can take a long time, and
-//! its memory cannot be reclaimed in the meantime.
+//! Invariant: the requests of one pool hold at most half of that budget. Handling one can take a long time, and its
+//! memory cannot be reclaimed in the meantime.
 
 use std::cell::Cell;
 
@@ -12,7 +13,8 @@ use futures_lite::future;
 
 use crate::client::Client;
 
-/// A FIFO pool of memory for one kind of large request, sized at half of the response memory.
+/// Limits the memory held by one kind of large request to half of the core's budget for responses. Requests that do not
+/// fit wait in FIFO order.
 #[derive(Default)]
 pub struct LargeRequestPool {
     used: Cell<usize>,
@@ -23,7 +25,7 @@ pub struct LargeRequestPool {
 /// One request's share of a [`LargeRequestPool`], released on drop.
 pub struct PoolPermit<'a> {
     pool: &'a LargeRequestPool,
-    /// Size of the share in bytes.
+    /// Bytes of the pool's memory that the request holds.
     pub bytes: usize,
 }
 

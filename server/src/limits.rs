@@ -31,23 +31,24 @@ pub const MAX_SHARE_GROUP_ID_BYTES: usize = 512;
 /// Delay before responding with SHARE_SESSION_LIMIT_REACHED, which slows the client's retries.
 pub const SHARE_SESSION_LIMIT_DELAY: Duration = Duration::from_secs(1);
 
-/// Responses up to this many bytes use a separate memory class, so that clients that do not read large responses cannot
-/// block them.
+/// Responses up to this many bytes have their own share of the memory budget, so that clients that leave large
+/// responses unread cannot block small ones.
 pub const SMALL_RESPONSE: usize = 64 << 10;
 
-/// How long a socket write may stay blocked before the connection can be evicted to free request memory or
-/// small-response memory.
+/// How long a client may block a socket write by not reading. After that, its connection may be closed if memory for
+/// requests or for small responses runs low.
 pub const RESPONSE_STALL: Duration = Duration::from_millis(500);
 
-/// How long a large response may stay unread, or queued behind a waiting fetch, before the connection can be evicted
-/// under memory pressure. Consumers get longer to read theirs.
+/// How long a large response may stay unread, or queued behind a waiting fetch, before its connection may be closed
+/// when memory runs low. Consumers get longer to read theirs.
 pub const LARGE_RESPONSE_STALL: Duration = Duration::from_secs(2);
 
-/// Maximum time a fetch waits for new records when no purgatory memory is available.
+/// Maximum time a fetch waits for new records when the memory budget for waiting requests is exhausted. It then
+/// completes early, and the client fetches again.
 pub const WAIT_WITHOUT_MEMORY: Duration = Duration::from_millis(100);
 
-/// A response that stays unread this long is copied, so that it stops pinning shared buffers. A normal client accepts a
-/// write within milliseconds.
+/// If a client leaves a response unread this long, the response is copied into its own allocations, so that it no
+/// longer keeps larger shared buffers alive. A normal client accepts a write within milliseconds.
 pub const SHARED_RESPONSE_STALL: Duration = Duration::from_millis(500);
 
 /// Ready responses are combined into one write until they reach this many bytes.
@@ -60,33 +61,35 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client may pause in the middle of a request before its connection is closed.
 pub const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Receive rate, in bytes per second, below which a request is slow if it also needs more than another second to
-/// finish. Slow requests may be evicted under memory pressure.
+/// A partially received request counts as slow if it arrives at fewer bytes per second than this and would need more
+/// than another second to finish. Its connection may be closed when memory runs low.
 pub const SLOW_RATE: u64 = 1 << 20;
 
 /// A partial request counts as stalled after this long without data, regardless of its earlier rate.
 pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// How long a request waits for memory before slow connections are evicted. Ordinary requests are read and handled in
-/// less time.
+/// How long a request waits for memory before slow connections are closed to free some. Ordinary requests finish and
+/// release their memory in less time.
 pub const EVICTION_DELAY: Duration = Duration::from_millis(100);
 
-/// Bytes reserved ahead of the received part of a request. Kept small, because the data may never arrive.
+/// Memory for an incoming request is reserved in increments of this many bytes as the data arrives. Kept small, because
+/// the client may never send the rest.
 pub const RESERVE_STEP: usize = 64 << 10;
 
-/// Bytes reserved ahead for a slowly arriving request, so that it does not absorb all the memory that others free.
+/// Memory for a slowly arriving request is reserved in increments of only this many bytes, so that it does not absorb
+/// all the memory that others free.
 pub const RESERVE_STEP_SLOW: usize = 4 << 10;
 
-/// Bytes reserved ahead while more than half of the memory class is free. Covers a batch of the default maximum size in
-/// one step.
+/// Memory for an incoming request is reserved in increments of this many bytes while more than half of the budget for
+/// requests of its size is free. One increment covers a batch of the default maximum size.
 pub const RESERVE_STEP_LARGE: usize = 1 << 20;
 
-/// Requests up to this many bytes use a separate memory class, so that heartbeats, commits and small batches never wait
-/// behind large uploads.
+/// Requests up to this many bytes have their own share of the memory budget, so that heartbeats, commits and small
+/// batches never wait behind large uploads.
 pub const SMALL_REQUEST: usize = 64 << 10;
 
-/// Admin requests up to this many bytes are decoded without reserving memory. The value is low because every connection
-/// may have one at once.
+/// Admin requests up to this many bytes are decoded without reserving memory. The value is low because all connections
+/// together could otherwise use a lot of unaccounted memory.
 pub const SMALL_ADMIN_REQUEST: usize = 512;
 
 /// Upper limit on the size of a fetch response without its records, as a multiple of the request size.
@@ -96,28 +99,31 @@ pub const FETCH_RESPONSE_FACTOR: usize = 3;
 /// two-letter topic name takes 5 bytes in a Metadata request and about 250 to process.
 pub const DECODED_SIZE_FACTOR: usize = 50;
 
-/// Maximum number of responses per core being built at once that may be far larger than their requests, such as group
-/// or producer descriptions.
+/// How many potentially huge responses, such as group or producer descriptions, a core builds at once. They can be far
+/// larger than their requests, so their memory use is not known in advance.
 pub const RESPONSE_PERMITS: usize = 4;
 
 /// Number of array elements that a request may have without reserving decoding memory. Each takes a few hundred bytes
 /// when decoded.
 pub const MAX_UNRESERVED_ELEMENTS: usize = 4_000;
 
-/// Returns the maximum number of array elements in a request on a node with `memory_bytes` of memory.
+/// Returns the maximum total number of array elements in one request: one per 4 KiB of the node's memory, and at least
+/// 65,536.
 ///
-/// An element takes up to 500 bytes to process, so one request uses at most an eighth of the memory. The result is four
-/// times the node's partition limit. The minimum allows for share acknowledgements, which can have one element per
-/// record.
+/// Processing an element takes up to 500 bytes, so at that ratio one request uses at most an eighth of the memory. The
+/// ratio still allows four elements for every partition that the node can hold. The minimum is for share
+/// acknowledgements, which can have one element per record.
 pub fn max_request_elements(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 4096).max(1 << 16)
 }
 
-/// Responses up to this many bytes are not charged to any budget while they wait for response memory.
+/// A finished response of up to this many bytes may wait for its turn to be sent without a memory reservation. Larger
+/// ones are charged to the memory budget immediately.
 pub const TINY_RESPONSE: usize = 4 << 10;
 
-/// Requests above this many bytes use a separate memory class, so that clients that start large requests and never
-/// finish them cannot block others. Larger than any request with one batch of the default maximum size.
+/// Requests above this many bytes have their own share of the memory budget, so that clients that start large requests
+/// and never finish them cannot block others. A request with one batch of the default maximum size stays below this
+/// threshold.
 pub const LARGE_REQUEST: usize = 2 << 20;
 
 /// Interval between checks for idle and stalled connections.
@@ -126,8 +132,8 @@ pub const REAPER_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings that connections cannot be accepted.
 pub const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often a core publishes its liveness and gauges. Scrapes come every few seconds, and an idle core should mostly
-/// sleep.
+/// How often a core records that it is alive and updates its metric gauges. A shorter interval would only wake idle
+/// cores, since metrics are scraped every few seconds.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a core may go without a heartbeat before `/live` reports it as stalled. No request may occupy a core for
@@ -175,8 +181,9 @@ pub const QUOTA_PRUNE_THRESHOLD: usize = 10_000;
 /// Estimated size of one quota usage entry in bytes, including its names and sample windows.
 const QUOTA_ENTRY_BYTES: u64 = 1 << 10;
 
-/// Returns the maximum number of usage entries per quota type. They may take 1/32 of `memory_bytes`, capped so that a
-/// full scan takes no longer than a request.
+/// Returns the maximum number of clients whose usage is tracked in one quota table. The entries may take 1/32 of
+/// `memory_bytes`. Their number is also capped, so that scanning the table for idle entries takes no longer than
+/// handling a request.
 pub fn max_quota_entries(memory_bytes: u64) -> usize {
     (memory_bytes / 32 / QUOTA_ENTRY_BYTES).clamp(1_000, 100_000) as usize
 }
@@ -184,40 +191,46 @@ pub fn max_quota_entries(memory_bytes: u64) -> usize {
 /// Maximum number of IP addresses whose connection rate is tracked. Each takes about 300 bytes.
 pub const MAX_TRACKED_ADDRESSES: usize = 20_000;
 
-/// Maximum number of connections over their IP's rate quota that are closed after a delay, further capped at an eighth
-/// of the connection limit. Any others are closed immediately.
+/// Maximum number of connections held open for a throttle delay before being closed for exceeding their IP address's
+/// connection rate quota. Also capped at an eighth of the connection limit. Further such connections are closed
+/// immediately.
 pub const MAX_THROTTLED_CONNECTIONS: usize = 1_000;
 
 /// Upper limit on the time a DeleteRecords request waits for the deletion to become durable.
 pub const MAX_DELETE_WAIT: Duration = Duration::from_secs(600);
 
-/// Upper limit on the time a Produce waits for backpressure and the leader's flush, because a waiting request holds
-/// memory. Equal to the clients' default `request.timeout.ms`.
+/// Upper limit on the time a Produce request waits to be appended and flushed on the leader, because a waiting request
+/// holds memory. Equal to the clients' default `request.timeout.ms`.
 pub const MAX_FLUSH_WAIT: Duration = Duration::from_secs(30);
 
 /// Lower limit on the timeout of Produce and DeleteRecords, to allow for the leader's flush. A flush normally takes
 /// milliseconds; a longer disk stall is reported to the client.
 pub const MIN_FLUSH_WAIT: Duration = Duration::from_secs(5);
 
-/// Maximum time a Metadata request waits for a failover in progress. A client refreshes metadata as soon as it loses
-/// its leader, and if it gets the dead leader back it waits up to a second to retry.
+/// Maximum time a Metadata request is held while a leader failover is in progress, so that the response can name the
+/// new leader. A client refreshes its metadata as soon as it loses its leader. If the response still named the dead
+/// leader, the client would back off for up to a second.
 pub const METADATA_FAILOVER_WAIT: Duration = Duration::from_millis(300);
 
 /// Memory allowed per TLS handshake or SASL exchange, in bytes. rustls accepts messages of up to 64 KiB, and no SASL
 /// mechanism has larger tokens.
 pub const HANDSHAKE_SLOT_BYTES: usize = 64 << 10;
 
-/// Returns how many connections may be authenticating at once on a core with `memory_bytes` of memory. They may take
-/// 1/16 of it, capped at the number a core can complete in a second or two.
+/// Returns how many connections may be authenticating at once on a core with `memory_bytes` of memory. Their handshakes
+/// may use 1/16 of that memory. The result is capped at the number of handshakes that a core can complete in a second
+/// or two.
 pub fn handshake_slots(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 16 / HANDSHAKE_SLOT_BYTES).clamp(HANDSHAKE_SLOT_MARGIN, 1024)
 }
 
-/// How long a connection may keep its handshake slot while others wait. Allows for several intercontinental round trips
-/// while queued behind a thousand other handshakes.
+/// How long a connection may take to authenticate before it can be closed in favour of a waiting one, when the limit on
+/// concurrent handshakes is reached. Allows for several intercontinental round trips on a core that is busy with a
+/// thousand other handshakes.
 pub const HANDSHAKE_SLOT_GRACE: Duration = Duration::from_secs(2);
 
-/// How many more handshake slots one IP address may hold than another address that is waiting for a slot.
+/// Fairness margin that applies at the limit on concurrent TLS and SASL handshakes. If one IP address has over this
+/// many more handshakes in progress than a waiting client's address, its oldest handshake is closed at once to admit
+/// that client.
 pub const HANDSHAKE_SLOT_MARGIN: usize = 8;
 
 /// Interval between checks of the unauthenticated connections, while there are any.

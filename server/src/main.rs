@@ -31,11 +31,11 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Assumed machine memory in bytes, if the real amount cannot be determined.
 const FALLBACK_MEMORY: u64 = 2 << 30;
-/// Default memory per shard in bytes, half of it for the tail cache. More would be wasted: consumers that keep up need
-/// far less, and lagging ones read from disk anyway.
+/// Default memory in bytes for each core that serves partitions. Half of it caches recently written records. More would
+/// be wasted: consumers that keep up need far less, and lagging ones read from disk anyway.
 const MEMORY_PER_SHARD: u64 = 1 << 30;
-/// Default journal size per shard in bytes. Crash recovery reads about three of its eight files, in a fraction of a
-/// second.
+/// Default size in bytes of each core's write-ahead journal. The journal consists of eight files, and crash recovery
+/// reads about three of them, which at this size takes a fraction of a second.
 const JOURNAL_PER_SHARD: u64 = 256 << 20;
 
 fn main() -> ExitCode {
@@ -155,7 +155,7 @@ fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
 struct Node {
     config: Arc<BrokerConfig>,
     plan: CorePlan,
-    /// One mailbox per core, which that core takes at startup.
+    /// Each core's queue for messages from other cores. A core takes its entry at startup, leaving `None`.
     mailboxes: Mutex<Vec<Option<Mailbox<Message>>>>,
 }
 

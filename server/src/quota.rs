@@ -115,7 +115,8 @@ impl Rate {
     }
 }
 
-/// A token bucket that refills at the quota rate and holds the allowance of all windows (KIP-599).
+/// A token bucket for the controller mutation quota (KIP-599). It refills at the quota rate, up to that rate times the
+/// total length of the sample windows.
 #[derive(Debug)]
 struct TokenBucket {
     tokens: f64,
@@ -138,7 +139,8 @@ impl TokenBucket {
     }
 }
 
-/// Client ids longer than this many bytes are shortened in usage keys.
+/// Client ids longer than this many bytes are shortened to a prefix and a hash when their quota usage is tracked, to
+/// save memory.
 const LONG_CLIENT_ID: usize = 200;
 
 /// The key under which usage is tracked: the quota type, plus the user and the client id if the quota distinguishes
@@ -156,7 +158,7 @@ fn client_key(client_id: &str) -> String {
     format!("{prefix}\0{:016x}", hasher.finish())
 }
 
-/// The parameters for evicting usage entries.
+/// The parameters for evicting clients from the table that tracks quota usage.
 #[derive(Debug, Clone, Copy)]
 struct Eviction {
     now: Instant,

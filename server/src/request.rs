@@ -283,9 +283,9 @@ impl RequestContext {
         }
     }
 
-    /// Returns the time until which the request may wait for new records on `partitions` partitions. The result is
-    /// `Ok(deadline)` if purgatory memory could be reserved. Otherwise it is `Err` with a near deadline, so that the
-    /// client retries soon.
+    /// Returns how long a fetch of `partitions` partitions may wait for new records. The result is `Ok(deadline)` if
+    /// the fetch fits in the memory budget for waiting requests. Otherwise it is `Err` with a deadline in the near
+    /// future, so that the fetch completes early and the client retries.
     pub fn wait_deadline(
         &self,
         memory_budget: &MemoryBudget,
@@ -298,9 +298,11 @@ impl RequestContext {
         }
     }
 
-    /// Tries to reserve purgatory memory for a request that will wait on `partitions` partitions or on other clients.
-    /// On success, releases its request memory, so that waiting requests cannot block the requests they are waiting
-    /// for.
+    /// Moves the request's memory charge from the budget for incoming requests to the budget for waiting requests (the
+    /// purgatory). Returns false if it does not fit. `partitions` is the number of partitions that it will wait on.
+    ///
+    /// Otherwise waiting requests, such as Fetch or JoinGroup, could use up the memory needed to receive the very
+    /// requests that they are waiting for.
     pub fn try_enter_purgatory(&self, memory_budget: &MemoryBudget, partitions: usize) -> bool {
         if self.reservation.borrow().class() == Memory::Purgatory {
             return true;
@@ -365,13 +367,14 @@ pub struct Response {
     pub memory: usize,
     /// Memory reserved for the response.
     pub reservation: Option<Reservation>,
-    /// A temporary reservation that covers the remainder of the response until its full size can be reserved.
+    /// Memory reserved temporarily while the finished response waits for its turn to be sent. Covers the bytes that
+    /// `reservation` does not, and is released once `reservation` has grown to the full size.
     pub interim_reservation: Option<Reservation>,
     /// Whether to close the connection after sending the response.
     pub close: bool,
     /// How long to stop reading from the connection after this response.
     pub throttle: Duration,
-    /// True if `chunks` share no buffer with anything else, and so pin no extra memory.
+    /// True if the response's data has its own allocations, and so keeps no larger shared buffer alive.
     pub has_own_memory: bool,
 }
 
@@ -417,7 +420,8 @@ impl Response {
         Response { close: true, ..Response::empty() }
     }
 
-    /// Copies the chunks so that the response no longer pins shared buffers. Returns the number of bytes copied.
+    /// Copies the response's data into its own allocations, so that it no longer keeps larger shared buffers alive.
+    /// Returns the number of bytes copied.
     pub fn copy_out(&mut self) -> usize {
         if std::mem::replace(&mut self.has_own_memory, true) {
             return 0;
@@ -425,7 +429,7 @@ impl Response {
         copy_out(&mut self.chunks)
     }
 
-    /// Returns true if the response holds a reservation of the memory class `class`.
+    /// Returns true if the response has memory reserved from the budget category `class`.
     pub fn holds(&self, class: Memory) -> bool {
         self.reservation.iter().chain(&self.interim_reservation).any(|reservation| reservation.holds(class))
     }
@@ -436,7 +440,7 @@ impl Response {
     }
 }
 
-/// Returns the memory class for a response of `bytes` bytes.
+/// Returns the category of the memory budget (small or large responses) that a response of `bytes` bytes is charged to.
 pub fn response_memory_class(bytes: usize) -> Memory {
     if bytes <= limits::SMALL_RESPONSE { Memory::ResponsesSmall } else { Memory::Responses }
 }

@@ -65,10 +65,11 @@ pub async fn with_memory(broker: &Broker, client: &Client, response: Response) -
     }
 }
 
-/// Reserves interim memory for a response that was built before its size was known, to cover it until it is written.
+/// Accounts for the memory of a finished response while it waits for its turn to be sent. The memory could not be
+/// reserved earlier, because the response's size was unknown.
 ///
-/// If there is no memory, drops the response and closes the connection. Otherwise a client could pile up a megabyte of
-/// group assignment for every tiny request it sends.
+/// Never waits: if no memory is free, drops the response and closes the connection. Otherwise a client could exhaust
+/// memory with tiny requests that each queue a large response, such as a megabyte of group assignment.
 pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
     let missing = response.memory.saturating_sub(response.reservation.as_ref().map_or(0, Reservation::bytes));
     if missing <= limits::TINY_RESPONSE {
@@ -88,8 +89,12 @@ pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
     }
 }
 
-/// Returns true if response memory of `class` is short enough to justify evictions. [`reserve_interim`] cannot wait, so
-/// its class counts as scarce once it is more than half full.
+/// Returns true if memory for responses is so low in the budget category `class` that slow clients should be
+/// disconnected to free some.
+///
+/// Normally that is when a request is waiting for memory. The category used by [`reserve_interim`] never has waiters,
+/// because that function fails instead of waiting. It counts as scarce once more than half is used, so that memory is
+/// freed before reservations start to fail.
 pub fn is_scarce(memory_budget: &MemoryBudget, class: Class) -> bool {
     match class {
         Class::ResponsesWaiting => memory_budget.used(class) > memory_budget.limit(class) / 2,

@@ -26,7 +26,8 @@ pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -
     results
 }
 
-/// The number of ACL comparisons that cost one unit of the yield budget (see [`crate::io::YieldBudget`]).
+/// How many ACL comparisons count as one unit of work when deciding whether to yield to other tasks (see
+/// [`crate::io::YieldBudget`]).
 const ACLS_PER_COST: usize = 10;
 
 /// Deletes ACLs. Returns the ACLs that each filter matched.

@@ -19,7 +19,8 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The yield budget cost of looking up and validating one resource's configs (see [`crate::io::YieldBudget`]).
+/// The units of work counted for validating one resource's configs, when deciding whether to yield to other tasks (see
+/// [`crate::io::YieldBudget`]).
 const RESOURCE_COST: usize = 10;
 
 type Results = Vec<(ConfigResource, Result<(), ApiError>)>;
@@ -113,7 +114,7 @@ fn check_length(value: &str) -> Result<(), ApiError> {
 /// Maximum length of a group id or client metrics subscription name, in bytes.
 const MAX_RESOURCE_NAME_BYTES: usize = 32 << 10;
 
-/// A config resource resolved against the image.
+/// The topic, broker or other resource whose configs are being altered, with its current values from the metadata.
 struct ConfigTarget<'a> {
     kind: TargetKind,
     /// The configs currently set on the resource.

@@ -18,7 +18,8 @@ use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
-/// The number of visited partitions that cost one unit of the yield budget (see [`crate::io::YieldBudget`]).
+/// How many visited partitions count as one unit of work when deciding whether to yield to other tasks (see
+/// [`crate::io::YieldBudget`]).
 const PARTITIONS_PER_COST: usize = 16;
 
 /// A broker process's request to register with the controller.
@@ -26,8 +27,8 @@ const PARTITIONS_PER_COST: usize = 16;
 pub struct Registration {
     /// The broker to register. The controller sets its epoch, directories and status.
     pub broker: Broker,
-    /// For each data directory id, the incarnations known to have used the directory: the last registered one and all
-    /// later ones.
+    /// For each data directory id, the broker processes (incarnation ids) that have used it: the last registered one
+    /// and all later ones. Lets the controller check that the broker still has the same disks.
     pub directories: BTreeMap<Uuid, Vec<Uuid>>,
     /// The possible data loss that the broker detected at startup.
     pub suspect_logs: SuspectLogs,
@@ -43,10 +44,11 @@ pub struct SuspectLogs {
     pub unverified_ends: BTreeSet<PartitionId>,
     /// Set if whole partitions may have vanished. Lists the only partitions that the broker is known to have.
     pub only_known: Option<BTreeSet<PartitionId>>,
-    /// Partitions for which the journal lost some records and their leader epochs. The broker leaves the ISR and ELR to
-    /// replicate them again, unless it is the last electable replica.
+    /// Partitions that lost some records, and their leader epochs, from the write-ahead journal. The broker leaves the
+    /// ISR and ELR to replicate them again, unless it is the only member left.
     pub with_gaps: BTreeSet<PartitionId>,
-    /// The disk generation stored on the broker's disk, if readable; see
+    /// A counter read from the broker's disk, or `None` if unreadable. A lower value than in the metadata reveals a
+    /// disk restored from an older copy; see
     /// [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation).
     pub disk_generation: Option<u64>,
 }
@@ -67,8 +69,8 @@ impl SuspectLogs {
 }
 
 impl Registration {
-    /// Returns true if this process has all data directories of the `registered` incarnation. All are required, because
-    /// the controller does not know which partition was in which directory.
+    /// Returns true if the registering process has all data directories that the previously `registered` process used.
+    /// All are required, because the controller does not know which partition was in which directory.
     pub fn is_successor_of(&self, registered: &Broker) -> bool {
         // force-standalone resets the registered incarnations to zero.
         let has_incarnation = |incarnations: &Vec<Uuid>| {
@@ -80,18 +82,20 @@ impl Registration {
     }
 }
 
-/// The brokers to fence, and the brokers proven to have outlived them (replication R20, R23: a broker leaves an ISR
-/// only after another member is proven alive).
+/// A request to fence brokers, with evidence of which other brokers are still alive. A fenced broker leaves an ISR only
+/// if another member is proven alive. If all members fail together, all thus stay in the ISR and the first to return
+/// can lead (rules R20 and R23 of the replication model).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fencing {
     /// The brokers to fence, each with the reason.
     pub brokers: BTreeMap<i32, FenceReason>,
-    /// For each newly or already fenced broker, the brokers that echoed a nonce issued after its removal became due.
+    /// For each newly or already fenced broker, the brokers proven alive after the decision to fence it. The fenced
+    /// broker leaves an ISR only if one of them is a member.
     pub witnesses: BTreeMap<i32, BTreeSet<i32>>,
 }
 
-/// Registers a new incarnation as fenced and returns its broker epoch (replication R14: an empty or older disk loses
-/// eligibility).
+/// Registers a newly started broker as fenced and returns its broker epoch. If its disk is empty or an older copy, the
+/// broker leaves every ISR and ELR (rule R14 of the replication model).
 pub(super) async fn register(context: &mut Context<'_>, registration: &Registration) -> Result<i64, ApiError> {
     let (image, id) = (context.image, registration.broker.id);
     let registered = image.brokers.get(&id);
@@ -151,7 +155,8 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     Ok(image.offset + 1)
 }
 
-/// Permanently removes a stopped broker. Fails if it is the last electable replica of any partition.
+/// Permanently removes a stopped broker. Fails if it is the last ISR or ELR member of any partition, and so the only
+/// one known to have all committed records.
 pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(), ApiError> {
     let image = context.image;
     let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
@@ -183,8 +188,8 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     Ok(())
 }
 
-/// Fences brokers, and removes fenced brokers from every ISR in which another member is proven to have outlived them.
-/// Returns the brokers whose ISR removal is still pending.
+/// Fences brokers, and removes them from every ISR in which another member has since proven to be alive and can
+/// therefore lead. Returns the fenced brokers whose removal from some ISR still waits for such proof.
 pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTreeSet<i32> {
     let fences = fencing.brokers.iter().filter(|(id, _)| !context.image.is_fenced(**id));
     let fences: Vec<_> = fences.map(|(id, reason)| (*id, Some(*reason))).collect();
@@ -215,8 +220,8 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
     pending
 }
 
-/// Unfences brokers, and elects them in leaderless partitions where they are electable. Returns the brokers whose ISR
-/// removal is pending (replication R23: these stay fenced).
+/// Unfences brokers, and elects them in leaderless partitions where they are in the ISR or ELR. Returns the brokers
+/// that stay fenced because their removal from an ISR must complete first (rule R23 of the replication model).
 pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) -> BTreeSet<i32> {
     let pending = pending(context, context.image).await;
     let is_due = |id: &&i32| context.image.brokers.contains_key(id) && context.image.is_fenced(**id);
@@ -247,7 +252,7 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<FenceReason>)]) 
             );
         }
         let record = MetadataRecord::BrokerStatus { id, status: BrokerStatus { fence, survived_connection_refused } };
-        image.apply(&record).expect("the broker is registered");
+        image.apply(&record).expect("a broker must be registered before it is fenced or unfenced");
         context.records.push(record);
     }
     image
@@ -265,8 +270,8 @@ async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> 
     pending
 }
 
-/// Calls `decide` for each partition of `topics` and returns records for those that changed. The third argument of
-/// `decide` starts a change of that partition.
+/// Calls `decide` for each partition of `topics` and returns metadata records for those that changed. The third
+/// argument of `decide` creates a builder for the partition's next state.
 pub(super) async fn change_partitions<'i>(
     context: &Context<'_>,
     image: &'i MetadataImage,

@@ -87,8 +87,9 @@ pub(super) async fn rebalance(context: &mut Context<'_>) {
     context.records.extend(changes);
 }
 
-/// Runs unclean elections for leaderless partitions of topics that allow them (replication R22: only if no electable
-/// replica is unfenced). Also adds replicas to internal topics that were created with too few brokers.
+/// Runs unclean elections for leaderless partitions of topics that allow them. In such a partition, every ISR and ELR
+/// member is fenced (rule R22 of the replication model). Also adds replicas to internal topics that were created with
+/// too few brokers.
 pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
     let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();

@@ -73,10 +73,12 @@ pub(super) fn enable_min_isr_version() -> MetadataRecord {
     MetadataRecord::Feature { name: MIN_ISR_VERSION.to_owned(), level: 1 }
 }
 
-/// Enables [`MIN_ISR_VERSION`] in an older cluster once every node supports it. No topic's minimum decreases.
+/// Returns the records that switch an older cluster to the current rules for resolving `min.insync.replicas`
+/// ([`MIN_ISR_VERSION`]), once every node supports them. No topic's minimum decreases.
 ///
-/// A cluster-level value of 1 is removed: bootstrap used to write it, and it would hide static values and the default.
-/// Topic overrides stay, because those written at topic creation look the same as an operator's.
+/// A cluster-level value of 1 is removed: older versions wrote it when creating a cluster, and it would override static
+/// values and the default. Topic overrides stay, because those written automatically at topic creation cannot be told
+/// from an operator's.
 pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
     let supports = |id: &i32| image.node_infos.get(id).is_some_and(|node_info| node_info.supports(MIN_ISR_VERSION, 1));
     let all_support = || image.voters.is_empty() || image.brokers.keys().chain(image.voters.keys()).all(supports);
@@ -88,7 +90,11 @@ pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
         records.push(clear_min_isr(None));
     }
     let mut upgraded = image.clone();
-    records.iter().for_each(|record| upgraded.apply(record).expect("these records fit any image"));
+    records.iter().for_each(|record| {
+        upgraded
+            .apply(record)
+            .expect("the records that upgrade min.insync.replicas handling must apply to any metadata image")
+    });
     // A setting that was ignored so far may be lower than the cluster-level value.
     for topic in image.topics.values() {
         if let Some((old, new)) = image.min_insync_replicas(topic).zip(upgraded.min_insync_replicas(topic))

@@ -73,9 +73,10 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
     Ok(next.build().expect("an accepted ISR change bumps the partition epoch"))
 }
 
-/// Returns the partition records that recompute the ELR when the records in `context` change `min.insync.replicas`.
-/// `after` is the image with those records applied. Both sets must go into one log entry: a lower minimum lets the
-/// leader commit records that ELR members do not have.
+/// Returns the partition records that update the eligible leader replicas (ELR) when the records in `context` change
+/// `min.insync.replicas`. `after` is the image with that change applied. Both must be committed in one log entry: a
+/// lower minimum lets the leader commit records that ELR members do not have, so they must lose eligibility at the same
+/// moment.
 pub(super) async fn update_elr_for_min_isr(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
     let mut topics = BTreeSet::new();
     for record in &context.records {

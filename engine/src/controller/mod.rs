@@ -226,9 +226,9 @@ impl Controller {
         }
     }
 
-    /// Returns true if the stored settings stay within their memory limit, or at least do not grow. The last quarter is
-    /// reserved for ACLs, quotas and credentials, so that a client that fills the rest with topic configs can still be
-    /// denied access.
+    /// Returns true if configs, ACLs, quotas and credentials stay within their shared memory limit, or at least do not
+    /// grow. Only ACLs, quotas and credentials may use the last quarter. If a client fills the rest with topic configs,
+    /// an operator can thus still add an ACL to block it.
     fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
         use ControllerRequest as R;
         let reserved = match request {
@@ -242,7 +242,9 @@ impl Controller {
     pub(crate) fn with_records(&self, records: &[MetadataRecord]) -> Controller {
         let mut after = self.clone();
         if !records.is_empty() {
-            after.apply(records, self.image.offset).expect("the controller's records apply to its own image");
+            after
+                .apply(records, self.image.offset)
+                .expect("the controller produced records that are inconsistent with its own metadata");
         }
         after
     }

@@ -14,7 +14,7 @@ pub struct NodeAnnouncement {
     pub directory_id: Uuid,
     /// The address at which other nodes reach this node, as `HOST:PORT`.
     pub address: String,
-    /// The node's supported features, endpoint and disk generation.
+    /// The node's supported features, its endpoint, and the counter that reveals a disk restored from an older copy.
     pub node_info: NodeInfo,
 }
 

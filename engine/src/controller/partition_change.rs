@@ -11,8 +11,9 @@
 use crate::metadata::MetadataImage;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 
-/// Returns true if the ISR has both fenced and unfenced members (replication R23: the removal is pending). The unfenced
-/// members are not proven alive yet. If they are down too, all stay electable and the first to return leads.
+/// Returns true if the ISR has both fenced and unfenced members. The fenced ones are removed only once an unfenced one
+/// proves to be alive. If all turn out to be down, all thus stay in the ISR and the first to return can lead (rule R23
+/// of the replication model).
 pub(super) fn has_pending_removal(image: &MetadataImage, state: &PartitionState) -> bool {
     let fenced = state.isr.iter().filter(|member| image.is_fenced(**member)).count();
     0 < fenced && fenced < state.isr.len()
@@ -51,20 +52,20 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Removes the fenced members from the ISR (replication R13, R23: allowed because `witness` is proven to have
-    /// outlived them).
+    /// Removes the fenced members from the ISR. `witness` is a member proven alive after they failed, and becomes
+    /// leader if a new one is needed (rules R13 and R23 of the replication model).
     pub(super) fn remove_fenced(mut self, witness: i32) -> PartitionChange<'a> {
         assert!(
             self.after.isr.contains(&witness) && !self.image.is_fenced(witness),
-            "the witness is an unfenced ISR member"
+            "removing fenced brokers from an ISR requires an unfenced member that remains"
         );
         self.after.isr.retain(|member| !self.image.is_fenced(*member));
         self.successor = Some(witness);
         self
     }
 
-    /// Removes `broker` from the ISR and ELR, even if it is the last member (replication R14: a replica that may have
-    /// lost data loses eligibility).
+    /// Removes `broker` from the ISR and ELR, even if it is the last member. A replica that may have lost data must not
+    /// win a clean election (rule R14 of the replication model).
     pub(super) fn revoke_eligibility(mut self, broker: i32) -> PartitionChange<'a> {
         self.complete.retain(|member| *member != broker);
         if planted!(EmptyLastIsrStays) && self.after.isr == [broker] {
@@ -80,7 +81,7 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Sets the ISR requested by the leader (replication R9: AlterPartition).
+    /// Sets the ISR that the leader requested through AlterPartition (rule R9 of the replication model).
     pub(super) fn with_isr(mut self, isr: Vec<i32>) -> PartitionChange<'a> {
         self.after.isr = isr;
         self.with_new_partition_epoch()
@@ -92,14 +93,15 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Makes `member` the leader (replication R16: it must be an unfenced ISR member).
+    /// Makes `member`, which must be an unfenced ISR member, the leader (rule R16 of the replication model).
     pub(super) fn with_leader(mut self, member: i32) -> PartitionChange<'a> {
         assert!(self.after.isr.contains(&member) && !self.image.is_fenced(member), "R16");
         self.after.leader = member;
         self
     }
 
-    /// Elects `replica` uncleanly (replication R22: it becomes the only ISR member and the ELR is cleared).
+    /// Elects `replica` uncleanly: it becomes the only ISR member and the ELR is cleared (rule R22 of the replication
+    /// model).
     pub(super) fn with_unclean_leader(mut self, replica: i32) -> PartitionChange<'a> {
         (self.after.isr, self.after.leader) = (vec![replica], replica);
         self.complete.clear();
@@ -163,7 +165,8 @@ impl<'a> PartitionChange<'a> {
         let is_clean = after.unclean_epoch == before.unclean_epoch;
         assert!(
             is_clean || before.electable().all(|electable| image.is_fenced(electable)),
-            "replication S10: no unclean election while an electable replica is unfenced"
+            "an unclean election was held although an ISR or ELR member is unfenced (model rule: replication \
+             S10)"
         );
         // A removed replica deletes its log. Bump the leader epoch, so that the leader does not trust the replica's old
         // acknowledgements if it is added back.
@@ -181,8 +184,9 @@ impl<'a> PartitionChange<'a> {
             .then(|| PartitionState { partition_epoch: before.partition_epoch + 1, ..after })
     }
 
-    /// Computes the ELR (replication R15: nothing commits while the ISR is below its minimum size, so replicas that
-    /// leave then still have every committed record).
+    /// Computes the eligible leader replicas (ELR): those outside the ISR that still have every committed record. They
+    /// exist only while the ISR is below its minimum size, because nothing new is committed then (rule R15 of the
+    /// replication model).
     fn elr(&self) -> Vec<i32> {
         let is_out = |member: &i32| !self.after.isr.contains(member) && self.complete.contains(member);
         let is_under_min_isr = self.after.isr.len() < self.after.effective_min_isr(self.min_insync_replicas);
@@ -195,7 +199,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Elects a leader (replication R16: an unfenced ISR member if possible, otherwise an unfenced ELR member).
+    /// Elects a leader: an unfenced ISR member if possible, otherwise an unfenced ELR member (rule R16 of the
+    /// replication model).
     fn elect(&mut self) {
         let first_unfenced = |candidates: &[i32]| {
             let mut replicas = self.after.replicas.iter().copied();

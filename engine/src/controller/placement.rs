@@ -92,7 +92,7 @@ fn stripe(image: &MetadataImage, brokers: &[i32], position: usize, count: usize)
     while replicas.len() < count && !others.is_empty() {
         let rack = |id: &i32| &image.brokers[id].rack;
         let in_its_rack = |at: &usize| replicas.iter().filter(|replica| rack(replica) == rack(&others[*at])).count();
-        let next = (0..others.len()).min_by_key(in_its_rack).expect("a candidate broker remains");
+        let next = (0..others.len()).min_by_key(in_its_rack).expect("replica placement ran out of candidate brokers");
         replicas.push(others.remove(next));
     }
     replicas

@@ -66,7 +66,7 @@ pub enum ControllerRequest {
     RegisterBroker(Broker),
     /// Registers a broker in cluster mode, after [`super::sessions`] has admitted it.
     JoinCluster(Registration),
-    /// Fences brokers and completes pending ISR removals.
+    /// Fences brokers, and removes fenced brokers from the ISRs in which another member is proven alive.
     FenceBrokers(Fencing),
     /// Unfences the brokers with these ids.
     UnfenceBrokers(BTreeSet<i32>),
@@ -116,7 +116,8 @@ pub enum ControllerRequest {
     AlterUserScramCredentials(Vec<ScramAlteration>),
     /// Stores the cluster's SCRAM secret and initial credentials, each only if missing.
     InitScram {
-        /// The value for [`crate::metadata::image::MetadataImage::scram_secret`].
+        /// The cluster-wide SCRAM secret to store if there is none; see
+        /// [`crate::metadata::image::MetadataImage::scram_secret`].
         secret: Secret,
         /// The credentials to create if the cluster has none.
         first: Vec<ScramAlteration>,
@@ -264,7 +265,8 @@ pub enum ControllerReply {
     RegisterBroker(Result<(), ApiError>),
     /// The broker epoch assigned by the registration.
     JoinCluster(Result<i64, ApiError>),
-    /// The reply to fencing or unfencing: the fenced brokers that are still in an ISR together with an unfenced member.
+    /// The reply to fencing or unfencing: the fenced brokers that stay in some ISR until another of its members proves
+    /// to be alive.
     Pending(Result<BTreeSet<i32>, ApiError>),
     /// One result for each partition.
     AlterPartitions(Vec<Result<(), ErrorCode>>),

@@ -47,7 +47,8 @@ pub struct SaltedPassword {
     pub salted_password: Vec<u8>,
 }
 
-/// The yield budget cost of deriving one credential's keys (see [`crate::io::YieldBudget`]).
+/// The units of work counted for deriving one credential's keys, when deciding whether to yield to other tasks (see
+/// [`crate::io::YieldBudget`]).
 const HASHES_COST: usize = 5;
 
 /// Alters credentials and returns one result per user. Each user's changes are atomic.

@@ -1,11 +1,14 @@
-//! Tracks broker liveness through heartbeats, leases and nonce echoes.
+//! Tracks which brokers are alive, and decides when to fence and unfence them.
 //!
 //! Every voter receives the heartbeats of all brokers, so that a new controller already knows which are alive. Only the
 //! active controller acts on them.
 //!
-//! When a broker becomes due for fencing, the controller sends a new nonce to all brokers. Only a heartbeat that echoes
-//! this nonce proves that its sender outlived the failed broker; any other heartbeat may have been in flight when the
-//! whole cluster lost power (replication R20, R23: a broker leaves an ISR only after another member has echoed).
+//! A failed broker leaves an ISR only once another member is proven to be alive (rules R20 and R23 of the replication
+//! model). Otherwise, when all replicas lose power together, the ISR could shrink to one dead broker, and the partition
+//! could have to wait for that particular broker to return.
+//!
+//! An ordinary heartbeat is no proof, because it may have been sent before the failure. The controller therefore sends
+//! all brokers a new number (the nonce) when it detects a failure, and waits for heartbeats that repeat (echo) it.
 //!
 //! This state is not durable and produces no records. It yields requests, which [`super::brokers`] handles.
 
@@ -19,7 +22,8 @@ use crate::metadata::brokers::FenceReason;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::Uuid;
 
-/// How long to wait for more nonce echoes after the first, so that one log entry can update all partitions.
+/// Before fencing a broker, the controller asks the others to confirm that they are alive. This is how long it waits
+/// for more confirmations after the first, so that one log entry can update all partitions.
 const ECHO_BATCH_DELAY: Duration = Duration::from_millis(10);
 
 /// The broker heartbeat interval and lease duration of a cluster.
@@ -46,14 +50,16 @@ impl SessionTiming {
     }
 }
 
-/// The heartbeat that a broker sends to every voter, periodically and immediately after it receives a new nonce.
+/// The heartbeat that a broker sends to every voter: periodically, and immediately when the controller asks for proof
+/// of liveness by sending a new nonce.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The sender's broker id.
     pub broker: i32,
     /// The incarnation id of the sending process.
     pub incarnation: Uuid,
-    /// The latest nonce that the broker received from this voter.
+    /// The latest nonce that the broker received from this voter. It proves that the broker was alive after that nonce
+    /// was issued.
     pub echo: u64,
     /// Whether the broker has applied its own registration and opened its logs.
     pub is_ready: bool,
@@ -66,7 +72,8 @@ pub struct Heartbeat {
 pub enum Admission {
     /// Pass the registration to the controller.
     Accept,
-    /// The broker must retry with the latest nonce.
+    /// The request may be stale, or the broker's previous process is still being fenced. The broker must resend it with
+    /// the controller's latest nonce.
     Retry,
     /// Another process with this broker id is alive (DUPLICATE_BROKER_REGISTRATION).
     Duplicate,
@@ -76,7 +83,7 @@ pub enum Admission {
 #[derive(Debug)]
 pub struct Sessions {
     timing: SessionTiming,
-    /// The session of each registered incarnation, by broker id.
+    /// The heartbeat session of each registered broker process, by broker id.
     sessions: BTreeMap<i32, Session>,
     last_poll: Instant,
     /// `None` while another voter is the controller.
@@ -88,31 +95,39 @@ struct Session {
     incarnation: Uuid,
     lease_end: Instant,
     last: Option<Heartbeat>,
-    /// Since when the broker has failed to echo a nonce. A broker that can send but not receive must be fenced, or it
-    /// would block pending ISR removals forever.
+    /// Since when the controller has been waiting for this broker to repeat its nonce as proof of liveness. A broker
+    /// that can send but not receive never does so. It must be fenced, because removing failed brokers from its ISRs
+    /// would wait for that proof forever.
     echo_overdue_since: Option<Instant>,
-    /// Whether the broker proved alive after another process tried to register with a copy of its disk.
+    /// True if this process was still alive after another one tried to register as the same broker with a copy of its
+    /// disk. Later attempts are then treated as duplicates, not as restarts.
     has_duplicate: bool,
 }
 
-/// The nonces and outstanding fencing work of the active controller's term.
+/// The state that only the active controller keeps: the brokers to fence, and the nonces that brokers must repeat to
+/// prove that they are alive.
 #[derive(Debug)]
 struct ControllerTerm {
     first_nonce: u64,
-    /// The current nonce. Incremented whenever a new proof of liveness is needed.
+    /// The number that brokers must repeat in their heartbeats to prove that they are alive. Incremented whenever a new
+    /// proof is needed.
     nonce: u64,
     /// Brokers that are to be fenced.
     due: BTreeMap<i32, FenceReason>,
-    /// For each broker, the first nonce issued after it became due for fencing. Defaults to `first_nonce`.
+    /// For each broker, the first nonce issued after the decision to fence it. A heartbeat with this nonce or a later
+    /// one proves that its sender was alive after that decision. Defaults to `first_nonce`.
     due_nonce: BTreeMap<i32, u64>,
-    /// For each broker, the last admitted incarnation and the first nonce issued after that admission.
+    /// For each broker, the process last allowed to register and the first nonce issued afterwards. A registration that
+    /// carries an older nonce may be stale and must be resent.
     admitted: BTreeMap<i32, (Uuid, u64)>,
     first_echo_at: Option<Instant>,
-    /// Fenced brokers that may still be in an ISR together with an unfenced member.
+    /// Fenced brokers whose removal from some ISR may still be waiting for another member to prove that it is alive.
     pending: BTreeSet<i32>,
-    /// Whether a new echo has arrived since the last poll.
+    /// True if a broker has given new proof of liveness since the last poll, so that ISR removals waiting for such
+    /// proof should be retried.
     has_echoes: bool,
-    /// The end of the grace period that applies when the leases of most brokers expire together.
+    /// If most brokers time out together, fencing is delayed until this time, because the fault is more likely with the
+    /// controller.
     grace_until: Option<Instant>,
 }
 
@@ -142,8 +157,9 @@ impl Sessions {
         Sessions { timing, sessions: BTreeMap::new(), last_poll: now, term: None }
     }
 
-    /// Starts a term as the active controller. `image` must contain all committed records. `random` keeps this term's
-    /// nonces distinct from those of other terms. Pending ISR removals need new echoes.
+    /// Starts a term as the active controller. `image` must contain all committed records. `random` seeds the nonces
+    /// that brokers repeat to prove that they are alive, so proofs from other terms do not count and unfinished ISR
+    /// removals wait for new ones.
     pub fn activate(&mut self, now: Instant, image: &MetadataImage, random: u64) {
         self.sync_with_image(now, image);
         for session in self.sessions.values_mut() {
@@ -174,13 +190,13 @@ impl Sessions {
         self.term = None;
     }
 
-    /// Returns the nonce that brokers must echo, or `None` if this voter is not the controller. The caller sends it to
-    /// all brokers whenever it changes.
+    /// Returns the number that brokers must repeat in heartbeats to prove that they are alive, or `None` if this voter
+    /// is not the controller. The caller sends it to all brokers whenever it changes.
     pub fn nonce(&self) -> Option<u64> {
         self.term.as_ref().map(|term| term.nonce)
     }
 
-    /// Adds and removes sessions to match the incarnations registered in `image`.
+    /// Adds and removes sessions to match the broker processes registered in `image`.
     fn sync_with_image(&mut self, now: Instant, image: &MetadataImage) {
         self.sessions.retain(|id, session| image.incarnation(*id) == Some(session.incarnation));
         for broker in image.brokers.values() {
@@ -191,7 +207,7 @@ impl Sessions {
         }
     }
 
-    /// Handles a heartbeat. Heartbeats from unregistered incarnations are ignored.
+    /// Handles a broker heartbeat and extends the sender's lease. Heartbeats from unregistered processes are ignored.
     pub fn on_heartbeat(&mut self, now: Instant, image: &MetadataImage, heartbeat: Heartbeat) {
         self.sync_with_image(now, image);
         let id = heartbeat.broker;
@@ -212,8 +228,8 @@ impl Sessions {
         }
     }
 
-    /// Reports that every address of an incarnation refused connections twice. The broker becomes due for fencing,
-    /// unless it has survived such a report before.
+    /// Schedules a broker for fencing because all its addresses refused connections twice, which suggests that its
+    /// process has exited. Does nothing if the same process has proven alive after such a report before.
     pub fn on_connection_refused(&mut self, image: &MetadataImage, broker: i32, incarnation: Uuid) {
         let known = image.brokers.get(&broker).filter(|known| known.incarnation == incarnation);
         let is_proof =
@@ -223,9 +239,11 @@ impl Sessions {
         }
     }
 
-    /// Decides whether a registration may proceed. `echo` must be a nonce issued after the broker's last admission.
-    /// Otherwise a delayed registration could arrive after a newer one, be mistaken for an older disk, and cost the
-    /// broker its eligibility.
+    /// Decides whether a broker registration may proceed.
+    ///
+    /// To show that the request is recent, `echo` must be a nonce that the controller issued after it last admitted
+    /// this broker. Otherwise a delayed request from an earlier process could arrive after a newer one. It would look
+    /// like a restart from an older disk, and remove the broker from every ISR and ELR.
     pub fn admit(&mut self, now: Instant, image: &MetadataImage, registration: &Registration, echo: u64) -> Admission {
         self.sync_with_image(now, image);
         let id = registration.broker.id;
@@ -282,7 +300,8 @@ impl Sessions {
         self.next_fencing(now, image).or_else(|| self.next_unfencing(now, image))
     }
 
-    /// Stores the fenced brokers that are still in an ISR together with an unfenced member.
+    /// Records the fenced brokers that could not be removed from all ISRs yet. Their removal is retried when other
+    /// brokers prove to be alive.
     pub fn on_pending(&mut self, pending: BTreeSet<i32>) {
         if let Some(term) = &mut self.term {
             term.pending = pending;
@@ -322,8 +341,8 @@ impl Sessions {
         }
     }
 
-    /// Returns a request that fences the due brokers once the others have echoed, or that retries pending ISR removals
-    /// after new echoes.
+    /// Returns a request that fences failed or stopping brokers, once other brokers have confirmed that they are alive
+    /// and can take over. Later confirmations yield a request that retries unfinished ISR removals.
     fn next_fencing(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_mut()?;
         term.due.retain(|id, _| !image.is_fenced(*id));
@@ -349,8 +368,9 @@ impl Sessions {
         Some(ControllerRequest::FenceBrokers(Fencing { brokers, witnesses }))
     }
 
-    /// Returns a request that unfences ready brokers. Unfencing a broker removes the other fenced members from its
-    /// ISRs, so it must first prove that it outlived them.
+    /// Returns a request that unfences the brokers that are ready. Unfencing a broker removes the still fenced members
+    /// from its ISRs and leaves those partitions dependent on it. The broker must therefore have proven to be alive
+    /// since the latest decision to fence a broker.
     fn next_unfencing(&self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_ref()?;
         let last_due_nonce = term.due_nonce.values().copied().max().unwrap_or(term.first_nonce);

@@ -7,8 +7,8 @@ use crate::metadata::records::MetadataRecord;
 use crate::metadata::tokens::{DelegationToken, Tokens};
 use crate::protocol::{ApiError, ErrorCode};
 
-/// All tokens together may use half of the settings memory, which they share with ACLs. The limit is needed because any
-/// authenticated user can request tokens.
+/// Limits all delegation tokens together to half of the memory for configs, ACLs, quotas and credentials. Any
+/// authenticated user can request tokens, and could otherwise leave no memory for ACLs.
 const TOKEN_MEMORY_DIVISOR: usize = 2;
 /// The tokens of one requester may use an eighth of the memory for tokens.
 const REQUESTER_MEMORY_DIVISOR: usize = 8;

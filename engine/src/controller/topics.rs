@@ -24,7 +24,8 @@ pub const MAX_NAME_BYTES: usize = 249;
 /// Maximum number of partitions that one request may create (Kafka's
 /// `ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
-/// The yield budget cost of describing one topic's configs (see [`crate::io::YieldBudget`]).
+/// The units of work counted for describing one topic's configs, when deciding whether to yield to other tasks (see
+/// [`crate::io::YieldBudget`]).
 const DESCRIBE_COST: usize = 50;
 /// The name of Kafka's metadata log, which clients cannot use as a topic name.
 const CLUSTER_METADATA: &str = "__cluster_metadata";

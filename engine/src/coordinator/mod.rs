@@ -1,12 +1,12 @@
 //! The group, transaction and share coordinators, as pure state machines.
 //!
 //! Each coordinator serves one partition of an internal topic. Its state consists of that partition's records, replayed
-//! in order, and the requests that are still waiting for a response. Handling a request yields records to append and
-//! responses to send.
+//! in order, and the requests that are still waiting for a response. Handling a request yields a `Step`: records to
+//! append and responses to send.
 //!
-//! The driver must send a response only after all records appended before it are durable, so that clients never see
-//! state that a crash could undo. If an append fails, the driver discards the state machine and rebuilds it by replay;
-//! there is no other rollback.
+//! The driver (the caller, which does the I/O) must send a response only after all records appended before it are
+//! durable, so that clients never see state that a crash could undo. If an append fails, the driver discards the state
+//! machine and rebuilds it by replay; there is no other rollback.
 //!
 //! This module does no I/O and reads no clock: the caller passes in the time.
 
@@ -41,7 +41,8 @@ pub(crate) const SHARE_TOPIC: &str = "__share_group_state";
 /// Maximum bytes of a client's name used as the prefix of a member id. Protocol strings are limited to 32,767 bytes.
 const MAX_MEMBER_ID_PREFIX_BYTES: usize = 32_000;
 
-/// Identifies a pending request. The driver gives each request a unique ticket, and each ticket gets exactly one reply.
+/// A number that matches a coordinator's reply to its request. The caller gives each request a unique number, and
+/// receives exactly one reply for it.
 pub(crate) type Ticket = u64;
 
 /// The type of a coordinator. Each type has its own internal topic.
@@ -79,7 +80,8 @@ pub fn partition_of(key: &str, partitions: usize) -> i32 {
     positive % i32::try_from(partitions.max(1)).expect("a topic's partition count fits in an i32")
 }
 
-/// The external inputs to a coordinator step: time, topic metadata, resource limits and randomness.
+/// The external inputs that a coordinator needs to handle a request or timer: time, topic metadata, resource limits and
+/// randomness.
 pub(crate) struct Context<'a> {
     /// Monotonic time in milliseconds, used for deadlines.
     pub now_ms: u64,
@@ -104,7 +106,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Subtracts the reserve for existing clients from `memory_left`. Called for a request from a new client.
+    /// Lowers `memory_left` so that a request from a new client cannot use the memory set aside for existing clients.
     fn exclude_reserved_memory(&mut self) {
         self.memory_left = self.memory_left.saturating_sub(self.reserved_memory);
     }
@@ -262,18 +264,19 @@ pub(crate) struct Step {
     pub records: Vec<Record>,
     /// The producer whose transaction the records belong to. `None` for non-transactional records.
     pub producer: Option<Producer>,
-    /// Replies to send once this step's records and all earlier records are durable.
+    /// Replies to send once `records` and all earlier records are durable, each with the id of its request.
     pub replies: Vec<(Ticket, Reply)>,
-    /// Transaction markers to write once this step's records and all earlier records are durable. When the markers are
-    /// durable too, the driver calls [`StateMachine::on_markers_written`].
+    /// Transaction markers to write once `records` and all earlier records are durable. When the markers are durable
+    /// too, the caller must call [`StateMachine::on_markers_written`].
     pub markers: Vec<Markers>,
-    /// The first offset needed to reload the state. The log before it may be deleted once this step's records and all
-    /// earlier records are durable.
+    /// The first log offset needed to reload the coordinator's state. The log before it may be deleted once `records`
+    /// and all earlier records are durable.
     pub first_needed_offset: Option<i64>,
 }
 
 impl Step {
-    /// Returns a step that only rejects the request with `error`.
+    /// Returns a coordinator output that appends no records and rejects the request identified by `ticket` with
+    /// `error`.
     pub(crate) fn rejected(ticket: Ticket, error: ErrorCode) -> Step {
         let mut step = Step::default();
         step.reply(ticket, error);
@@ -307,7 +310,8 @@ impl Request {
         }
     }
 
-    /// Attaches the result of the lookup returned by [`StateMachine::regex_lookup`] to the request.
+    /// Attaches the topics that match a consumer's subscription regex to its heartbeat request. `result` comes from the
+    /// lookup returned by [`StateMachine::regex_lookup`].
     pub(crate) fn attach_resolved_regex(&mut self, result: ResolvedRegex) {
         if let Request::Group(GroupRequest::ConsumerHeartbeat { resolved_regex, .. }) = self {
             *resolved_regex = Some(Box::new(result));
@@ -355,7 +359,8 @@ impl From<ErrorCode> for Reply {
 /// The configuration of all coordinators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Config {
-    /// Bytes of records appended to a group or transaction log after which a new snapshot is written.
+    /// Bytes appended to a group or transaction coordinator's log after which the coordinator rewrites its whole state
+    /// (a snapshot), so that older records can be deleted.
     pub snapshot_after_bytes: u64,
     /// Group coordinator settings.
     pub group: GroupConfig,
@@ -408,7 +413,8 @@ impl StateMachine {
         }
     }
 
-    /// Reports that the records of the last step were appended at consecutive offsets, starting at `first_offset`.
+    /// Notifies the coordinator that the records it last produced were appended to its log at consecutive offsets,
+    /// starting at `first_offset`.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         match self {
             StateMachine::Group(groups) => groups.on_appended(first_offset, records),
@@ -435,7 +441,7 @@ impl StateMachine {
         }
     }
 
-    /// Reports that the transaction markers requested by an earlier step are durable on all their partitions.
+    /// Notifies the coordinator that the transaction markers it requested are durable on all their partitions.
     pub(crate) fn on_markers_written(&mut self, context: &mut Context<'_>, markers: &Markers) -> Step {
         match self {
             StateMachine::Group(_) | StateMachine::Share(_) => Step::default(),
@@ -452,9 +458,9 @@ impl StateMachine {
         }
     }
 
-    /// Returns the subscription regex lookup that the request needs, if any. The lookup either runs first and is
-    /// [attached to the request](Request::attach_resolved_regex), or runs in the background and is [stored
-    /// later](StateMachine::store_resolved_regex).
+    /// Returns a lookup of the topics that match a consumer's subscription regex, if the request needs one. The caller
+    /// either runs the lookup first and [attaches the result to the request](Request::attach_resolved_regex), or runs
+    /// it in the background and [stores the result later](StateMachine::store_resolved_regex).
     pub(crate) fn regex_lookup(&mut self, now_ms: u64, request: &Request) -> Option<(RegexLookup, LookupMode)> {
         match (self, request) {
             (StateMachine::Group(groups), Request::Group(request)) => groups.regex_lookup(now_ms, request),
@@ -462,14 +468,16 @@ impl StateMachine {
         }
     }
 
-    /// Stores the result of a background lookup returned by [`StateMachine::regex_lookup`].
+    /// Stores the topics that match a subscription regex, as found by a background lookup from
+    /// [`StateMachine::regex_lookup`].
     pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
         if let StateMachine::Group(groups) = self {
             groups.store_resolved_regex(resolved_regex);
         }
     }
 
-    /// Handles a request. The reply to `ticket` is in the returned step or in a later one.
+    /// Handles a request and returns the records to append and the replies to send. The reply to this request is tagged
+    /// with `ticket`; if the request has to wait, a later call returns it.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: Request) -> Step {
         match (self, request) {
             (StateMachine::Group(groups), Request::Group(request)) => groups.handle(context, ticket, request),

@@ -108,22 +108,25 @@ pub(crate) struct Offsets {
     snapshot: Option<OffsetSnapshot>,
 }
 
-/// The progress of a snapshot through the committed offsets (see [`super::snapshots`]).
+/// The progress of a snapshot, which appends every committed offset to the log again so that older records can be
+/// deleted (see [`super::snapshots`]).
 ///
-/// An offset with a pending transactional update is deferred until the transaction ends. Rewriting it earlier would
-/// place it after the transaction's record, where it would win even if the transaction commits. A transactional offset
-/// whose record precedes the snapshot is rewritten once its transaction commits. The snapshot is complete when no
-/// committed or pending offset depends on a record from before its start.
+/// An offset that an open transaction is updating is skipped until the transaction ends. Otherwise the old value would
+/// follow the transaction's record in the log, and would override it even if the transaction commits.
+///
+/// An offset that a transaction wrote before the snapshot started is appended again once that transaction commits. The
+/// snapshot is complete when no committed or pending offset depends on a record from before its start.
 #[derive(Debug)]
 struct OffsetSnapshot {
-    /// The last sequence number before the snapshot started. Later offsets need no rewrite.
+    /// The sequence number of the last offset commit before the snapshot started. The snapshot skips later commits,
+    /// because their records are already in the part of the log that is kept.
     start_sequence: u64,
     /// The last key scanned.
     cursor: Option<OffsetKey>,
     /// Whether the scan has reached the last offset.
     is_scan_done: bool,
-    /// Offsets to write after the scan: those skipped because of an open transaction, and those committed by a
-    /// transaction that predates the snapshot.
+    /// Offsets that the snapshot must still write after it has visited all offsets: those skipped because of an open
+    /// transaction, and those committed by a transaction that wrote them before the snapshot started.
     deferred: BTreeSet<OffsetKey>,
 }
 
@@ -131,8 +134,8 @@ struct OffsetSnapshot {
 type OffsetKey = (String, String, i32);
 
 impl Offsets {
-    /// Stores an offset and adds its record to `step`. With a `producer`, the offset is pending until the transaction
-    /// ends.
+    /// Stores an offset and queues its log record in `step`. With a `producer`, the offset is pending until the
+    /// transaction ends.
     pub(crate) fn commit(
         &mut self,
         group: &str,
@@ -189,9 +192,11 @@ impl Offsets {
         (2 * self.bytes + self.pending_bytes) as usize + GROUP_TOPIC_BYTES * self.pairs
     }
 
-    /// Returns the memory to charge, in bytes, for committing an offset with `metadata` bytes of metadata. Overwriting
-    /// an offset is charged only for longer metadata. This also applies in a transaction, which temporarily keeps a
-    /// second copy, as long as pending offsets use no more memory than committed ones.
+    /// Estimates the extra bytes of memory needed to commit an offset with `metadata` bytes of metadata.
+    ///
+    /// Overwriting an existing offset counts only the increase in metadata length. A transactional commit keeps both
+    /// the old and the new offset until the transaction ends. It still counts as an overwrite, unless offsets in open
+    /// transactions already use more memory than all committed offsets.
     pub(crate) fn growth(
         &self,
         group: &str,
@@ -354,7 +359,8 @@ impl Offsets {
         });
     }
 
-    /// Rewrites the next chunk of offsets whose records predate the snapshot.
+    /// Continues the snapshot: appends offsets committed before it started to the log again, up to the size limit in
+    /// `chunk`.
     pub(super) fn continue_snapshot(&mut self, chunk: &mut SnapshotChunk, step: &mut Step) -> SnapshotProgress {
         let mut snapshot = self.snapshot.take().expect("a snapshot is in progress");
         if !snapshot.is_scan_done {

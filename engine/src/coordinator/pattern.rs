@@ -50,23 +50,25 @@ const INVALID_COUNT: &str = "invalid repeat count";
 /// The largest count allowed in a `{n,m}` repetition.
 const MAX_REPEAT_COUNT: u32 = 1000;
 
-/// How far to search for the closing brace of a repetition count. Longer than any valid count.
+/// Maximum bytes to search for the closing brace of a `{n,m}` repetition in a regex. Longer than any valid repetition.
 const MAX_COUNT_BYTES: usize = 24;
 
 /// Maximum length of a POSIX class name, including its brackets.
 const MAX_CLASS_NAME_BYTES: usize = 12;
 
-/// Limit on the total cost of building a pattern's character classes, in units of about 100 µs. The regex library
-/// builds them before it checks its own size limit.
+/// Limit on the estimated time to build a regex's character classes, in units of about 100 µs. The regex library's own
+/// size limit does not cap this time, because it is checked only after the classes are built.
 const MAX_CLASS_COST: usize = 512;
 
-/// The cost of building one Unicode class.
+/// Estimated time to build one Unicode character class of a regex, in units of about 100 µs.
 const UNICODE_CLASS_COST: usize = 1;
 
-/// The cost of case-folding a wide character class, which visits every character in it.
+/// Estimated time to make a large character class case-insensitive, in units of about 100 µs. The regex library has to
+/// visit every character in the class.
 const CASE_FOLDING_COST: usize = 50;
 
-/// A range of more characters than this makes a class wide, and so expensive to case-fold.
+/// A regex character class that contains a range of more characters than this counts as expensive to make
+/// case-insensitive.
 const NARROW_RANGE: u32 = 256;
 
 type Parsed<T> = Result<T, &'static str>;
@@ -87,18 +89,19 @@ struct Count {
 struct Translator<'p> {
     /// The unparsed remainder of the pattern.
     rest: &'p str,
-    /// The distance from the last `:]` to the end of the pattern, or `usize::MAX` if there is none.
+    /// Bytes from the last `:]` to the end of the pattern, or `usize::MAX` if there is none. Shows without a search
+    /// whether a `[:` can still start a POSIX class such as `[:alpha:]`.
     last_class_end: usize,
     translated: String,
     flags: Flags,
-    /// For each open group, the flags to restore when it closes.
+    /// For each unclosed parenthesis in the regex, the flags to restore when it closes.
     open: Vec<Flags>,
     names: Vec<&'p str>,
     /// Whether the previous element can be the operand of a repetition.
     is_repeatable: bool,
     /// Whether the previous element was a repetition operator.
     is_repeated: bool,
-    /// The cost of the character classes so far, limited by [`MAX_CLASS_COST`].
+    /// Estimated time to build the character classes parsed so far, limited by [`MAX_CLASS_COST`].
     cost: usize,
 }
 
@@ -190,7 +193,8 @@ impl<'p> Translator<'p> {
         }
     }
 
-    /// Consumes `bytes` of the pattern and emits `translated` as a repeatable atom.
+    /// Consumes `bytes` of the pattern and emits `translated` as an element that a repetition operator such as `*` may
+    /// follow.
     fn atom(&mut self, bytes: usize, translated: &str) {
         self.skip(bytes);
         self.translated.push_str(translated);
@@ -625,7 +629,8 @@ fn code_point(code: u32) -> String {
     format!("\\x{{{code:X}}}")
 }
 
-/// Appends a range to `class`, leaving out surrogate code points, which cannot occur in a name.
+/// Appends a character range to the regex class `class`, leaving out surrogate code points, which cannot occur in UTF-8
+/// text.
 fn push_range(class: &mut String, low: u32, high: u32) {
     for (low, high) in [(low, high.min(0xD7FF)), (low.max(0xE000), high)] {
         if low <= high {

@@ -146,8 +146,8 @@ pub struct ShareSummary {
 pub(crate) struct ShareConfig {
     /// Number of update records between snapshots (`share.coordinator.snapshot.update.records.per.snapshot`).
     pub updates_per_snapshot: u32,
-    /// Age at which a snapshot is rewritten so that it does not block log pruning
-    /// (`share.coordinator.cold.partition.snapshot.interval.ms`).
+    /// Age at which a share partition's snapshot record is appended again, so that the old one does not prevent
+    /// deleting the start of the log (`share.coordinator.cold.partition.snapshot.interval.ms`).
     pub cold_snapshot_ms: u64,
     /// Interval between deletions of the unneeded log prefix (`share.coordinator.state.topic.prune.interval.ms`).
     pub prune_ms: u64,
@@ -433,7 +433,7 @@ impl ShareCoordinator {
         step
     }
 
-    /// Starts the snapshot and pruning timers after log replay.
+    /// After log replay, starts the timers that rewrite old snapshots and delete obsolete log records.
     pub(crate) fn on_loaded(&mut self, context: &Context<'_>) {
         self.pruner.start_timers(&self.config, context.now_ms);
     }
@@ -443,7 +443,8 @@ impl ShareCoordinator {
         self.pruner.next_deadline()
     }
 
-    /// Reports that a step's records were appended, starting at `first_offset`.
+    /// Notes that `records` were appended from `first_offset` on, in order to track which older log records can be
+    /// deleted.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.pruner.track_record(offset, &record.key, record.value.is_some());

@@ -13,12 +13,13 @@
 use super::{Record, Step};
 use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
 
-/// Pause between snapshot chunks, in milliseconds, which lets requests run.
+/// Pause in milliseconds after each portion of a snapshot is written, so that the coordinator can handle requests in
+/// between.
 const CHUNK_PAUSE_MS: u64 = 1;
 /// Retry interval of a snapshot that is waiting for open transactions, in milliseconds.
 const TRANSACTION_WAIT_MS: u64 = 1_000;
-/// A chunk holds at most the snapshot threshold divided by this, so that small snapshots use the same multi-chunk path
-/// as large ones.
+/// Limits how much of a snapshot is written at once: at most the log growth that triggers a snapshot, divided by this
+/// number. Small snapshots are thus also written in several portions, and exercise the same code as large ones.
 const MIN_CHUNKS: u64 = 4;
 
 /// Decides when to snapshot one coordinator log, and tracks the snapshot in progress.
@@ -30,7 +31,8 @@ pub(super) struct SnapshotScheduler {
     end: i64,
     /// Bytes of records appended since the last completed snapshot started.
     bytes: u64,
-    /// The value of `bytes` at which to check again whether a snapshot is worthwhile.
+    /// The log growth in bytes at which to check again whether a snapshot would free enough of the log to be worth
+    /// writing.
     check_at_bytes: u64,
     /// Monotonic time in milliseconds at which snapshot work is next due.
     due_at: Option<u64>,
@@ -45,18 +47,19 @@ struct RunningSnapshot {
     bytes_before: u64,
 }
 
-/// The status of a snapshot after a chunk was written.
+/// The status of a snapshot after one portion of it was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SnapshotProgress {
-    /// More chunks remain.
+    /// More of the snapshot remains to be written.
     More,
-    /// The remaining state is blocked by open transactions.
+    /// The rest of the snapshot cannot be written until open transactions end.
     Blocked,
     /// The whole state has been written.
     Complete,
 }
 
-/// The budget of one snapshot chunk: bytes to write and entries to visit.
+/// Limits how much of a snapshot is written before the coordinator handles requests again: the bytes left to write and
+/// the entries left to examine.
 #[derive(Debug)]
 pub(super) struct SnapshotChunk {
     bytes_left: u64,
@@ -68,7 +71,8 @@ impl SnapshotChunk {
         self.bytes_left == 0 || self.visits_left == 0
     }
 
-    /// Counts one visited entry against the budget.
+    /// Counts one examined entry, such as a group or an offset, against the work limit for this portion of the
+    /// snapshot.
     pub(super) fn count_visit(&mut self) {
         self.visits_left = self.visits_left.saturating_sub(1);
     }
@@ -121,14 +125,14 @@ impl SnapshotScheduler {
         true
     }
 
-    /// Returns the budget for the next chunk.
+    /// Returns the limits on bytes written and entries examined for the next portion of the snapshot.
     pub(super) fn next_chunk(&self) -> SnapshotChunk {
         let bytes_left = (self.after_bytes / MIN_CHUNKS).clamp(1, SNAPSHOT_STEP_BYTES as u64);
         SnapshotChunk { bytes_left, visits_left: SNAPSHOT_STEP_ITEMS }
     }
 
-    /// Schedules the next chunk or, if the snapshot is complete, sets the offset in `step` before which the log can be
-    /// deleted.
+    /// Schedules the next portion of the snapshot. If the snapshot is complete, instead stores in `step` the offset
+    /// before which the log can be deleted.
     pub(super) fn finish_chunk(&mut self, now_ms: u64, progress: SnapshotProgress, step: &mut Step) {
         let running = self.running.as_ref().expect("a snapshot is in progress");
         if planted!(PruneBeforeSnapshotIsWhole) {
@@ -139,7 +143,10 @@ impl SnapshotScheduler {
             SnapshotProgress::Blocked => TRANSACTION_WAIT_MS,
             SnapshotProgress::Complete => {
                 step.first_needed_offset = Some(running.first_needed);
-                assert!(running.bytes_before <= self.bytes, "the log size includes the bytes before the snapshot");
+                assert!(
+                    running.bytes_before <= self.bytes,
+                    "the log's byte count must not shrink while a snapshot is being written"
+                );
                 self.bytes -= running.bytes_before;
                 (self.check_at_bytes, self.due_at, self.running) = (self.after_bytes, None, None);
                 return;

@@ -49,8 +49,8 @@ pub struct PartitionKey {
 }
 
 impl PartitionKey {
-    /// Returns the session memory charged for this partition. A shared topic name counts for each partition, because
-    /// any one of them can keep it allocated.
+    /// Returns the bytes of memory counted for this partition in a fetch session. Partitions of a topic share one copy
+    /// of its name, but each counts it in full, because any one of them can keep it allocated.
     fn bytes(&self) -> usize {
         let name = match &self.topic {
             TopicKey::Name(name) => name.len(),
@@ -94,7 +94,7 @@ pub struct FetchSessionRequest {
 /// A Fetch in progress, after its session has been resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
-    /// All partitions to read, in serving order.
+    /// All partitions to read, in the order in which they fill the response.
     pub requested: Vec<(PartitionKey, FetchParams)>,
     kind: Kind,
 }
@@ -135,8 +135,8 @@ pub struct FetchSessionResponse {
 pub struct FetchSessions {
     slots: usize,
     memory: MemoryBudget,
-    /// A session idle for this long can be evicted by any new session. One older than this can be evicted by a larger
-    /// session.
+    /// The time after which a session may be evicted from a full cache. Any new session can evict one that has been
+    /// idle this long. A session created this long ago can also be evicted by a new one with more partitions.
     eviction: Duration,
     sessions: BTreeMap<i32, Session>,
 }
@@ -149,7 +149,7 @@ struct Session {
     next_epoch: i32,
     created: Instant,
     last_used: Instant,
-    /// The partitions by serving position, lowest first.
+    /// The session's partitions, keyed by their position in the order in which a fetch reads them.
     by_position: BTreeMap<u64, (PartitionKey, CachedPartition)>,
     positions: BTreeMap<PartitionKey, u64>,
     next_position: u64,
@@ -175,8 +175,8 @@ impl FetchSessions {
         self.sessions.len()
     }
 
-    /// Returns the bytes reserved by a session, or 0 if it does not exist. This exceeds the size of its partition
-    /// entries in a response.
+    /// Returns the bytes of memory reserved by a session, or 0 if it does not exist. This is also an upper limit on the
+    /// size of the session's partition entries in a response, without their records.
     pub fn bytes_of(&self, id: i32) -> usize {
         self.sessions.get(&id).map_or(0, |session| session.reservation.bytes())
     }
@@ -300,8 +300,8 @@ impl FetchSessions {
         }
     }
 
-    /// Returns true if a slot is available for a session of `size` partitions. Evicts at most one session: an idle one,
-    /// or else the smallest one older than `eviction` if it is smaller than the new session.
+    /// Returns true if the cache can take a new session of `size` partitions. A full cache evicts at most one session:
+    /// an idle one, or else the smallest one older than `eviction` if it has fewer partitions than the new session.
     fn ensure_slot(&mut self, now: Instant, size: usize) -> bool {
         if self.sessions.len() < self.slots {
             return true;
@@ -345,7 +345,7 @@ impl Session {
         self.next_position += 1;
     }
 
-    /// Resizes the reservation to the session's current partitions. Returns false if memory is exhausted.
+    /// Adjusts the memory reserved for the session to fit its current partitions. Returns false if memory is exhausted.
     fn try_resize_reservation(&mut self, memory: &MemoryBudget) -> bool {
         let bytes: usize = self.positions.keys().map(PartitionKey::bytes).sum();
         let more = bytes.saturating_sub(self.reservation.bytes());
@@ -376,8 +376,8 @@ impl Session {
         }
     }
 
-    /// Returns, per partition, whether the response must include it. Partitions that return records move to the end of
-    /// the serving order.
+    /// Returns, per partition, whether the response must include it. Partitions that returned records are read last in
+    /// the next fetch, so that they cannot starve the others.
     fn select_changed(
         &mut self,
         requested: &[(PartitionKey, FetchParams)],
@@ -408,7 +408,8 @@ impl CachedPartition {
         cached
     }
 
-    /// Stores `result` as sent to the client. Returns true if the response must include the partition.
+    /// Remembers the high watermark and log start offset being sent to the client. Returns true if the incremental
+    /// response must include the partition.
     fn update(&mut self, result: &FetchResultSummary) -> bool {
         let moved =
             self.sent_high_watermark != result.high_watermark || self.sent_log_start_offset != result.log_start_offset;

@@ -122,7 +122,8 @@ fn invalid(reason: impl fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
-/// Builds the metadata image from the metadata log. Also returns the paths of mirrors that need repair.
+/// Builds the cluster metadata from the metadata log, which is stored in two copies. Also returns the paths of copies
+/// that need repair.
 async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec<PathBuf>)> {
     let mut directory = None;
     for data_dir in data_dirs {

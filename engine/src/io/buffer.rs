@@ -23,8 +23,9 @@ pub const BLOCK: usize = 4096;
 /// Base-2 logarithm of the largest pooled buffer size (2 MiB).
 const LARGEST_POOLED_CLASS: usize = 21;
 const SMALLEST_CLASS: usize = BLOCK.trailing_zeros() as usize;
-/// Maximum size of a core's pool, unless lowered by [`set_pool_limit`]. 64 MiB covers the buffers that tail cache
-/// eviction and segment writes free at once. Excess memory is returned to the OS and incurs page faults when reused.
+/// Maximum bytes of free buffers that a core keeps for reuse, unless lowered by [`set_pool_limit`]. 64 MiB holds the
+/// buffers that are freed together when cached batches are evicted or segment writes finish. Excess memory is returned
+/// to the OS and incurs page faults when reused.
 const POOL_BYTES: usize = 64 << 20;
 
 /// `len` rounded up to whole blocks.
@@ -173,7 +174,8 @@ pub(crate) fn capacity_for(len: usize) -> usize {
     class_capacity(len.max(1))
 }
 
-/// Pooled sizes are powers of two; larger buffers are whole blocks and not pooled.
+/// Rounds `capacity` up to the size that is allocated: a power of two for buffers small enough to be pooled, and whole
+/// blocks for larger ones.
 fn class_capacity(capacity: usize) -> usize {
     let class = capacity.next_power_of_two().max(BLOCK);
     if class <= 1 << LARGEST_POOLED_CLASS { class } else { round_up(capacity) }

@@ -86,7 +86,7 @@ pub(crate) async fn retry_on_exhaustion<T>(
             result => return result,
         }
     }
-    unreachable!("the 64-bit retry counter cannot run out");
+    unreachable!("the retry counter of a disk operation overflowed 64 bits");
 }
 
 impl DiskFault {

@@ -13,10 +13,11 @@ use std::task::{Poll, Waker};
 
 use super::Io;
 
-/// A type-erased inbox through which the backend delivers staged messages.
+/// A core's queue of incoming messages, with the message type erased. It lets the I/O backend decide when a sent
+/// message becomes visible to the receiver.
 pub(crate) trait AnyInbox: Send + Sync {
-    /// Makes the oldest message staged by core `from` available to the receiver. Returns the receiver's waker if it is
-    /// waiting. Must be called once per message.
+    /// Makes the oldest undelivered message from core `from` available to the receiver. Returns the receiver's waker if
+    /// it is waiting. Must be called once per message.
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 
@@ -37,7 +38,9 @@ impl<M> Inbox<M> {
 impl<M: Send> AnyInbox for Inbox<M> {
     fn deliver_from(&self, from: usize) -> Option<Waker> {
         let mut state = self.lock();
-        let message = state.staged[from].pop_front().expect("every delivery must have a staged message");
+        let message = state.staged[from]
+            .pop_front()
+            .expect("an inter-core message was due for delivery, but the sender's queue is empty");
         state.ready.push_back(message);
         state.waker.take()
     }

@@ -82,15 +82,16 @@ impl std::ops::Add<Duration> for Instant {
 /// The scheduling class of a task. Each class gets its own share of the core's CPU time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// Client connections, the shard's event loop and journal writes.
+    /// Client connections, the core's event loop and writes to the journal (write-ahead log).
     Foreground,
     /// Sending records as a leader and appending them as a follower.
     Replication,
     /// Reads for followers that lag far behind the leader.
     CatchUp,
-    /// Journal draining, checkpoints and retention. Producers are blocked if this work falls behind.
+    /// Copying records from the journal (write-ahead log) to segments, checkpoints and retention. Producers are blocked
+    /// if this work falls behind.
     Background,
-    /// Log compaction and scrubbing, which no request waits for.
+    /// Log compaction and background verification of stored records. No request waits for this work.
     Maintenance,
 }
 
@@ -224,7 +225,8 @@ impl Io {
         backend!(self, Backend, io => io.yield_now().await)
     }
 
-    /// Reports to the simulator the cost of work done in the current time slice; see [`YieldBudget`].
+    /// Reports that the current task did about `cost` microseconds of work, so that simulation tests can detect tasks
+    /// that yield too rarely; see [`YieldBudget`]. Does nothing in production.
     fn record_work(&self, cost: usize) {
         match &self.0 {
             Backend::Uring(_) => _ = cost,
@@ -345,7 +347,8 @@ impl Io {
         }
     }
 
-    /// Delivers to core `to` the message that this core has staged in `inbox`.
+    /// Completes the sending of an inter-core message: makes the message that this core has queued in `inbox` visible
+    /// to core `to`, and wakes the receiving task.
     fn deliver(&self, to: usize, inbox: std::sync::Arc<dyn mailbox::AnyInbox>) {
         backend!(self, Backend, io => io.deliver(to, inbox))
     }
@@ -381,8 +384,9 @@ async fn retry_transient<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result
     }
 }
 
-/// Larger reads are first clamped to the file's length. The requested length may have been read from another file, and
-/// determines how much memory is allocated.
+/// The largest read for which a buffer is allocated without checking the file's length. Larger reads are first clamped
+/// to that length, because the requested size may come from corrupt data in another file and could otherwise exhaust
+/// memory.
 const MAX_UNCHECKED_READ_BYTES: usize = 8 << 20;
 
 impl File {
@@ -485,8 +489,9 @@ impl File {
         self.write_all(position, bytes, true).await.map_err(fault::durable_write_error)
     }
 
-    /// Like [`File::write_durable_at`], but retries the whole write and flush for as long as it fails from resource
-    /// exhaustion. For writes that the broker cannot proceed without; nothing is acknowledged in the meantime.
+    /// Like [`File::write_durable_at`], but retries the whole write and flush for as long as disk space, file
+    /// descriptors or memory are exhausted. For writes that the broker cannot proceed without; nothing is acknowledged
+    /// in the meantime.
     pub(crate) async fn write_durable_retrying(&self, io: &Io, position: u64, bytes: Bytes) -> io::Result<()> {
         fault::retry_on_exhaustion(io, "a durable write", async || self.write_durable_at(position, bytes.clone()).await)
             .await
@@ -754,12 +759,16 @@ impl Socket {
         }
     }
 
-    /// Yields like [`Io::yield_now`]. Called after [`Socket::try_write`] has written all data.
+    /// Yields like [`Io::yield_now`]. Called after [`Socket::try_write`] has written all data without waiting, so that
+    /// a long series of such writes cannot starve other tasks.
     async fn yield_now(&self) {
         match &self.0 {
             StreamBackend::Uring(_) => uring::yield_now().await,
             #[cfg(feature = "sim")]
-            StreamBackend::Sim(_) => unreachable!("try_write never accepts data in simulation"),
+            StreamBackend::Sim(_) => unreachable!(
+                "a simulated socket yielded after a successful try_write, but try_write accepts no data in \
+                 simulation"
+            ),
         }
     }
 

@@ -1,4 +1,5 @@
-//! The byte-rate limiter for background I/O: compaction, the scrub, log directory moves and throttled replication.
+//! The byte-rate limiter for background I/O: compaction, verification of stored records, log directory moves and
+//! throttled replication.
 
 use std::time::Duration;
 

@@ -38,7 +38,8 @@ const TIMER: u64 = u64::MAX - 1;
 /// Completion queue entries reserved for cancellations and the timer, so that pending network operations cannot block
 /// their own cancellation.
 const RESERVED_CONTROL_ENTRIES: usize = 64;
-/// Maximum number of kernel worker threads per ring, for bounded and for unbounded work.
+/// Maximum number of kernel worker threads per io_uring: first for work that takes bounded time (file I/O), then for
+/// work that may wait indefinitely (sockets).
 const MAX_KERNEL_WORKERS: [u32; 2] = [8, 16];
 
 enum Slot {
@@ -259,12 +260,14 @@ impl Ring {
             }
             Slot::Done { .. } => {
                 let Slot::Done { op, result } = inner.take(index) else {
-                    unreachable!("the slot was just matched as Done")
+                    unreachable!("a completed io_uring operation changed state while its result was being taken")
                 };
                 inner.free.push(index);
                 Poll::Ready((result, op))
             }
-            Slot::Free | Slot::Abandoned(_) => unreachable!("an operation's slot must outlive its future"),
+            Slot::Free | Slot::Abandoned(_) => {
+                unreachable!("an io_uring operation was released while its future was still being polled")
+            }
         }
     }
 
@@ -286,7 +289,9 @@ impl Inner {
             self.slots.len() - 1
         });
         self.slots[index] = Slot::Waiting { op, waker: None };
-        let Slot::Waiting { op, .. } = &mut self.slots[index] else { unreachable!("the slot was just set to Waiting") };
+        let Slot::Waiting { op, .. } = &mut self.slots[index] else {
+            unreachable!("a newly queued io_uring operation is not in the Waiting state")
+        };
         #[cfg(feature = "faults")]
         self.faults.on_submit(op);
         let (kind, entry) = (op.kind() as usize, op.entry().user_data(index as u64));
@@ -298,7 +303,8 @@ impl Inner {
         index
     }
 
-    /// Takes the slot's contents. The caller must then free or refill the slot.
+    /// Removes and returns the state of the operation at `index` in the operation table. The caller must then store a
+    /// new state there or add `index` to the free list.
     fn take(&mut self, index: usize) -> Slot {
         std::mem::replace(&mut self.slots[index], Slot::Free)
     }
@@ -424,7 +430,11 @@ impl Inner {
         loop {
             let Some(entry) = self.ring.completion().next() else { return reaped };
             reaped += 1;
-            assert!(!cqueue::more(entry.flags()), "multishot io_uring operations are never submitted");
+            assert!(
+                !cqueue::more(entry.flags()),
+                "the kernel announced further completions for an io_uring operation, but no multishot operation \
+                 was submitted"
+            );
             self.in_flight -= 1;
             self.complete(entry.user_data(), entry.result());
         }
@@ -458,7 +468,7 @@ impl Inner {
                 self.free.push(index);
                 op.discard(result);
             }
-            Slot::Free | Slot::Done { .. } => unreachable!("an operation must complete only once"),
+            Slot::Free | Slot::Done { .. } => unreachable!("an io_uring operation completed twice"),
         }
     }
 
@@ -493,8 +503,9 @@ impl Inner {
         }
     }
 
-    /// Handles a dropped future. An operation in flight keeps its slot until it completes. An operation still in the
-    /// backlog is returned for the caller to drop.
+    /// Cleans up after the future of the operation at `index` was dropped. If the kernel may already be running the
+    /// operation, its buffers are kept until it completes. If the operation is still waiting for ring capacity, it is
+    /// returned for the caller to drop.
     fn abandon(&mut self, index: usize) -> Option<Op> {
         match self.take(index) {
             Slot::Done { op, result } => {
@@ -517,7 +528,9 @@ impl Inner {
                 self.slots[index] = Slot::Abandoned(op);
                 None
             }
-            Slot::Free | Slot::Abandoned(_) => unreachable!("an operation's slot must outlive its future"),
+            Slot::Free | Slot::Abandoned(_) => {
+                unreachable!("an io_uring operation was released before its future was dropped")
+            }
         }
     }
 

@@ -28,7 +28,8 @@ const MAX_ENCRYPT_BYTES: usize = 256 << 10;
 /// Maximum ciphertext accepted after the handshake without yielding any plaintext: enough for one record plus session
 /// tickets. rustls itself would buffer up to 64 KiB of a message.
 const MAX_BYTES_WITHOUT_PLAINTEXT: usize = RECORD_BYTES + (8 << 10);
-/// Maximum number of chunks passed to rustls in one call. A response has two chunks per partition.
+/// Maximum number of buffers passed to rustls in one call. A fetch response can have many, because each partition adds
+/// two.
 const MAX_SLICES: usize = 1024;
 
 /// The TLS state of one end of a connection.
@@ -103,8 +104,8 @@ impl Session {
         }
     }
 
-    /// See [`super::Stream::read_up_to`]. EOF without `close_notify` counts as a normal close, because both the Kafka
-    /// and the inter-node protocol have their own framing.
+    /// Reads up to `max` decrypted bytes; see [`super::Stream::read_up_to`]. EOF without `close_notify` counts as a
+    /// normal close, because both the Kafka and the inter-node protocol have their own framing.
     pub(super) async fn read(&self, socket: &Socket, buffer: &mut BytesMut, max: usize) -> io::Result<usize> {
         let capacity = max.min(buffer.capacity() - buffer.len());
         loop {

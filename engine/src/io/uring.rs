@@ -40,12 +40,12 @@ pub use file::UringFile;
 pub use net::{DetachedUringStream, UringListener, UringStream};
 pub use start::{CoreSpec, StartError, run, spawn_background_thread};
 
-/// Reads the clock of [`super::Io::now`], for threads that are not cores.
+/// Reads the same monotonic clock as [`super::Io::now`], for threads that have no `Io` handle.
 pub fn now() -> Instant {
     Instant(system::monotonic_ns())
 }
 
-/// Reads the clock of [`super::Io::wall_clock_ms`], for threads that are not cores.
+/// Reads the same wall clock as [`super::Io::wall_clock_ms`], for threads that have no `Io` handle.
 #[allow(clippy::disallowed_methods, reason = "this is where Io reads the clock")]
 pub fn wall_clock_ms() -> i64 {
     match std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH) {
@@ -102,7 +102,7 @@ impl RandomNumbers {
         if self.0.is_empty() {
             self.0.extend(system::random());
         }
-        self.0.pop().expect("the random number buffer was just refilled")
+        self.0.pop().expect("the random number buffer is empty after being refilled")
     }
 }
 
@@ -132,7 +132,7 @@ impl Tasks {
     }
 }
 
-/// Counts a task's future as alive, and frees the task's slot when dropped.
+/// Keeps a task in the core's table of unfinished tasks, and removes it when dropped.
 struct TaskGuard {
     core: Rc<Core>,
     slot: usize,
@@ -157,7 +157,8 @@ struct CountedTask {
     core: Rc<Core>,
     /// The wrapped future, or `None` once it has completed.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    /// Must be dropped after the future and during the final poll; otherwise glommio does not free the task.
+    /// Keeps the task in the core's table of unfinished tasks. Must be dropped after the future and during the final
+    /// poll; otherwise glommio does not free the task.
     alive: Option<TaskGuard>,
 }
 
@@ -207,43 +208,44 @@ impl Core {
 pub(crate) struct UringIo(Rc<Core>);
 
 impl UringIo {
-    /// See [`super::Io::core`].
+    /// Returns this core's index; see [`super::Io::core`].
     pub(crate) fn core(&self) -> usize {
         self.0.index
     }
 
-    /// See [`super::Io::now`]; CLOCK_MONOTONIC, so that the cores of a machine agree.
+    /// Implements [`super::Io::now`] with CLOCK_MONOTONIC, so that the cores of a machine agree on the time.
     pub(crate) fn now(&self) -> Instant {
         Instant(system::monotonic_ns())
     }
 
-    /// See [`super::Io::wall_clock_ms`].
+    /// Returns the Unix time in milliseconds; see [`super::Io::wall_clock_ms`].
     pub(crate) fn wall_clock_ms(&self) -> i64 {
         wall_clock_ms()
     }
 
-    /// See [`super::Io::random_u64`].
+    /// Returns 64 random bits; see [`super::Io::random_u64`].
     pub(crate) fn random_u64(&self) -> u64 {
         self.0.random.borrow_mut().next()
     }
 
-    /// See [`super::Io::sleep`].
+    /// Sleeps for at least `duration`; see [`super::Io::sleep`].
     pub(crate) async fn sleep(&self, duration: Duration) {
         let deadline = system::monotonic_ns().saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
         timers::sleep_until(&self.0, deadline).await;
     }
 
-    /// See [`super::Io::spawn`].
+    /// Spawns a detached task on this core; see [`super::Io::spawn`].
     pub(crate) fn spawn(&self, class: Class, future: super::LocalFuture<'static, ()>) {
         self.0.spawn(class, future);
     }
 
-    /// See [`super::Io::yield_now`].
+    /// Yields to other runnable tasks; see [`super::Io::yield_now`].
     pub(crate) async fn yield_now(&self) {
         yield_now().await;
     }
 
-    /// See [`super::Io::terminated`]. Once a signal has arrived, all later calls complete immediately.
+    /// Waits for a termination signal; see [`super::Io::terminated`]. Once a signal has arrived, all later calls
+    /// complete immediately.
     pub(crate) async fn terminated(&self) {
         let event = system::catch_termination().expect("`run` must have installed the signal handlers");
         let event = Rc::new(event);
@@ -253,19 +255,19 @@ impl UringIo {
         }
     }
 
-    /// See [`super::Io::open`].
+    /// Opens a file for direct I/O; see [`super::Io::open`].
     pub(crate) async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<UringFile> {
         file::open(&self.0, path, mode).await
     }
 
-    /// See [`super::Io::create_dir`].
+    /// Creates a directory; see [`super::Io::create_dir`].
     pub(crate) async fn create_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
         self.execute(Op::MakeDir { path }).await
     }
 
-    /// See [`super::Io::read_dir`]. This blocks the core, but directories are read only at startup and by background
-    /// work.
+    /// Lists a directory; see [`super::Io::read_dir`]. This blocks the core, but directories are read only at startup
+    /// and by background work.
     pub(crate) async fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
         for entry in std::fs::read_dir(path)? {
@@ -277,25 +279,25 @@ impl UringIo {
         Ok(entries)
     }
 
-    /// See [`super::Io::rename`].
+    /// Renames a file or directory; see [`super::Io::rename`].
     pub(crate) async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let (from, to) = (system::path(from)?, system::path(to)?);
         self.execute(Op::Rename { from, to }).await
     }
 
-    /// See [`super::Io::remove_file`].
+    /// Removes a file; see [`super::Io::remove_file`].
     pub(crate) async fn remove_file(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
         self.execute(Op::Remove { path, dir: false }).await
     }
 
-    /// See [`super::Io::remove_dir`].
+    /// Removes an empty directory; see [`super::Io::remove_dir`].
     pub(crate) async fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
         self.execute(Op::Remove { path, dir: true }).await
     }
 
-    /// See [`super::Io::sync_dir`].
+    /// Makes a directory's entries durable; see [`super::Io::sync_dir`].
     pub(crate) async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
         let (result, _) = self.0.start(Op::Open { path, flags: libc::O_RDONLY | libc::O_DIRECTORY }).await;
@@ -303,27 +305,27 @@ impl UringIo {
         self.execute(Op::Sync { file, metadata: true }).await.map_err(super::fault::flush_error)
     }
 
-    /// See [`super::Io::disk_space`].
+    /// Returns the filesystem's size and free space; see [`super::Io::disk_space`].
     pub(crate) async fn disk_space(&self, path: &Path) -> io::Result<DiskSpace> {
         system::disk_space(path)
     }
 
-    /// See [`super::Io::listen`].
+    /// Opens a listening socket; see [`super::Io::listen`].
     pub(crate) async fn listen(&self, address: std::net::SocketAddr) -> io::Result<UringListener> {
         net::listen(self, address).await
     }
 
-    /// See [`super::Io::connect`].
+    /// Opens a TCP connection; see [`super::Io::connect`].
     pub(crate) async fn connect(&self, address: std::net::SocketAddr) -> io::Result<UringStream> {
         net::connect(&self.0, address).await
     }
 
-    /// See [`super::Io::adopt`].
+    /// Takes over a connection from another core; see [`super::Io::adopt`].
     pub(crate) fn adopt(&self, stream: DetachedUringStream) -> UringStream {
         net::adopt(&self.0, stream)
     }
 
-    /// Delivers the message staged in `inbox` and wakes its receiver on core `to`.
+    /// Makes the message that this core has queued in `inbox` visible to core `to`, and wakes the receiving task.
     pub(super) fn deliver(&self, to: usize, inbox: Arc<dyn AnyInbox>) {
         let Some(waker) = inbox.deliver_from(self.0.index) else { return };
         if to == self.0.index {
@@ -338,7 +340,7 @@ impl UringIo {
     }
 }
 
-/// See [`super::Io::yield_now`].
+/// Yields to other runnable tasks; see [`super::Io::yield_now`].
 pub(super) async fn yield_now() {
     glommio::executor().yield_task_queue_now().await;
 }

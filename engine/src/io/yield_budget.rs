@@ -11,9 +11,9 @@ use std::time::Duration;
 use super::local::FifoLock;
 use super::{Instant, Io};
 
-/// The length of a time slice, in cost units. One unit is about a microsecond: handling one item, or [`BYTES_PER_COST`]
-/// bytes. Other tasks therefore wait about a millisecond, which is short compared to a flush, while the overhead of
-/// yielding stays negligible.
+/// How much work a task may do before it yields, in cost units. One unit is about a microsecond: handling one item, or
+/// [`BYTES_PER_COST`] bytes. Other tasks therefore wait about a millisecond, which is short compared to a disk flush,
+/// while the overhead of yielding stays negligible.
 pub const TIME_SLICE: usize = 1000;
 
 /// Bytes of records that can be validated or decompressed per cost unit (about a microsecond).
@@ -22,8 +22,8 @@ pub const BYTES_PER_COST: usize = 512;
 /// Bytes that can be copied per cost unit (about a microsecond).
 pub const BYTES_COPIED_PER_COST: usize = 4096;
 
-/// After an overlong step, a task sleeps for this multiple of the step's duration. The factor allows for several
-/// clients requesting such work at once.
+/// After running for more than a time slice (about 1 ms) without yielding, a task sleeps this many times as long as it
+/// ran. This leaves CPU time for other tasks even if several clients request such work at once.
 const LONG_STEP_SLEEP_FACTOR: u32 = 4;
 
 /// Tracks how much of its time slice a task has used, and yields when the slice is exhausted. The default value never
@@ -36,13 +36,13 @@ pub struct YieldBudget {
 }
 
 impl YieldBudget {
-    /// Creates a budget with a full time slice.
+    /// Creates a budget that yields to other tasks after about every millisecond of work.
     pub fn new(io: &Io) -> YieldBudget {
         YieldBudget { io: Some(io.clone()), time_slice: TIME_SLICE, spent: Cell::new(0) }
     }
 
-    /// Creates a budget with a tenth of the normal time slice. For work that runs for minutes, which delays a request
-    /// by one slice each time the request is scheduled.
+    /// Creates a budget that yields ten times as often as usual, for work that runs for minutes. Each time a request's
+    /// task wakes up, it has to wait for that work to yield, so frequent yields keep request latency low.
     pub(crate) fn short(io: &Io) -> YieldBudget {
         YieldBudget { time_slice: TIME_SLICE / 10, ..YieldBudget::new(io) }
     }
@@ -58,7 +58,8 @@ impl YieldBudget {
         results
     }
 
-    /// Charges `cost` for work that is about to be done. Yields first if the time slice is exhausted.
+    /// Accounts for about `cost` microseconds of upcoming work. First yields to other tasks if that work would exceed
+    /// this task's time slice.
     pub async fn spend(&self, cost: usize) {
         let spent = self.spent.get() + cost;
         let Some(io) = &self.io else { return };
@@ -76,7 +77,8 @@ impl YieldBudget {
     }
 }
 
-/// A [`YieldBudget`] for work whose duration a client controls. Each step is timed, and the total time is limited.
+/// A [`YieldBudget`] for work whose duration depends on client input. It measures the time of each piece of work
+/// instead of estimating it, and limits the total time.
 pub struct TimedYieldBudget {
     io: Io,
     yield_budget: YieldBudget,
@@ -85,21 +87,22 @@ pub struct TimedYieldBudget {
 }
 
 impl TimedYieldBudget {
-    /// Creates a budget that allows `max` time in total, and starts timing the first step.
+    /// Creates a budget that allows `max` time in total, and starts timing the first piece of work.
     pub fn new(io: &Io, max: Duration) -> TimedYieldBudget {
         TimedYieldBudget { io: io.clone(), yield_budget: YieldBudget::new(io), started: io.now(), remaining: max }
     }
 
-    /// Restarts the step timer, so that time spent waiting for something else is not charged.
+    /// Restarts the timing of the current piece of work, so that time spent waiting for something else does not count
+    /// against the budget.
     pub fn restart_timer(&mut self) {
         self.started = self.io.now();
     }
 
-    /// Ends the current step and starts the next, yielding if the time slice is exhausted. Returns false once the total
-    /// time limit is used up.
+    /// Accounts for the piece of work done since the previous call, yielding if the time slice (about 1 ms) is used up.
+    /// Returns false once the total time limit is reached.
     ///
-    /// After a step longer than a time slice, sleeps instead of yielding. Most requests are scheduled many times and
-    /// would otherwise wait for one long step each time.
+    /// Sleeps instead of yielding if that piece alone exceeded a time slice. Most other requests need many polls to
+    /// finish, and with a plain yield each of those polls would wait behind another long piece.
     pub async fn next(&mut self) -> bool {
         let elapsed = self.io.now().since(self.started);
         self.remaining = self.remaining.saturating_sub(elapsed);
@@ -112,10 +115,10 @@ impl TimedYieldBudget {
     }
 }
 
-/// Limits uninterruptible work for unauthenticated peers (TLS handshakes) to a third of a core.
+/// Limits uninterruptible work for unauthenticated peers (TLS handshakes) to a third of a core's time.
 ///
-/// Jobs run one at a time in arrival order, with a pause after each. A request is therefore delayed by one job
-/// occasionally, rather than by a whole burst each time it is scheduled.
+/// Jobs run one at a time in arrival order, with a pause after each. During a burst of handshakes, other requests
+/// therefore wait only occasionally for one job, instead of waiting for all queued jobs before every poll.
 pub struct CpuBudget {
     io: Io,
     queue: FifoLock,

@@ -46,14 +46,14 @@ fields!(Preamble { to, channel });
 /// The kind of traffic that an inter-node connection carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
-    /// Traffic between the metadata cores of two nodes.
+    /// Metadata quorum traffic: Raft messages, heartbeats and controller requests.
     Metadata,
-    /// Traffic between a shard on each of two nodes.
+    /// Partition traffic, such as replication, between one core on each of two nodes.
     Shards(Route),
 }
 variants!(Channel { 1 => Metadata, 2 => Shards(route) });
 
-/// Identifies the two shards that a connection links.
+/// Identifies the shard (a core that serves partitions) at each end of an inter-node connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
     /// Index of the shard that opened the connection.

@@ -29,7 +29,7 @@ use crate::io::{Class, Instant, Io, Listener, Stream};
 const MAX_QUEUED_BYTES: usize = 8 << 20;
 /// Maximum number of inbound connections per node. The oldest is closed when the limit is exceeded.
 const MAX_CONNECTIONS_PER_PEER: usize = 2;
-/// Delay between the two refused connection attempts that establish that a peer's process is dead.
+/// Delay before retrying a refused connection. If the retry is refused too, the peer's process is considered dead.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
 /// Interval at which the accept loop checks whether evicted connections have closed.
@@ -51,7 +51,7 @@ pub enum Event<M> {
 /// Each node's addresses, as `HOST:PORT`.
 pub type AddressBook = BTreeMap<i32, Vec<String>>;
 
-/// Maintains the metadata core's connections to other nodes, and sends and receives messages of type `M`.
+/// Maintains the connections to other nodes for metadata quorum traffic, and sends and receives messages of type `M`.
 pub struct Peers<M> {
     io: Io,
     trust: Trust,
@@ -61,7 +61,7 @@ pub struct Peers<M> {
     accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
     deliver: Box<dyn Fn(Event<M>)>,
     next_warning: Cell<Instant>,
-    /// See [`Peers::last_inbound_peer`].
+    /// The last member of any cluster that connected to this node; see [`Peers::last_inbound_peer`].
     last_inbound_peer: Cell<Option<Sender>>,
 }
 
@@ -117,7 +117,8 @@ impl<M: Field + 'static> Peers<M> {
         self.identity.set(identity);
     }
 
-    /// Returns the most recent member of any cluster that opened a metadata connection addressed to this node's id.
+    /// Returns the last member of any cluster that opened a metadata connection addressed to this node's id. A node
+    /// with an empty disk uses this to detect that it already belongs to a cluster.
     pub fn last_inbound_peer(&self) -> Option<Sender> {
         self.last_inbound_peer.get()
     }
@@ -268,8 +269,8 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    /// Authenticates an inbound connection and serves it until it fails. Returns `Ok` early if the connection is
-    /// destined for a shard.
+    /// Authenticates an inbound connection and serves its metadata traffic until it fails. A connection for partition
+    /// traffic returns `Ok` instead, so that the caller can hand it to the right core.
     async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<(Sender, Route)> {
         let (io, stream) = (&self.io, &accepted.stream);
         connection::with_timeout(io, LINK_TIMEOUT, trust::authenticate(stream))
@@ -302,7 +303,9 @@ impl<M: Field + 'static> Peers<M> {
         };
         let ended =
             or(accepted.outbox.write_to(io, stream, || self.identity()), self.read(stream, record_sender)).await;
-        Err(ended.expect_err("the read and write loops end only with an error"))
+        Err(ended.expect_err(
+            "an inter-node connection's read or write loop returned Ok, but must run until the connection fails",
+        ))
     }
 
     /// Reads and delivers messages until the connection fails or `is_allowed` rejects a sender.

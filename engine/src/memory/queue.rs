@@ -17,11 +17,12 @@ pub(super) struct MemoryRequest {
     pub(super) held: usize,
     /// Additional bytes requested.
     pub(super) more: usize,
-    /// True if the waiter also accepts the overdraft, the exclusive right to exceed the limit.
+    /// True if the waiter may also proceed by exceeding the memory limit, which one reservation at a time is allowed to
+    /// do.
     pub(super) may_overdraw: bool,
 }
 
-/// A snapshot of a class's usage, from which memory is granted to waiters.
+/// A working copy of one memory category's limit and usage, used to decide which waiters can be given memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Capacity {
     pub(super) limit: usize,
@@ -32,7 +33,7 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    /// Deducts `need` from the snapshot and returns true, if it can be granted.
+    /// If `need` can be granted, counts its bytes as used and returns true.
     fn take(&mut self, need: MemoryRequest) -> bool {
         let has_capacity =
             self.used.saturating_add(need.more) <= self.limit || self.has_single_holder && self.used == need.held;
@@ -89,20 +90,22 @@ impl WaitQueue {
         self.waiting.borrow().get(&key).is_some_and(|waiting| waiting.is_granted)
     }
 
-    /// Registers `waker` and clears the waiter's grant. Returns true if it had a grant that it could not use.
+    /// Puts a waiter back to sleep with `waker`. Returns true if it had been offered memory that it could not claim;
+    /// that offer is withdrawn.
     pub(super) fn wait(&self, key: WaiterKey, waker: &Waker) -> bool {
         let mut waiting = self.waiting.borrow_mut();
-        let waiting = waiting.get_mut(&key).expect("the waiter is in the queue");
+        let waiting = waiting.get_mut(&key).expect("a task waiting for memory is missing from the wait queue");
         waiting.waker = Some(waker.clone());
         std::mem::take(&mut waiting.is_granted)
     }
 
-    /// Removes a waiter. Returns true if it had a grant.
+    /// Removes a waiter. Returns true if memory had been offered to it.
     pub(super) fn remove(&self, key: WaiterKey) -> bool {
         self.waiting.borrow_mut().remove(&key).is_some_and(|waiting| waiting.is_granted)
     }
 
-    /// Wakes the waiters whose requests fit in `capacity`. A waiter that was woken but has not run yet keeps its grant.
+    /// Offers memory to the waiters whose requests fit in `capacity`, and wakes them. An earlier offer to a waiter that
+    /// has not run yet stays valid.
     pub(super) fn wake(&self, mut capacity: Capacity) {
         let mut woken = Vec::new();
         for waiting in self.waiting.borrow_mut().values_mut() {

@@ -297,7 +297,9 @@ impl Acls {
         if !names.contains_key(&resource.name) {
             names.insert_mut(resource.name.clone(), Arc::default());
         }
-        let rules = names.get_mut(&resource.name).expect("the resource has an entry after insertion");
+        let rules = names
+            .get_mut(&resource.name)
+            .expect("the resource is missing from the ACL index right after it was inserted");
         self.count += usize::from(Arc::make_mut(rules).insert(binding.rule.clone()));
     }
 
@@ -365,8 +367,9 @@ impl Acls {
     }
 }
 
-/// Returns the entries whose keys are prefixes of `name`. Each map lookup either finds one or skips all keys that
-/// diverge from `name` at the same position.
+/// Returns the values whose keys are prefixes of `name`, longest key first. To avoid scanning the whole map, it
+/// searches backwards from `name`. When a key is not a prefix, the search jumps to the part that this key and `name`
+/// have in common.
 fn prefixes_of<'a, V>(names: &'a Map<String, V>, name: &str) -> Vec<&'a V> {
     let mut found = Vec::new();
     let mut upper = Bound::Included(name);

@@ -27,8 +27,8 @@ pub struct NodeInfo {
     pub features: BTreeMap<String, RangeInclusive<i16>>,
     /// The node's controller endpoint for clients, if it has one.
     pub controller_endpoint: Option<Endpoint>,
-    /// A counter stored on a broker's disk that increases while the broker runs. A disk with a lower value was restored
-    /// from an older copy.
+    /// Detects a disk that was restored from an older copy. A running broker keeps increasing a counter on its disk and
+    /// reports it here, so a disk that holds a lower value than this one is out of date.
     pub disk_generation: u64,
     /// The minimum ISR sizes in the node's static configuration, by setting name.
     pub static_min_isr: BTreeMap<String, i16>,
@@ -87,8 +87,8 @@ pub struct Broker {
     pub rack: Option<String>,
     /// The number of shards (cores) over which the broker distributes its partitions.
     pub shards: u32,
-    /// The broker epoch, which is greater than the offset of every image before this registration. 0 in single-node
-    /// mode.
+    /// The broker epoch, which identifies this registration. It is greater than every metadata offset before the
+    /// registration. 0 in single-node mode.
     pub epoch: i64,
     /// The ids of the broker's data directories. Empty in single-node mode.
     pub directories: Vec<Uuid>,
@@ -108,8 +108,9 @@ impl Broker {
 pub struct BrokerStatus {
     /// The reason why the broker is fenced, or `None`. A fenced broker cannot be elected or join an ISR.
     pub fence: Option<FenceReason>,
-    /// Whether the broker proved alive after its ports refused connections, for example because of a firewall. Until it
-    /// restarts, only lease expiry is taken as evidence of failure.
+    /// Whether the broker turned out to be alive although its ports refused connections, for example because of a
+    /// firewall. If so, the controller ignores refused connections until the broker restarts, and detects its failure
+    /// only by missed heartbeats.
     pub survived_connection_refused: bool,
 }
 
@@ -118,7 +119,7 @@ pub struct BrokerStatus {
 pub enum FenceReason {
     /// The broker has registered but has not reported that it is ready.
     Starting = 1,
-    /// The broker's lease expired.
+    /// The broker sent no heartbeat within the timeout.
     Unresponsive = 2,
     /// The broker's ports refuse connections.
     ConnectionRefused = 3,

@@ -1,5 +1,5 @@
-//! Summarizes which parts of the image some records change, so that consumers of images need to revisit only those
-//! parts.
+//! Summarizes which parts of the cluster metadata an update changes, so that code reacting to the update needs to
+//! examine only those parts.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::image::MetadataImage;
 use super::records::MetadataRecord;
 use crate::protocol::Uuid;
 
-/// The parts of the metadata that differ between two images.
+/// The parts of the cluster metadata that changed between two versions (images).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MetadataDelta {
     /// The ids of the topics that were created, changed or deleted.
@@ -31,7 +31,8 @@ impl MetadataDelta {
         self.groups.extend(groups.iter().cloned());
     }
 
-    /// Adds everything that may differ between two images. Used when a snapshot replaces the records between them.
+    /// Marks as changed everything that may differ between two versions of the metadata. Used when a node loads a
+    /// snapshot and so never sees the individual records in between.
     pub(crate) fn add_image_diff(&mut self, before: &MetadataImage, after: &MetadataImage) {
         for (one, other) in [(before, after), (after, before)] {
             self.topics
@@ -44,7 +45,7 @@ impl MetadataDelta {
         (self.has_broker_configs, self.has_brokers) = (true, true);
     }
 
-    /// Adds the change of one record.
+    /// Marks the part of the metadata that `record` modifies as changed.
     pub(crate) fn add_record(&mut self, record: &MetadataRecord) {
         match record {
             MetadataRecord::Topic { id, .. } | MetadataRecord::RemoveTopic { id } => {

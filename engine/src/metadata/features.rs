@@ -14,7 +14,8 @@ pub(crate) const ELIGIBLE_LEADER_REPLICAS_VERSION: &str = "eligible.leader.repli
 /// The feature that versions the quorum format. Level 1 allows the voters to change.
 pub(crate) const KRAFT_VERSION: &str = "kraft.version";
 
-/// The streams group feature. Kafka 4.1 supports only level 0, which tools request.
+/// The name of the streams group feature. Kafka 4.1 supports only level 0 (disabled), but its admin tools still ask to
+/// set that level.
 pub(crate) const STREAMS_VERSION: &str = "streams.version";
 
 /// The feature that versions the metadata format.
@@ -57,7 +58,8 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
     FEATURES.iter().find(|feature| feature.name == name)
 }
 
-/// Returns the node info that lists this build's supported features.
+/// Builds the description that this node reports to the controller: the feature levels that this build supports, and
+/// `controller_endpoint`.
 pub(crate) fn local_node_info(controller_endpoint: Option<Endpoint>) -> NodeInfo {
     let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max));
     let features = features.chain([(MIN_ISR_VERSION.to_owned(), 0..=1)]).collect();

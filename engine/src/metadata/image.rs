@@ -23,12 +23,12 @@ use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
 use crate::protocol::Uuid;
 
-/// The number of recently deleted topic ids kept to recognize directories left by a crash. Larger than the number
-/// deleted at once.
+/// How many ids of recently deleted topics are remembered. A broker uses them to recognize directories that it did not
+/// finish removing before a crash, so the limit is larger than the number of topics deleted at once.
 const MAX_DELETED_TOPIC_IDS: usize = 10_000;
 
-/// Estimated memory overhead of one setting in bytes, excluding its names and value. An average over settings with
-/// their own map and those that share one.
+/// Estimated memory overhead of one stored config, ACL, quota or credential, in bytes, excluding its names and value.
+/// It is an average, because a resource's first entry allocates a map that later entries share.
 const SETTING_BYTES: usize = 500;
 
 /// The cluster's metadata at one offset of the metadata log.
@@ -42,8 +42,8 @@ pub struct MetadataImage {
     pub topics: Map<Uuid, Arc<Topic>>,
     /// The total number of partitions of all topics.
     pub partition_count: usize,
-    /// The ids of recently deleted topics. This is the only way to distinguish a deleted topic's leftover directory
-    /// from that of a topic lost from the metadata log.
+    /// The ids of recently deleted topics. When a broker finds a directory of an unknown topic, only this list shows
+    /// whether the topic was deleted on purpose or was lost from the metadata log.
     pub deleted: Arc<VecDeque<Uuid>>,
     /// Topic ids by topic name.
     pub names: Map<String, Uuid>,
@@ -68,7 +68,8 @@ pub struct MetadataImage {
     pub quotas: Quotas,
     /// Users' SCRAM credentials.
     pub scram: Credentials,
-    /// The secret from which fake salts for unknown users are derived. Empty until a broker enables SCRAM.
+    /// The secret from which fake SCRAM salts for unknown users are derived, so that a login attempt does not reveal
+    /// whether a user exists. Empty until a broker enables SCRAM.
     pub scram_secret: Secret,
     /// Delegation tokens by id, including expired ones that have not been deleted yet.
     pub tokens: Tokens,
@@ -138,7 +139,8 @@ impl MetadataImage {
         self.brokers.get(&broker).is_none_or(|broker| broker.status.fence.is_some())
     }
 
-    /// Returns the incarnation id of the broker's registered process.
+    /// Returns the id of the broker's registered process, which changes on every restart, or `None` if the broker is
+    /// not registered.
     pub fn incarnation(&self, broker: i32) -> Option<Uuid> {
         self.brokers.get(&broker).map(|broker| broker.incarnation)
     }
@@ -189,7 +191,8 @@ pub enum ApplyError {
         /// The partition index in the record.
         partition: i32,
     },
-    /// The record has an invalid retention or cleanup config. Ignoring it could delete data.
+    /// The record has an invalid retention or cleanup config. Falling back to the default, as for other invalid
+    /// configs, could delete data that should be kept.
     #[error("metadata record has an invalid config: {0}")]
     InvalidConfig(String),
 }
@@ -269,7 +272,11 @@ impl MetadataImage {
                     self.names.remove_mut(&topic.name);
                     metric_name(&topic.name).map(|name| self.metric_names.remove_mut(&name));
                 }
-                assert_eq!(self.names.size(), self.topics.size(), "the name index has one entry per topic");
+                assert_eq!(
+                    self.names.size(),
+                    self.topics.size(),
+                    "the topic name index must have exactly one entry per topic"
+                );
                 let deleted = Arc::make_mut(&mut self.deleted);
                 deleted.push_back(*id);
                 deleted.drain(..deleted.len().saturating_sub(MAX_DELETED_TOPIC_IDS));
@@ -320,8 +327,8 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// Drops the node info of a node that is neither a voter nor a broker, so that it no longer blocks feature
-    /// upgrades.
+    /// Forgets the information that node `id` reported about itself if it is no longer a voter or a broker. Otherwise
+    /// its list of supported feature levels would keep blocking feature upgrades.
     fn prune_node_info(&mut self, id: i32) {
         if !self.voters.contains_key(&id) && !self.brokers.contains_key(&id) {
             self.node_infos.remove_mut(&id);
@@ -450,7 +457,7 @@ impl MetadataImage {
         let topic = Topic { name: name.to_owned(), id, partitions: Vec::new(), configs: BTreeMap::new() };
         self.topics.insert_mut(id, Arc::new(topic));
         self.names.insert_mut(name.to_owned(), id);
-        assert_eq!(self.names.size(), self.topics.size(), "the name index has one entry per topic");
+        assert_eq!(self.names.size(), self.topics.size(), "the topic name index must have exactly one entry per topic");
         if let Some(name) = metric_name(name) {
             self.metric_names.insert_mut(name, ());
         }
@@ -522,8 +529,8 @@ impl Topic {
     }
 }
 
-/// Returns the key for the collision index: the name with '.' replaced by '_', and the name itself. Returns `None` for
-/// a name with neither character, which cannot collide.
+/// Returns the key used to detect topic names that collide in metrics: the name with '.' replaced by '_', and the name
+/// itself. Returns `None` for a name with neither character, which cannot collide.
 fn metric_name(name: &str) -> Option<(String, String)> {
     name.contains(['.', '_']).then(|| (name.replace('.', "_"), name.to_owned()))
 }

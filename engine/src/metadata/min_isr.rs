@@ -11,17 +11,22 @@ use std::collections::BTreeMap;
 use super::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS, Settings};
 use super::image::{MetadataImage, Topic};
 
-/// Internal feature, hidden from clients. Level 1 means that every node follows the rules of this module, and that a
-/// cluster-level value of 1 was chosen by an operator. Builds without the feature wrote that value at bootstrap.
+/// An internal feature, hidden from clients, that versions how `min.insync.replicas` is resolved. At level 1, every
+/// node also takes per-broker and static values into account.
+///
+/// Builds without this feature stored a cluster-wide `min.insync.replicas=1` when they created a cluster. At level 1,
+/// such a value is known to be an operator's choice.
 pub(crate) const MIN_ISR_VERSION: &str = "corelog.min.isr.version";
 
-/// Internal topics that have their own static setting, which takes precedence over broker-level `min.insync.replicas`.
+/// Internal topics, each with the static broker config that sets its minimum ISR size. That config takes precedence
+/// over broker-level `min.insync.replicas`.
 const INTERNAL_TOPIC_SETTINGS: [(&str, &str); 2] = [
     ("__share_group_state", "share.coordinator.state.topic.min.isr"),
     ("__transaction_state", "transaction.state.log.min.isr"),
 ];
 
-/// The minimum when no level sets one. With three replicas, acks=all should survive the loss of one disk.
+/// Returns the minimum ISR size to use when `min.insync.replicas` is not set anywhere: 2 with three or more replicas,
+/// so that acks=all writes survive the loss of one disk, and 1 otherwise.
 pub(crate) fn default_min_isr(replication_factor: usize) -> usize {
     if replication_factor >= 3 { 2 } else { 1 }
 }
@@ -31,7 +36,8 @@ pub(crate) fn setting_names() -> impl Iterator<Item = &'static str> {
     INTERNAL_TOPIC_SETTINGS.into_iter().map(|(_, name)| name).chain([MIN_INSYNC_REPLICAS])
 }
 
-/// The static values that a node publishes, capped at the largest possible replication factor.
+/// Returns the minimum ISR sizes in this node's startup configuration, by config name, for publishing in the cluster
+/// metadata. Values are capped at the largest possible replication factor.
 pub(crate) fn static_values(settings: &Settings) -> BTreeMap<String, i16> {
     let value = |name: &str| Some(i16::try_from(number(&settings.static_configs, name)?).unwrap_or(i16::MAX));
     setting_names().filter_map(|name| Some((name.to_owned(), value(name)?))).collect()
@@ -42,19 +48,22 @@ fn number(configs: &BTreeMap<String, String>, name: &str) -> Option<usize> {
 }
 
 impl MetadataImage {
-    /// The configured `min.insync.replicas` of a topic, or `None` if no level sets it.
+    /// Returns a topic's configured `min.insync.replicas`, or `None` if neither a topic config nor a broker config sets
+    /// it.
     pub fn min_insync_replicas(&self, topic: &Topic) -> Option<usize> {
         number(&topic.configs, MIN_INSYNC_REPLICAS).or_else(|| Some(self.inherited_min_isr(&topic.name)?.0))
     }
 
-    /// The value and its source for a topic without an override.
+    /// Returns the minimum ISR size that `topic` inherits from broker configs if it has no override, and where that
+    /// value is set.
     pub(crate) fn inherited_min_isr(&self, topic: &str) -> Option<(usize, ConfigSource)> {
         let specific = INTERNAL_TOPIC_SETTINGS.iter().find(|(name, _)| *name == topic);
         specific.and_then(|(_, name)| self.broker_min_isr(name)).or_else(|| self.broker_min_isr(MIN_INSYNC_REPLICAS))
     }
 
-    /// The cluster-wide value of one of [`setting_names`]. Each node's value follows Kafka's precedence (per-broker,
-    /// cluster-level, static), and the highest wins. Stopped nodes count, so a failure never lowers the minimum.
+    /// Returns the value that the whole cluster uses for the minimum ISR config `name`, one of [`setting_names`]. Each
+    /// node's value follows Kafka's precedence (per-broker, cluster-level, static), and the highest across nodes wins.
+    /// Stopped nodes are included, so a node failure never lowers the minimum.
     pub(crate) fn broker_min_isr(&self, name: &str) -> Option<(usize, ConfigSource)> {
         let cluster = number(&self.cluster_configs, name).map(|value| (value, ConfigSource::DynamicDefaultBroker));
         if self.has_legacy_min_isr() {
@@ -70,8 +79,9 @@ impl MetadataImage {
         self.brokers.keys().chain(self.voters.keys()).filter_map(of_node).max().or(cluster)
     }
 
-    /// True until a cluster bootstrapped without [`MIN_ISR_VERSION`] is upgraded. Until then only topic and
-    /// cluster-level values count, because nodes on the older build know no others.
+    /// Returns true if the cluster was created by a build without the [`MIN_ISR_VERSION`] feature and has not been
+    /// upgraded yet. Only topic and cluster-level values of `min.insync.replicas` then apply, because all nodes must
+    /// agree on the minimum and older builds ignore per-broker and static values.
     pub(crate) fn has_legacy_min_isr(&self) -> bool {
         !self.cluster_id.is_empty() && !self.features.contains_key(MIN_ISR_VERSION)
     }

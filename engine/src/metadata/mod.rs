@@ -44,7 +44,7 @@ pub fn random_id(random: &mut dyn FnMut() -> u64) -> Uuid {
     }
 }
 
-/// A new image and its differences from the previous one.
+/// A new immutable snapshot of the cluster metadata, and its differences from the previous one.
 pub(crate) type NewImage = (Arc<MetadataImage>, Arc<MetadataDelta>);
 
 /// A persistent ordered map: a modified copy shares its unchanged parts with the original.

@@ -25,15 +25,15 @@ pub struct PartitionState {
     pub replicas: Vec<i32>,
     /// The in-sync replicas, all of which must have a record for it to commit. If all are fenced, they stay in the ISR.
     pub isr: Vec<i32>,
-    /// The eligible leader replicas (KIP-966). They left the ISR when it was too small to commit, so they have every
-    /// committed record.
+    /// The eligible leader replicas (KIP-966): replicas outside the ISR that can still be elected safely. Since they
+    /// left, the ISR has been too small to commit new records, so they have every committed record.
     pub elr: Vec<i32>,
     /// The replicas being added by a reassignment.
     pub adding: Vec<i32>,
     /// The replicas to remove when the reassignment completes.
     pub removing: Vec<i32>,
-    /// The leader epoch of the last unclean election, or [`NO_EPOCH`] (replication R22: it invalidates earlier high
-    /// watermarks).
+    /// The leader epoch of the last unclean election, or [`NO_EPOCH`]. Such an election can lose committed records, so
+    /// high watermarks from earlier epochs are invalid (rule R22 of the replication model).
     pub unclean_epoch: i32,
     /// The previous leader while the partition has none, otherwise [`NO_LEADER`]. Informational only.
     pub last_known_leader: i32,
@@ -79,22 +79,25 @@ impl PartitionState {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 
-    /// The smallest ISR that can commit records, given the topic's configured `min.insync.replicas`.
+    /// Returns the smallest ISR size that can commit records, given the topic's configured `min.insync.replicas`.
     ///
-    /// Replicas that a reassignment is still adding do not count towards the default. Otherwise growing from one
-    /// replica to three would block writes until a new replica had caught up.
+    /// If that config is unset, the minimum is 2 for three or more replicas and 1 otherwise, not counting replicas that
+    /// a reassignment is still adding. Counting them would block writes to a partition growing from one replica to
+    /// three until a new replica had caught up.
     pub fn effective_min_isr(&self, min_insync_replicas: Option<usize>) -> usize {
         let default = || default_min_isr(self.replicas.len().saturating_sub(self.adding.len()));
         min_insync_replicas.unwrap_or_else(default).min(self.replicas.len())
     }
 }
 
-/// The amount that force-standalone adds to all epochs. It exceeds any increase that the lost voters could have made
-/// unseen.
+/// The amount added to all epochs by `force-standalone`, the recovery command for a lost controller quorum. The lost
+/// controllers may have issued epochs that the surviving node never saw, and this jump makes the new epochs higher than
+/// any of those.
 pub(crate) const UNSAFE_RECOVERY_EPOCH_BUMP: i32 = 1 << 20;
 
-/// A leader's request for a new ISR (AlterPartition; replication R9: accepted only with current epochs). Requesting the
-/// current ISR cancels all earlier requests.
+/// A leader's request for a new ISR, like Kafka's AlterPartition. The controller accepts it only if its epochs are
+/// current (rule R9 of the replication model). A leader can therefore cancel all its earlier requests by requesting the
+/// current ISR, which advances the partition epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsrChange {
     /// The broker id of the requesting leader.
@@ -103,13 +106,15 @@ pub struct IsrChange {
     pub leader_epoch: i32,
     /// The partition epoch that the request is based on.
     pub partition_epoch: i32,
-    /// The proposed members, each with the incarnation that the leader knows to be in sync (KIP-903).
+    /// The proposed members, as (broker id, id of the broker process that the leader saw in sync). The process id lets
+    /// the controller reject a broker that has restarted since (KIP-903).
     pub isr: Vec<(i32, Uuid)>,
 }
 
 impl IsrChange {
-    /// Returns the requested new leader if `isr` omits the current one. Such a request leaves the ISR unchanged
-    /// (replication R24: a leader that cannot write may hand over to another ISR member).
+    /// Returns the proposed new leader if this request is a leadership handover, which a leader signals by omitting
+    /// itself from `isr`. A leader that cannot write uses this to hand over to another ISR member, and the ISR stays
+    /// unchanged (rule R24 of the replication model).
     pub fn successor(&self) -> Option<i32> {
         self.isr
             .first()

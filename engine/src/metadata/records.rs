@@ -100,7 +100,8 @@ pub enum MetadataRecord {
         /// The new credential, or `None` to remove it.
         credential: Option<ScramCredential>,
     },
-    /// Sets the secret from which fake SCRAM salts for unknown users are derived.
+    /// Sets the secret from which fake SCRAM salts for unknown users are derived, so that a login attempt does not
+    /// reveal whether a user exists.
     ScramSecret(Secret),
     /// Creates, renews or deletes a delegation token.
     DelegationToken {
@@ -116,7 +117,7 @@ pub enum MetadataRecord {
         /// The finalized level.
         level: i16,
     },
-    /// Registers a new incarnation of a broker.
+    /// Registers a newly started broker process, replacing any earlier registration of that broker.
     RegisterBroker(Broker),
     /// Fences or unfences a broker. The resulting partition changes have their own records.
     BrokerStatus {
@@ -141,7 +142,8 @@ pub enum MetadataRecord {
     NodeInfo {
         /// The node id.
         id: i32,
-        /// The node's supported features, controller endpoint and disk generation.
+        /// The node's supported features, controller endpoint, static minimum ISR sizes, and the counter that detects a
+        /// disk restored from a backup.
         node_info: NodeInfo,
     },
     /// Sets or removes a config of a group or a client metrics subscription.
@@ -410,7 +412,10 @@ impl MetadataRecord {
                 broker.directories.iter().for_each(|id| out.put_slice(&id.0));
                 put_status(out, broker.status);
             }
-            _ => unreachable!("only Partition and RegisterBroker records have a version 1"),
+            _ => unreachable!(
+                "cannot encode this metadata record as version 1: only Partition and RegisterBroker records have \
+                 that version"
+            ),
         }
     }
 
@@ -426,7 +431,10 @@ impl MetadataRecord {
                 broker.directories = (0..body.try_get_u32().ok()?).map(|_| get_uuid(body)).collect::<Option<_>>()?;
                 broker.status = get_status(body)?;
             }
-            _ => unreachable!("only Partition and RegisterBroker records have a version 1"),
+            _ => unreachable!(
+                "cannot decode this metadata record as version 1: only Partition and RegisterBroker records have \
+                 that version"
+            ),
         }
         Some(self)
     }

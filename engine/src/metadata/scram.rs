@@ -63,9 +63,9 @@ impl ScramMechanism {
 pub struct ScramCredential {
     /// The salt used to hash the password.
     pub salt: Vec<u8>,
-    /// H(HMAC(salted password, "Client Key")).
+    /// The key that verifies a client's proof: H(HMAC(salted password, "Client Key")).
     pub stored_key: Vec<u8>,
-    /// HMAC(salted password, "Server Key").
+    /// The key with which the broker proves its identity to the client: HMAC(salted password, "Server Key").
     pub server_key: Vec<u8>,
     /// The iteration count used to hash the password.
     pub iterations: i32,

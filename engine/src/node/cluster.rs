@@ -1,5 +1,5 @@
-//! The metadata core in cluster mode: runs the node's quorum member and relays images, requests and events between it
-//! and the shards.
+//! The metadata thread in cluster mode: takes part in the controller quorum, and relays metadata images, requests and
+//! events between the quorum and the shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -41,15 +41,17 @@ const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of at-risk partitions listed in the shutdown warning.
 const MAX_LISTED_PARTITIONS: usize = 10;
 
-/// Interval between checks that the metadata has this node's current node info.
+/// Interval between checks that the cluster metadata has this node's current features, endpoint and static minimum ISR
+/// sizes.
 const NODE_INFO_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a starting broker checks whether its static minimum ISR sizes have reached the metadata.
 const MIN_ISR_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Interval between increments of the disk generation.
+/// Interval between increments of the disk generation, a counter kept both on disk and in the cluster metadata to
+/// detect a disk restored from an older copy.
 const DISK_GENERATION_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Interval between updates of the cluster metrics. Scanning `PARTITIONS_PER_COST` partitions costs one [`YieldBudget`]
-/// unit.
+/// Interval between updates of the cluster metrics. An update scans all partitions, counting every
+/// `PARTITIONS_PER_COST` of them as one unit of work in its [`YieldBudget`].
 const STATS_INTERVAL: Duration = Duration::from_millis(500);
 const PARTITIONS_PER_COST: usize = 16;
 
@@ -101,8 +103,9 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
     Ok((locks, directory))
 }
 
-/// Lists the logs that may have lost data according to recovery (replication R14: a log with an unproven end loses
-/// eligibility; R21: a corrupt range by itself does not).
+/// Lists the logs that may have lost data according to startup recovery, for reporting to the controller. A replica
+/// that may be missing records at the end of its log loses its eligibility to become leader (replication model rule
+/// R14). A corrupt range inside the log does not by itself have that effect (R21).
 fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64>) -> SuspectLogs {
     let logs_where = |predicate: fn(&RecoveredLog) -> bool| {
         recovered.logs.iter().filter(|(_, log)| predicate(log)).map(|(id, _)| *id).collect()
@@ -142,7 +145,8 @@ fn warn_about_shutdown(image: &MetadataImage, own: i32) {
 }
 
 impl Core {
-    /// Starts the node's quorum member and waits until it has bootstrapped or joined a cluster.
+    /// Starts the task through which this node takes part in the controller quorum, and waits until the node has formed
+    /// or joined a cluster.
     pub(super) async fn join(
         &self,
         cluster: &ClusterConfig,
@@ -152,7 +156,8 @@ impl Core {
         let (member, core) = (Rc::<Member>::default(), self.clone());
         let run = member.clone().run(self.io().clone(), self.config().member_config(cluster, data_dir));
         self.io().spawn(Class::Foreground, async move {
-            let error: io::Error = run.await.expect_err("the quorum member task only returns with an error");
+            let error: io::Error =
+                run.await.expect_err("the controller quorum task exited without an error, but must run until it fails");
             core.0.expelled.set(error.to_string());
         });
         self.0.member.replace(Some(member.clone()));
@@ -209,8 +214,8 @@ impl Core {
         or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
     }
 
-    /// Publishes the quorum member's metadata images to the shards, and forwards their controller requests to it. Never
-    /// returns.
+    /// Passes new metadata images from the controller quorum to the shards, and the shards' controller requests to the
+    /// quorum. Never returns.
     pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
         member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
@@ -248,8 +253,9 @@ impl Core {
         .await
     }
 
-    /// Keeps this node's info in the cluster metadata up to date once the metadata lists the node. On a broker, also
-    /// increments the disk generation periodically.
+    /// Keeps this node's features, endpoint and static minimum ISR sizes up to date in the cluster metadata, once the
+    /// metadata lists the node. On a broker, also periodically increments the counter that detects a disk restored from
+    /// an older copy.
     async fn maintain_node_info(&self, member: &Member, disk: DiskGeneration) {
         let (config, id) = (self.config(), self.config().node_id);
         let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
@@ -339,8 +345,8 @@ impl Core {
         }
     }
 
-    /// Waits until the metadata holds this broker's static minimum ISR sizes, so that they apply to its first write.
-    /// Warns about each one that is overruled.
+    /// Waits until the minimum ISR settings from this broker's static configuration are in the cluster metadata, so
+    /// that they apply from its first write. Warns about each setting that another value overrides.
     async fn wait_for_static_min_isr(&self, member: &Member) {
         let (id, own) = (self.config().node_id, min_isr::static_values(&self.config().settings));
         if own.is_empty() || !self.config().is_broker() {

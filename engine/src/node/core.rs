@@ -58,7 +58,8 @@ pub enum Message {
     Request(usize, u64, Request),
     /// The reply to the shard request with this token.
     Reply(u64, Reply),
-    /// Cancels the wait identified by the sending core and token. The shard replies immediately unless it already has.
+    /// Cancels a long-poll request, identified by the sending core's index and the request's token. The shard replies
+    /// immediately unless it already has.
     Cancel(usize, u64),
     /// A controller request, with the sending core's index and a token that the reply echoes.
     Control(usize, u64, ControllerRequest),
@@ -68,7 +69,7 @@ pub enum Message {
     Connection(DetachedStream, Accepted),
     /// Asks the metadata core to report a broker state change to the cluster. The reply is a `ControlReply`.
     BrokerState(usize, u64, BrokerState),
-    /// The controller has responded to a heartbeat, which extends the broker's lease.
+    /// The controller has responded to a heartbeat, which extends the time during which this broker counts as alive.
     Lease(Lease),
     /// This node's metadata is known to be stale; see [`crate::quorum::member::MemberEvent::StaleMetadata`].
     StaleMetadata,
@@ -99,10 +100,11 @@ pub struct ShardRecovery {
     pub(super) image: Arc<MetadataImage>,
     pub(super) journal: Option<RecoveredJournal>,
     pub(super) logs: Vec<RecoveredLog>,
-    /// True if the contents of a corrupt journal commit group are unknown, so partitions missing from the journal may
-    /// have lost records.
+    /// True if part of a journal is too corrupt to tell which partitions it held records for. Any partition not found
+    /// in the journals may then have lost records.
     pub(super) has_unknown_loss: bool,
-    /// The last trusted wall-clock time, in seconds since the Unix epoch.
+    /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch. Used to detect
+    /// a wrong clock at startup.
     pub(super) clock_s: u32,
     pub(super) locations: PartitionLocations,
     /// The identity that this node puts on frames to other nodes. `None` in single-node mode.
@@ -154,7 +156,8 @@ pub(crate) struct CoreState {
     pub(super) connection_notify: Notify,
     pub(super) memory_budget: MemoryBudget,
     pub(super) failure: DiskFailure,
-    /// The quorum member, on the metadata core in cluster mode. If it terminates, `expelled` holds the reason.
+    /// This node's participant in the controller quorum. Set only on the core that handles metadata, in cluster mode.
+    /// If it terminates, `expelled` holds the reason.
     pub(super) member: RefCell<Option<Rc<Member>>>,
     pub(super) expelled: DiskFailure,
 }
@@ -261,9 +264,9 @@ impl Core {
         self.config().cluster.is_some() && self.shard().has_stale_metadata()
     }
 
-    /// Waits, for at most `timeout`, until an imminent failover shows in the metadata. If a broker has just
-    /// disconnected or its lease is about to expire, waits until it is fenced. If this broker has no lease, waits until
-    /// it has one.
+    /// Waits, for at most `timeout`, until an imminent failover shows in the metadata. If another broker has just
+    /// disconnected or its session is about to expire, waits until it is fenced. If this broker has lost contact with
+    /// the controller, waits until contact is restored.
     pub async fn wait_for_failover(&self, timeout: Duration) {
         let until = self.io().now() + timeout;
         while self.config().cluster.is_some()

@@ -82,8 +82,8 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
     journals_dir(data_dir).join(number.to_string())
 }
 
-/// Releases a journal's reserved disk space if needed, so that a divergent mirror of the metadata log can be rewritten
-/// even on a full disk.
+/// Frees the disk space set aside for startup, if needed. The metadata log is stored as two copies, and startup must be
+/// able to rewrite one that differs even on a full disk.
 pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Result<()> {
     let journals = match recovery::journals(io, &journals_dir(data_dir)).await {
         // There are no journals at the first startup.

@@ -14,22 +14,24 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Io, OpenMode};
 use crate::quorum::METADATA_DIRECTORY;
 
-/// Magic number of the disk generation file, format version 1.
+/// Magic number (format version 1) of the file that holds the counter for detecting a restored disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLA1");
 
-/// Handle to the file that stores the disk generation.
+/// Handle to the file that stores the disk generation: a counter that is compared with the cluster metadata to detect a
+/// disk restored from an older copy.
 pub(super) struct DiskGeneration {
     io: Io,
     directory: PathBuf,
 }
 
 impl DiskGeneration {
-    /// Returns a handle to the generation file in the metadata directory of `data_dir`.
+    /// Returns a handle to the counter file that detects a restored disk, in the metadata directory of `data_dir`.
     pub(super) fn new(io: &Io, data_dir: &Path) -> DiskGeneration {
         DiskGeneration { io: io.clone(), directory: data_dir.join(METADATA_DIRECTORY) }
     }
 
-    /// Reads the generation. Returns 0 if it was never written, and `None` if the file is unreadable or corrupt.
+    /// Reads the counter that detects a restored disk. Returns 0 if it was never written, and `None` if the file is
+    /// unreadable or corrupt.
     pub(super) async fn read(&self) -> Option<u64> {
         let file = match self.io.open(&self.directory.join("age"), OpenMode::Read).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Some(0),
@@ -42,7 +44,7 @@ impl DiskGeneration {
         (magic == MAGIC && crc == crc32c::crc32c(&generation.to_le_bytes())).then_some(generation)
     }
 
-    /// Writes the generation durably.
+    /// Durably writes the counter that detects a restored disk.
     ///
     /// # Errors
     /// Any I/O error. The file then holds the new value, holds the old value, or is unreadable.

@@ -14,7 +14,7 @@ use crate::io::{File, Io, OpenMode};
 
 /// Name of the lock file in each data directory.
 pub(super) const NAME: &str = "@lock";
-/// Magic number of the identity block.
+/// Magic number of the block in the lock file that stores the directory's node id and format version.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
 /// Format version of the whole data directory. The magic number, CRC and version are at the same position in every
 /// version. Version 2 added truncations to journals and compaction state to checkpoints. Older directories are upgraded

@@ -83,7 +83,8 @@ pub(crate) async fn dry_run_startup_checks(
     Ok(found)
 }
 
-/// Fails if topics exist but no journal has a checkpoint, because the topics' latest records were in the journals.
+/// Fails if topics exist but no journal has a checkpoint. That means the journals were lost, and with them any records
+/// not yet written to segments.
 fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.has_no_checkpoints() && has_had_topics {
         let problem = "holds no checkpoint although topics exist; restore its latest state, or restore the whole data \
@@ -94,7 +95,8 @@ fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool
     Ok(())
 }
 
-/// Fails if a journal (which holds the undrained records) or its checkpoint (which lists the segments) is missing.
+/// Fails if a journal (which holds the records not yet in segments) or its checkpoint (which lists the segments) is
+/// missing.
 fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
     Err(StartError(format!(

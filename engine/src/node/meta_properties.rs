@@ -24,12 +24,14 @@ const NAME: &str = "meta.properties";
 const DIRECTORY: &str = "corelog.directory.";
 /// Key for the number of journals.
 const JOURNALS: &str = "corelog.journals";
-/// Key for the number of the last startup that included this directory. Startups are counted once a broker has several
-/// data directories.
+/// Property key for the sequence number of the last broker startup that used this directory, which reveals a directory
+/// that missed a startup. Startups are counted once a broker has several data directories.
 const STARTS: &str = "corelog.starts";
-/// Key for the number of the last startup that was recorded in every data directory.
+/// Property key for the sequence number of the last broker startup that was recorded in every data directory. A
+/// directory whose own last startup is older holds stale data.
 const COMPLETE_STARTS: &str = "corelog.starts.whole";
-/// Key that is present while a startup with several directories has not yet recovered all journals.
+/// Property key that marks an unfinished startup. With several data directories, it is present until all journals have
+/// been recovered.
 const IS_STARTING: &str = "corelog.starting";
 /// Prefix of the last line, which holds the CRC-32C of the preceding text. It keeps a flipped bit from being mistaken
 /// for another cluster's id.
@@ -103,7 +105,8 @@ pub(super) struct Directories {
     desired: Vec<MetaProperties>,
     /// Paths of previously used directories that are not among the configured ones.
     pub missing: Vec<String>,
-    /// Configured directories that missed a startup which the others recorded.
+    /// Configured directories with outdated contents: they were absent during an earlier startup, or were restored from
+    /// an older copy.
     pub stale: Vec<PathBuf>,
     /// The number of journals that must exist, numbered from 0.
     pub journals: usize,
@@ -171,8 +174,9 @@ impl Directories {
         Ok(Directories { desired: desired.collect(), stored, missing, stale, journals })
     }
 
-    /// Returns true if a directory was omitted after an interrupted startup, when any journal may hold the only record
-    /// of a log. Directories also match by path, because that startup may not have written their ids yet.
+    /// Returns true if the previous startup was interrupted and a directory that it used is no longer configured.
+    /// Startup moves logs between journals, so that directory's journal may hold the only copy of a log's state.
+    /// Directories are matched by id or by path, because the interrupted startup may not have written their ids yet.
     pub(super) fn is_omitted_during_recovery(&self) -> bool {
         let configured = &self.desired[0].directories;
         let mut used =
@@ -185,7 +189,8 @@ impl Directories {
         data_dirs.iter().zip(&self.stored).filter(|(_, stored)| stored.is_none()).map(|(dir, _)| dir.join(NAME))
     }
 
-    /// Records this startup in every directory and, if that succeeds, records it as complete.
+    /// Writes this startup's sequence number to every data directory. If that succeeds, a second write notes that all
+    /// directories have it, so that one found later with a lower number is known to be stale.
     pub(super) async fn record_startup(&mut self, io: &Io, data_dirs: &[PathBuf]) {
         if self.write(io, data_dirs).await {
             self.desired.iter_mut().for_each(|desired| desired.complete_starts = desired.starts);

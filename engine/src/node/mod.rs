@@ -64,8 +64,8 @@ pub struct NodeConfig {
     pub memory_bytes: u64,
     /// The broker's static settings.
     pub settings: Arc<Settings>,
-    /// True if the operator accepts data lost to corruption, so that suspended partitions accept produce requests
-    /// again.
+    /// True if the operator accepts data lost to corruption, so that partitions made read-only by such a loss accept
+    /// produce requests again.
     pub accept_loss: bool,
     /// Batches of at least this many bytes are written directly to their segment, and the journal records only their
     /// location. `None` disables the bypass.
@@ -113,7 +113,8 @@ impl NodeConfig {
         self.journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
     }
 
-    /// Returns the disk space that each core needs for the next startup, in bytes.
+    /// Returns the bytes of disk space that each core sets aside, so that the next startup can recover its journal even
+    /// on a full disk.
     pub(super) fn startup_reserve_bytes(&self) -> u64 {
         let max_undrained = self.core_memory_bytes() / 4;
         startup_bytes(max_undrained, self.journal_file_bytes())
@@ -155,7 +156,7 @@ impl StartError {
     }
 }
 
-/// Creates a node's mailboxes, one per core.
+/// Creates the message queues through which a node's cores communicate, one per core.
 pub fn node_mailboxes(config: &NodeConfig) -> Vec<Mailbox<Message>> {
     mailboxes(config.shards + 1)
 }

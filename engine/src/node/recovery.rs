@@ -1,7 +1,8 @@
-//! A shard's startup recovery: it reads journals, adopts its logs and releases the old journal files.
+//! A shard's startup recovery: it reads journals, takes over its logs and releases the old journal files.
 //!
-//! Records that were not yet drained to segments are copied into a new journal file under a new owner epoch, and a
-//! checkpoint is written. The old files are released only after every shard has done so.
+//! Records not yet written to segments are copied into a new journal file, and a checkpoint is written. The copies
+//! carry a higher owner epoch, a per-log counter that makes later recoveries ignore the originals. The old files are
+//! released only after every shard has done this.
 //!
 //! Invariant: a crash at any point leaves either the old files or their complete replacement.
 
@@ -94,7 +95,8 @@ impl Core {
         Ok(readings)
     }
 
-    /// Releases the previous run's journal files, now that every core has adopted their contents.
+    /// Releases the previous run's journal files, now that every core has copied the records it needs into its new
+    /// journal.
     async fn release(&self, old: Option<&RecoveredJournal>) -> Result<(), StartError> {
         let Some(shard) = self.0.shard.borrow().clone() else { return Ok(()) };
         match old {
@@ -107,8 +109,8 @@ impl Core {
         Ok(())
     }
 
-    /// Opens the journal, durably copies all undrained records into it and writes a checkpoint. Adds a remedy to the
-    /// error if the disk is full.
+    /// Opens the journal, durably copies into it all recovered records that are not in segments yet, and writes a
+    /// checkpoint. If the disk is full, the error tells the operator what to do.
     async fn adopt(&self, start: ShardRecovery) -> Result<(), StartError> {
         let config = &self.0.config;
         let dir = config.own_journal_dir(self.0.io.core());

@@ -60,8 +60,8 @@ pub(super) enum LostJournals {
     Accepted,
 }
 
-/// One of two directories found for the same partition. The newer one has more of the partition's segments or, on a
-/// tie, a higher move count.
+/// One of two directories found for the same partition, as after a crash during a log directory move. The one with more
+/// of the partition's segments counts as newer; on a tie, the one that records more moves.
 struct DuplicateDir {
     /// The expected segments that are present. Both directories have all of them unless files were changed externally.
     segments: BTreeSet<SegmentName>,
@@ -73,7 +73,8 @@ struct DuplicateDir {
 pub(super) struct PartitionLocations {
     /// Each partition's directory. With a single data directory, those that have the default name are omitted.
     pub found: BTreeMap<PartitionId, FoundDir>,
-    /// Partitions that are recreated empty, because no journal lists the records in their default directory.
+    /// Partitions that are recreated empty in a new directory, because their existing directory holds records that no
+    /// journal or checkpoint accounts for.
     pub recreated: BTreeSet<PartitionId>,
     /// Interrupted moves, each with the index of its destination data directory.
     pub moves: Vec<(PartitionId, usize)>,
@@ -180,7 +181,7 @@ impl<'a> DirScan<'a> {
         let dir = data_dir.join(directory);
         let inspect =
             async || classify(io, &dir, directory, self.recovered, self.image, lost != LostJournals::None).await;
-        let removed = match retry_on_exhaustion(io, "the scan of a partition directory", inspect).await {
+        let removed = match retry_on_exhaustion(io, "scanning a partition directory at startup", inspect).await {
             Ok(Disposition::Keep) => return Ok(()),
             Ok(Disposition::Partition(id)) => return self.record_location(locations, id, number, directory).await,
             Ok(Disposition::MoveCopy(id)) => {
@@ -234,7 +235,8 @@ impl<'a> DirScan<'a> {
     /// Inspects one of two directories found for a partition. Returns `None` if it belongs to another partition.
     async fn inspect_duplicate(&self, id: PartitionId, dir: &Path) -> io::Result<Option<DuplicateDir>> {
         let inspect = async || Ok((self.io.read_dir(dir).await?, PartitionMetadataFile::read(self.io, dir).await?));
-        let (entries, label) = retry_on_exhaustion(self.io, "the scan of a partition directory", inspect).await?;
+        let (entries, label) =
+            retry_on_exhaustion(self.io, "scanning a partition directory at startup", inspect).await?;
         let exists = |segment: &Segment| {
             let path = segment.log_path(dir);
             entries.iter().any(|entry| path.file_name().is_some_and(|name| name == entry.name.as_str()))
@@ -250,7 +252,8 @@ impl<'a> DirScan<'a> {
     }
 
     /// Records a partition's directory. If a crash during a move left two, keeps the newer and deletes the older. A
-    /// directory with the alternate name takes precedence over the default one, which is left untouched.
+    /// directory with the fallback name `@<topic id>-<partition>` takes precedence over `<topic>-<partition>`, which is
+    /// left untouched.
     async fn record_location(
         &self,
         locations: &mut PartitionLocations,

@@ -24,7 +24,7 @@ use crate::link::frame::Sender;
 use crate::metadata::records::encode_all;
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
 
-/// Interval between steps of an automatic preferred leader rebalance.
+/// Delay between two batches of leader moves in an automatic preferred leader rebalance.
 const REBALANCE_STEP: Duration = Duration::from_secs(1);
 
 /// Identifies a controller request by its sending node and request number.
@@ -45,18 +45,18 @@ pub(super) struct QuorumController {
     /// The term of the last applied entry.
     applied_term: u64,
     delta: MetadataDelta,
-    /// The snapshot being received: its log index, the number of parts so far, and the state built from them.
+    /// The metadata snapshot being received: its log index, the number of chunks so far, and the state built from them.
     receiving: Option<(u64, u32, Controller)>,
     pub sessions: Sessions,
     /// The term in which this node is the active controller, or `None` if it is not.
     term: Option<u64>,
-    /// Each broker's latest registration request since the last entry, with the liveness token that its heartbeat
-    /// echoed.
+    /// The latest unprocessed registration request of each broker. The `u64` is the last nonce that the broker received
+    /// from the controller, which shows whether the request is recent.
     pub registrations: BTreeMap<i32, (Sender, Registration, u64)>,
     /// Brokers whose registration was rejected, with the reason to send to them.
     pub rejected: Vec<(Sender, String)>,
     queued: VecDeque<(Requester, ControllerRequest)>,
-    /// The index of the entry in flight, and when it was proposed.
+    /// The index of the Raft entry that is proposed but not yet applied, and when it was proposed.
     proposed: Option<(u64, Instant)>,
     /// Replies to send once the entry in flight is applied.
     waiting: Vec<(Requester, ControllerReply)>,
@@ -100,7 +100,8 @@ impl QuorumController {
         self.term
     }
 
-    /// Takes the changes since the last call, and schedules partition maintenance if they call for it.
+    /// Takes the metadata changes since the last call. If brokers, broker configs or topics changed, schedules a check
+    /// for partitions that need an unclean election or more replicas.
     pub(super) fn take_delta(&mut self) -> MetadataDelta {
         // Give electable replicas one lease period to return before any unclean election.
         let after_lease = self.io.now() + self.sessions.timing().lease;
@@ -124,10 +125,11 @@ impl QuorumController {
         Ok(())
     }
 
-    /// Adds a snapshot part if it is the next in sequence. The last part installs the snapshot.
+    /// Adds one chunk of an incoming metadata snapshot if it is the next in sequence. The last chunk installs the
+    /// snapshot.
     ///
     /// # Errors
-    /// If the part cannot be decoded or applied, as when a newer version wrote it.
+    /// If the chunk cannot be decoded or applied, as when a newer version wrote it.
     pub(super) fn receive_snapshot_part(&mut self, part: SnapshotPart) -> io::Result<()> {
         let SnapshotPart { index, term, number, count, records } = part;
         let is_newer = index as i64 > self.image().offset;
@@ -258,7 +260,8 @@ impl QuorumController {
         }
     }
 
-    /// Handles a request against the draft and adds its records. Returns `None` if it must wait for the next entry.
+    /// Handles a request and adds its records to `draft`, the Raft entry being built. Returns `None` if the request
+    /// must wait for the next entry, because this one is full or would get a second voter change.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
         let (io, yield_budget) = (&self.io, YieldBudget::new(&self.io));
         let Decision { records, reply, after } =

@@ -26,7 +26,8 @@ pub struct Identity {
 }
 fields!(Identity { node_id, directory_id, controllers });
 
-/// The record that creates a cluster: its id and initial voters. A directory never accepts a second one.
+/// The record that creates a cluster: its id and initial voters. A data directory that stores one never accepts
+/// another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BootstrapRecord {
     /// The cluster's id.
@@ -43,18 +44,22 @@ impl BootstrapRecord {
     }
 }
 
-/// The bootstrap message that listed controllers exchange (bootstrap F1).
+/// The message that the nodes in `--controllers` send each other repeatedly in order to form a new cluster (rule F1 of
+/// the bootstrap model).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     /// The sender's identity.
     pub identity: Identity,
-    /// The sender's bootstrap record, which it thereby offers. `None` while the sender is empty.
+    /// The cluster id and initial voters that the sender has stored and invites the receiver to accept. `None` if the
+    /// sender has no cluster yet.
     pub bootstrap: Option<BootstrapRecord>,
-    /// The sender accepts an offered record only from a hello that echoes this nonce.
+    /// A random number that guards against delayed messages: the sender accepts a bootstrap record only from a message
+    /// that repeats this number.
     pub nonce: u64,
-    /// The last nonce that the sender received from the receiver.
+    /// The latest `nonce` that the receiver sent, returned to it as proof that this message is recent.
     pub echo: Option<u64>,
-    /// The id of the confirmation round: requested by the initiator, echoed by the other nodes.
+    /// Identifies the round in which all nodes confirm that they have no cluster yet. The node with the lowest id
+    /// chooses the value, and the others confirm by repeating it.
     pub round: Option<u64>,
 }
 fields!(Hello { identity, bootstrap, nonce, echo, round });
@@ -62,12 +67,13 @@ fields!(Hello { identity, bootstrap, nonce, echo, round });
 /// The reason why bootstrap has not completed, for reporting to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapWait {
-    /// No hello has arrived from these listed nodes. If one will never start, all must start over with a shorter list.
+    /// These nodes from `--controllers` have not made contact. If one will never start, all nodes must start over with
+    /// a shorter list.
     MissingNodes(Vec<i32>),
-    /// This node was started with a different controller list.
+    /// The node with the given id was started with the given `--controllers` list, which differs from the local one.
     ListMismatch(i32, BTreeSet<i32>),
-    /// The cluster was bootstrapped with a different directory of this node, so this one joins as a non-voter
-    /// (bootstrap F5).
+    /// The cluster was formed while this node had a different data directory. Votes are tied to directories, so the
+    /// node joins as a non-voter (rule F5 of the bootstrap model).
     BootstrappedWithout(BootstrapRecord),
     /// All listed nodes are reachable and bootstrap is in progress.
     InProgress,
@@ -99,17 +105,20 @@ impl std::fmt::Display for BootstrapWait {
     }
 }
 
-/// The bootstrap state machine of one listed controller.
+/// The state machine with which one node in `--controllers` agrees with the others on a new cluster's id and initial
+/// voters.
 #[derive(Debug)]
 pub struct Bootstrapper {
     identity: Identity,
     record: Option<BootstrapRecord>,
     nonce: u64,
-    /// The last hello received from each other listed node. It may be arbitrarily old.
+    /// The last bootstrap message from each other node in `--controllers`. It may be arbitrarily old.
     hellos: BTreeMap<i32, Hello>,
-    /// The confirmation round that this node is running as the initiator, or last responded to.
+    /// The id of the latest round in which nodes confirm that they have no cluster yet. This node either started that
+    /// round or responded to it.
     round: Option<u64>,
-    /// On the initiator, the nodes that have confirmed the current round.
+    /// The nodes that have confirmed in the current round that they have no cluster yet. Used only on the node with the
+    /// lowest id, which creates the cluster.
     confirmed: BTreeSet<i32>,
 }
 
@@ -130,12 +139,13 @@ impl Bootstrapper {
         }
     }
 
-    /// Returns the bootstrap record, if this node has one. Raft then starts with its voters (bootstrap F4).
+    /// Returns the cluster id and initial voters, if this node has them. Raft starts with those voters (rule F4 of the
+    /// bootstrap model).
     pub fn bootstrap(&self) -> Option<&BootstrapRecord> {
         self.record.as_ref()
     }
 
-    /// Returns the hello to send to node `to`.
+    /// Returns the message that reports this node's bootstrap state to node `to`.
     pub fn hello(&self, to: i32) -> Hello {
         let echo = self.hellos.get(&to).map(|hello| hello.nonce);
         Hello {
@@ -147,8 +157,8 @@ impl Bootstrapper {
         }
     }
 
-    /// Handles a hello. If this node thereby creates or accepts a bootstrap record, returns it for the caller to
-    /// persist.
+    /// Handles another node's bootstrap message. If this node thereby creates or accepts a bootstrap record (the
+    /// cluster id and initial voters), returns it for the caller to persist.
     pub fn on_hello(&mut self, hello: Hello, random: &mut dyn FnMut() -> u64) -> Option<&BootstrapRecord> {
         let from = hello.identity.node_id;
         if from == self.identity.node_id || !self.identity.controllers.contains(&from) {
@@ -199,8 +209,9 @@ impl Bootstrapper {
         }
     }
 
-    /// Creates the bootstrap record if this node is the initiator and all listed nodes were empty at the same moment
-    /// (bootstrap F2). Call it at startup too, since a sole controller receives no hellos.
+    /// Creates a new cluster's bootstrap record if this node has the lowest id in `--controllers`, and there was a
+    /// moment when no listed node had a cluster (rule F2 of the bootstrap model). Call it at startup too, since a sole
+    /// controller receives no message that would trigger it.
     pub fn try_bootstrap(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&BootstrapRecord> {
         let is_empty = |hello: &&Hello| hello.bootstrap.is_none() && self.has_same_list(hello);
         let mut others = self.identity.controllers.len() - 1;
@@ -226,8 +237,9 @@ impl Bootstrapper {
         Some(self.store(BootstrapRecord { cluster_id: random_id(random), voters }, random))
     }
 
-    /// Accepts an offered record if it lists this directory, no peer has a different one, and the offer echoes the
-    /// current nonce (bootstrap F3).
+    /// Accepts another node's bootstrap record if it names this data directory as a voter and no peer has a different
+    /// record. To rule out a delayed message, `echo` must equal this node's current nonce (rule F3 of the bootstrap
+    /// model).
     fn accept(
         &mut self,
         offered: BootstrapRecord,
@@ -243,7 +255,8 @@ impl Bootstrapper {
         (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.store(offered, random))
     }
 
-    /// Stores the record and changes the nonce, so that any hello echoing the new nonce is known to be more recent.
+    /// Stores the bootstrap record and picks a new nonce. Peers repeat the nonce in their messages, which lets this
+    /// node recognize those sent after it stored the record.
     fn store(&mut self, bootstrap: BootstrapRecord, random: &mut dyn FnMut() -> u64) -> &BootstrapRecord {
         self.nonce = random();
         self.record.insert(bootstrap)
@@ -284,9 +297,12 @@ impl Bootstrapper {
         }
     }
 
-    /// Returns true if too few of the record's directories remain to ever form a majority. An operator may then abort
-    /// the bootstrap, which needs an empty Raft log and assigns a new directory id (bootstrap F6). Only hellos that
-    /// echo the current nonce count as evidence.
+    /// Returns true if so many initial voters have lost their data directory, or joined another cluster, that the rest
+    /// can never form a majority. Only messages that repeat this node's current nonce, and so are recent, count as
+    /// evidence.
+    ///
+    /// An operator may then abort the bootstrap, which needs an empty Raft log and assigns a new directory id (rule F6
+    /// of the bootstrap model).
     pub fn has_failed(&self) -> bool {
         let Some(bootstrap) = &self.record else { return false };
         let is_lost = |hello: &&Hello| {

@@ -33,10 +33,11 @@ use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_i
 
 /// Maximum idle time between two iterations of the event loop.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Interval between hellos while the node has no bootstrap record.
+/// Interval between bootstrap messages to the controllers while this node has no cluster yet.
 const HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// How long an empty node listens before bootstrapping as the sole controller. If it already belonged to a cluster,
-/// those nodes keep trying to connect.
+/// How long a node with an empty disk waits before creating a cluster as the sole controller. If the node already
+/// belongs to a cluster and has lost its disk, the other members connect within this time, which prevents a second
+/// cluster.
 const SOLE_BOOTSTRAP_DELAY: Duration = RECONNECT_DELAY.saturating_mul(10);
 /// Minimum interval between log messages about what the node is waiting for.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
@@ -62,7 +63,7 @@ struct Components {
     voter: Voter,
     active: QuorumController,
     publisher: Publisher,
-    /// The nonce last broadcast to all nodes.
+    /// The nonce last broadcast to all nodes. Brokers repeat it in their heartbeats to prove that they are still alive.
     announced: Option<u64>,
 }
 
@@ -147,8 +148,9 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Listens before bootstrapping as the sole controller, and fails if a node of an existing cluster connects. This
-    /// node may have belonged to a cluster that has grown since (bootstrap F8).
+    /// Keeps a sole controller with an empty disk from creating a second cluster: waits briefly, and fails if a node of
+    /// an existing cluster connects. That happens if this node lost its disk after other nodes had joined it (rule F8
+    /// of the bootstrap model).
     async fn check_no_existing_cluster(&self, log: &mut RaftLog) -> io::Result<()> {
         self.io.sleep(SOLE_BOOTSTRAP_DELAY).await;
         let Some(Sender { node_id, cluster_id, .. }) = self.peers.last_inbound_peer() else { return Ok(()) };
@@ -228,9 +230,12 @@ impl<'a> EventLoop<'a> {
         from.cluster_id == own.cluster_id && from.cluster_epoch != own.cluster_epoch
     }
 
-    /// Handles a message from another cluster epoch (see [`super::unsafe_recovery`]). A node in an ancestor epoch
-    /// discards its metadata and exits, because its shards have already applied that metadata. Sibling epochs have
-    /// issued the same leader epochs and must never mix.
+    /// Handles a message from a node with a different cluster epoch, an id that changes whenever an operator runs
+    /// `force-standalone` (see [`super::unsafe_recovery`]).
+    ///
+    /// If the sender missed that command, it is told the new epoch. If this node missed it, this node discards its
+    /// metadata and exits, because its cores have already applied that metadata. If the command was run separately on
+    /// both sides, they have issued the same leader epochs and must never merge.
     async fn on_other_cluster_epoch(
         &mut self,
         from: Sender,
@@ -256,8 +261,8 @@ impl<'a> EventLoop<'a> {
             }
             _ => self.warn_periodically(|| {
                 format!(
-                    "node {} follows a different voter on which force-standalone was also run; keep one of the \
-                     two clusters, and restart the other's nodes with empty disks",
+                    "force-standalone was run on two different voters, and node {} is in the other resulting \
+                     cluster; keep one of the two clusters, and restart the other's nodes with empty disks",
                     from.node_id
                 )
             }),
@@ -265,8 +270,9 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Drops the vote of a disk found to be an older copy, and returns the error with which the node exits. Having
-    /// forgotten entries and votes, it could otherwise elect a voter that is missing committed entries.
+    /// Gives up this node's quorum vote after its disk turned out to be an older copy, and returns the error with which
+    /// the node exits. The node has forgotten entries and votes, so it could otherwise help elect a leader that is
+    /// missing committed entries.
     async fn on_restored_disk(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
         let (last, node_id) = (log.persistent().last_index(), self.identity.node_id);
         log.replace_directory_id(random_id(&mut || self.io.random_u64()), None).await?;
@@ -277,8 +283,8 @@ impl<'a> EventLoop<'a> {
         )))
     }
 
-    /// While the Raft log is empty, records and logs that the bootstrap has failed if it can never reach a majority
-    /// (bootstrap F6).
+    /// Checks whether a new cluster has lost too many initial voters to ever reach a majority. If so, persists that
+    /// fact and warns the operator (rule F6 of the bootstrap model). Does nothing once the Raft log has an entry.
     async fn check_bootstrap_failed(&mut self, log: &mut RaftLog) -> io::Result<()> {
         if log.persistent().last_index() > 0 {
             return Ok(());
@@ -325,7 +331,7 @@ impl<'a> EventLoop<'a> {
                     .for_each(|last| active.sessions.on_connection_refused(&image, node, last.incarnation));
                 return Ok(());
             }
-            Event::Stream(..) => unreachable!("replication connections go to the shards, not to the quorum event loop"),
+            Event::Stream(..) => unreachable!("a replication connection was wrongly routed to the quorum event loop"),
         };
         match message {
             // Bootstrap F5: an empty node that is not an initial voter joins as a non-voter. Wait for the first entry,
@@ -359,7 +365,10 @@ impl<'a> EventLoop<'a> {
             }
             Message::Request(_) | Message::Welcome(..) | Message::Voters(..) => {}
             Message::ControllerHeartbeat(_) | Message::Reply(..) => {
-                unreachable!("controller heartbeats and replies are handled before they reach the event loop")
+                unreachable!(
+                    "a controller heartbeat or reply reached the quorum event loop, but should have been handled \
+                     on receipt"
+                )
             }
         }
         Ok(())
@@ -401,7 +410,8 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Returns true if the heartbeat has the active controller's node id but a different directory id.
+    /// Detects a second process that uses the active controller's node id: returns true if the heartbeat has that id
+    /// but a different directory id.
     fn has_id_of_controller(&self, from: Sender, node_heartbeat: &NodeHeartbeat, image: &MetadataImage) -> bool {
         let is_alive = |contact: ControllerContact| {
             contact.node_id == from.node_id && self.io.now().since(contact.at) < self.config.timing.lease
@@ -410,7 +420,8 @@ impl<'a> EventLoop<'a> {
             && image.voters.get(&from.node_id).is_some_and(|voter| voter.directory_id != node_heartbeat.directory_id)
     }
 
-    /// Persists and sends Raft's output, applies newly committed entries, and hands the resulting image to the member.
+    /// Persists and sends Raft's output, applies newly committed entries, and makes the resulting metadata image
+    /// available to the rest of the node.
     async fn advance(
         &mut self,
         Components { bootstrap, voter, active, publisher, .. }: &mut Components,
@@ -466,7 +477,8 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Broadcasts a new controller nonce immediately, without waiting for the nodes' next heartbeats.
+    /// Broadcasts the controller's nonce as soon as it changes. Brokers prove that they are alive by repeating it, and
+    /// failover waits for that proof.
     fn announce(&self, Components { active, publisher, announced, .. }: &mut Components) {
         let nonce = active.sessions.nonce();
         if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
@@ -524,8 +536,8 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Sends hellos to the listed controllers when due. An initial voter continues after bootstrap, to offer the record
-    /// to the others.
+    /// Sends the periodic bootstrap message to the nodes in `--controllers` when due. An initial voter continues after
+    /// bootstrap, so that the others can learn the cluster id and voters from it.
     fn send_hellos(&mut self, is_empty: bool) {
         if self.io.now() < self.next_hello || (!is_empty && self.bootstrapper.is_none()) {
             return;

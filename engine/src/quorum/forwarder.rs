@@ -63,8 +63,8 @@ impl Forwarder {
         self.pending.is_empty()
     }
 
-    /// Delivers the replies covered by the image at offset `published`, and fails requests that have timed out. Returns
-    /// the requests to send or resend to `controller`.
+    /// Delivers the replies whose changes are visible to this node's clients (up to metadata offset `published`), and
+    /// fails requests that have timed out. Returns the requests to send or resend to `controller`.
     pub(super) fn poll(
         &mut self,
         now: Instant,

@@ -40,8 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Incoming messages are dropped while this many bytes are queued for the event loop. Senders retransmit them.
 const MAX_UNREAD_BYTES: usize = 32 << 20;
 const MAX_UNREAD_EVENTS: usize = 10_000;
-/// Maximum number of leases queued until their image is published. Further ones are dropped, since the next heartbeat
-/// yields another.
+/// Maximum number of broker lease extensions held back until this node has caught up with the controller's metadata.
+/// Further ones are dropped, since the next heartbeat yields another.
 const MAX_PENDING_LEASES: usize = 16;
 
 /// Configuration of a quorum member.
@@ -49,8 +49,8 @@ const MAX_PENDING_LEASES: usize = 16;
 pub struct MemberConfig {
     /// The metadata log directory.
     pub directory: PathBuf,
-    /// The initial controllers, as `HOST:PORT` by node id. After bootstrap the list is only an address hint (bootstrap
-    /// F7).
+    /// The initial controllers, as `HOST:PORT` by node id. Once the cluster exists, the metadata defines the voters and
+    /// this list only helps to find them (rule F7 of the bootstrap model).
     pub controllers: BTreeMap<i32, String>,
     /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
@@ -77,15 +77,16 @@ impl MemberConfig {
 /// A node's identity once it has bootstrapped or joined a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// The identity that this node puts on its outgoing frames.
+    /// The cluster, node and process ids that this node puts on its messages to other nodes.
     pub sender: Sender,
     /// The id of the data directory that holds the metadata log.
     pub directory_id: Uuid,
-    /// The incarnations that have run on this directory: the last registered one and all later ones.
+    /// The ids of the broker processes that have run on this data directory: the last one that registered with the
+    /// controller, and all later ones.
     incarnations: Vec<Uuid>,
 }
 
-/// An event that the quorum member passes to its node's shards.
+/// An event that the metadata quorum code passes to the node's shards (the cores that serve partitions).
 pub enum MemberEvent {
     /// The controller has extended the broker's lease.
     Lease(Lease),
@@ -98,12 +99,13 @@ pub enum MemberEvent {
 
 type Listener = Box<dyn Fn(MemberEvent)>;
 
-/// The metadata core's handle to the node's quorum member.
+/// This node's participant in the metadata quorum. Provides the latest metadata, registers the broker and forwards
+/// requests to the active controller.
 #[derive(Default)]
 pub struct Member {
     joined: RefCell<Option<Joined>>,
     image: RefCell<Arc<MetadataImage>>,
-    /// Changes since the last image was taken for publishing. `None` until publishing begins.
+    /// The metadata changes not yet handed out by `next_image`. `None` until `start_publishing` is called.
     delta: RefCell<Option<MetadataDelta>>,
     /// Offset of the image visible to clients. `None` until publishing begins.
     published: Cell<Option<i64>>,
@@ -124,11 +126,12 @@ pub struct Member {
     is_ready: Cell<bool>,
     is_stopping: Cell<bool>,
     has_had_lease: Cell<bool>,
-    /// Leases waiting until the image at the given offset has been published to the shards.
+    /// Broker lease extensions that take effect only once all cores have applied the metadata up to the given offset.
     leases: RefCell<VecDeque<(i64, Lease)>>,
     /// Progress of the snapshot being received; see [`NodeHeartbeat::receiving`].
     receiving: Cell<Option<(u64, u32)>>,
-    /// The last nonce received from each voter, to echo in heartbeats.
+    /// The last nonce received from each voter. Heartbeats repeat it to prove that this broker was alive after it was
+    /// issued.
     nonces: RefCell<BTreeMap<i32, u64>>,
     /// Notified to send a heartbeat immediately.
     heartbeat_notify: Notify,
@@ -221,8 +224,8 @@ impl Member {
         self.changed.wait_until(|| self.controller.get().and(Some(self.image())).filter(is_new)).await
     }
 
-    /// Registers this node's broker, initially fenced. Returns an image with the registration, which is newer than any
-    /// that an earlier incarnation saw.
+    /// Registers this node's broker, initially fenced. Returns a metadata image that contains the registration, and is
+    /// therefore newer than any that the broker saw before it restarted.
     pub async fn register(
         &self,
         broker: Broker,
@@ -237,8 +240,9 @@ impl Member {
         self.changed.wait_until(|| self.is_registered().then(|| self.image())).await
     }
 
-    /// Starts publishing and returns the current image. From now on [`Member::next_image`] reports changes, and
-    /// controller replies wait for [`Member::on_published`].
+    /// Returns the current metadata image and starts tracking which image clients can see. From now on
+    /// [`Member::next_image`] reports changes, and a controller reply is held until [`Member::on_published`] reports
+    /// its change as visible.
     pub(crate) fn start_publishing(&self) -> Arc<MetadataImage> {
         assert!(self.published.get().is_none(), "metadata publishing must start only once");
         self.delta.replace(Some(MetadataDelta::default()));
@@ -246,7 +250,7 @@ impl Member {
         self.image()
     }
 
-    /// Waits for an image newer than the published one, and returns it with its delta.
+    /// Waits for a metadata image newer than the one that clients see, and returns it with the changes between the two.
     pub(crate) async fn next_image(&self) -> NewImage {
         let image =
             self.changed.wait_until(|| Some(self.image()).filter(|image| image.offset > self.published())).await;
@@ -393,8 +397,9 @@ impl Member {
         self.emit_leases();
     }
 
-    /// Passes on each lease once the controller's image of that time is published. The broker may have been fenced and
-    /// lost its partitions just before the lease was granted.
+    /// Passes each broker lease extension to the cores once they have applied the metadata that the controller had when
+    /// granting it. Otherwise a broker that was fenced just before could use the new lease to serve partitions that it
+    /// no longer leads.
     fn emit_leases(&self) {
         let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.published());
         while let Some((_, lease)) = next() {
@@ -500,7 +505,8 @@ async fn convert_single_node(
     Ok(())
 }
 
-/// Loads and checks the directory's identity, or creates it (bootstrap F0: it is durable before anything is sent).
+/// Loads the metadata directory's identity and checks it against `config`, or creates it at the first startup. The
+/// identity is durable before any message is sent (rule F0 of the bootstrap model).
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
     let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();

@@ -1,4 +1,4 @@
-//! Messages between the metadata cores of different nodes.
+//! The messages that nodes exchange to run the metadata quorum.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,26 +16,28 @@ use crate::protocol::Uuid;
 /// A quorum message. Except for `Hello` and `Welcome`, messages from another cluster are ignored.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Message {
-    /// A bootstrap message to the listed controllers, from each other and from empty nodes.
+    /// A message for forming or joining a cluster. The nodes in `--controllers` receive it from each other and from
+    /// nodes that have no cluster yet.
     Hello(Hello),
-    /// Tells a node which running cluster to join: its bootstrap record and all cluster epochs after the first. Sent to
-    /// an empty node that is not an initial voter, and to a node in an older cluster epoch.
+    /// Tells a node which running cluster to join: its id and initial voters, and one epoch id for each
+    /// `force-standalone` in its history. Sent to a new node that is not an initial voter, and to a node that missed a
+    /// `force-standalone`.
     Welcome(BootstrapRecord, Vec<u32>),
-    /// A Raft message between voters, with the highest [`NodeHeartbeat::stored`] that the receiver's directory has
-    /// reported to the sender.
+    /// A Raft message between voters, with the highest log index that the receiver has reported as durable
+    /// ([`NodeHeartbeat::stored`]). A receiver with a shorter log thereby learns that its disk is an older copy.
     Raft(raft::eraftpb::Message, u64),
     /// A heartbeat, sent by every node to each voter.
     NodeHeartbeat(NodeHeartbeat),
     /// A heartbeat from the active controller.
     ControllerHeartbeat(ControllerHeartbeat),
-    /// A broker's registration request, with the controller's nonce echoed.
+    /// A broker's registration request, with the latest nonce from the controller as proof that the request is recent.
     Register(Box<Registration>, u64),
     /// The reason why a broker is not registered. Sent by the active controller, or by another voter if the broker has
     /// the same node id as the controller.
     NotRegistered(String),
     /// Committed entries for a non-voter: the index of the first, then each entry's term and data.
     Entries(u64, Vec<(u64, Bytes)>),
-    /// Part of a snapshot, for a node that is behind the controller's retained entries.
+    /// One chunk of a metadata snapshot, for a node that needs log entries that the controller no longer has.
     Snapshot(SnapshotPart),
     /// A request forwarded to the active controller.
     Request(ForwardedRequest),
@@ -66,7 +68,8 @@ pub(super) struct NodeHeartbeat {
     pub sent: Instant,
     /// The id of the data directory that holds the node's metadata log.
     pub directory_id: Uuid,
-    /// True if the node's latest image lists it as a voter. Otherwise it needs entries sent outside of Raft.
+    /// True if the node's latest metadata lists it as a voter. Raft replicates only to voters, so the controller sends
+    /// entries to other nodes separately.
     pub has_vote: bool,
     /// Index of the last committed entry in the node's own log. That log never becomes shorter than this.
     pub stored: u64,
@@ -100,7 +103,8 @@ fields!(ControllerHeartbeat { term, committed, nonce, lease });
 pub struct Lease {
     /// When the broker sent the acknowledged heartbeat, on its own clock.
     pub sent: Instant,
-    /// How long the controller had gone without hearing from a majority of voters. The lease is shortened by this.
+    /// How long the controller had gone without hearing from a majority of voters. The lease is shortened by this,
+    /// because another controller may have taken over in that time.
     pub unconfirmed: Duration,
 }
 fields!(Lease { sent, unconfirmed });
@@ -121,7 +125,7 @@ fields!(SnapshotPart { index, term, number, count, records });
 /// A request forwarded to the controller. It may be delivered more than once.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct ForwardedRequest {
-    /// Sequence number of the request within the sending incarnation, for deduplication.
+    /// Sequence number of the request within the sending process, for deduplication.
     pub number: u64,
     /// The lowest request number that the sender still waits for. Cached replies below it can be dropped.
     pub oldest: u64,

@@ -40,7 +40,7 @@ pub(crate) const METADATA_DIRECTORY: &str = "@metadata";
 /// Maximum number of controller requests that share one metadata log append.
 pub(crate) const MAX_REQUESTS_PER_COMMIT: usize = 1024;
 
-/// The term written to the metadata log in single-node mode.
+/// The placeholder Raft term written to the metadata log in single-node mode, which has no elections.
 const TERM: i32 = 0;
 /// Target size of one frame of a metadata snapshot, in bytes.
 const SNAPSHOT_FRAME_BYTES: usize = 1 << 20;
@@ -85,7 +85,7 @@ pub(crate) struct SingleNodeController {
     io: Io,
     controller: Controller,
     log: MetadataLog,
-    /// Changes since the last image was returned for publishing.
+    /// The metadata changes that have not yet been returned to the caller with a new image.
     delta: MetadataDelta,
 }
 
@@ -212,7 +212,7 @@ impl SingleNodeController {
         }
     }
 
-    /// Makes the draft's records durable, then installs its state as the current controller.
+    /// Makes the uncommitted records in `draft` durable, then switches to the controller state that includes them.
     async fn commit(&mut self, draft: Draft) -> io::Result<()> {
         let Draft { mut controller, payload, records } = draft;
         if records.is_empty() {

@@ -21,10 +21,11 @@ use crate::link::frame::Sender;
 use crate::metadata::MetadataImage;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
-/// A peer incarnation is dropped after this long without a heartbeat. At most `MAX_PEERS` are tracked.
+/// Another node's process is forgotten after this long without a heartbeat. At most `MAX_PEERS` are tracked.
 const PEER_EXPIRY: Duration = Duration::from_secs(120);
 const MAX_PEERS: usize = 4096;
-/// Maximum time that a reply is held while waiting for brokers to publish its metadata.
+/// Maximum time that a controller reply is delayed so that all brokers can first make the change visible to their
+/// clients.
 const MAX_REPLY_HOLD: Duration = Duration::from_millis(500);
 /// Maximum size of the entries in one message, in bytes.
 const WINDOW_BYTES: u64 = 4 << 20;
@@ -105,7 +106,7 @@ impl Publisher {
         }
     }
 
-    /// Returns all peer incarnations that sent a heartbeat recently.
+    /// Returns the identities of all node processes that sent a heartbeat recently.
     pub(super) fn senders(&self) -> impl Iterator<Item = Sender> {
         self.peers.values().map(|it| it.sender)
     }
@@ -178,8 +179,8 @@ impl Publisher {
         Err(ApiError::new(ErrorCode::RequestTimedOut, reason))
     }
 
-    /// Queues a reply that is based on the image at `offset`. If clients depend on that image, the reply waits until
-    /// all brokers have published it.
+    /// Queues a controller reply that reflects the metadata at `offset`. A reply to a client's change waits briefly
+    /// until all brokers serve that metadata, so that the client sees the change on any broker.
     pub(super) fn hold(&mut self, to: Requester, offset: i64, reply: ControllerReply) {
         let is_for_clients = !matches!(
             reply,
@@ -191,7 +192,8 @@ impl Publisher {
         self.held.push_back(HeldReply { to, offset, reply, until });
     }
 
-    /// Takes the replies whose image all unfenced brokers have published, or whose hold time has expired.
+    /// Takes the delayed controller replies that can now be sent: all unfenced brokers serve the changed metadata, or
+    /// the maximum delay has passed.
     pub(super) fn release(&mut self, image: &MetadataImage) -> Vec<(Sender, Message)> {
         if self.held.is_empty() {
             return Vec::new();
@@ -213,8 +215,8 @@ impl Publisher {
         VecDeque::into_iter(due).map(cache_reply).collect()
     }
 
-    /// Returns the entries or snapshot parts to send to lagging peers. The Raft leader calls this even before it is the
-    /// active controller, because it may need a lagging voter to get there.
+    /// Returns the log entries or snapshot chunks to send to lagging nodes. A new Raft leader calls this even before it
+    /// is the active controller: it must first commit an entry, which may require a lagging voter to catch up.
     pub(super) fn metadata_to_send(&mut self, active: &QuorumController, log: &RaftLog) -> Vec<(Sender, Message)> {
         let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
         self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_CACHE_TTL);

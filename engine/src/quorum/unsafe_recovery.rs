@@ -12,12 +12,12 @@ use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPO
 use crate::metadata::{MetadataImage, MetadataRecord, random_id};
 use crate::protocol::Uuid;
 
-/// Added to the next producer id to skip ids issued in lost entries. [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the term
-/// and the metadata offset.
+/// How many producer ids `force-standalone` skips, so that ids allocated in lost metadata entries are not reused.
+/// [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the Raft term and the metadata offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
-/// A stopped node on which `force-standalone` can run: a voter, or a former voter that was marked as restored and has
-/// not regained its vote.
+/// A stopped node that `force-standalone` can turn into the only voter after the quorum is lost. It is a voter, or a
+/// former voter that lost its vote through `mark-restored`.
 pub struct Survivor {
     log: RaftLog,
     identity: Identity,
@@ -101,7 +101,8 @@ impl Survivor {
     }
 }
 
-/// Resets a node to empty, with a new directory id, if its bootstrap can never reach a majority (bootstrap F6).
+/// Abandons a failed attempt to form a cluster, one whose initial voters can never reach a majority. Clears the node's
+/// metadata log and gives it a new directory id (rule F6 of the bootstrap model).
 ///
 /// # Errors
 /// If the node has not recorded that its bootstrap failed, or on an I/O error. The message is meant for the operator.
@@ -132,9 +133,9 @@ pub async fn abort_bootstrap(io: &Io, directory: &Path) -> io::Result<()> {
     Err(io::Error::other(error))
 }
 
-/// Gives a restored disk a new directory id, so that it loses its vote and its ISR and ELR memberships: it cannot know
-/// what it acknowledged after the copy was made. A voter's metadata is saved, in case most voters are marked and no
-/// other copy remains. Returns the node id.
+/// Marks a disk as restored from a backup, and returns the node id. The disk may be missing data that the node
+/// acknowledged, so it gets a new directory id, which ends its quorum vote and its ISR and ELR memberships. A voter's
+/// metadata is saved, in case most voters are marked and no other copy remains.
 ///
 /// # Errors
 /// If the node is the only voter or not part of a cluster, or on an I/O error. The message is meant for the operator.

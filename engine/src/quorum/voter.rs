@@ -35,11 +35,11 @@ const HEARTBEAT_TICKS: usize = 2;
 /// Minimum election timeout, in ticks. The actual timeout is random, up to twice this.
 const ELECTION_TICKS: usize = 12;
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// When the leader is known to be dead, the other voters campaign in id order at this spacing. Each tries once more
-/// after `CAMPAIGN_RETRY_DELAY`.
+/// When the leader is known to be dead, the other voters start elections this far apart, in id order, to avoid a split
+/// vote. Each tries once more after `CAMPAIGN_RETRY_DELAY`.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(40);
 const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Minimum interval between writes of the other voters' progress to the log.
+/// Minimum interval between writes that persist how far each other voter has stored the Raft log.
 const PEER_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The Raft message types that voters exchange. The array index is the type's code on the wire.
@@ -92,8 +92,8 @@ pub(super) struct Voter {
     nodes: BTreeMap<u64, i32>,
     /// When each voter last responded to this node as the leader.
     last_response: BTreeMap<u64, Instant>,
-    /// The other voters' durable progress (see [`RaftLogRecord::PeerProgress`]). The next field is the earliest time to
-    /// persist it again.
+    /// The last committed index that each other voter has reported as durable (see [`RaftLogRecord::PeerProgress`]).
+    /// `peer_progress_due` is the earliest time to persist this map again.
     peer_progress: BTreeMap<u64, u64>,
     peer_progress_due: Instant,
     /// The local image that is being installed as a Raft snapshot.
@@ -107,8 +107,9 @@ pub(super) struct Voter {
     campaigns: Vec<Instant>,
 }
 
-/// Detects that the core was paused for longer than the maximum election timeout. Waiting for the disk does not count:
-/// sockets are still read then, and the other voters' disks may be just as slow.
+/// Detects that this thread did not run for longer than the maximum election timeout, after which a Raft leader must
+/// assume that it was replaced. Waiting for the disk does not count: sockets are still read then, and the other voters'
+/// disks may be just as slow.
 struct PauseDetector {
     last: Cell<Instant>,
     was_paused: Cell<bool>,
@@ -134,8 +135,8 @@ impl PauseDetector {
 }
 
 impl Voter {
-    /// Starts Raft from `log`, which must have a bootstrap record. Its directories are the initial voters (bootstrap
-    /// F4).
+    /// Starts Raft from `log`, which must contain the bootstrap record that names the initial voters (rule F4 of the
+    /// bootstrap model).
     pub(super) fn new(io: &Io, log: RaftLog) -> Voter {
         let (identity, bootstrap) = log
             .persistent()
@@ -245,7 +246,8 @@ impl Voter {
         (raft.state == StateRole::Leader && raft.apply_to_current_term()).then_some(raft.term)
     }
 
-    /// Advances Raft's timers. A pause counts as a single tick, because no messages were read during it.
+    /// Advances Raft's timers. However long the process was paused, only one tick passes: no messages were read in that
+    /// time, so silence does not mean that a peer has failed.
     pub(super) fn tick(&mut self) {
         let now = self.io.now();
         // A sole voter need not wait for the election timeout.
@@ -275,7 +277,7 @@ impl Voter {
         self.node.raft.raft_log.committed.min(self.node.store().persistent().last_index())
     }
 
-    /// Records the [`Voter::stored`] index reported by the node with `directory_id`.
+    /// Records the last committed index that the node with `directory_id` reports as durable (its [`Voter::stored`]).
     pub(super) fn on_stored(&mut self, directory_id: Uuid, stored: u64) {
         let id = raft_id(directory_id);
         if id != self.node.raft.id && stored > self.peer_progress.get(&id).copied().unwrap_or(0) {
@@ -283,7 +285,8 @@ impl Voter {
         }
     }
 
-    /// Periodically persists the other voters' progress, so that it survives a power loss on all voters.
+    /// Periodically persists how far each other voter has stored the log. A disk restored from an older copy can then
+    /// be detected even after all voters have lost power.
     ///
     /// # Errors
     /// If the disk has failed.
@@ -299,8 +302,9 @@ impl Voter {
         self.log().append(vec![record]).await
     }
 
-    /// Detects that the local log is an older copy. Returns the index of an entry that this directory once had but no
-    /// longer has, according to `message` or to `stored`, the progress that its sender remembers.
+    /// Detects that the local log was restored from an older copy: returns the index of an entry that this node once
+    /// acknowledged but no longer has. The evidence is the commit index in a leader's heartbeat, or `stored`, the index
+    /// that the sender remembers this node reporting as durable.
     pub(super) fn lost_entry(&self, message: &Message, mut stored: u64) -> Option<u64> {
         if planted!(OlderDiskVotes) {
             stored = 0;
@@ -311,8 +315,8 @@ impl Voter {
         (message.to == raft.id && acknowledged > raft.raft_log.last_index()).then_some(acknowledged)
     }
 
-    /// Passes a message from node `from` to Raft. The caller must have checked `lost_entry` first. Messages addressed
-    /// to another directory of this node are ignored.
+    /// Passes a message from node `from` to Raft. The caller must first rule out a restored disk with `lost_entry`.
+    /// Raft ids are tied to data directories, so messages meant for another disk of this node are ignored.
     pub(super) fn step(&mut self, from: i32, mut message: Message, active: &QuorumController) {
         let raft = &self.node.raft;
         // Accept an unknown Raft id: the sender may have become a voter in an entry that this node does not have yet.
@@ -342,7 +346,7 @@ impl Voter {
         match self.node.step(message) {
             // `StepPeerNotFound` means that the sender is no longer a voter.
             Ok(()) | Err(raft::Error::StepPeerNotFound) => {}
-            Err(error) => unreachable!("Raft rejected a peer message that is neither local nor a proposal: {error}"),
+            Err(error) => unreachable!("the Raft library unexpectedly rejected a message from another voter: {error}"),
         }
     }
 

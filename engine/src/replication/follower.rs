@@ -5,21 +5,23 @@ use super::LogView;
 use super::message::{Append, AppendResponse};
 use crate::log::CompactionBounds;
 
-/// The action that a follower must take for an append.
+/// The next action that a follower must take to process batches pushed by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Truncate the log at this offset. The truncation must be durable no later than the records that replace it
-    /// (replication R2).
+    /// Truncate the log at this offset. The truncation must be durable no later than the records appended after it
+    /// (rule R2 of the replication model).
     Truncate(i64),
-    /// Durably empty the log and restart at this offset, because it cannot be continued: the leader has deleted the
-    /// next records (replication R19) or removed tombstones that it needs (compaction K4, K5).
+    /// Durably empty the log and restart replication at this offset. The follower cannot catch up otherwise, because
+    /// the leader has deleted the next records or compacted away tombstones that the follower has not seen (model
+    /// rules: replication R19, compaction K4 and K5).
     Empty(i64),
-    /// Durably adopt these compaction offsets before taking compacted batches (compaction K5, K7).
+    /// Persist these offsets, which record how far the leader has compacted its log, before appending its compacted
+    /// batches (rules K5 and K7 of the compaction model).
     Inherit(CompactionBounds),
     /// Append the batches from this offset, which is the log end offset.
     Append(i64),
-    /// The append would truncate committed records from this offset, which replication S2 forbids. The leader has lost
-    /// records without the controller knowing.
+    /// Following the leader would truncate committed records from this offset, which must never happen (invariant S2 of
+    /// the replication model). The leader has lost records without the controller knowing.
     Contradicts(i64),
     /// The log already contains the whole append.
     Done,
@@ -34,7 +36,8 @@ pub(super) struct Follower {
     pub leader: i32,
     /// The log is known to match the leader's up to this offset. `None` until an append has matched.
     matched: Option<i64>,
-    /// The (start, end) offsets last acknowledged to the leader in `round`.
+    /// The (start, end) offsets last acknowledged to the leader. Cleared when the leader restarts sending, so that the
+    /// acknowledgement is repeated.
     acknowledged: Option<(i64, i64)>,
     round: u32,
     /// True once an append from this leader has been evaluated.
@@ -46,16 +49,18 @@ impl Follower {
         Follower { leader, matched: None, acknowledged: None, round: 0, has_begun: false }
     }
 
-    /// Returns true if either log may have been compacted on the basis of records that the other lost in an unclean
-    /// election. Matching epochs then do not imply matching contents.
+    /// Returns true if compaction and an unclean election may have made this log differ from the leader's even where
+    /// their leader epochs match. One replica may have compacted a record away in favour of a newer one that the
+    /// election then discarded.
     pub(super) fn may_differ_in_holes(&self, append: &Append, log: LogView<'_>) -> bool {
         let (own, leader) = (log.bounds.holes, append.bounds.holes);
         let has_holes = if log.start == log.end { own > leader } else { own.max(leader) > log.start };
         !self.has_begun && has_holes && log.epoch_at(log.end - 1) < append.unclean_epoch
     }
 
-    /// Compares an append with the log and returns the action to take (replication R5: accept only if the preceding
-    /// epoch matches; R6: truncate only on proof of divergence).
+    /// Compares the leader's append with the local log and returns the action to take. Batches are accepted only if the
+    /// preceding record has the same leader epoch in both logs. The log is truncated only where it provably diverges
+    /// (rules R5 and R6 of the replication model).
     pub(super) fn on_append(&mut self, append: &Append, high_watermark: &mut i64, log: LogView<'_>) -> Step {
         self.has_begun = true;
         if planted!(FollowerHwUnmatched) {
@@ -136,7 +141,8 @@ impl Follower {
         (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Respond(append.mismatch(log)) })
     }
 
-    /// Returns true if no append has matched in this epoch, so nothing has been or is about to be acknowledged.
+    /// Returns true if the log has not yet been found to match the current leader's at any offset. The follower then
+    /// has acknowledged nothing to that leader, and is not about to.
     pub(super) fn has_matched_nothing(&self) -> bool {
         self.matched.is_none()
     }
@@ -165,9 +171,9 @@ fn accept(append: &Append, log: LogView<'_>) -> Step {
     }
 }
 
-/// Returns the compaction offsets that the log must have in order to take the append's batches. Returns `None` if the
-/// log could then keep a value whose tombstone the leader has removed. Implements compaction K4 (catch-up), K5
-/// (rebuild) and K7 (inheriting holes).
+/// Returns the compaction progress that the follower must record before it appends the leader's batches, which may
+/// already be compacted. Returns `None` if the follower must start over with an empty log, because it could otherwise
+/// keep a value whose tombstone the leader has removed (rules K4, K5 and K7 of the compaction model).
 fn inherited_bounds(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
     let (leader, end, mut own) = (append.bounds, log.end, log.bounds);
     let has_holes = end < leader.holes;

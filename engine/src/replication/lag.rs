@@ -7,11 +7,12 @@ use crate::io::Instant;
 
 /// A replica is slow if it takes this many times longer than the slowest other in-sync replica.
 const SLOW_FACTOR: u32 = 8;
-/// A latency below [`ReplicationTimeouts::lag`] divided by this is never slow, so that a more distant rack is not
-/// penalized.
+/// A replica never counts as slow while its latency is below [`ReplicationTimeouts::lag`] divided by this number. This
+/// keeps a healthy replica in a more distant rack in the ISR.
 const NEGLIGIBLE_LAG_DIVISOR: u32 = 100;
-/// Consecutive slow appends needed to count as lagging. An append counts once for each such fraction of
-/// [`ReplicationTimeouts::lag`] that it takes, up to half the total, because a slower replica yields fewer samples.
+/// The number of consecutive slow appends after which a replica can count as lagging. A very slow replica completes few
+/// appends, so long ones weigh more: an append counts once per tenth of [`ReplicationTimeouts::lag`] that it takes, up
+/// to five times.
 const SLOW_APPENDS: u32 = 10;
 
 /// Measures how long one replica takes to store the leader's appends, and decides whether it is lagging.
@@ -19,7 +20,7 @@ const SLOW_APPENDS: u32 = 10;
 pub(super) struct LagTracker {
     /// The measurement in progress: a leader log end offset that the replica has not reached, and when the wait began.
     outstanding: Option<(i64, Instant)>,
-    /// The result of the last completed measurement.
+    /// How long the replica took to store the most recently timed append.
     latency: Duration,
     is_compared: bool,
     /// The current streak of slow appends: its start, the time of the latest one, and their weighted count.
@@ -27,8 +28,8 @@ pub(super) struct LagTracker {
 }
 
 impl LagTracker {
-    /// Completes the current measurement if `durable_end` has reached its target, and starts a new one if the replica
-    /// is behind `log_end`.
+    /// Times how long the replica takes to reach the leader's log end. Stops the running timer once `durable_end`
+    /// reaches the offset being waited for, and starts a new one if the replica is behind `log_end`.
     pub(super) fn update(&mut self, now: Instant, durable_end: i64, log_end: i64) {
         if let Some((_, since)) = self.outstanding.take_if(|(end, _)| *end <= durable_end) {
             (self.latency, self.is_compared) = (now.since(since), false);
@@ -40,8 +41,8 @@ impl LagTracker {
         self.latency
     }
 
-    /// Compares the latest measurement, once, with the latency of the slowest other replica, and extends or ends the
-    /// slow streak.
+    /// Decides whether the last timed append was slow compared with the slowest other replica, and updates the count of
+    /// consecutive slow appends. Each append is counted only once.
     pub(super) fn compare(&mut self, now: Instant, slowest_other: Duration, timeouts: ReplicationTimeouts) {
         if !std::mem::replace(&mut self.is_compared, true) {
             let is_slow = self.latency > (slowest_other * SLOW_FACTOR).max(timeouts.lag / NEGLIGIBLE_LAG_DIVISOR);

@@ -29,7 +29,8 @@ pub(super) struct Leader {
     partition_epoch: i32,
     /// The effective minimum ISR size. Nothing is committed while the ISR is smaller.
     min_isr: usize,
-    /// True if an unclean election is possible, which no follower would have to report to this leader.
+    /// True if the partition allows unclean elections. A replica outside the ISR could then take over without this
+    /// leader hearing of it from a follower.
     allows_unclean: bool,
     followers: Vec<Progress>,
     request: Option<PendingIsrChange>,
@@ -38,7 +39,7 @@ pub(super) struct Leader {
     /// The current streak of produces rejected because of the local disk: its start, the latest rejection, and the log
     /// end offset at that time.
     storage_errors: Option<(Instant, Instant, i64)>,
-    /// No leadership handover is requested before this time.
+    /// The earliest time at which this leader may ask to give up leadership because of a slow or failing disk.
     pub no_handover_until: Option<Instant>,
 }
 
@@ -49,7 +50,8 @@ struct PendingIsrChange {
     next_at: Instant,
 }
 
-/// The leader's view of one follower incarnation.
+/// The leader's record of one follower's replication progress and ISR membership. The progress is reset when the
+/// follower restarts.
 #[derive(Debug)]
 struct Progress {
     peer: BrokerIncarnation,
@@ -64,9 +66,10 @@ struct Progress {
     durable_start: i64,
     /// The first offset of the next append to send.
     next: i64,
-    /// Incremented whenever `next` is reset, so that mismatches and rejections of earlier appends are ignored.
+    /// An attempt counter that is sent with each append and incremented whenever sending restarts from another offset.
+    /// Error responses that carry an older value are ignored.
     round: u32,
-    /// The log start offset and high watermark last sent in this round.
+    /// The log start offset and high watermark last sent to the follower. `None` if they must be sent again.
     last_sent: Option<(i64, i64)>,
     /// Nothing is sent to the follower before this time.
     paused_until: Instant,
@@ -133,14 +136,15 @@ impl Leader {
         }
     }
 
-    /// Updates followers and the ISR from one image (replication R11). A new follower incarnation loses its progress
-    /// (R8), and a newer partition epoch ends the pending ISR change (R9).
+    /// Updates the followers and the ISR from one metadata image. The progress of a restarted follower is forgotten,
+    /// and a newer partition epoch ends the pending ISR change (rules R8, R9 and R11 of the replication model).
     pub(super) fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, min_insync_replicas, allows_unclean_election } = metadata;
         assert_eq!(
             (state.leader, state.leader_epoch),
             (self.own.broker, self.epoch),
-            "replication S8: a leader epoch must have only one leader"
+            "the metadata disagrees with this leader about the partition's leader or leader epoch (model \
+             rule: replication S8)"
         );
         assert!(state.partition_epoch >= self.partition_epoch, "the partition epoch must not decrease between images");
         let is_newer = state.partition_epoch > self.partition_epoch;
@@ -213,15 +217,17 @@ impl Leader {
         self.in_isr().count() + 1 >= self.min_isr
     }
 
-    /// Returns the offset that can be committed (replication R7: the lowest durable end in the maximal ISR). `None`
-    /// while under min ISR, because ELR members are then electable but not waited for.
+    /// Returns how far the high watermark may advance: the offset up to which all current and proposed ISR members have
+    /// flushed (rule R7 of the replication model). Returns `None` while the ISR is below its minimum size. Eligible
+    /// leader replicas outside the ISR can be elected then, and would be missing any newly committed records.
     pub(super) fn committable_end(&self, log: LogView<'_>) -> Option<i64> {
         let ends = self.in_maximal_isr().map(|follower| follower.durable_end.unwrap_or(0));
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
     }
 
-    /// Returns the lowest durable log start offset. ELR members count too, because electing one would make deleted
-    /// records reappear (replication R19).
+    /// Returns the lowest durable log start offset among the replicas that could become leader. That includes eligible
+    /// leader replicas (ELR): electing one that still has deleted records would make them reappear (rule R19 of the
+    /// replication model).
     pub(super) fn low_watermark(&self, log: LogView<'_>) -> i64 {
         let in_elr = self.followers.iter().filter(|follower| follower.is_in_elr);
         self.in_maximal_isr().chain(in_elr).map(|follower| follower.durable_start).fold(log.start, i64::min)
@@ -237,8 +243,9 @@ impl Leader {
         self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
-    /// Returns true if the leader may serve clients. Without a controller lease, it needs contact with every electable
-    /// follower, since any of them would fence it on taking over.
+    /// Returns true if the leader may serve clients, because it has evidence that it was not replaced. Either its lease
+    /// from the controller is valid, or it is in contact with every follower that could be elected, each of which would
+    /// report having taken over.
     pub(super) fn may_serve(&self, now: Instant, lease: &LeaderLease) -> bool {
         let mut electable =
             self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_proposed).peekable();
@@ -256,8 +263,8 @@ impl Leader {
         self.followers.iter_mut().find(|follower| follower.peer.broker == broker)
     }
 
-    /// Returns the next offsets to send to `broker`, if any are due. The range is empty only at the log end
-    /// (replication R3).
+    /// Returns the next offsets to send to `broker`, if any are due. The range is empty only at the log end, because a
+    /// follower takes an empty append to mean that the leader's log ends there (rule R3 of the replication model).
     pub(super) fn to_send(
         &self,
         now: Instant,
@@ -287,7 +294,8 @@ impl Leader {
         assert!(offsets.end <= log.end_of_epoch_at(offsets.start), "an append must not span leader epochs");
         assert!(
             offsets.start < offsets.end || offsets.start == log.end,
-            "replication R3: an empty append is allowed only at the log end offset"
+            "a leader may send an append without batches only at its log end offset (model rule: replication \
+             R3)"
         );
         (follower.next, follower.last_sent) = (offsets.end, Some((log.start, committed.high_watermark)));
         Append {
@@ -305,7 +313,8 @@ impl Leader {
         }
     }
 
-    /// Starts a new round with an empty append at the log end. It is cheap, and the response tells where to resume.
+    /// Restarts replication to `broker` with a cheap probe: an append without batches at the log end. The response
+    /// tells the leader where to resume.
     pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
         self.follower(broker).into_iter().for_each(|follower| follower.restart_from(log.end));
     }
@@ -314,8 +323,8 @@ impl Leader {
         self.follower(broker).into_iter().for_each(|follower| follower.paused_until = until);
     }
 
-    /// Updates a follower's progress from its response (replication R8: only responses of the registered incarnation in
-    /// this epoch count).
+    /// Updates a follower's progress from its response. Ignores responses from another leader epoch, or from a process
+    /// other than the one registered for that broker (rule R8 of the replication model).
     pub(super) fn on_response(
         &mut self,
         now: Instant,
@@ -477,8 +486,9 @@ impl Leader {
         }
     }
 
-    /// Withdraws a rejected ISR change by proposing the current ISR, which bumps the partition epoch. Until then a
-    /// resent copy of the rejected request could still be accepted (replication R9).
+    /// Cancels a rejected ISR change. The request may have been sent more than once, and the controller could still
+    /// accept a delayed copy. The leader therefore proposes the unchanged ISR, which bumps the partition epoch and
+    /// invalidates all copies (rule R9 of the replication model).
     pub(super) fn withdraw(&mut self, rejected: &IsrChange) {
         if planted!(NoWithdraw) {
             return;

@@ -12,12 +12,12 @@ use super::BrokerIncarnation;
 use crate::io::Instant;
 use crate::protocol::Uuid;
 
-/// After a gap, a peer counts as in contact only once its keep-alives have been arriving for the lease divided by this.
-/// The first ones may have been buffered in a socket while this process was paused, with fencing responses queued after
-/// them. On a new connection, fencing responses come only in reply to appends.
+/// When a peer's keep-alives resume after a gap, they are ignored for the lease duration divided by this number. That
+/// leaves time to learn from the peer that this broker was replaced as a leader. After a process pause, such a notice
+/// may be queued in the socket behind old keep-alives; on a new connection, it comes only in reply to an append.
 const SETTLE_DIVISOR: u32 = 4;
 
-/// The keep-alive history of one peer incarnation.
+/// Tracks the keep-alives received from one process of another broker.
 #[derive(Debug, Clone, Copy)]
 struct PeerContact {
     incarnation: Uuid,
@@ -26,8 +26,8 @@ struct PeerContact {
     valid_from: Instant,
 }
 
-/// A broker's controller lease and its last contact with each peer. The clock used must keep running while the host is
-/// suspended.
+/// Tracks a broker's recent contact with the controller and with other brokers, which determines whether it may still
+/// act as a partition leader. The clock used must keep running while the host is suspended.
 #[derive(Debug)]
 pub struct LeaderLease {
     lease: Duration,
@@ -43,13 +43,14 @@ impl LeaderLease {
     }
 
     /// Extends the lease after the active controller accepted a heartbeat sent at `sent` without reporting this broker
-    /// as fenced. `unconfirmed`, the time since the controller last heard from a quorum majority, is subtracted,
-    /// because a successor may have started counting the lease then.
+    /// as fenced. The lease is shortened by `unconfirmed`, the time since the controller last heard from a quorum
+    /// majority: a new controller may have been timing this broker out for that long.
     pub fn on_heartbeat_response(&mut self, sent: Instant, unconfirmed: Duration) {
         self.controller_until = self.controller_until.max(sent + self.lease.saturating_sub(unconfirmed));
     }
 
-    /// Records a keep-alive, which implies that the peer has already sent all its pending fencing responses.
+    /// Records a keep-alive from another broker. A broker sends one only after it has reported every partition in which
+    /// it knows this broker to be replaced as leader.
     pub fn on_keep_alive(&mut self, now: Instant, from: BrokerIncarnation) {
         let mut valid_from = match self.contact_of(from) {
             Some(contact) if now.since(contact.last) < self.lease => contact.valid_from,
@@ -69,15 +70,15 @@ impl LeaderLease {
         now < self.controller_until
     }
 
-    /// Returns true if exactly this incarnation sent a keep-alive within the lease duration. Another incarnation of the
-    /// broker does not count, as it may not know its former leaders.
+    /// Returns true if exactly this broker process sent a keep-alive within the lease duration. A restarted process
+    /// does not count: it may have forgotten that it followed this broker, and so would not report a leader change.
     pub fn is_in_contact(&self, now: Instant, peer: BrokerIncarnation) -> bool {
         self.contact_of(peer)
             .is_some_and(|contact| contact.last >= contact.valid_from && now.since(contact.last) < self.lease)
     }
 
-    /// Returns true if the peer's lease, counted from its last keep-alive, expires within `margin` before or after
-    /// `now`.
+    /// Returns true if contact with `peer` is about to time out or has just done so: the age of its last keep-alive is
+    /// within `margin` of the lease duration.
     pub fn is_near_expiry(&self, now: Instant, peer: BrokerIncarnation, margin: Duration) -> bool {
         self.contact_of(peer).is_some_and(|contact| now.since(contact.last).abs_diff(self.lease) < margin)
     }

@@ -14,13 +14,14 @@ pub enum Message {
     Appends(Vec<(PartitionId, (Append, Vec<Bytes>))>),
     /// From a follower: responses to appends, per partition.
     Responses(Vec<(PartitionId, AppendResponse)>),
-    /// The sender is alive and has sent all its pending fencing responses.
+    /// The sender is alive, and has already reported every partition in which it knows the receiver to be replaced as
+    /// leader.
     KeepAlive,
 }
 variants!(Message { 1 => Appends(appends), 2 => Responses(responses), 3 => KeepAlive });
 
-/// The header of a leader's append, sent with zero or more batches. It stays valid if delayed or delivered twice
-/// (replication R3).
+/// The header with which a leader pushes zero or more batches of a partition to a follower. It is safe to process even
+/// if delayed or delivered twice (rule R3 of the replication model).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Append {
     /// The sender's leader epoch.
@@ -82,10 +83,10 @@ impl Append {
 pub enum AppendResponse {
     /// `(leader epoch, start, end)`: the follower has this offset range of the leader's log on stable storage.
     Durable(i32, i64, i64),
-    /// The append of this (leader epoch, round) does not continue the follower's log. Carries that log's start offset,
-    /// end offset and leader epochs.
+    /// The leader's batches do not continue the follower's log. Carries the append's (leader epoch, attempt counter),
+    /// then the follower's start offset, end offset and leader epochs, from which the leader finds where to resume.
     Mismatch((i32, u32), i64, i64, LeaderEpochs),
-    /// The follower could not accept the append of this (leader epoch, round), for the given reason.
+    /// The follower could not accept an append. Carries the append's (leader epoch, attempt counter) and the reason.
     Rejected((i32, u32), AppendError),
     /// The follower knows this leader epoch, so a leader of an older epoch must step down.
     Fenced(i32),

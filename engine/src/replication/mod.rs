@@ -31,7 +31,8 @@ use leader::Leader;
 use lease::LeaderLease;
 use message::{Append, AppendResponse};
 
-/// Maximum number of times that the backoff between leadership handovers is doubled.
+/// Caps the exponential backoff between a leader's attempts to give up leadership because of a slow or full disk: the
+/// delay doubles at most this many times.
 const MAX_HANDOVER_BACKOFF_SHIFT: u32 = 6;
 
 /// The current offsets and leader epochs of a replica's log.
@@ -41,7 +42,7 @@ pub struct LogView<'a> {
     pub start: i64,
     /// The log end offset, exclusive.
     pub end: i64,
-    /// All offsets below this are on stable storage (replication R2: the contiguous flushed prefix).
+    /// All offsets below this are on stable storage, without gaps (rule R2 of the replication model).
     pub durable_end: i64,
     /// The leader epoch in which each offset was written.
     pub epochs: &'a LeaderEpochs,
@@ -114,12 +115,12 @@ pub struct Replica {
     role: Role,
     /// The leader epoch in the latest applied metadata image.
     applied_epoch: i32,
-    /// True if the latest image has this replica in neither the ISR nor the ELR.
+    /// True if the latest metadata lists this replica neither in the ISR nor among the eligible leader replicas (ELR).
     is_unelectable: bool,
     /// Former leaders of this replica that may not know yet that they were replaced.
     deposed: Vec<i32>,
-    /// Number of leadership handovers requested since this replica last appended records as leader. Determines the
-    /// handover backoff.
+    /// How often this replica has asked to give up leadership since it last appended records as leader. Each request
+    /// lengthens the delay before the next.
     handovers: u32,
 }
 
@@ -131,8 +132,8 @@ enum Role {
 }
 
 impl Replica {
-    /// Creates a replica from its recovered log and checkpointed high watermark (replication R12: no role after a
-    /// restart).
+    /// Creates a replica from its recovered log and checkpointed high watermark. It is neither leader nor follower
+    /// until it applies new metadata (rule R12 of the replication model).
     pub fn new(own: BrokerIncarnation, checkpointed: StoredWatermark, log: LogView<'_>) -> Replica {
         assert_eq!(log.durable_end, log.end, "a recovered log must be fully durable before it is replicated");
         let committed =
@@ -149,7 +150,8 @@ impl Replica {
         }
     }
 
-    /// Applies a metadata image (replication R11: as a whole). Images must come in order, but some may be skipped.
+    /// Updates the replica's role, leader epoch and ISR together from one metadata image (rule R11 of the replication
+    /// model). Images must come in order, but some may be skipped.
     pub fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, .. } = metadata;
         let mut is_registered = image.incarnation(self.own.broker) == Some(self.own.incarnation);
@@ -189,8 +191,8 @@ impl Replica {
         (self.epoch, self.role) = (epoch, Role::Follower(Follower::new(leader)));
     }
 
-    /// Resets the high watermark on seeing a newer unclean epoch (replication R22: an unclean election voids what was
-    /// committed before).
+    /// Resets the high watermark on learning of a new unclean leader election, whose leader may be missing committed
+    /// records (rule R22 of the replication model). `unclean_epoch` is the leader epoch that began with that election.
     fn observe_unclean_epoch(&mut self, unclean_epoch: i32, log: LogView<'_>) {
         if unclean_epoch > self.committed.unclean_epoch {
             let mut high_watermark = log.start;
@@ -201,7 +203,8 @@ impl Replica {
         }
     }
 
-    /// Returns the highest known leader epoch. A leader appends in this epoch (replication R1).
+    /// Returns the highest known leader epoch. A leader writes it into the batches that it appends (rule R1 of the
+    /// replication model).
     pub fn epoch(&self) -> i32 {
         self.epoch
     }
@@ -215,14 +218,16 @@ impl Replica {
         }
     }
 
-    /// Returns the high watermark and its unclean epoch. An acks=all produce completes when the high watermark passes
-    /// its records (replication R7).
+    /// Returns the high watermark, with the leader epoch of the latest unclean election. An acks=all produce completes
+    /// when the high watermark passes its records (rule R7 of the replication model).
     pub fn committed(&self) -> StoredWatermark {
         self.committed
     }
 
-    /// Returns the end offset visible to consumers. `None`, which means `OFFSET_NOT_AVAILABLE`, if the replica has no
-    /// role or is a new leader whose high watermark is still below its epoch's start offset (replication R17).
+    /// Returns the end offset visible to consumers, or `None` for `OFFSET_NOT_AVAILABLE`. The offset is unavailable
+    /// until the replica is a leader or follower. A new leader also withholds it until its high watermark reaches its
+    /// epoch's start offset, because the previous leader may have reported a higher one (rule R17 of the replication
+    /// model).
     pub fn visible_end(&self, log: LogView<'_>) -> Option<i64> {
         let high_watermark = self.committed.high_watermark;
         match &self.role {
@@ -257,13 +262,15 @@ impl Replica {
         self.as_leader().is_some_and(Leader::has_enough_replicas)
     }
 
-    /// Returns the brokers that must store a record before it is committed: the maximal ISR, including the leader.
+    /// Returns the brokers that must store a record before it is committed: the ISR, including the leader, plus
+    /// followers whose addition to the ISR is pending.
     pub fn maximal_isr(&self) -> impl Iterator<Item = i32> {
         self.as_leader().into_iter().flat_map(Leader::maximal_isr)
     }
 
-    /// Returns the lowest durable log start offset over the maximal ISR and the ELR (replication R19: deleted records
-    /// must not reappear after an election).
+    /// Returns the lowest durable log start offset among the replicas that could become leader: current and proposed
+    /// ISR members, and the ELR. Records deleted below it cannot reappear after an election (rule R19 of the
+    /// replication model).
     pub fn low_watermark(&self, log: LogView<'_>) -> i64 {
         self.as_leader().map_or(0, |leader| leader.low_watermark(log))
     }
@@ -288,7 +295,8 @@ impl Replica {
         self.advance_high_watermark(log);
     }
 
-    /// Records that the leader rejected a produce because of its own disk.
+    /// Records that the leader rejected a produce request because its own disk is full or failing. If that continues,
+    /// it gives up leadership.
     pub fn on_storage_error(&mut self, now: Instant, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_storage_error(now, log);
@@ -364,8 +372,8 @@ impl Replica {
         change
     }
 
-    /// Handles the controller's rejection of an ISR change. An accepted change takes effect only through metadata
-    /// (replication R9).
+    /// Handles the controller's rejection of an ISR change. Acceptance needs no such call, because the leader learns
+    /// the new ISR from the metadata (rule R9 of the replication model).
     pub fn on_isr_change_rejected(&mut self, rejected: &IsrChange) {
         if let Role::Leader(leader) = &mut self.role {
             leader.withdraw(rejected);
@@ -385,8 +393,9 @@ impl Replica {
 
 /// Follower operations.
 impl Replica {
-    /// Decides how to handle an append from `leader`. After making the requested change to the log, call again with the
-    /// same append until it is done. If the change cannot be made, respond with [`Append::rejected`].
+    /// Returns the next action that this follower must take for batches pushed by `leader`, such as truncating or
+    /// appending. Perform it and call again with the same `append` until no action remains. If an action fails, respond
+    /// with [`Append::rejected`].
     pub fn on_append(&mut self, leader: i32, append: &Append, log: LogView<'_>) -> Step {
         let mut is_unregistered = matches!(self.role, Role::Unregistered);
         if planted!(UnregisteredFollows) {
@@ -409,9 +418,14 @@ impl Replica {
             self.observe_unclean_epoch(append.unclean_epoch, log);
         }
         let Role::Follower(follower) = &mut self.role else {
-            unreachable!("replication S8: a leader epoch must have only one leader")
+            unreachable!(
+                "a leader received batches from a second leader of the same epoch (model rule: replication S8)"
+            )
         };
-        assert_eq!(follower.leader, leader, "replication S8: a leader epoch must have only one leader");
+        assert_eq!(
+            follower.leader, leader,
+            "two brokers claim to lead a partition in the same leader epoch (model rule: replication S8)"
+        );
         let mut may_differ = follower.may_differ_in_holes(append, log);
         if planted!(HolesKeptAcrossUnclean) {
             may_differ = false;
@@ -433,14 +447,15 @@ impl Replica {
         !self.is_leader() && self.leader().is_some() && !self.is_unelectable
     }
 
-    /// Returns true if the log may be discarded: the replica is not electable, and no request to add it to the ISR can
-    /// be in flight. A leader only proposes followers that have acknowledged in its epoch.
+    /// Returns true if the log can be discarded safely, because the replica is outside the ISR and ELR and cannot be
+    /// about to join the ISR. The latter holds if it has acknowledged nothing to the current leader, which proposes
+    /// only followers that have.
     pub fn may_discard_log(&self) -> bool {
         self.is_unknown_to_leaders() && self.applied_epoch == self.epoch
     }
 
-    /// Returns true if this follower is not electable in the latest image and has acknowledged nothing in the current
-    /// epoch.
+    /// Returns true if no leader relies on this follower's log: the latest metadata has it outside the ISR and ELR, and
+    /// it has acknowledged nothing in the current leader epoch.
     pub fn is_unknown_to_leaders(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.has_matched_nothing()) && self.is_unelectable
     }
@@ -463,8 +478,8 @@ impl Replica {
         Some((follower.leader, AppendResponse::Durable(self.epoch, start, end)))
     }
 
-    /// Takes the fencing responses owed to former leaders. They must be sent before this broker's next keep-alive,
-    /// which would let those leaders keep serving without a controller.
+    /// Takes the messages that tell former leaders that they were replaced. Send them before this broker's next
+    /// keep-alive, because a leader without controller contact takes a keep-alive as confirmation that it still leads.
     pub fn fences(&mut self) -> impl Iterator<Item = (i32, AppendResponse)> {
         let epoch = self.epoch;
         self.deposed.drain(..).map(move |leader| (leader, AppendResponse::Fenced(epoch)))

@@ -29,7 +29,8 @@ use crate::protocol::{ErrorCode, Uuid};
 pub(super) struct ApplyQueue {
     pub(super) images: RefCell<VecDeque<(NewImage, ReplyTo)>>,
     pub(super) notify: Notify,
-    /// True while an image is being applied, when some partitions reflect a newer image than the shard's.
+    /// True while a metadata image is being applied. During that time some partitions already reflect the new image,
+    /// while the shard still exposes the previous one.
     is_busy: Cell<bool>,
 }
 

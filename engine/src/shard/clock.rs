@@ -7,9 +7,10 @@ use crate::io::{Instant, Io, ceil_seconds};
 
 /// The wall clock has jumped if it deviates from the monotonic clock by more than this between two samples.
 const JUMP_MS: u64 = 60_000;
-/// At startup, the wall clock is suspect if it is more than this far ahead of the last trusted time.
+/// At startup, the wall clock is suspected to be wrong if it is more than this many seconds ahead of the last reliable
+/// time recorded before the restart.
 const MAX_TRUSTED_DOWNTIME_S: u32 = 86_400;
-/// How long a clock that was suspect at startup must run without a jump to be trusted.
+/// If the wall clock looked wrong at startup, how long it must run without a jump before it is used to expire data.
 const SUSPECT_STABILITY_PERIOD: Duration = Duration::from_hours(1);
 
 /// A wall clock that detects jumps, and reports the time only while it can be trusted.
@@ -23,11 +24,13 @@ pub(super) struct SteadyClock {
     steady_for: Cell<Duration>,
     /// The earliest wall-clock time seen since startup, adjusted for forward jumps, in seconds.
     began_s: Cell<u32>,
-    /// Total of the forward jumps not yet applied to segment ages, in seconds.
+    /// Seconds by which the wall clock has jumped forward since the segments' receive times were last corrected for
+    /// such jumps.
     behind_s: Cell<u32>,
-    /// True if the clock was suspect at startup and has not been trusted since.
+    /// True if the wall clock looked wrong at startup and has not yet run long enough without a jump to be trusted.
     suspect_at_startup: Cell<bool>,
-    /// The last trusted time, possibly from before a restart, in seconds since the Unix epoch.
+    /// The last wall-clock reading that was considered correct, possibly from before a restart, in seconds since the
+    /// Unix epoch.
     trusted_s: Cell<u32>,
 }
 
@@ -55,7 +58,7 @@ impl SteadyClock {
         }
     }
 
-    /// Returns the last trusted time, in seconds since the Unix epoch.
+    /// Returns the last wall-clock reading that was considered correct, in seconds since the Unix epoch.
     pub(super) fn trusted_s(&self) -> u32 {
         self.trusted_s.get()
     }
@@ -100,23 +103,26 @@ impl SteadyClock {
         is_trusted.then_some(wall_ms)
     }
 
-    /// Takes the pending correction after a forward jump, as `(since_s, by_s)`: times recorded from `since_s` onward
-    /// were `by_s` seconds too early.
+    /// Returns and clears the correction that recorded times need after the wall clock jumped forward, so that records
+    /// do not appear older than they are. `(since_s, by_s)` means: add `by_s` seconds to every time from `since_s`
+    /// onward.
     pub(super) fn take_correction(&self) -> Option<(u32, u32)> {
         let (since_s, by_s) = (self.began_s.get(), self.behind_s.take());
         self.began_s.set(since_s.saturating_add(by_s));
         (by_s > 0).then_some((since_s, by_s))
     }
 
-    /// Returns true if the clock has jumped recently or is still suspect from startup.
+    /// Returns true if the wall clock may be wrong: it jumped recently, or looked wrong at startup and has not been
+    /// stable for long enough since.
     pub(super) fn is_suspect(&self, io: &Io) -> bool {
         self.trusted_now_ms(io);
         let has_jumped = self.jumped.get().is_some_and(|jumped| io.now().since(jumped) < self.steady_for.get());
         has_jumped || self.suspect_at_startup.get()
     }
 
-    /// Like [`SteadyClock::now_ms`], with the stability period set by the retention task. Returns `None` until that
-    /// task has sampled the clock.
+    /// Returns the wall-clock time in milliseconds if the clock has run without a jump for long enough. The required
+    /// period is the one that the retention task passes to [`SteadyClock::now_ms`]; until its first call, the result is
+    /// `None`.
     pub(super) fn trusted_now_ms(&self, io: &Io) -> Option<i64> {
         self.last_sample.get()?;
         self.now_ms(io, self.steady_for.get())

@@ -32,7 +32,8 @@ pub(crate) struct ShardContext {
     pub(super) is_clustered: bool,
     /// The latest metadata image that this shard has applied.
     pub(super) image: RefCell<Arc<MetadataImage>>,
-    /// Must not stay borrowed across an await: the other tasks of the shard borrow it too.
+    /// The partitions that this shard owns. Must not stay borrowed across an await, because the shard's other tasks
+    /// borrow the map too.
     pub(super) partitions: RefCell<BTreeMap<PartitionId, Partition>>,
     pub(super) journal: Journal,
     /// Size of the largest batch that fits into a regular journal file, in bytes.

@@ -1,13 +1,14 @@
 //! Runtime for the group, transaction and share coordinators of the internal topic partitions that this core leads.
 //!
 //! Each such partition has a slot that holds a state machine (see [`crate::coordinator`]), either loading or active. A
-//! single task feeds requests to the state machines and appends the records that they produce. Requests are processed
-//! in arrival order, except for those that [`admission`] defers. This module does not interpret requests.
+//! single task feeds events (requests, timer ticks) to the state machines and appends the records that they produce.
+//! Requests are processed in arrival order, except for those that [`admission`] defers. This module does not interpret
+//! requests.
 //!
 //! Invariants:
-//! - A state machine's records enter its log in the order of its steps, and nothing else is appended between a step and
-//!   its records.
-//! - A response is sent only when the log is committed up to the end offset it had at that step.
+//! - A state machine's records enter its log in the order of the events that produced them. Nothing else is appended
+//!   between handling an event and appending its records.
+//! - A response is sent only when the records of its event, and all earlier records, are committed.
 //! - A state machine whose records cannot be appended is discarded and reloaded from the log.
 
 mod admission;
@@ -47,23 +48,23 @@ use crate::protocol::{ErrorCode, Uuid};
 use crate::record::BatchBuilder;
 use admission::{RegexLookups, WaitQueue};
 
-/// Maximum number of inputs processed before deadlines are checked again.
+/// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
 const MAX_INPUTS_PER_ROUND: usize = 64;
-/// Maximum bytes of group member data copied into responses before the coordinator task yields. The copies are not
-/// charged to a memory budget until the requesting tasks have run.
+/// Maximum bytes of group member data copied into responses before the coordinator task yields. This limits untracked
+/// memory: the copies count against a memory budget only once the requesting tasks get to run.
 const MAX_COPIED_BYTES_PER_ROUND: usize = 1 << 20;
-/// Maximum wait for journal space. After that a request is rejected, and a state machine whose records are still not
-/// appended is reloaded.
+/// How long a coordinator waits for space in the journal. After that, a waiting request is rejected. If the coordinator
+/// has already changed its in-memory state, that state is discarded and reloaded from the log.
 const JOURNAL_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a coordinator log's new start offset to become durable.
 const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying work that could not proceed because the journal was full.
 const JOURNAL_SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// A core that checks its deadlines this late is considered to have stalled. It then processes pending input for the
-/// same duration before it expires anything.
+/// If the coordinators' timeout check runs this late, the core is assumed to have been paused. Expiry is then postponed
+/// by the same duration, so that heartbeats that arrived during the pause are handled first.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// One in this many bytes of the group memory budget, and of the transaction budget, is reserved for existing groups
-/// and transactional ids.
+/// The memory limits for groups and for transactions are each divided by this to get the share that only existing
+/// groups or transactional ids may use, so that new ones cannot starve them.
 const EXISTING_RESERVE_DIVISOR: usize = 16;
 /// Upper limit on the size of a batch header plus one record's framing (excluding key and value), in bytes.
 const BATCH_OVERHEAD: usize = 128;
@@ -83,7 +84,7 @@ pub(crate) struct Coordinators {
     /// Requests waiting for journal space.
     awaiting_space: WaitQueue,
     topics: RefCell<Arc<Topics>>,
-    /// True once `topics` has been filled from a full image. From then on it is updated from deltas.
+    /// True once `topics` has been filled from a full metadata image. From then on only the changes are applied.
     tracks_topics: Cell<bool>,
     /// Transaction markers whose commit or abort decision is durable, each with its coordinator's partition.
     markers: RefCell<VecDeque<(PartitionId, Markers)>>,
@@ -98,10 +99,11 @@ pub(crate) struct Coordinators {
     is_starved: Cell<bool>,
     /// Monotonic time at which the next deadline check is expected, in milliseconds. Used to detect stalls.
     next_check_ms: Cell<u64>,
-    /// Bytes of member data copied in the current round, limited by [`MAX_COPIED_BYTES_PER_ROUND`].
+    /// Bytes of group member data copied into responses in this iteration of the coordinator task. The task yields at
+    /// [`MAX_COPIED_BYTES_PER_ROUND`].
     copied_bytes: Cell<usize>,
-    /// Deadlines are not processed before this monotonic time, in milliseconds. Set when the journal is full, and after
-    /// a stall so that pending requests are handled first.
+    /// Session and transaction timeouts are not processed before this monotonic time, in milliseconds. Set when the
+    /// journal is full, and after the core was paused, so that heartbeats received meanwhile are handled first.
     tick_at: Cell<u64>,
     /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     snapshot_after_bytes: u64,
@@ -127,11 +129,11 @@ enum Input {
     DeleteBefore(PartitionId, i64),
 }
 
-/// The producer whose transaction a request's records belong to, and the verification guard if they are the
-/// transaction's first records in this partition.
+/// For a coordinator request that writes within a transaction: the producer, and the KIP-890 verification guard. The
+/// guard is needed only for the transaction's first records in this partition.
 pub(super) type InTransaction = (Producer, Option<VerificationGuard>);
 
-/// An output of a state machine step, held back until the step's records are committed.
+/// A coordinator's response or follow-up action, held back until the records that it depends on are committed.
 enum DeferredOutput {
     Response(ReplyTo, coordinator::Reply),
     Markers(Markers),
@@ -144,9 +146,10 @@ struct CoordinatorSlot {
     state: SlotState,
     /// Reply channels of requests that the state machine has not responded to yet.
     tickets: BTreeMap<Ticket, ReplyTo>,
-    /// Held-back outputs in order, each with the end offset that must be committed before it is released.
+    /// Responses and follow-up actions that wait for a commit, in order, each with the offset up to which the log must
+    /// be committed.
     deferred: VecDeque<(i64, DeferredOutput)>,
-    /// True while a step's records are waiting to be appended to the log.
+    /// True while records produced by this coordinator are waiting for journal space and are not in the log yet.
     appending: bool,
     /// Memory reserved for the state machine.
     reservation: Reservation,
@@ -237,10 +240,11 @@ impl Coordinators {
         self.push(Input::MarkersWritten(id, markers));
     }
 
-    /// Ends a marker write, so that further markers for the same transactional id may be written.
+    /// Records that the delivery of these transaction markers is over, so that the next markers for the same
+    /// transactional id may be sent.
     pub(super) fn end_sending(&self, id: PartitionId, markers: &Markers) {
         let was_sending = self.sending.borrow_mut().remove(&(id, markers.transactional_id.clone()));
-        assert!(was_sending, "{id}: a marker delivery must end exactly once");
+        assert!(was_sending, "{id}: the delivery of a transaction's markers must be reported as finished exactly once");
         self.markers_notify.notify();
     }
 
@@ -262,7 +266,8 @@ impl Coordinators {
         self.notify.notify();
     }
 
-    /// Releases the responses and other outputs that were waiting for the partition to commit up to `committed_end`.
+    /// Sends the responses, and starts the marker writes and log deletions, that were waiting for the partition to
+    /// commit up to `committed_end`.
     pub(super) fn on_committed(&self, id: PartitionId, committed_end: i64) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&id) else { return };
@@ -278,7 +283,8 @@ impl Coordinators {
         }
     }
 
-    /// Fails with `error` all responses that are waiting for their records to be committed. Other outputs stay queued.
+    /// Fails with `error` all responses that are waiting for their records to be committed. Pending transaction markers
+    /// and log deletions stay queued.
     pub(super) fn reject_uncommitted(&self, id: PartitionId, error: ErrorCode) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&id) else { return };
@@ -402,7 +408,7 @@ fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> coordinato
     coordinator::Config { snapshot_after_bytes, group, transaction, share }
 }
 
-/// Returns the memory class that a coordinator of this kind is charged to.
+/// Returns the part of the core's memory budget that a coordinator of this kind uses.
 fn class_of(kind: CoordinatorKind) -> Memory {
     match kind {
         CoordinatorKind::Group | CoordinatorKind::Share => Memory::Groups,
@@ -544,7 +550,8 @@ impl Coordinators {
         }
     }
 
-    /// Requeues `input` when the journal has space, or after a short delay in which a load may finish.
+    /// Puts `input` back in the queue later: when the full journal has space again, or else after a short delay that
+    /// gives a loading coordinator time to finish.
     fn defer_input(self: &Rc<Self>, input: Input) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
@@ -558,8 +565,8 @@ impl Coordinators {
         });
     }
 
-    /// Runs one step of the partition's state machine and appends the resulting records. If `has_space` is false, the
-    /// step must not produce records.
+    /// Passes one event to the partition's coordinator by calling `action`, and appends the resulting records. If
+    /// `has_space` is false, the journal is full and `action` must not produce records.
     async fn run_step(
         self: &Rc<Self>,
         id: PartitionId,
@@ -642,7 +649,8 @@ impl Coordinators {
         has_space
     }
 
-    /// Appends a step's records to the partition. Returns false if they could not all be appended.
+    /// Appends the records that a coordinator produced for one event to its partition. Returns false if they could not
+    /// all be appended.
     async fn append_step(&self, id: PartitionId, step: &Step) -> bool {
         if step.records.is_empty() {
             return true;
@@ -703,7 +711,8 @@ impl Coordinators {
         }
     }
 
-    /// Queues a step's responses and markers, to be released when the current log end offset is committed.
+    /// Queues the responses and transaction markers that a coordinator produced for one event. They are sent once the
+    /// log is committed up to its current end offset.
     fn release_step(&self, id: PartitionId, step: Step) {
         let ends = self
             .context
@@ -714,9 +723,9 @@ impl Coordinators {
         let mut slots = self.slots.borrow_mut();
         let (Some(slot), Some((end, committed_end))) = (slots.get_mut(&id), ends) else { return };
         let is_in_order = slot.deferred.back().is_none_or(|(last, _)| *last <= end);
-        assert!(is_in_order, "{id}: coordinator responses must be released in step order");
+        assert!(is_in_order, "{id}: coordinator responses must be sent in the order in which they were produced");
         for (ticket, reply) in step.replies {
-            let to = slot.tickets.remove(&ticket).expect("each request ticket must get exactly one response");
+            let to = slot.tickets.remove(&ticket).expect("each coordinator request must get exactly one response");
             let mut end = end;
             if planted!(CoordinatorRespondsEarly) {
                 end = committed_end;

@@ -48,8 +48,8 @@ pub enum Request {
     DescribeProducers(Vec<PartitionId>),
     /// Passes a request to the coordinator of the given internal topic partition.
     Coordinate(PartitionId, coordinator::Request),
-    /// Like `Coordinate`, but the resulting records belong to the producer's transaction. The guard is required if they
-    /// are the transaction's first records in that partition.
+    /// Like `Coordinate`, but the resulting records belong to the producer's transaction. The verification guard
+    /// (KIP-890) is required if they are the transaction's first records in that partition.
     CoordinateInTransaction(PartitionId, coordinator::Request, coordinator::Producer, Option<VerificationGuard>),
     /// Deletes the records before an offset. Completes when the new log start offsets are on stable storage.
     DeleteRecords(DeleteRecords),
@@ -73,13 +73,15 @@ pub enum Request {
     /// Moves each partition to the data directory with the given index. Completes when the moves are accepted, not when
     /// they finish.
     MoveLogs(Vec<(PartitionId, usize)>),
-    /// Reports disk usage, grants disk quota or deletes old segments.
+    /// Manages disk space: asks the shard to report its usage or delete old segments, or allows it to append more
+    /// bytes.
     Disk(DiskRequest),
     /// Updates the shard's partitions to match this metadata image. Completes when it has been applied.
     Apply(Arc<MetadataImage>, Arc<MetadataDelta>),
     /// Makes this metadata image visible to clients. Every shard must have applied it.
     Publish(Arc<MetadataImage>),
-    /// Shuts the shard down: drains all records to segments and writes a checkpoint that leaves nothing to replay.
+    /// Shuts the shard down: writes all records to their segments, so that the next startup need not replay the
+    /// journal.
     Stop,
 }
 
@@ -154,7 +156,7 @@ pub enum Reply {
     Apply,
     /// The metadata image is now visible to clients.
     Publish,
-    /// The shard has stopped. True if the shutdown was clean, leaving nothing to replay.
+    /// The shard has stopped. True if the shutdown was clean, so that the next startup need not replay the journal.
     Stop(bool),
 }
 
@@ -477,11 +479,13 @@ impl DeletedRecords {
 /// Messages with which shard 0 manages the disk usage of all shards. Data directories are identified by index.
 #[derive(Debug)]
 pub enum DiskRequest {
-    /// Asks the shard to report its disk usage and to release half of its unused quota.
+    /// Asks the shard to report its disk usage, and to give back half of its unused quota (the bytes it may still
+    /// append) for redistribution.
     Usage,
-    /// Grants the shard additional quota, one entry per data directory.
+    /// Allows the shard to append more bytes. Has one entry per data directory.
     Grant(Vec<QuotaGrant>),
-    /// Sent to shard 0 when a batch is waiting for quota.
+    /// Asks shard 0, which divides free disk space among the shards, for more: a batch is waiting because its shard's
+    /// share is used up.
     QuotaNeeded,
     /// Asks for the age of the shard's oldest deletable segment in these data directories.
     Oldest(Vec<usize>),
@@ -520,22 +524,23 @@ pub enum DiskReply {
 pub struct DirUsage {
     /// Bytes of deleted segments whose files have not been removed yet.
     pub pending_deletion: u64,
-    /// Bytes that will be written even if no more records arrive: undrained records, and journal files not created yet.
+    /// Bytes that will be written even if no more records arrive: records not yet copied from the journal to segments,
+    /// and journal files not created yet.
     pub pending_writes: u64,
     /// Bytes that producers may still append.
     pub quota: u64,
-    /// Size of the largest batch waiting for quota, in bytes.
+    /// Size of the largest batch that is waiting for the shard to be granted more disk space, in bytes.
     pub requested: u64,
 }
 
 impl DirUsage {
-    /// Returns the additional quota that the largest waiting batch needs, in bytes.
+    /// Returns how many more bytes of disk space the shard must be granted to append its largest waiting batch.
     pub(super) fn shortfall(&self) -> u64 {
         self.requested.saturating_sub(self.quota)
     }
 }
 
-/// A grant of disk quota to one shard for one data directory.
+/// Permission for one shard to append more bytes to one data directory.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct QuotaGrant {
     /// Additional bytes that producers may append.

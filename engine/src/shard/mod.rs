@@ -120,7 +120,7 @@ pub(crate) struct Shard {
 /// marker there.
 pub(crate) type PublishedImage = Rc<RefCell<Arc<MetadataImage>>>;
 
-/// Queue of requests to other shards that have not been put into the mailbox yet.
+/// Requests to other shards that are waiting to be put into the message queue between cores.
 #[derive(Default)]
 pub(crate) struct OutgoingRequests {
     queue: RefCell<VecDeque<(usize, Request, local::Sender<Reply>)>>,
@@ -151,7 +151,7 @@ pub(crate) struct ShardStart {
     pub failure: DiskFailure,
     /// Size of the largest batch that fits into a regular journal file, in bytes.
     pub max_batch_bytes: usize,
-    /// The journal's checkpoint files.
+    /// The checkpoint files, which record what the segments hold and where journal replay starts after a crash.
     pub checkpoint: Checkpoint,
     /// The core's memory budget, divided into classes by purpose.
     pub memory_budget: MemoryBudget,
@@ -159,22 +159,23 @@ pub(crate) struct ShardStart {
     pub journal_bypass: usize,
     /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     pub snapshot_after_bytes: u64,
-    /// Maximum bytes that may bypass the journal between two checkpoints.
+    /// Maximum bytes that may be written directly to segments, bypassing the journal, between two checkpoints.
     pub max_extent_bytes: u64,
     /// Maximum journal bytes that startup recovery may hold in memory.
     pub max_replay_bytes: u64,
-    /// The core's file descriptor budget for segments.
+    /// Limits on how many segment files this core keeps open.
     pub descriptors: SegmentDescriptors,
     /// Partition directories found at startup. With a single data directory, those that have the default name are
     /// omitted.
     pub found_dirs: BTreeMap<PartitionId, FoundDir>,
-    /// Disk space reserved for the next startup.
+    /// Disk space set aside so that the next startup can recover the journal even if the disk is full.
     pub reserve: StartupReserve,
     /// Limit on the broker's disk usage, if one is configured.
     pub max_disk: Option<MaxDisk>,
     /// Disk space used by the journals of all shards, in bytes.
     pub journal_bytes: u64,
-    /// The last trusted wall-clock time, in seconds since the Unix epoch; 0 if unknown.
+    /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
+    /// Used to detect a wrong clock at startup.
     pub clock_s: u32,
 }
 
@@ -186,7 +187,8 @@ impl Shard {
         })
     }
 
-    /// Builds the services, lowest first. A service can hold only earlier ones, so there is no reference cycle.
+    /// Builds the shard's components in dependency order. Each can refer only to those built before it, so there is no
+    /// `Rc` cycle.
     fn assemble(
         start: ShardStart,
         router: Upcall<dyn upcalls::RequestRouter>,
@@ -315,7 +317,7 @@ impl Shard {
         io.spawn(Class::Foreground, async move { shard.shares.run_share_timers().await });
     }
 
-    /// Starts the task that applies durable journal commit groups to their partitions.
+    /// Starts the task that, after each journal flush, marks the flushed batches as durable in their partitions.
     pub(crate) fn spawn_commit_task(self: &Rc<Shard>) {
         let shard = self.clone();
         self.context.io.spawn(Class::Foreground, async move { shard.apply_durable_commit_groups().await });
@@ -499,8 +501,8 @@ impl Shard {
         self.purgatory.waiting()
     }
 
-    /// Shuts the shard down: drains all records to segments and writes a checkpoint that leaves nothing to replay.
-    /// Returns true if the shutdown was clean.
+    /// Shuts the shard down: writes all records to their segments, then a checkpoint that tells the next startup to
+    /// skip journal replay. Returns true if the shutdown was clean.
     async fn stop(self: &Rc<Shard>) -> bool {
         self.context.stopping.set(true);
         self.health.appends_blocked().notify();

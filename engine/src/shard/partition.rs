@@ -155,8 +155,8 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
 }
 
 impl Partition {
-    /// Creates a partition that is not yet a leader. `log` must already be attached to the shard's producer state
-    /// memory.
+    /// Creates a partition that is not yet a leader. `log` must already count its producer state against the shard's
+    /// memory limit (`Log::count_producers_in`).
     pub(crate) fn new(log: Log, data_dir: DirAssignment, topic: &Topic, config: &TopicConfig) -> Partition {
         let memory = log.producer_memory();
         let mut partition = Partition {
@@ -206,8 +206,9 @@ impl Partition {
         log.epochs().assign(epoch, end);
     }
 
-    /// Ends leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`. Also drops all verification guards,
-    /// because markers appended as a follower would not invalidate them.
+    /// Ends leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`. Also drops all transaction
+    /// verification guards (KIP-890): a follower does not invalidate a guard when its transaction ends, so a stale one
+    /// could otherwise be used after re-election.
     pub(super) fn resign(&mut self) {
         self.close(ErrorCode::NotLeaderOrFollower);
         self.role.verifications.invalidate_all();
@@ -219,7 +220,8 @@ impl Partition {
         self.role.is_leader.then_some(self.role.epoch)
     }
 
-    /// Returns true if this replica is the leader and cannot have been replaced without knowing it.
+    /// Returns true if this replica is the leader and can be sure that no other leader has been elected in the
+    /// meantime.
     pub(crate) fn is_active_leader(&self) -> bool {
         self.role.is_leader && self.replicated.as_ref().is_none_or(|it| it.is_active_leader())
     }
@@ -230,8 +232,9 @@ impl Partition {
         self.epoch_if_leader().or_else(|| follower().map(|it| it.replica().epoch()))
     }
 
-    /// Returns true if this replica may tell a consumer that it has reached the end of the log. An isolated replica
-    /// must not, or the consumer would wait on it forever.
+    /// Returns true if this replica may tell a consumer that it has reached the end of the log. A replica that has lost
+    /// contact with the cluster must not: a new leader may have more records, and the consumer would keep polling this
+    /// replica forever.
     pub(super) fn can_report_end(&self) -> bool {
         if self.role.is_leader {
             self.is_active_leader()
@@ -343,11 +346,12 @@ impl Partition {
         }
     }
 
-    /// Returns the rules for validating a batch, which happens before any wait for space.
+    /// Returns the rules against which a produced batch is validated. Validation happens before the batch waits for
+    /// disk space or memory.
     ///
     /// # Errors
-    /// `KAFKA_STORAGE_ERROR` if the log is suspended, unwritable or on a full disk. `NOT_LEADER_OR_FOLLOWER` if this is
-    /// not the active leader or the log is being truncated.
+    /// `KAFKA_STORAGE_ERROR` if the log is suspended after possible data loss, unwritable or on a full disk.
+    /// `NOT_LEADER_OR_FOLLOWER` if this is not the active leader or the log is being truncated.
     pub(crate) fn batch_rules(&self) -> Result<BatchRules, ErrorCode> {
         if !self.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
@@ -387,8 +391,8 @@ impl Partition {
         }
     }
 
-    /// Reports that the producer's transaction is open in this partition, or else issues the guard that its first batch
-    /// must carry.
+    /// Checks whether the producer's transaction is already open in this partition. If not, issues the verification
+    /// guard (KIP-890) that the transaction's first batch must carry.
     pub(crate) fn verify_transaction(&mut self, request: &VerifyTransaction) -> Verification {
         match self.log.borrow_mut().producers().has_open_transaction(request.producer_id, request.epoch) {
             true => Verification::Open,
@@ -557,8 +561,8 @@ impl Partition {
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
-    /// Completes entry `part` of `pending` when the `awaited` position is reached, or fails it when that becomes
-    /// impossible.
+    /// Makes the request `pending` wait until this log reaches `awaited`. This partition's result, at index `part` in
+    /// the request, then succeeds. It fails if leadership is lost or too few replicas are in sync.
     pub(crate) fn wait_committed(&mut self, awaited: CommitTarget, pending: &Rc<PendingProduce>, part: usize) {
         let (CommitTarget { epoch, end, acks_all, .. }, durable_end) =
             (awaited, self.log.borrow().durable_end_offset());

@@ -83,8 +83,8 @@ impl PendingProduce {
         }
     }
 
-    /// Completes entry `part` with its prepared result, or with `error` if given. Completing the last entry sends the
-    /// reply.
+    /// Completes the request's partition at index `part`, successfully or with `error` if given. Completing the last
+    /// partition sends the reply.
     pub(crate) fn complete(&self, part: usize, error: Option<ErrorCode>) {
         if !std::mem::replace(&mut self.waiting.borrow_mut()[part], false) {
             return;
@@ -178,17 +178,19 @@ impl PendingAwait {
 pub(crate) struct Readers(RefCell<BTreeMap<u64, Reader>>);
 
 struct Reader {
-    /// The visible end offset up to which bytes have been counted for this reader.
+    /// The offset up to which new records have been counted towards this reader's `min_bytes`.
     seen_end: i64,
     read_committed: bool,
-    /// The partition's cumulative byte count at `seen_end`, or `None` if unknown.
+    /// Total bytes that the partition had received up to `seen_end`, or `None` if unknown. The baseline for measuring
+    /// how many new bytes have arrived.
     received: Option<u64>,
     pending: Rc<PendingAwait>,
 }
 
 impl Readers {
-    /// Registers a reader until its wait completes. `received` is the partition's cumulative byte count at the visible
-    /// end; if it is `None`, any new record completes the wait.
+    /// Registers a reader that waits for records at or above `seen_end`. `received` is the total bytes of records that
+    /// have become visible in the partition so far, the baseline for counting new bytes. If it is `None`, any new
+    /// record completes the wait.
     pub(crate) fn add(
         self: &Rc<Readers>,
         seen_end: i64,

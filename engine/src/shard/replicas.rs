@@ -40,8 +40,8 @@ use links::{LeaderLink, Link};
 use log_reset::LogReset;
 use throttles::{ThrottledReplicas, Throttles};
 
-/// Interval between checks of leaders with outstanding work. A high watermark update that no batch has carried to the
-/// followers is sent then.
+/// Interval between checks of the leader partitions that have replication work outstanding. The check also sends
+/// followers any new high watermark that was not already sent along with a batch.
 const TICK: Duration = Duration::from_millis(50);
 
 /// The replication state shared by all partitions of a shard.
@@ -57,9 +57,10 @@ pub(crate) struct Cluster {
     leader_links: RefCell<BTreeMap<(i32, usize), Rc<LeaderLink>>>,
     /// For each broker, the incarnation to which a connection was last lost, and when.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
-    /// Offset of the last metadata image that a follower or the controller quorum revealed to be stale.
+    /// Offset of this shard's metadata image at the time when a follower or the controller quorum last showed that
+    /// newer metadata exists.
     stale_image: Cell<Option<i64>>,
-    /// Leader partitions to check on the next tick.
+    /// Leader partitions that the next periodic check examines for lagging followers, ISR changes and lease expiry.
     needs_tick: RefCell<BTreeSet<PartitionId>>,
     tick_notify: Notify,
     /// ISR changes waiting to be sent to the controller.
@@ -70,7 +71,8 @@ pub(crate) struct Cluster {
     throttled_replicas: RefCell<ThrottledReplicas>,
 }
 
-/// The clock and peer contact times from which a leader decides whether its lease is still valid.
+/// The clock and the times of last contact with other nodes, from which a leader decides whether it may have been
+/// replaced.
 struct LeaseState {
     io: Io,
     contacts: RefCell<LeaderLease>,
@@ -80,8 +82,9 @@ struct LeaseState {
 pub(super) struct Replicated {
     replica: Replica,
     lease_state: Rc<LeaseState>,
-    /// True if the metadata lists this broker as a replica. Otherwise an empty log is kept until the topic is deleted,
-    /// because old journal entries would be replayed into a new log with the same id.
+    /// True if the metadata lists this broker as a replica. If not, the log is emptied but kept until the topic is
+    /// deleted. Were it removed and later created again, crash recovery would replay the old log's journal entries into
+    /// the new one.
     is_assigned: bool,
     /// True while the log is being truncated or reset, or waits for a checkpoint. Appends and metadata updates are not
     /// applied during that time.
@@ -129,14 +132,16 @@ impl Cluster {
 }
 
 impl Replicated {
-    /// Returns true if this replica is the leader and its lease is valid.
+    /// Returns true if this replica is the leader and has had contact with the cluster recently enough to be sure that
+    /// it has not been replaced.
     pub(super) fn is_active_leader(&self) -> bool {
         self.replica.accepts_produce(self.lease_state.io.now(), &self.lease_state.contacts.borrow())
     }
 
-    /// Returns true if this follower may serve committed records to consumers (KIP-392). It must be electable;
-    /// otherwise it may lag far behind or still hold deleted records. It must also have committed up to the log's
-    /// compaction holes (compaction K7: below that offset it may have a value but not yet its tombstone).
+    /// Returns true if this follower may serve committed records to consumers (KIP-392). It must be in the ISR or an
+    /// eligible leader replica; otherwise it may lag far behind or still hold deleted records. Its high watermark must
+    /// also have passed the part of the log where compaction left gaps (compaction model rule K7: until then it may
+    /// have a key's old value but not yet the tombstone).
     pub(super) fn serves_follower_reads(&self, log: &Log) -> bool {
         let is_eligible = self.is_assigned && !self.is_resetting && self.replica.is_electable_follower();
         if planted!(ServesBelowHoles) {
@@ -145,7 +150,8 @@ impl Replicated {
         is_eligible && log.committed_end() >= log.bounds().holes
     }
 
-    /// Returns true while this broker's controller lease is valid, so its metadata can be considered current.
+    /// Returns true if the controller has acknowledged a heartbeat recently enough for this broker's metadata to be
+    /// considered current.
     pub(super) fn has_controller(&self) -> bool {
         self.lease_state.contacts.borrow().has_controller(self.lease_state.io.now())
     }
@@ -369,8 +375,8 @@ impl Shard {
         self.cluster().stale_image.set(Some(self.context.image().offset));
     }
 
-    /// Returns true if the metadata is known to be stale and the controller lease has expired; see
-    /// [`crate::node::Core::has_stale_metadata`].
+    /// Returns true if this shard's metadata is known to be stale and the controller has not acknowledged a recent
+    /// heartbeat; see [`crate::node::Core::has_stale_metadata`].
     pub(crate) fn has_stale_metadata(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| {
             cluster.stale_image.get() == Some(self.context.image().offset)
@@ -378,7 +384,8 @@ impl Shard {
         })
     }
 
-    /// Extends the lease after the controller has responded to a heartbeat; see [`LeaderLease::on_heartbeat_response`].
+    /// Extends this broker's lease, the time during which it cannot be fenced, after the controller has responded to a
+    /// heartbeat; see [`LeaderLease::on_heartbeat_response`].
     pub(crate) fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
         self.cluster().lease_state.contacts.borrow_mut().on_heartbeat_response(sent, unconfirmed);
     }
@@ -437,8 +444,9 @@ impl Shard {
     }
 }
 
-/// Makes an uncleanly elected leader's log authoritative: clamps the compaction offsets inherited from the previous
-/// leader to its end offset, and lifts any suspension for data loss.
+/// Accepts the data loss of an unclean election, making the new leader's log authoritative. Compaction progress offsets
+/// copied from the previous leader may lie beyond this log's end, so they are lowered to it. If the log rejected writes
+/// because of possible data loss, it accepts them again.
 fn accept_loss(log: &mut Log) {
     let (CompactionBounds { holes, settled, tombstones_removed: removed, decided, clean }, end) =
         (log.bounds(), log.log_end_offset());

@@ -16,7 +16,7 @@ pub(crate) trait ReplyRouter {
 pub(crate) enum ReplyTo {
     /// A task on this core.
     Local(local::Sender<Reply>),
-    /// A request identified by core index and token, reached through this core's router. The router is dropped at
+    /// A requester reached through the router, given as its core index and request id. The weak reference expires at
     /// broker shutdown.
     Remote(Weak<dyn ReplyRouter>, usize, u64),
 }

@@ -14,7 +14,8 @@ pub(super) struct LeaderState {
     pub epoch: i32,
     /// True if this replica is currently the leader.
     pub is_leader: bool,
-    /// Waiting acks=all produces as (end offset to commit, request, part index), in offset order.
+    /// Waiting acks=all produces as (end offset to commit, request, index of this partition in the request), in offset
+    /// order.
     pub produces: VecDeque<(i64, Rc<PendingProduce>, usize)>,
     /// Waiting acks=1 produces, in the same form as `produces`. They need only local durability.
     pub flushes: VecDeque<(i64, Rc<PendingProduce>, usize)>,
@@ -22,7 +23,8 @@ pub(super) struct LeaderState {
     pub readers: Rc<Readers>,
     /// Verification guards issued to producers that are about to open a transaction.
     pub verifications: Verifications,
-    /// Batches rejected with a retriable error, whose retries must not be overtaken.
+    /// Batches rejected with a retriable error. The same producer's later batches must not be appended before the
+    /// retry.
     pub rejections: Rejections,
 }
 

@@ -43,12 +43,13 @@ pub(crate) struct Shares {
     last_load: Cell<u64>,
     /// The lock deadline that the expiry task is sleeping for, if any, in monotonic milliseconds.
     armed_ms: Cell<Option<u64>>,
-    /// Notified when a lock will expire before `armed_ms`.
+    /// Wakes the lock expiry task when an acquisition lock will expire before the time that the task is sleeping until.
     notify: Notify,
 }
 
 struct Entry {
-    /// Distinguishes this load of the share partition from earlier and later ones.
+    /// An id that changes each time the share partition is loaded, so that results of operations started before a
+    /// reload can be ignored.
     load: u64,
     state: State,
     waiters: Rc<Readers>,

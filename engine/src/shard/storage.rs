@@ -1,7 +1,7 @@
 //! The services that move records from the journal to segments and manage the memory and disk space of the logs.
 //!
-//! [`housekeeping`] drains logs and writes checkpoints. [`disk_errors`] decides how the shard reacts to an I/O error.
-//! [`disk_quota`] and [`max_disk`] limit the disk space that producers may fill.
+//! [`housekeeping`] writes journaled records to their segments and writes checkpoints. [`disk_errors`] decides how the
+//! shard reacts to an I/O error. [`disk_quota`] and [`max_disk`] limit the disk space that producers may fill.
 
 pub(super) mod adopt;
 pub(crate) mod data_dirs;

@@ -1,7 +1,7 @@
-//! The calls that a service may make to the shard that owns it.
+//! Callbacks from a shard's components (its services) to the shard that owns them.
 //!
-//! A service normally calls only lower services. The two traits here are the exceptions, because request dispatch and
-//! replication themselves depend on the services.
+//! A service normally calls only the services that it is built on. Request dispatch and replication are built on top of
+//! the services, so a service reaches them through the two traits here.
 
 use std::rc::{Rc, Weak};
 
@@ -26,7 +26,8 @@ pub(crate) trait RequestRouter {
     fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize);
 }
 
-/// Reports the outcome of a service's own appends to replication. Has no effect on a single-node broker.
+/// Lets a shard component that appends records itself, such as a coordinator, report the outcome to replication. Has no
+/// effect on a single-node broker.
 pub(crate) trait ReplicaEvents {
     /// Schedules the newly appended records of `partition` for sending to its followers.
     fn records_appended(&self, partition: &Partition);
@@ -36,7 +37,8 @@ pub(crate) trait ReplicaEvents {
     fn append_failed(&self, id: PartitionId);
 }
 
-/// A service's reference to one of the traits above. The reference is weak because the shard owns the service.
+/// A component's reference back to its shard, through the callback trait `T`. The reference is weak because the shard
+/// owns the component.
 pub(crate) struct Upcall<T: ?Sized>(Weak<T>);
 
 impl<T: ?Sized> Upcall<T> {
@@ -44,12 +46,13 @@ impl<T: ?Sized> Upcall<T> {
         Upcall(target)
     }
 
-    /// Returns the target. The shard's own tasks keep the target alive for as long as the core runs any task.
+    /// Returns a strong reference to the shard. The shard's own tasks keep it alive for as long as the core runs any
+    /// task.
     ///
     /// # Panics
     /// If called while the shard is being constructed or dropped.
     pub(super) fn get(&self) -> Rc<T> {
-        self.0.upgrade().expect("a shard outlives the tasks of its services")
+        self.0.upgrade().expect("a component called its shard while the shard was being constructed or dropped")
     }
 }
 

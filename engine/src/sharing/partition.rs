@@ -165,13 +165,13 @@ const TOO_MANY_ENTRIES: AcknowledgeError = AcknowledgeError(
 );
 const BAD_KIND: AcknowledgeError = AcknowledgeError(ErrorCode::InvalidRequest, "Invalid acknowledge type.");
 
-/// The delivery state, delivery count and lock shared by all records of an entry.
+/// The delivery state, delivery count and lock shared by a range of in-flight records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Status {
     state: RecordState,
     deliveries: i16,
     owner: Option<Rc<str>>,
-    /// The connection through which the owner acquired the records.
+    /// The id of the connection through which the member holding the lock acquired the records.
     connection: u64,
     deadline_ms: Option<u64>,
 }
@@ -180,9 +180,11 @@ struct Status {
 struct InFlightEntry {
     last: i64,
     status: Status,
-    /// Whether the records are acquired one offset at a time. Set once the originally acquired range has been split.
+    /// Whether a redelivery lists each of these records as its own acquired range. Set once the originally acquired
+    /// range has been split.
     per_offset: bool,
-    /// The number of the write in progress, and the status to restore if that write fails.
+    /// While a change to these records is being persisted: the sequence number of that write, and the status to restore
+    /// if it fails.
     change: Option<(u64, Option<Status>)>,
 }
 
@@ -192,7 +194,7 @@ impl InFlightEntry {
     }
 }
 
-/// Whether a state change counts the current delivery attempt.
+/// Whether a delivery that is ending counts towards the record's delivery limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeliveryAttempt {
     /// The attempt counts. A record that reaches the delivery limit is archived.
@@ -209,7 +211,8 @@ pub(crate) struct SharePartition {
     /// One past the highest offset ever acquired.
     next: i64,
     entries: BTreeMap<i64, InFlightEntry>,
-    /// Ranges acquired before a restart that have no persisted state, as first offset to last offset.
+    /// Offset ranges that must be delivered again because they were acquired before a restart but have no persisted
+    /// state. Maps each range's first offset to its last.
     gaps: BTreeMap<i64, i64>,
     last_change: u64,
     /// A time at or before the earliest lock deadline.
@@ -219,8 +222,8 @@ pub(crate) struct SharePartition {
 }
 
 impl SharePartition {
-    /// Builds the share partition from its persisted state. `start` must be an actual offset; `is_persisted` says
-    /// whether it has been stored yet.
+    /// Builds the share partition from its persisted state. `start` is the start offset and must not be −1;
+    /// `is_persisted` says whether the share coordinator has stored it yet.
     pub(crate) fn load(
         state_epoch: i32,
         start: i64,
@@ -375,7 +378,10 @@ impl SharePartition {
             span.last = span.last.min(span.first + budget.max(SHARE_REDELIVERY_BATCH) - 1);
         }
         self.split_at_span(span);
-        let entry = self.entries.get_mut(&span.first).expect("the entry exists after splitting");
+        let entry = self
+            .entries
+            .get_mut(&span.first)
+            .expect("splitting creates an in-flight range that starts at the requested offset");
         let deliveries = entry.status.deliveries.saturating_add(1);
         entry.status = Status { deliveries, ..lock.clone() };
         match entry.per_offset {
@@ -386,8 +392,8 @@ impl SharePartition {
         span.len()
     }
 
-    /// Acquires up to `budget` records that have no entry yet, rounded up to the end of a log batch. Returns the last
-    /// offset acquired.
+    /// Acquires up to `budget` records that have no delivery state yet, rounded up to the end of a log batch. Returns
+    /// the last offset acquired.
     fn acquire_new(
         &mut self,
         span: Span,
@@ -417,7 +423,10 @@ impl SharePartition {
 
     fn put_acquired(&mut self, span: Span, lock: &Status, acquired: &mut Vec<Acquired>) {
         let entry = InFlightEntry { last: span.last, status: lock.clone(), per_offset: false, change: None };
-        assert!(self.entries.insert(span.first, entry).is_none(), "newly acquired offsets have no existing entry");
+        assert!(
+            self.entries.insert(span.first, entry).is_none(),
+            "newly acquired offsets must not already be in flight"
+        );
         acquired.push(Acquired { span, deliveries: lock.deliveries });
     }
 
@@ -432,7 +441,10 @@ impl SharePartition {
             if entry.is_available() {
                 let span = Span { first: first.max(from), last: entry.last.min(range.last) };
                 self.split_at_span(span);
-                let entry = self.entries.get_mut(&span.first).expect("the entry exists after splitting");
+                let entry = self
+                    .entries
+                    .get_mut(&span.first)
+                    .expect("splitting creates an in-flight range that starts at the requested offset");
                 entry.status.state = RecordState::Archived;
             }
         }
@@ -485,7 +497,11 @@ impl SharePartition {
             }
             let span = Span { first: first.max(range.first), last: entry.last.min(range.last) };
             self.split_at_span(span);
-            let status = &mut self.entries.get_mut(&span.first).expect("the entry exists after splitting").status;
+            let status = &mut self
+                .entries
+                .get_mut(&span.first)
+                .expect("splitting creates an in-flight range that starts at the requested offset")
+                .status;
             *status = Status { state: RecordState::Archived, owner: None, deadline_ms: None, ..status.clone() };
         }
     }
@@ -574,8 +590,9 @@ impl SharePartition {
         Ok(finish(write))
     }
 
-    /// Releases a departed member's records without counting the delivery. With `connection`, releases only records
-    /// acquired through that connection, because the member may have reconnected.
+    /// Releases the records locked by a member that has left, without counting the delivery attempt. With `connection`,
+    /// releases only records acquired through that connection, so that a member that has reconnected keeps its newer
+    /// locks.
     pub(crate) fn release(
         &mut self,
         member: &str,
@@ -616,7 +633,8 @@ impl SharePartition {
         finish(write)
     }
 
-    /// Completes write `number`, which is now durable, and advances the start offset.
+    /// Finishes the state change with sequence number `number` now that it is durable, and advances the start offset
+    /// past acknowledged and archived records.
     pub(crate) fn on_write_succeeded(&mut self, number: u64) {
         self.is_persisted = true;
         for entry in self.entries.values_mut() {
@@ -627,7 +645,8 @@ impl SharePartition {
         self.advance();
     }
 
-    /// Rolls back the failed write `number`. Lock expiries stay in effect.
+    /// Undoes the state change with sequence number `number`, which could not be persisted. Expired record locks are
+    /// not restored.
     pub(crate) fn on_write_failed(&mut self, number: u64) {
         for entry in self.entries.values_mut() {
             if entry.change.as_ref().is_some_and(|(change, _)| *change == number)
@@ -646,7 +665,8 @@ impl SharePartition {
             return;
         }
         for first in self.overlapping(Span { first: self.start, last: start - 1 }) {
-            let mut entry = self.entries.remove(&first).expect("the overlapping entry exists");
+            let mut entry =
+                self.entries.remove(&first).expect("the in-flight range that was just looked up still exists");
             if entry.last >= start {
                 entry.per_offset = true;
                 self.entries.insert(start, entry);
@@ -684,7 +704,10 @@ impl SharePartition {
         write: &mut StateWrite,
     ) {
         self.split_at_span(span);
-        let entry = self.entries.get_mut(&span.first).expect("the entry exists after splitting");
+        let entry = self
+            .entries
+            .get_mut(&span.first)
+            .expect("splitting creates an in-flight range that starts at the requested offset");
         let before = entry.status.clone();
         let is_spent = before.deliveries >= config.max_deliveries && count == DeliveryAttempt::Counted;
         let state = if state == RecordState::Available && is_spent { RecordState::Archived } else { state };
@@ -699,7 +722,8 @@ impl SharePartition {
         });
     }
 
-    /// Checks that `span` is in flight, distinguishing the same three errors as Kafka.
+    /// Checks that the offsets in `span` are in flight, so that they can be acknowledged. As in Kafka, the error says
+    /// whether the range is unknown, starts past the acquired records, or ends past them.
     fn check_in_flight(&self, span: Span) -> Result<(), AcknowledgeError> {
         let has_moved = span.first < self.start && span.last >= self.start;
         let from = if has_moved { self.start } else { span.first };
@@ -749,9 +773,9 @@ fn finish(write: StateWrite) -> Option<StateWrite> {
     (!write.batches.is_empty()).then_some(write)
 }
 
-/// Maintenance of the in-flight entries.
+/// Lookup, splitting and removal of the ranges of in-flight records.
 impl SharePartition {
-    /// Returns the first offsets of the entries that overlap `range`.
+    /// Returns the first offset of each range of in-flight records that overlaps `range`.
     fn overlapping(&self, range: Span) -> Vec<i64> {
         let floor = self.entries.range(..=range.first).next_back().filter(|(_, entry)| entry.last >= range.first);
         let from = floor.map_or(range.first, |(first, _)| *first);
@@ -763,11 +787,19 @@ impl SharePartition {
         found.map(|(first, entry)| Span { first: *first, last: entry.last }).collect()
     }
 
-    /// Splits the entry that contains `span`, so that `span` becomes an entry of its own.
+    /// Splits the range of in-flight records that contains `span`, so that the records in `span` can change state
+    /// separately.
     fn split_at_span(&mut self, span: Span) {
-        let (first, whole) = self.entries.range(..=span.first).next_back().expect("an entry contains the span");
+        let (first, whole) = self
+            .entries
+            .range(..=span.first)
+            .next_back()
+            .expect("the offsets to split off belong to an in-flight range");
         let (first, whole) = (*first, whole.clone());
-        assert!(span.first <= span.last && span.last <= whole.last, "the span lies within one entry");
+        assert!(
+            span.first <= span.last && span.last <= whole.last,
+            "the offsets to split off must lie within a single in-flight range"
+        );
         if (first, whole.last) == (span.first, span.last) {
             return;
         }

@@ -60,23 +60,23 @@ pub enum ShareFetchAction {
 struct Session {
     /// The memory reserved for the session's partitions and ids.
     reservation: Reservation,
-    /// The bytes charged for the group id and member id.
+    /// The bytes of memory counted for the session's group id and member id.
     id_bytes: usize,
     connection: u64,
-    /// The connections and partitions of the member's replaced sessions. Their records are released when those
-    /// connections close.
+    /// The connection id and partitions of each earlier session of this member. Kept so that the records acquired
+    /// through such a connection can be released when it closes.
     previous: Vec<(u64, Vec<Key>)>,
     /// The epoch expected in the next request.
     epoch: i32,
-    /// The partitions by serving position, lowest first.
+    /// The session's partitions, keyed by their position in the order in which a fetch reads them.
     by_position: BTreeMap<u64, Key>,
-    /// Each partition's serving position, and whether the next response must include the partition.
+    /// Each partition's position in the fetch order, and whether the next response must include the partition.
     positions: BTreeMap<Key, (u64, bool)>,
     next_position: u64,
 }
 
 impl Session {
-    /// Adds or moves a partition to the end of the serving order.
+    /// Adds or moves a partition to the end of the order in which fetches read the session's partitions.
     fn push(&mut self, key: Key, must_include: bool) {
         self.remove(key);
         self.by_position.insert(self.next_position, key);
@@ -84,7 +84,7 @@ impl Session {
         self.next_position += 1;
     }
 
-    /// Resizes the reservation to the session's current partitions. Returns false if memory is exhausted.
+    /// Adjusts the memory reserved for the session to fit its current partitions. Returns false if memory is exhausted.
     fn try_resize_reservation(&mut self, memory: &MemoryBudget) -> bool {
         let previous: usize = self.previous.iter().map(|(_, partitions)| partitions.len()).sum();
         let bytes = self.id_bytes + (self.positions.len() + previous) * SHARE_SESSION_PARTITION_BYTES;
@@ -107,7 +107,8 @@ impl Session {
     }
 }
 
-/// Maximum number of a member's previous connections that a session tracks until they close.
+/// Maximum number of a member's earlier connections that its share session remembers, in order to release their record
+/// locks when they close.
 const MAX_PREVIOUS_CONNECTIONS: usize = 4;
 
 /// One core's cache of share sessions, limited in count and memory.

@@ -105,7 +105,7 @@ fn validate(settings: &Settings) -> Result<()> {
     Ok(())
 }
 
-/// The result of measuring one layout with one partition count.
+/// The result of measuring one storage layout (a shared journal, or a file per partition) with one partition count.
 struct Outcome {
     seconds: f64,
     commits: u64,
@@ -226,7 +226,7 @@ enum Commits {
     Files(Rc<FileCommits>),
 }
 
-/// Commits through the engine's journal.
+/// Makes commits durable through the engine's journal, a write-ahead log shared by all partitions.
 struct JournalCommits {
     journal: Journal,
     failure: DiskFailure,
@@ -279,8 +279,8 @@ impl JournalCommits {
     }
 }
 
-/// Wakes the partitions in each durable commit group. Releases old journal files right away, since the benchmark never
-/// reads them.
+/// After each journal write becomes durable, wakes the partition tasks whose commits it contained. Releases old journal
+/// files right away, since the benchmark never reads them.
 async fn notify_durable(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>) {
     loop {
         let durable = journal.next_durable().await;

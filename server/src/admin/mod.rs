@@ -29,8 +29,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a response. Longer than the time a broker waits for the controller.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
-/// A node counts as down if its last contact is at least this many milliseconds older than the active controller's own
-/// timestamp.
+/// A node is reported as down if the active controller has not heard from it for this many milliseconds, according to
+/// the timestamps in the DescribeQuorum response.
 const UNRESPONSIVE_AFTER_MS: i64 = 2_000;
 
 /// An admin connection to one broker.
@@ -68,7 +68,8 @@ impl Quorum {
         self.nodes.iter().find(|node| node.id == id && node.is_voter)
     }
 
-    /// Returns the live observer entry of node `id`, ignoring stale entries for its earlier disks.
+    /// Returns node `id` if it is a responsive observer (a non-voting member) of the quorum. A node whose disk was
+    /// replaced may also be listed under its old directory id; that entry is unresponsive and is ignored.
     pub(crate) fn observer(&self, id: i32) -> Option<&QuorumNode> {
         self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_responsive)
     }

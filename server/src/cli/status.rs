@@ -42,8 +42,8 @@ struct Node {
     rack: Option<String>,
     leads: usize,
     replicas: usize,
-    /// Total number of committed offsets by which the node's replicas lag, based on the high watermarks last received
-    /// from their leaders.
+    /// Replication lag in offsets, summed over the node's replicas. Each replica's lag is measured against the high
+    /// watermark that it last received from its leader.
     replica_lag: Option<i64>,
     /// Number of committed metadata entries that the node has not applied.
     metadata_lag: Option<i64>,

@@ -16,7 +16,8 @@ use crate::security::scope::{Configs, Scope};
 const VOTERS: &str = "controller.quorum.voters";
 const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 
-/// Prefixes of settings that control access, except for those matching [`IGNORABLE_PREFIXES`].
+/// Prefixes of Kafka settings that control access. An unsupported setting with such a prefix prevents startup, unless
+/// it also matches [`IGNORABLE_PREFIXES`].
 const SECURITY_PREFIXES: [&str; 7] =
     ["ssl.", "sasl.", "security.", "authorizer.", "principal.", "create.topic.policy.", "alter.config.policy."];
 
@@ -143,8 +144,9 @@ impl Serve {
     }
 }
 
-/// Rejects a file that places this node in a cluster which `voters` does not describe. Such a node would otherwise
-/// bootstrap a separate cluster and accept writes.
+/// Rejects a `server.properties` file that implies a cluster (for example through
+/// `controller.quorum.bootstrap.servers`) but does not list that cluster's controllers in `voters`. The node cannot
+/// join that way, so it would form a separate cluster of its own and accept writes.
 fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
     const REMEDY: &str = "To form a cluster, list the controllers as ID@HOST:PORT in controller.quorum.voters (or \
                           --controllers) on every node. To run a single node, remove the setting.";

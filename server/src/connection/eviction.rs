@@ -17,7 +17,8 @@ use crate::request::Concurrency;
 use crate::response_memory::is_scarce;
 use crate::{allocator, limits};
 
-/// Memory classes that never exceed their limit, whatever clients do.
+/// The categories of the memory budget whose usage must never exceed their limit, however clients behave. Checked in
+/// debug builds.
 const STRICTLY_LIMITED: [memory::Class; 7] = [
     memory::Class::RequestsSmall,
     memory::Class::Requests,
@@ -28,8 +29,8 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
     memory::Class::Purgatory,
 ];
 
-/// Periodic task that closes idle and stalled connections, and copies unread responses out of shared buffers. Also
-/// releases freed memory and ticks the audit log.
+/// Periodic task that closes idle and stalled connections. It also copies responses that clients are not reading, so
+/// that they stop pinning shared buffers, returns freed memory to the OS, and runs the audit log's periodic work.
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
     while !broker.is_stopping() {
@@ -63,8 +64,8 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
 const RESPONSE_CLASSES: [memory::Class; 3] =
     [memory::Class::ResponsesSmall, memory::Class::Responses, memory::Class::ResponsesWaiting];
 
-/// Task that evicts connections with stalled responses while response memory is scarce. Each round closes a quarter of
-/// them, longest stalled first.
+/// Task that frees memory for responses when it runs low, by closing connections whose responses are not making
+/// progress. Each round closes a quarter of those connections, longest stalled first.
 pub async fn evict_slow_readers(broker: Rc<Broker>, connections: Rc<Connections>) {
     let scarce = || RESPONSE_CLASSES.into_iter().filter(|class| is_scarce(broker.core.memory_budget(), *class));
     loop {
@@ -87,11 +88,13 @@ pub async fn evict_slow_readers(broker: Rc<Broker>, connections: Rc<Connections>
 }
 
 impl Connections {
-    /// Frees request memory of `class` for waiting requests by evicting connections.
+    /// Closes slow connections to free memory for requests that are waiting for it. `class` is the budget category
+    /// (small, medium or large requests) that has run out.
     ///
-    /// Connections with a stalled request are always evicted. Those whose requests arrive slowly, or are queued behind
-    /// an earlier request or response, are evicted slowest first until they hold at most half of the class. If all
-    /// clients are slow merely because there are many, the remaining ones can then make progress.
+    /// A connection that stopped sending in the middle of a request is always closed. Connections whose request arrives
+    /// slowly, or is queued behind an earlier request or response, are closed slowest first, until the rest of them
+    /// hold at most half of the category's memory. If clients are slow only because there are so many, the remaining
+    /// ones can then make progress.
     pub(super) fn evict_slow_senders(&self, broker: &Broker, class: memory::Class) {
         let now = broker.io().now();
         let recently = |last: Instant| now.since(last) < limits::EVICTION_DELAY;
@@ -138,8 +141,11 @@ impl Connections {
 }
 
 impl Connection {
-    /// Returns the bytes of `class` held by a blocked request. A request is blocked if it is queued behind one that may
-    /// wait for a long time, or if it needs response memory while `responses_stalled` is true.
+    /// Returns the size of this connection's blocked request, which closing the connection would free. Returns `None`
+    /// if no such request is charged to the memory budget category `class`.
+    ///
+    /// A request is blocked if it is queued behind one that may wait for a long time, or if it waits for memory for its
+    /// response while responses on this core are stuck (`responses_stalled`).
     fn parked_bytes(&self, class: memory::Class, responses_stalled: bool, now: Instant) -> Option<usize> {
         let waits_for_disk = self.window.borrow().concurrency == Concurrency::Produce;
         let starving = self
@@ -153,7 +159,8 @@ impl Connection {
         (!waits_for_disk && now.since(since) >= limits::EVICTION_DELAY).then_some(bytes)
     }
 
-    /// Returns the bytes of `class` held by requests queued behind a response that the client is not reading.
+    /// Returns the total size of the requests that are stuck because the client is not reading an earlier response, or
+    /// `None` if there are none. Counts only requests charged to the memory budget category `class`.
     fn unread_bytes(&self, class: memory::Class, now: Instant) -> Option<usize> {
         let window = self.window.borrow();
         let sizes = window.queue.iter().map(|started| started.bytes).chain(self.parked.get().map(|(bytes, _)| bytes));
@@ -166,7 +173,7 @@ impl Connection {
         self.writing_since.get().is_some_and(|since| now.since(since) >= time)
     }
 
-    /// Returns true if a request has waited at least `time` for large-response memory.
+    /// Returns true if a request has waited at least `time` for memory to hold a large response.
     fn is_starved_for(&self, time: Duration, now: Instant) -> bool {
         self.client.starved_since.get().is_some_and(|since| now.since(since) >= time)
     }
@@ -181,8 +188,8 @@ impl Connection {
         self.writing_since.get().or(self.awaiting_since.get())
     }
 
-    /// Returns true if the connection's responses hold memory of `class` and have stalled long enough to justify
-    /// eviction under memory pressure.
+    /// Returns true if the connection may be closed to free memory in the budget category `class`: its responses hold
+    /// such memory and have made no progress for too long.
     fn is_evictable(&self, class: memory::Class, now: Instant) -> bool {
         let timeout = match class {
             // A consumer may legitimately leave records unread between polls.

@@ -44,19 +44,21 @@ pub struct Connection {
     stream: Stream,
     client: Rc<Client>,
     window: RefCell<RequestWindow>,
-    /// Notified when `window` changes.
+    /// Notified when the state of the in-flight requests (`window`) changes.
     changed: Notify,
     /// When data was last received or sent.
     last_active: Cell<Instant>,
     /// When the current socket write began; `None` if no write is in progress.
     writing_since: Cell<Option<Instant>>,
-    /// When the writer began waiting for the oldest response or for its memory; `None` if it is not waiting.
+    /// When the writer task began waiting for the next response to be ready, or for memory to hold it; `None` if it is
+    /// not waiting.
     awaiting_since: Cell<Option<Instant>>,
     /// The memory reservations of the responses being written.
     write_reservations: RefCell<Vec<Reservation>>,
-    /// Data queued after the current socket write.
+    /// Response data that remains to be sent after the current socket write.
     unwritten: RefCell<VecDeque<Bytes>>,
-    /// Whether `unwritten` has been copied out of shared buffers.
+    /// Whether the unsent response data has been copied into its own allocations, so that it no longer keeps larger
+    /// shared buffers alive.
     has_own_memory: Cell<bool>,
     /// Progress of the partially received request, if any.
     partial_request: Cell<Option<PartialRequest>>,
@@ -76,7 +78,8 @@ struct RequestWindow {
     /// Number of requests started but not completed, including one that the writer may have taken from `queue`.
     in_flight: usize,
     in_flight_bytes: usize,
-    /// The concurrency class of the in-flight requests, if there are any.
+    /// The kind of the in-flight requests, which determines whether a new request may run alongside them. Meaningful
+    /// only while requests are in flight.
     concurrency: Concurrency,
     reader_done: bool,
     writer_done: bool,
@@ -287,8 +290,9 @@ impl Connection {
         admitted
     }
 
-    /// Returns false after the memory pressure interval, or earlier if the connection's state changes. Raced against a
-    /// wait for memory to trigger periodic checks.
+    /// Sleeps until the next check for slow connections is due or the connection's state changes, then returns false. A
+    /// task that waits for memory races that wait against this future to wake up periodically; false means "no memory
+    /// yet".
     async fn memory_wait_tick(&self) -> bool {
         let notified = self.changed.notified_since(self.changed.generation());
         future::or(self.broker.io().sleep(limits::EVICTION_DELAY), notified).await;
@@ -342,7 +346,7 @@ impl Connection {
         }
     }
 
-    /// Returns true if any response being written or queued holds memory of `class`.
+    /// Returns true if any response being written or queued has memory reserved from the budget category `class`.
     fn holds(&self, class: memory::Class) -> bool {
         self.write_reservations.borrow().iter().any(|reservation| reservation.holds(class))
             || self.window.borrow_mut().queue.iter_mut().any(|started| started.pending.holds(class))
@@ -356,7 +360,8 @@ impl Connection {
         self.changed.notify();
     }
 
-    /// Writes `chunks` in pieces of limited size. The stall timeouts apply to each piece separately.
+    /// Writes `chunks` to the socket in pieces of limited size. The timeouts for clients that stop reading restart with
+    /// each piece.
     async fn write(&self, chunks: Vec<Bytes>) -> std::io::Result<()> {
         self.unwritten.replace(chunks.into());
         self.has_own_memory.set(false);
@@ -372,8 +377,8 @@ impl Connection {
         }
     }
 
-    /// Copies all queued response data out of shared buffers, except the piece being written. Returns the number of
-    /// bytes copied.
+    /// Copies unsent response data into its own allocations, so that a slow client does not keep larger shared buffers
+    /// alive. Skips the piece being written. Returns the number of bytes copied.
     fn copy_out(&self) -> usize {
         let mut copied = 0;
         if !self.has_own_memory.replace(true) {
@@ -457,7 +462,7 @@ pub struct Connections {
     open: RefCell<BTreeMap<u64, Weak<Connection>>>,
     next: Cell<u64>,
     last_warning_at: Cell<Option<Instant>>,
-    /// When slow senders were last considered for eviction.
+    /// When this core last looked for connections to close because they hold memory while sending a request too slowly.
     last_eviction_at: Cell<Option<Instant>>,
     suppressed: Cell<u64>,
 }

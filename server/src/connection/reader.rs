@@ -27,8 +27,8 @@ pub(super) struct FrameReader<'a> {
     held: Option<Reservation>,
     /// When the first bytes of the current frame arrived.
     began: Instant,
-    /// Whether the client has yet to authenticate. Its handshake slot then covers its frames, so it cannot take request
-    /// memory from authenticated clients.
+    /// Whether the client has yet to authenticate. Until it does, its frames use a small fixed allowance instead of the
+    /// memory budget for requests, so it cannot starve authenticated clients.
     pub(super) is_unauthenticated: bool,
 }
 
@@ -91,7 +91,8 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Returns how many bytes to reserve beyond those received, for a frame of `size` bytes.
+    /// Returns how many more bytes of memory to reserve before the next read of a partially received frame, whose full
+    /// length is `size`.
     fn piece(&self, size: usize) -> usize {
         let broker = &self.connection.broker;
         if planted!(ReservedByAnnouncement) {
@@ -107,9 +108,11 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Grows the reservation for the current frame, of length `size`, to `bytes`. While memory is short, slow
-    /// connections are evicted. Clients that are not slow take turns at being guaranteed memory, so partial frames
-    /// cannot deadlock.
+    /// Grows the memory reservation for the frame being received to `bytes`; `size` is the frame's full length. While
+    /// memory is short, waits and closes slow connections.
+    ///
+    /// Partially received frames could use up all memory and then wait for each other forever. To prevent that, clients
+    /// that are not slow take turns at being guaranteed the memory that they need.
     async fn reserve(&mut self, size: usize, bytes: usize) -> Result<(), CloseReason> {
         let connection = self.connection;
         let (broker, class) = (&connection.broker, request_memory_class(size));
@@ -194,7 +197,8 @@ impl<'a> FrameReader<'a> {
     }
 }
 
-/// Returns the memory class for a request of `size` bytes. Requests compete for memory only within their class.
+/// Returns the category of the memory budget (small, medium or large requests) that a request of `size` bytes is
+/// charged to. Requests compete for memory only within their category.
 pub(super) fn request_memory_class(size: usize) -> memory::Class {
     if planted!(ReservedByAnnouncement) {
         return memory::Class::Requests;

@@ -33,9 +33,11 @@ use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
-/// Length to which topic names are truncated. One more than the longest valid name, so a truncated name stays invalid.
+/// Length in bytes to which overlong topic names in a request are truncated, to save memory. One more than the longest
+/// valid name, so a truncated name stays invalid.
 const TRUNCATED_NAME_BYTES: usize = 250;
-/// Partitions scanned per unit of [`YieldBudget`] cost.
+/// Scanning this many partitions counts as one unit of work for the [`YieldBudget`], which makes long loops yield to
+/// other tasks.
 const PARTITIONS_PER_COST: usize = 16;
 
 /// Checks that the client may perform `operation` on the cluster resource.

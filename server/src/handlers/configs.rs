@@ -31,18 +31,19 @@ use crate::security::{changes, reload};
 
 /// Wire code of `AlterConfigOp.OpType.DELETE`.
 const DELETE: i8 = 1;
-/// The [`YieldBudget`] cost of describing one resource.
+/// Units of work that describing one resource counts for in the [`YieldBudget`], which makes long loops yield to other
+/// tasks.
 const DESCRIBE_COST: usize = 50;
-/// A DescribeConfigs request with more resources than this runs exclusively, because each takes about 10 kB until the
-/// response is encoded.
+/// DescribeConfigs requests with more resources than this run one at a time per core, because each resource takes about
+/// 10 kB of memory until the response is encoded.
 const EXCLUSIVE_RESOURCE_THRESHOLD: usize = 100;
 
 /// Cache key for a resource's described configs. Resources with equal keys have identical descriptions.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum DescriptionKey<'a> {
-    /// A topic, identified by its config overrides.
+    /// A topic. The key is its config overrides, because topics with equal overrides have identical configs.
     Topic(&'a BTreeMap<String, String>),
-    /// Any other resource, identified by type and name.
+    /// A resource other than an existing topic, identified by type and name.
     Resource(i8, &'a str),
 }
 

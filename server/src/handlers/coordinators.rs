@@ -18,7 +18,7 @@ use crate::security::authorizer::{Operation, Resource, denial_message};
 
 /// First FindCoordinator version that carries a list of keys.
 const BATCHED_VERSION: i16 = 4;
-/// FindCoordinator key type of a group id. The other key types follow.
+/// FindCoordinator key type for looking up a group's coordinator.
 const GROUP_KEY: i8 = 0;
 const TRANSACTION_KEY: i8 = 1;
 const SHARE_KEY: i8 = 2;

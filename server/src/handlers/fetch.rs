@@ -122,8 +122,8 @@ fn charge_quota(context: &RequestContext, bytes: usize) -> (Duration, bool) {
     (throttle, false)
 }
 
-/// Returns a random session id that no other core can generate, so a client that reconnects to another core cannot hit
-/// another client's session.
+/// Returns a random fetch session id from a set that only this core uses. Each core has its own sessions, so a client
+/// that reconnects to another core could otherwise present an id that belongs to another client there.
 fn session_id(broker: &Broker) -> u64 {
     let shards = broker.core.shards() as u64;
     let draws = (1 << 31) / shards;
@@ -170,7 +170,8 @@ fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> Fetc
 struct PartitionFetch {
     id: Result<PartitionId, ErrorCode>,
     result: ReadPart,
-    /// Bytes returned by the last read. Remembered even when the records are released during a wait.
+    /// Size in bytes of the records returned by the last read. Kept for the `min_bytes` check even when a waiting fetch
+    /// drops the records to free memory.
     available_bytes: usize,
     /// An in-sync follower in the client's rack, if the client should be redirected to one.
     rack_follower: Option<i32>,
@@ -192,7 +193,8 @@ impl PartitionFetch {
         last.is_some_and(|batch| batch.last_offset() + 1 < end)
     }
 
-    /// Returns the preferred read replica for the response. An in-sync follower has all committed records.
+    /// Returns the follower to report as the preferred read replica, or `None` if there is none or the read failed or
+    /// found a diverging epoch. The follower is in sync, so it has all committed records.
     fn preferred_replica(&self) -> Option<i32> {
         self.rack_follower.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
     }
@@ -214,7 +216,8 @@ impl PartitionFetch {
     }
 }
 
-/// A Fetch request in progress: the results read so far and the outstanding waits on shards.
+/// A Fetch request in progress: the results read so far, and the long polls for new records on the cores that own the
+/// partitions.
 struct InFlightFetch<'a> {
     broker: &'a Broker,
     read_committed: bool,
@@ -222,7 +225,8 @@ struct InFlightFetch<'a> {
     max_bytes: usize,
     parts: Vec<PartitionFetch>,
     groups: Vec<ShardParts<ReadFrom>>,
-    /// For each entry of `groups`, the outstanding wait for new records on that shard.
+    /// The pending long poll for new records, if any, on each core that owns some of the partitions. Indexed like
+    /// `groups`.
     waits: Vec<Option<LongPoll>>,
     /// Memory reserved for the records that were read.
     memory: RecordMemory,
@@ -281,8 +285,10 @@ impl<'a> InFlightFetch<'a> {
         self.read(0..self.groups.len()).await
     }
 
-    /// Reads the partitions of `groups` concurrently, with one request per shard. Memory is reserved once and divided
-    /// proportionally, because a shard that got none would have its records looked up over and over.
+    /// Reads partitions concurrently, with one request to each core that owns some; `groups` selects the cores.
+    ///
+    /// Memory for the records is reserved once and divided in proportion to the bytes requested from each core.
+    /// Otherwise a core could be left without memory, and its records would be looked up repeatedly but never returned.
     async fn read(&mut self, groups: Range<usize>) -> Result<(), ConnectionError> {
         let requested = |group: &ShardParts<ReadFrom>| {
             let requested = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
@@ -324,8 +330,8 @@ impl<'a> InFlightFetch<'a> {
         Ok(())
     }
 
-    /// Adjusts the reservation to the bytes actually read. If they do not fit, drops the records of the last
-    /// partitions.
+    /// Resizes the memory reservation to the size of the records that were read. If too little memory is free, drops
+    /// the records of the last partitions.
     fn settle_memory(&mut self) {
         if self.memory.settle(self.bytes()) {
             return;
@@ -361,9 +367,9 @@ impl<'a> InFlightFetch<'a> {
     /// Re-reads partitions as records arrive, until the fetch is satisfied, `deadline` passes or the client
     /// disconnects.
     ///
-    /// Records are released during the wait. Otherwise waiting fetches could hold all the memory and starve those that
-    /// could complete. A disconnect cancels waits but never reads, because the memory of an abandoned read would be
-    /// missing from the budget.
+    /// Records already read are dropped during the wait. Otherwise waiting fetches could hold all the memory and starve
+    /// those that could complete. A disconnect cancels the wait but never a read in progress, because the read would
+    /// still use memory after its reservation was released.
     async fn wait_until(&mut self, context: &RequestContext, deadline: Instant) -> Result<(), ConnectionError> {
         let (io, client) = (self.broker.io(), &context.client);
         while !client.is_closing() && !self.is_satisfied() && io.now() < deadline {
@@ -407,7 +413,8 @@ impl<'a> InFlightFetch<'a> {
         Ok(())
     }
 
-    /// Asks each shard to reply once it has its share of the bytes still needed to reach `min_bytes`.
+    /// Starts a long poll on each core that owns some of the partitions. The bytes still needed to reach `min_bytes`
+    /// are split evenly, and a core replies once it has its share.
     fn register_waits(&mut self, deadline: Instant) {
         let missing = self.min_bytes.saturating_sub(self.available_bytes()).max(1);
         let min_bytes = missing.div_ceil(self.groups.len()) as u64;
@@ -418,7 +425,7 @@ impl<'a> InFlightFetch<'a> {
             let known_end = |position: &usize| {
                 let PartitionFetch { id, result, .. } = &self.parts[*position];
                 let end = if self.read_committed { result.last_stable_offset } else { result.high_watermark };
-                (id.expect("shard groups contain only resolved partitions"), end)
+                (id.expect("only partitions that were found in the metadata are sent to a shard"), end)
             };
             let parts = group.positions.iter().map(known_end).collect();
             let request = Await { deadline, min_bytes, read_committed: self.read_committed, parts };
@@ -426,7 +433,8 @@ impl<'a> InFlightFetch<'a> {
         }
     }
 
-    /// Waits until a shard reports new records or times out, and returns the index of its group.
+    /// Waits until the long poll on one of the cores reports new records or times out. Returns that core's index in
+    /// `groups`.
     async fn wait_for_records(&mut self) -> Result<usize, ConnectionError> {
         let waits = &mut self.waits;
         let (group, reply) = poll_fn(|cx| {
@@ -459,8 +467,8 @@ impl<'a> InFlightFetch<'a> {
         }
     }
 
-    /// Trims the records to the request's `max_bytes`. Each shard may have returned a first batch that exceeds its
-    /// share.
+    /// Trims the records to the request's `max_bytes`. The total can exceed it because the cores read independently,
+    /// and each may return a whole first batch however large it is.
     fn trim_to_max_bytes(&mut self) {
         let mut remaining = self.max_bytes;
         let mut first = true;
@@ -531,8 +539,8 @@ fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: Part
     state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
 }
 
-/// Serves the fetch from the leader if the client repeats exactly the offsets it was last redirected for, since it
-/// evidently could not get them from the followers.
+/// Cancels the redirect to preferred read replicas if the client requests exactly the offsets for which it was last
+/// redirected. The client evidently could not get them from the followers, so the leader serves the fetch.
 fn cancel_repeated_redirect(context: &RequestContext, fetch: &fetch_session::Fetch, parts: &mut [PartitionFetch]) {
     let checksum = |(part, (_, wanted)): (&PartitionFetch, &(PartitionKey, FetchParams))| {
         let id = part.rack_follower.and(part.id.ok())?;

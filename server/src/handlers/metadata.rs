@@ -37,7 +37,8 @@ use crate::security::changes;
 /// First Metadata version that supports looking up topics by id.
 const TOPIC_ID_VERSION: i16 = 12;
 
-/// Partitions described per unit of [`YieldBudget`] cost.
+/// Describing this many partitions counts as one unit of work for the [`YieldBudget`], which makes long loops yield to
+/// other tasks.
 const PARTITIONS_PER_COST: usize = 8;
 
 /// Handles Metadata: returns brokers, topics and partition leaders. Creates missing topics if both the request and the
@@ -138,8 +139,8 @@ fn cluster_operations(broker: &Broker, context: &RequestContext, requested: bool
     }
 }
 
-/// Returns the metadata of a requested topic, or an authorization error. The error reveals neither the id for a name,
-/// nor the name for an id, nor whether a named topic exists.
+/// Returns the metadata of a requested topic, or an authorization error. The error repeats only the name or id that the
+/// client sent, and does not reveal whether a topic of that name exists.
 fn authorized_topic<'a>(
     broker: &Broker,
     context: &RequestContext,
@@ -265,8 +266,8 @@ fn topic_metadata<'t>(image: &MetadataImage, topic: &'t Topic) -> MetadataRespon
     }
 }
 
-/// A partition's state as Kafka would report it: a fenced broker is never the leader, and an ISR whose members are all
-/// fenced appears as the ELR.
+/// A partition's state as Kafka would report it to clients. A fenced broker is never shown as the leader. If all ISR
+/// members are fenced, the ISR is shown as empty and its members as eligible leader replicas (ELR).
 struct PartitionView {
     error: ErrorCode,
     leader: i32,

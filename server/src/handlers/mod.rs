@@ -73,9 +73,11 @@ pub(crate) fn check_timeout(timeout_ms: i32) -> Result<(), ErrorCode> {
     if timeout_ms > 0 { Ok(()) } else { Err(ErrorCode::RequestTimedOut) }
 }
 
-/// Returns the deadline for a request that waits for the local disk. In Kafka the client's timeout starts after the
-/// leader's append and covers only replication. Here it also covers the leader's flush, so it is raised to at least
+/// Returns the deadline for a request that waits for a local disk flush: `timeout_ms` after `now`, but at least
 /// [`limits::MIN_FLUSH_WAIT`].
+///
+/// The minimum keeps short timeouts that work with Kafka from failing here. In Kafka the timeout covers only
+/// replication, whereas here it also covers the leader's flush.
 pub(crate) fn flush_deadline(now: Instant, timeout_ms: i32) -> Instant {
     now + Duration::from_millis(u64::try_from(timeout_ms).unwrap_or(0)).max(limits::MIN_FLUSH_WAIT)
 }

@@ -42,7 +42,7 @@ const ABORTABLE_ERROR_VERSION: i16 = 11;
 /// First Produce version whose response includes the current leader (KIP-951).
 const LEADER_HINT_VERSION: i16 = 10;
 
-/// A Produce request that is waiting for replies from its shards.
+/// A Produce request that is waiting for replies from the cores that own its partitions.
 pub struct InFlightProduce {
     broker: Rc<Broker>,
     context: RequestContext,
@@ -57,8 +57,8 @@ struct ProduceProgress {
     waiting: Vec<(Receiver<Reply>, Vec<usize>)>,
 }
 
-/// A topic of the request. Its results are the next `partitions` entries of `outcomes` after those of the previous
-/// topic.
+/// One topic of a Produce request. The results of all partitions are kept in one flat list in request order, and
+/// `partitions` is the number of consecutive entries that belong to this topic.
 struct TopicParts {
     name: Bytes,
     id: Uuid,
@@ -87,7 +87,8 @@ pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<InFli
     Ok(InFlightProduce { broker: broker.clone(), context, progress })
 }
 
-/// Decodes and authorizes the request, then sends one message to each shard involved.
+/// Decodes and authorizes a Produce request, then sends its batches to the cores that own their partitions, in one
+/// message per core.
 async fn send(broker: &Rc<Broker>, context: &RequestContext) -> Result<ProduceProgress, ConnectionError> {
     let request: ProduceRequest<'_> = context.decode()?;
     let acks = request.acks;
@@ -141,7 +142,7 @@ fn error_result(error: ErrorCode) -> Produced {
     }
 }
 
-/// The authorization and validity checks applied to each batch before it is sent to its shard.
+/// The authorization and validity checks applied to each batch before it is sent to the core that owns its partition.
 struct ProduceChecks<'b> {
     broker: &'b Broker,
     context: &'b RequestContext,
@@ -194,8 +195,8 @@ impl<'b> ProduceChecks<'b> {
     }
 }
 
-/// Verifies the transactional batches in `parts`. Removes the rejected ones and returns their errors by position in the
-/// request.
+/// Verifies that the transactional batches in `parts` belong to an ongoing transaction (KIP-890). Removes the rejected
+/// batches and returns their errors by position in the request.
 async fn verify(
     broker: &Broker,
     transactional_id: &str,

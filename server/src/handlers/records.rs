@@ -6,7 +6,8 @@
 use engine::memory::{Class, MemoryBudget, Reservation};
 use futures_lite::future;
 
-/// Smallest reservation to which a larger read is scaled down, in bytes: one batch of the default maximum size.
+/// When memory is short, a fetch reads less than it asked for, but is not reduced below this many bytes: one batch of
+/// the default maximum size.
 const MIN_READ_BYTES: usize = 1 << 20;
 
 /// Divisor that limits one read to a fraction of the free response memory, leaving some for other fetches.
@@ -16,9 +17,9 @@ const FAIR_SHARE_DIVISOR: usize = 4;
 pub struct RecordMemory {
     memory_budget: MemoryBudget,
     held: Reservation,
-    /// Bytes that the last failed reservation needed; 0 if there is no shortfall.
+    /// Bytes of memory that the last failed reservation needed, and that the fetch must wait for; 0 if none are needed.
     shortfall: usize,
-    /// Bytes obtained by `wait` and set aside for the next read.
+    /// Bytes of memory that `wait` has already reserved for the next read.
     prepaid: usize,
 }
 
@@ -60,8 +61,9 @@ impl RecordMemory {
         true
     }
 
-    /// Reserves memory for as many leading `parts` (sizes in bytes) as fit, and returns their count. If none fit,
-    /// releases everything and records the first non-empty part as the shortfall.
+    /// Reserves memory for the records of as many partitions as fit, in order, and returns their number. `parts` holds
+    /// each partition's size in bytes. If none fit, releases all memory and remembers the first non-zero size as the
+    /// amount to wait for.
     pub fn settle_prefix(&mut self, parts: &[usize]) -> usize {
         let held = self.held.bytes();
         // Other waiters may have priority for the free memory, so fall back to the amount already held.
@@ -91,7 +93,8 @@ impl RecordMemory {
         self.shortfall > 0
     }
 
-    /// Waits until the shortfall is reserved. Returns false if `timeout` completes first.
+    /// Waits for the memory that the last failed reservation needed, and reserves it. Returns false if `timeout`
+    /// completes first.
     pub async fn wait(&mut self, timeout: impl Future<Output = ()>) -> bool {
         let shortfall = std::mem::take(&mut self.shortfall);
         let grown = async {

@@ -65,19 +65,20 @@ pub fn find_anywhere(image: &MetadataImage, topic: &str, partition: i32) -> Resu
     find_any_partition(find_topic(image, topic, Uuid::ZERO)?, partition)
 }
 
-/// Groups the per-partition parts of a request by owning shard, so that each shard gets one message.
+/// Groups the per-partition entries of a request by the shard (core) that owns the partition, so that each shard gets
+/// one message.
 pub struct FanOut<'b, T> {
     broker: &'b Broker,
     groups: Vec<ShardParts<T>>,
 }
 
-/// The parts of a request that go to one shard.
+/// The per-partition entries of a request whose partitions are owned by the same shard (core).
 pub struct ShardParts<T> {
     /// Index of the destination shard.
     pub shard: usize,
-    /// The position of each part in the original request.
+    /// For each entry of `parts`, its index among all partitions of the original request.
     pub positions: Vec<usize>,
-    /// The per-partition parts, in request order.
+    /// The request's entry for each partition, in request order.
     pub parts: Vec<T>,
 }
 
@@ -99,7 +100,8 @@ impl<'b, T> FanOut<'b, T> {
         FanOut { broker, groups: Vec::new() }
     }
 
-    /// Adds the part for partition `id`, which is at `position` in the request.
+    /// Adds `part`, the request's entry for partition `id`, to the message for the core that owns the partition.
+    /// `position` is the entry's index in the request.
     pub fn add(&mut self, id: PartitionId, position: usize, part: T) {
         let shard = owner(id, self.broker.core.shards());
         if let Some(group) = self.groups.iter_mut().find(|group| group.shard == shard) {
@@ -110,13 +112,13 @@ impl<'b, T> FanOut<'b, T> {
         self.groups.push(ShardParts { shard, positions: vec![position], parts: vec![part] });
     }
 
-    /// Returns the parts grouped by shard.
+    /// Returns the request's per-partition entries, grouped by the core that owns the partition.
     pub fn into_groups(self) -> Vec<ShardParts<T>> {
         self.groups
     }
 
-    /// Sends each shard its parts concurrently and waits for all replies. Yields each part's position in the request
-    /// with its result.
+    /// Sends each core the request entries for its partitions, concurrently, and waits for all replies. Yields each
+    /// entry's position in the request with its result.
     ///
     /// # Errors
     /// If the node is shutting down.

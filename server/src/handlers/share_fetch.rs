@@ -182,7 +182,7 @@ fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> RequestedAcks {
 /// The result of one partition's acknowledgements.
 type AckResult = (Key, Result<(), ShareRejection>);
 
-/// Acknowledgements that have been sent to their shards and await replies.
+/// Share acknowledgements that have been sent to the cores that own their partitions and await replies.
 struct PendingAcks {
     results: Vec<AckResult>,
     in_flight: Vec<(Vec<usize>, Receiver<Reply>)>,
@@ -201,8 +201,8 @@ impl PendingAcks {
     }
 }
 
-/// Sends a request's acknowledgements to the shards. A partition without acknowledgements gets a result only if another
-/// partition has some.
+/// Sends a request's acknowledgements to the cores that own their partitions. If the request acknowledges nothing,
+/// there are no results. Otherwise even its partitions without acknowledgements can get a result.
 async fn start_acknowledging(
     broker: &Broker,
     context: &RequestContext,
@@ -296,7 +296,7 @@ struct InFlightShareFetch<'a> {
     session: &'a SessionKey,
     parts: Vec<PartitionFetch>,
     groups: Vec<ShardParts<PartitionId>>,
-    /// For each entry of `groups`, the outstanding wait for records on that shard.
+    /// The pending long poll for records, if any, on each core that owns some of the partitions. Indexed like `groups`.
     waits: Vec<Option<LongPoll>>,
     max_bytes: usize,
     min_bytes: usize,
@@ -351,8 +351,8 @@ impl<'a> InFlightShareFetch<'a> {
         }
     }
 
-    /// Acquires records, waiting for them until `deadline` or until the client disconnects. An acquisition in progress
-    /// is never cancelled, because its records could then not be released.
+    /// Acquires records for the share group member, waiting for them until `deadline` or until the client disconnects.
+    /// An acquisition in progress is never cancelled, because the records that it locks could then not be released.
     async fn acquire_until(&mut self, context: &RequestContext, deadline: Instant) -> Result<(), ConnectionError> {
         if self.groups.is_empty() {
             return Ok(());
@@ -384,7 +384,8 @@ impl<'a> InFlightShareFetch<'a> {
         }
     }
 
-    /// Acquires the currently available records, from one shard after another.
+    /// Acquires the currently available records for the share group member, asking the cores that own the partitions
+    /// one after another.
     async fn acquire(&mut self, min_bytes: usize) -> Result<(), ConnectionError> {
         // Acquire nothing without memory. The caller waits for memory and retries.
         let Some(mut bytes_left) = self.memory.try_reserve(self.max_bytes) else { return Ok(()) };

@@ -191,8 +191,8 @@ async fn read_offsets(
 
 /// Handles AlterShareGroupOffsets: sets the start offsets of an empty share group.
 ///
-/// Kafka 4.1.0 drops the existing topics before they reach its coordinator, and so changes nothing. This handler
-/// responds as Kafka's coordinator would.
+/// In Kafka 4.1.0 this request has no effect, because the broker filters out existing topics before passing it to the
+/// coordinator. This handler responds as Kafka's coordinator would if it received those topics.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.

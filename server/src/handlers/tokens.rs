@@ -31,10 +31,11 @@ use crate::security::tokens::{self, TokenKey};
 
 /// Maximum number of renewers per token.
 const MAX_RENEWERS: usize = 100;
-/// Maximum combined length of a token's owner and renewer names, in bytes. Every renewal writes them to the metadata
-/// again.
+/// Maximum combined length of a delegation token's owner and renewer names, in bytes. Limited because every renewal
+/// writes the names to the metadata log again.
 const MAX_PRINCIPALS_BYTES: usize = 4 << 10;
-/// The [`YieldBudget`] cost of describing one token.
+/// Units of work that describing one delegation token counts for in the [`YieldBudget`], which makes long loops yield
+/// to other tasks.
 const TOKEN_COST: usize = 10;
 
 /// Returns the key that signs tokens. Fails if tokens are disabled, or if the client is anonymous or itself

@@ -29,7 +29,8 @@ use crate::security::access::{allows, authorize, is_subject_to_acls};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
-/// A CreateTopics request with more topics than this needs a response permit.
+/// A CreateTopics request with more topics than this must first get one of the core's few permits for building large
+/// responses, because the response lists every config of every topic.
 const MAX_TOPICS_WITHOUT_PERMIT: usize = 10;
 
 /// Handles CreateTopics: submits the authorized topics to the controller.
@@ -101,8 +102,8 @@ pub async fn create(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     context.respond(&CreateTopicsResponse { topics: topics.collect(), ..Default::default() })
 }
 
-/// Returns true if `name` is valid and unused. Topics that the controller is certain to reject are never charged to the
-/// quota, not even briefly.
+/// Returns true if the topic name is valid and unused. Only such topics are charged to the controller mutation quota,
+/// because the controller is certain to reject the others.
 fn is_creatable(broker: &Broker, name: &str) -> bool {
     broker.image().topic(name).is_none() && check_name(name).is_ok()
 }
@@ -118,8 +119,9 @@ pub(super) struct MutationQuota<'c> {
 }
 
 impl MutationQuota<'_> {
-    /// Checks the request timeout and charges `partitions`. In strict mode, rejects and throttles the client if earlier
-    /// charges have used up its quota.
+    /// Rejects a request whose timeout is not positive, then charges `partitions` to the client's controller mutation
+    /// quota. With `strict`, a client that is already over its quota is throttled and gets THROTTLING_QUOTA_EXCEEDED
+    /// instead.
     fn admit(&self, timeout_ms: i32, partitions: usize) -> Result<(), ApiError> {
         check_timeout(timeout_ms).map_err(ApiError::plain)?;
         if self.try_charge(partitions) {
@@ -129,7 +131,8 @@ impl MutationQuota<'_> {
         Err(ApiError::plain(ErrorCode::ThrottlingQuotaExceeded))
     }
 
-    /// Charges `partitions`. Returns false if the mode is strict and the client is already over its quota.
+    /// Charges `partitions` to the client's controller mutation quota. With `strict`, charges nothing and returns false
+    /// if the client is already over its quota.
     pub(super) fn try_charge(&self, partitions: usize) -> bool {
         partitions == 0
             || self.context.quotas.charge_mutations(
@@ -140,7 +143,8 @@ impl MutationQuota<'_> {
             )
     }
 
-    /// Refunds the charges for changes that failed. In non-strict mode, also applies the resulting throttle time.
+    /// Refunds the controller mutation quota for changes that failed; `partitions` yields their partition counts. Older
+    /// clients, which are not rejected for exceeding the quota, are then throttled for any remaining excess.
     pub(super) fn settle(&self, partitions: impl Iterator<Item = usize>) {
         let (client, client_id) = (&self.context.client, self.context.client_id());
         let partitions: usize = partitions.sum();

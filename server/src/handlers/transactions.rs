@@ -64,7 +64,7 @@ const ADD_EPOCH_BUMP_VERSION: i16 = 5;
 const COMMIT_IMPLICIT_ADD_VERSION: i16 = 5;
 /// First TxnOffsetCommit version whose clients understand TRANSACTION_ABORTABLE.
 const COMMIT_ABORTABLE_VERSION: i16 = 4;
-/// The producer epoch at which epochs run out, so that the producer may need a new id.
+/// The last usable producer epoch. Ending a transaction at this epoch may require a new producer id.
 const LAST_EPOCH: i16 = coordinator::transaction::state::LAST_EPOCH;
 
 fn exists(image: &MetadataImage, topic: &str, partition: i32) -> bool {

@@ -1,8 +1,9 @@
-//! Verifies that a partition is part of a producer's transaction before an append (KIP-890). The partition is checked
-//! first, then the coordinator.
+//! Verifies that a partition is part of a producer's transaction before an append (KIP-890). The partition's own state
+//! is checked first; if the transaction is not yet open there, the coordinator is asked.
 //!
-//! Invariant: the batch or offset commit that opens a transaction on a partition carries a guard, which the partition
-//! issued before the coordinator was consulted. A transaction marker written in between invalidates the guard.
+//! The transaction could end between that check and the append. To detect this, the partition issues a token (a
+//! verification guard) before the coordinator is asked, and writing a transaction marker invalidates the token.
+//! Invariant: the batch or offset commit that opens a transaction on a partition carries this token.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -44,8 +45,10 @@ pub struct TransactionalAppend {
     pub first_sequence: i32,
 }
 
-/// The result of verifying one append: a guard if it opens the transaction on the partition, `None` if the transaction
-/// is already open there, or the error for the client.
+/// The result of verifying one transactional append (KIP-890), or the error for the client.
+///
+/// The transaction's first append to a partition gets a guard: a token that becomes invalid if the transaction ends
+/// before the append. `None` means that the transaction is already open on the partition.
 pub type Verified = Result<Option<VerificationGuard>, ErrorCode>;
 
 /// Verifies transactional appends and returns one result for each, in order.
@@ -80,8 +83,9 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Returns true if partitions added by clients are verified with the coordinator. Partitions added by the broker always
-/// go to the coordinator.
+/// Returns `transaction.partition.verification.enable`: whether to confirm with the coordinator that a client has added
+/// a partition to its transaction. The setting is irrelevant when the broker adds the partition itself, which always
+/// involves the coordinator.
 fn is_enabled(broker: &Broker) -> bool {
     let image = broker.image();
     image.broker_values(broker.settings()).boolean("transaction.partition.verification.enable")
@@ -113,8 +117,10 @@ async fn check_partitions(
     Ok(verified)
 }
 
-/// Returns the coordinator's error code for each partition. For transaction version 2 clients, which may produce as
-/// soon as EndTxn returns, retries while the previous transaction is still completing.
+/// Asks the transaction coordinator to verify or add the partitions, and returns its error code for each.
+///
+/// With transaction version 2 (KIP-890), a client may produce as soon as EndTxn returns, while the previous transaction
+/// is still completing. For these clients, CONCURRENT_TRANSACTIONS is retried briefly.
 async fn check_with_coordinator(
     broker: &Broker,
     transactional_id: &str,

@@ -45,7 +45,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
     text.out
 }
 
-/// Output with at least one sample of every metric, independent of the machine.
+/// Returns example `/metrics` output with at least one sample of every metric. The values do not depend on the machine.
 #[cfg(test)]
 pub(crate) fn example() -> String {
     let core = Arc::new(CoreStats::default());
@@ -68,7 +68,7 @@ struct Renderer<'a> {
     cores: &'a [Arc<CoreStats>],
 }
 
-/// The metric families, by subject.
+/// Methods that each render the metrics of one area, such as requests or replication.
 impl Renderer<'_> {
     fn requests(&mut self) {
         let per_api: [(_, _, ApiCounterOf); 3] = [

@@ -86,8 +86,8 @@ pub fn allows(broker: &Broker, context: &RequestContext, operation: Operation, r
     }
 }
 
-/// Returns true if the client may perform `operation` on at least one topic. As in Kafka, a topic named `hardcode`
-/// stands in for the topics that no ACL names.
+/// Returns true if the client may perform `operation` on at least one topic. To account for topics that no ACL
+/// mentions, this also checks a placeholder topic named `hardcode`, as Kafka does.
 pub fn allows_on_any_topic(broker: &Broker, context: &RequestContext, operation: Operation) -> bool {
     let Some(authorizer) = &broker.authorizer else { return true };
     let (acls, subject) = (broker.image().acls.clone(), context.client.subject());

@@ -24,8 +24,8 @@ pub enum AuditEvent {
     /// A requested change was rejected. Any client can cause this event, so it is rate-limited separately from real
     /// changes.
     Rejected,
-    /// A delegation token was created, renewed or expired. This needs no permission, so it is also rate-limited
-    /// separately.
+    /// A delegation token was created, renewed or expired. Users need no ACL for this, so these events have their own
+    /// rate limit and cannot crowd out administrative changes.
     Token,
 }
 
@@ -149,7 +149,7 @@ pub fn split_into_lists(items: impl IntoIterator<Item = impl ToString>, max: usi
             lists.push(Vec::new());
             bytes = 0;
         }
-        let list = lists.last_mut().expect("at least one list is allowed");
+        let list = lists.last_mut().expect("the maximum number of lists per audit event is at least 1");
         if bytes >= limits::AUDIT_LIST_BYTES {
             list.push(format!("and {} more", 1 + items.count()));
             break;

@@ -71,7 +71,8 @@ pub struct Authenticator {
     state: State,
     /// The session created by the last successful exchange.
     session: Option<Session>,
-    /// The connection's handshake slot, held until the first exchange succeeds.
+    /// The connection's place among the limited number that may be authenticating at once. Released when the first SASL
+    /// exchange succeeds.
     slot: Option<HandshakeSlot>,
 }
 
@@ -218,7 +219,7 @@ impl Authenticator {
     async fn step(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> StepResult {
         let State::Exchanging { mechanism, exchange, is_raw } = std::mem::replace(&mut self.state, State::Failed)
         else {
-            unreachable!("SASL tokens are only processed during an exchange")
+            unreachable!("a SASL token was processed while no SASL exchange was in progress")
         };
         let (io, was_failing) = (broker.io(), matches!(exchange, Exchange::Failing(_)));
         let (step, exchange) = {

@@ -149,13 +149,14 @@ impl Authorizer {
 #[derive(Default)]
 pub struct AuthorizationCache(Vec<[CacheEntry; WAYS]>);
 
-/// Entries per set of the authorization cache. In a direct-mapped cache, an eighth of 500 entries would evict each
-/// other on every request.
+/// Number of entries in each hash bucket of the authorization cache. With only one per bucket, about an eighth of 500
+/// entries in use would collide and evict each other on every request.
 const WAYS: usize = 4;
 
 #[derive(Default)]
 struct CacheEntry {
-    /// The metadata image offset, the connection id and the operation. `None` for an unused entry.
+    /// The metadata log offset at which the ACLs were evaluated, the connection id and the operation. `None` for an
+    /// unused cache entry.
     key: Option<(i64, u64, Operation)>,
     topic: String,
 }

@@ -19,9 +19,11 @@ use crate::request::RequestContext;
 use crate::security::access::is_subject_to_acls;
 use crate::security::audit::{AuditEvent, split_into_lists};
 
-/// Checks with the controller that this core has all ACLs committed before the request arrived, and sets
-/// `has_stale_acls` otherwise. The controller does not check ACLs itself, so users could otherwise restore their
-/// revoked permissions through a lagging node.
+/// Asks the controller whether this node's copy of the ACLs is up to date, and sets `has_stale_acls` on the request if
+/// that cannot be confirmed.
+///
+/// Admin requests are authorized only by the node that receives them, not by the controller. Without this check, a user
+/// whose permissions were revoked could grant them back through a node that has not seen the revocation yet.
 pub async fn sync_acls(broker: &Broker, context: &RequestContext) {
     if broker.config.node.cluster.is_some() && is_subject_to_acls(broker, context) {
         let is_current = match broker.core.controller(ControllerRequest::DescribeQuorum).await {
@@ -157,7 +159,9 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::MaintainPartitions
         | R::AnnounceNode(_)
         | R::InitScram { .. }
-        | R::DescribeQuorum => unreachable!("only changes requested by clients are audited"),
+        | R::DescribeQuorum => unreachable!(
+            "an internal controller request reached the audit log, which records only changes requested by clients"
+        ),
     }
 }
 
@@ -202,7 +206,10 @@ fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
         | R::Pending(_)
         | R::AlterPartitions(_)
         | R::DescribeQuorum(_) => {
-            unreachable!("only replies to changes requested by clients are audited")
+            unreachable!(
+                "the reply to an internal controller request reached the audit log, which records only changes \
+                 requested by clients"
+            )
         }
     }
 }

@@ -27,7 +27,8 @@ use super::tokens::TokenKey;
 /// The listener name used in config prefixes for the metrics endpoint.
 pub const METRICS_LISTENER: &str = "METRICS";
 
-/// Minimum length of the metrics token or password in bytes. The endpoint does not slow down guessing.
+/// Minimum length of the metrics token or password in bytes. It must be long, because the endpoint does not rate-limit
+/// failed attempts.
 const MIN_METRICS_SECRET_BYTES: usize = 16;
 
 /// Prefixes of the security configs that can be set per listener.
@@ -70,7 +71,8 @@ pub struct Security {
     pub initial_users: Vec<(String, String)>,
     /// Authentication for the metrics endpoint; `None` if it is open.
     pub metrics: Option<MetricsAuth>,
-    /// The audit handle of the inter-node and metrics listeners. Each core forks its own from it.
+    /// The audit log handle of the inter-node and metrics listeners. Each core derives its own handle, with separate
+    /// rate limits, from this one.
     pub audit: Arc<Audit>,
     /// TLS for inter-node connections, if they use configured certificates rather than the cluster secret.
     cluster_tls: Option<Tls>,
@@ -232,8 +234,9 @@ impl Security {
     }
 }
 
-/// Returns true if `name` is a listener's keystore or truststore config that can change dynamically. The inter-node
-/// stores cannot, because a node needs them to fetch the metadata.
+/// Returns true if `name` is a listener's keystore or truststore config that can change dynamically. The stores for
+/// inter-node connections cannot: dynamic configs are part of the cluster metadata, which a node can only fetch over
+/// those connections.
 pub fn is_store_config(name: &str) -> bool {
     broker_configs::strip_listener_prefix(name).is_some_and(|name| stores::CONFIGS.contains(&name))
         && !name.starts_with(&listener_prefix(CLUSTER_LISTENER))

@@ -23,17 +23,18 @@ use futures_lite::future;
 
 use crate::limits;
 
-/// The handshake slots of one core, and the queue of connections waiting for a slot.
+/// Limits how many connections may be authenticating (TLS or SASL) at once on one core. Each holds a slot, and the
+/// others wait in a queue.
 pub struct HandshakePool {
     io: Io,
-    /// Maximum number of slots that the core's memory allows.
+    /// Maximum number of concurrent handshakes that the core's memory allows.
     max_slots: usize,
-    /// Current number of slots: `max_slots`, further capped by the connection limit.
+    /// Current limit on concurrent handshakes: `max_slots`, or less if the connection limit is low.
     slots: Cell<usize>,
-    /// The connections that hold a slot, by address and then in order of admission.
+    /// The connections that are authenticating, by IP address and then in order of admission.
     active: RefCell<BTreeMap<IpAddr, BTreeMap<u64, PendingHandshake>>>,
     taken: Cell<usize>,
-    /// The connections waiting for a slot, oldest first.
+    /// The connections waiting for their turn to authenticate, oldest first.
     waiting: RefCell<VecDeque<(PendingHandshake, Sender<HandshakeSlot>)>>,
     next: Cell<u64>,
     changed: Notify,
@@ -56,7 +57,8 @@ pub struct HandshakeSlot {
 }
 
 impl HandshakeSlot {
-    /// Returns true unless the slot has been revoked by eviction or timeout.
+    /// Returns true if the connection may still authenticate; false if it has timed out or was closed in favour of
+    /// another.
     pub fn is_held(&self) -> bool {
         self.pool.active.borrow().get(&self.address).is_some_and(|slots| slots.contains_key(&self.number))
     }
@@ -70,7 +72,7 @@ impl Drop for HandshakeSlot {
 }
 
 impl HandshakePool {
-    /// Creates the slot pool for a core with `memory_bytes` of memory.
+    /// Creates the limiter of concurrent handshakes for a core with `memory_bytes` of memory.
     pub fn new(io: &Io, memory_bytes: u64) -> Rc<HandshakePool> {
         let (slots, active, taken, waiting, next, changed) = Default::default();
         Rc::new(HandshakePool {
@@ -86,8 +88,11 @@ impl HandshakePool {
         })
     }
 
-    /// Waits for a handshake slot. Returns `None` if `deadline` passes or the queue overflows first. The stream is shut
-    /// down if its slot is evicted or still held at `deadline`. `connections` is the core's connection limit.
+    /// Waits until the connection may start to authenticate, and returns its slot among the limited number of
+    /// concurrent handshakes. Returns `None` if `deadline` passes or the wait queue overflows first.
+    ///
+    /// The stream is shut down if the slot is given to another connection or is still held at `deadline`. `connections`
+    /// is the core's connection limit.
     pub async fn acquire(
         self: &Rc<Self>,
         stream: &Stream,
@@ -116,7 +121,8 @@ impl HandshakePool {
         slot.await
     }
 
-    /// Task that grants slots to waiting connections and closes those past their deadline. Never returns.
+    /// Task that lets waiting connections start to authenticate as capacity frees up, and closes those past their
+    /// deadline. Never returns.
     pub async fn run(self: Rc<Self>) {
         let mut next_check = self.io.now();
         loop {
@@ -139,7 +145,10 @@ impl HandshakePool {
     }
 
     fn grant(self: &Rc<Self>, handshake: PendingHandshake) -> HandshakeSlot {
-        assert!(self.taken.get() < self.max_slots, "a handshake slot is free");
+        assert!(
+            self.taken.get() < self.max_slots,
+            "a handshake was admitted although the limit on concurrent handshakes is reached"
+        );
         let (address, number) = (handshake.address, self.next.replace(self.next.get() + 1));
         self.active
             .borrow_mut()
@@ -152,7 +161,9 @@ impl HandshakePool {
         HandshakeSlot { pool: self.clone(), address, number }
     }
 
-    /// Returns true if a slot is available for `address`, evicting another connection if the policy allows it.
+    /// Returns true if a connection from `address` may start to authenticate now. At the limit on concurrent
+    /// handshakes, closes the oldest handshake of the busiest IP address if it has taken too long or that address has
+    /// more than its fair share.
     fn try_free_slot(&self, address: IpAddr) -> bool {
         if self.taken.get() < self.slots.get() {
             return true;
@@ -161,7 +172,7 @@ impl HandshakePool {
         let oldest = active.values().filter_map(|slots| Some((slots.len(), slots.first_key_value()?)));
         let (held, (number, handshake)) = oldest
             .max_by_key(|(held, (number, _))| (*held, std::cmp::Reverse(**number)))
-            .expect("a full pool has at least one slot holder");
+            .expect("at the limit on concurrent handshakes, at least one is in progress");
         let is_greedy = held > active.get(&address).map_or(0, BTreeMap::len) + limits::HANDSHAKE_SLOT_MARGIN;
         let should_evict = is_greedy || self.io.now().since(handshake.admitted_at) >= limits::HANDSHAKE_SLOT_GRACE;
         let (address, number) = (handshake.address, *number);
@@ -183,7 +194,7 @@ impl HandshakePool {
     }
 
     fn evict(&self, address: IpAddr, number: u64) {
-        self.free(address, number).expect("the evicted connection holds a slot").stream.shutdown();
+        self.free(address, number).expect("the connection being evicted has a handshake in progress").stream.shutdown();
         self.io.stats().connections.rejected.slow.add(1);
     }
 

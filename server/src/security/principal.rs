@@ -196,8 +196,8 @@ fn expand(replacement: &str, subject: &str, groups: &Captures) -> String {
     text
 }
 
-/// Restricts `\d`, `\s` and `\w` to ASCII, as in Java. With Unicode classes, the Kelvin sign would match and be
-/// lowercased to `k`, impersonating another user.
+/// Rewrites a regular expression so that `\d`, `\s` and `\w` match only ASCII, as in Java. Otherwise `\w` would match
+/// the Unicode Kelvin sign, which lowercases to `k`, so a crafted certificate subject could map to another user's name.
 fn with_ascii_classes(pattern: &str) -> String {
     let (mut written, mut rest) = (String::new(), pattern.chars());
     while let Some(next) = rest.next() {

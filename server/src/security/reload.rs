@@ -170,8 +170,8 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
     }
 }
 
-/// Stores the cluster's SCRAM secret and initial users in the metadata, if they are missing. Retries until a controller
-/// is available.
+/// Stores the initial SCRAM users and a random cluster-wide secret in the metadata, if they are missing. The secret is
+/// used to derive fake salts, which hide whether a user exists. Retries until a controller is available.
 async fn initialize_scram(broker: &Broker) -> Result<(), String> {
     let (security, random) = (&broker.config.security, || broker.io().random_u64());
     let users = if broker.image().scram.is_empty() { &security.initial_users[..] } else { &[] };

@@ -22,24 +22,27 @@ impl<'c> Scope<'c> {
         Scope { configs, prefixes: vec![String::new()] }
     }
 
-    /// Returns the scope of `listener`.
+    /// Returns a view of the configs in which keys with the prefix `listener.name.<listener>.` override the unprefixed
+    /// ones.
     pub fn for_listener(listener: &str, configs: &'c Configs) -> Scope<'c> {
         Scope { configs, prefixes: vec![listener_prefix(listener), String::new()] }
     }
 
-    /// Narrows a listener's scope to one SASL mechanism.
+    /// Returns a view of a listener's configs in which the keys prefixed with the SASL `mechanism` take precedence.
     pub fn for_mechanism(&self, mechanism: &str) -> Scope<'c> {
         let own = format!("{}{}.", self.prefixes[0], mechanism.to_ascii_lowercase());
         Scope { configs: self.configs, prefixes: [own].into_iter().chain(self.prefixes.clone()).collect() }
     }
 
-    /// Returns only the most specific level of this scope, without the fallback to unprefixed keys.
+    /// Returns a view of only the configs with this scope's longest prefix, such as `listener.name.NAME.`, without
+    /// falling back to less specific keys.
     pub fn most_specific(&self) -> Scope<'c> {
         Scope { configs: self.configs, prefixes: self.prefixes[..1].to_vec() }
     }
 
-    /// Returns the most specific level that sets any of `names`. Used for configs that are alternative ways to specify
-    /// the same thing.
+    /// Finds the most specific key prefix (mechanism, listener or none) under which any of `names` is set, and returns
+    /// a view of only that prefix. Used for alternative configs, such as a keystore file and an inline key, so that
+    /// either one overrides the other at a less specific prefix.
     pub fn level_with(&self, names: &[&str]) -> Option<Scope<'c>> {
         let mut levels =
             self.prefixes.iter().map(|prefix| Scope { configs: self.configs, prefixes: vec![prefix.clone()] });

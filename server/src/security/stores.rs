@@ -14,7 +14,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::scope::Scope;
 
-/// Maximum size of a file that is read, in bytes. A bundle of all public CAs takes about a quarter of this.
+/// Maximum size in bytes of a key, certificate or configuration file. Even a bundle of all public CAs is only about 256
+/// KiB.
 pub const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The configs that define the keystore and truststore. No other security configs can change at runtime.
@@ -120,8 +121,9 @@ impl Stores {
     }
 }
 
-/// Returns true if the key derivation needs at most a few seconds and 32 MiB. Its cost parameters come from the key,
-/// which a client may have supplied.
+/// Returns true if decrypting a private key with this key derivation function takes at most a few seconds and 32 MiB.
+/// The cost parameters are stored in the encrypted key, so a client that supplies a key could otherwise exhaust CPU or
+/// memory.
 fn has_acceptable_cost(kdf: &Kdf) -> bool {
     match kdf {
         Kdf::Pbkdf2(params) => params.iteration_count <= 5_000_000,

@@ -73,7 +73,7 @@ impl Tls {
         Some(CertificateInfo::parse(self.current().stores.chain().ok()?.first()?).ok()?.expiry_s)
     }
 
-    /// Re-reads the stores and returns true if they changed. Does blocking file I/O.
+    /// Re-reads the keystore and truststore and returns true if they changed. Does blocking file I/O.
     ///
     /// # Errors
     /// If the new stores are unusable. The previous configuration stays in effect.

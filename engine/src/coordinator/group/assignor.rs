@@ -75,7 +75,10 @@ impl Assignor {
         let mut assigned = vec![Assignment::new(); members.len()];
         for (topic, owners) in known.iter().zip(owners_by_topic) {
             for (member, partitions) in owners {
-                assert!(!partitions.is_empty(), "an owner has at least one partition");
+                assert!(
+                    !partitions.is_empty(),
+                    "a member listed as an owner of a topic must have at least one of its partitions"
+                );
                 assigned[member].insert(topic.id, partitions);
             }
         }
@@ -136,7 +139,8 @@ impl DraftAssignment {
     fn unassign(&mut self, member: usize, topic: usize) -> i32 {
         let partitions =
             self.owners_by_topic[topic].get_mut(&member).expect("the member owns partitions of this topic");
-        let partition = partitions.pop_last().expect("an owner has at least one partition");
+        let partition =
+            partitions.pop_last().expect("a member listed as an owner of a topic has at least one of its partitions");
         if partitions.is_empty() {
             self.owners_by_topic[topic].remove(&member);
         }
@@ -182,7 +186,7 @@ fn assign_free(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign,
     let mut queue: BTreeSet<(usize, usize)> =
         topic.members.iter().map(|member| (draft.load[*member], *member)).collect();
     for partition in free {
-        let (_, member) = queue.pop_first().expect("a topic to assign has subscribers");
+        let (_, member) = queue.pop_first().expect("every topic being assigned has at least one subscriber");
         draft.assign(member, index, *partition);
         queue.insert((draft.load[member], member));
     }

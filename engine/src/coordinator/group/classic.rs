@@ -641,8 +641,9 @@ impl ClassicGroup {
         }
     }
 
-    /// Continues after members or pending member ids expired. An expired pending id starts no rebalance, but may
-    /// unblock the join phase.
+    /// Starts or advances a rebalance after a timeout. If `members_expired` is false, only ids handed out with
+    /// MEMBER_ID_REQUIRED expired. That starts no rebalance, but the join phase may now complete because it no longer
+    /// waits for those clients.
     fn on_expiration(&mut self, cx: &mut GroupContext<'_, '_>, members_expired: bool) {
         if members_expired {
             self.on_member_removed(cx);
@@ -866,8 +867,8 @@ pub(super) fn allows_protocol(common: &Option<BTreeSet<&str>>, name: &str) -> bo
     common.as_ref().is_none_or(|common| common.contains(name))
 }
 
-/// Bytes allowed for a group record's fields other than the members. The protocol names and leader id are normally
-/// short.
+/// Estimated size in bytes of a group's log record without its members. Assumes that the protocol names and the leader
+/// id are short, as they normally are.
 pub(super) const GROUP_RECORD_OVERHEAD_BYTES: usize = 1_000;
 
 /// Returns the maximum bytes that a member takes in the group record, excluding its subscription and assignment.

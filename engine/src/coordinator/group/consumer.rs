@@ -177,7 +177,7 @@ impl ConsumerGroup {
         ConsumerGroup { id: id.to_owned(), topics_changed: true, ..Default::default() }
     }
 
-    /// Applies `change` and adds its record to the current step.
+    /// Applies `change` to the group and queues its record to be appended to the log.
     fn change(&mut self, cx: &mut GroupContext<'_, '_>, change: Change) {
         cx.step.records.push(change.record(&self.id));
         self.apply(change);

@@ -11,8 +11,8 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::offset_commit::OffsetCommitRequest;
 use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 
-/// Fixed allowance for the growth of a group from one request, in bytes. Covers a new member and its broker-computed
-/// assignment.
+/// Bytes of memory by which any request is assumed to grow its group, in addition to the data in the request. Covers a
+/// new member and its broker-computed assignment.
 const GROWTH_BYTES: usize = 64 << 10;
 
 impl GroupRequest {
@@ -30,8 +30,8 @@ impl GroupRequest {
         GROWTH_BYTES + 4 * request_bytes
     }
 
-    /// Returns the error for a request that exceeds the memory budget. The error is retriable unless the request could
-    /// never fit in a record.
+    /// Returns the error code for a request rejected because the coordinator is out of memory. The error is retriable,
+    /// unless the member's metadata exceeds the maximum record size, in which case no retry could succeed.
     fn memory_error(&self, max_record_bytes: usize) -> ErrorCode {
         let min_metadata_bytes = match self {
             GroupRequest::Join { request, .. } => {
@@ -88,8 +88,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns true if the request may use the memory reserve: it comes from an existing member or, for an offset
-    /// commit, concerns an existing group.
+    /// Returns true if the request may use the memory set aside for existing clients: it comes from an existing member
+    /// or, for an offset commit, concerns an existing group.
     fn is_from_existing_client(&self, request: &GroupRequest) -> bool {
         let is_member = |group: &str, member: &str| match self.groups.get(group) {
             Some(Group::Classic(_)) => !member.is_empty(),

@@ -145,8 +145,8 @@ pub enum GroupRequest {
         client: Client,
         /// The topics that the client is authorized to see.
         visible: VisibleTopics,
-        /// The topics that match the subscription regex. Set before the request is handled, if it has to wait for a
-        /// lookup.
+        /// The topics that match the subscription regex. Set only if the heartbeat had to wait for the regex to be
+        /// matched against the topic names.
         resolved_regex: Option<Box<ResolvedRegex>>,
     },
     /// ConsumerGroupDescribe for these group ids. The reply keeps their order.
@@ -170,7 +170,7 @@ pub enum GroupReply {
     Commit(OffsetCommitResponse<'static>),
     /// The TxnOffsetCommit response.
     CommitInTransaction(TxnOffsetCommitResponse<'static>),
-    /// The group's part of the OffsetFetch response, and the unused bytes of the size limit.
+    /// One group's entry in the OffsetFetch response, and the bytes that remain of the response size limit.
     Fetch(OffsetFetchResponseGroup<'static>, usize),
     /// The OffsetDelete response.
     DeleteOffsets(OffsetDeleteResponse<'static>),
@@ -255,7 +255,7 @@ pub(crate) struct GroupCoordinator {
     /// The time of the next check for expired offsets.
     expire_at: Option<u64>,
     snapshots: SnapshotScheduler,
-    /// The position of the snapshot in progress.
+    /// How far the running snapshot has got in rewriting the groups to the log.
     snapshot_cursor: SnapshotCursor,
 }
 
@@ -459,8 +459,10 @@ impl GroupCoordinator {
         }
     }
 
-    /// Converts a consumer group to a classic group if only classic members remain. The members must rejoin, unless
-    /// `is_replaced`: a joining classic member replaced the last consumer-protocol member and inherited its assignment.
+    /// Converts a consumer group to a classic group if only classic members remain.
+    ///
+    /// The members normally have to rejoin. They need not if `is_replaced` is set, which means that a joining classic
+    /// member replaced the last consumer-protocol member and inherited its assignment.
     fn downgrade_if_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str, is_replaced: bool) {
         let mut cx = GroupContext { context, config: &self.config, step };
         match self.groups.remove(id) {
@@ -475,8 +477,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns the lookup needed for a heartbeat's subscription regex, if any, and whether the heartbeat must wait for
-    /// the result. Uses the member's current regex if the request has none.
+    /// Returns a lookup of the topics that match a heartbeat's subscription regex, if one is needed, and whether the
+    /// heartbeat must wait for the result. Uses the member's current regex if the request has none.
     pub(crate) fn regex_lookup(&mut self, now_ms: u64, request: &GroupRequest) -> Option<(RegexLookup, LookupMode)> {
         let GroupRequest::ConsumerHeartbeat { request, visible, resolved_regex: None, .. } = request else {
             return None;
@@ -497,7 +499,8 @@ impl GroupCoordinator {
         Some((RegexLookup::new(&request.group_id, &regex, visible), wait))
     }
 
-    /// Stores the result of a background regex lookup in its group.
+    /// Passes the topics that a background lookup found for a subscription regex to the group that requested the
+    /// lookup.
     pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(resolved_regex.group()) {
             group.store_resolved_regex(resolved_regex);
@@ -560,7 +563,7 @@ impl GroupCoordinator {
                     }
                     Some(Group::Classic(group)) => ConsumerGroup::from_classic(&mut cx, group)?,
                     Some(Group::Consumer(_) | Group::Share(_)) => {
-                        unreachable!("consumer and share groups are handled by the first match arm")
+                        unreachable!("tried to convert a consumer group or share group as if it were a classic group")
                     }
                     None => ConsumerGroup::new(id),
                 }

@@ -11,9 +11,9 @@ use crate::protocol::ErrorCode;
 /// The state that a request may modify.
 pub(super) enum WriteScope<'r> {
     ReadOnly,
-    /// Only this group, and no offsets.
+    /// The request may modify only this group, and no committed offsets.
     Group(&'r str),
-    /// Offsets or several groups; also used for requests that always write a record.
+    /// The request may modify committed offsets or several groups, or it always writes a log record.
     Unrestricted,
 }
 
@@ -54,7 +54,8 @@ impl GroupRequest {
 }
 
 impl GroupCoordinator {
-    /// Handles a request without writing. Rejects it with COORDINATOR_NOT_AVAILABLE if it needs a record.
+    /// Handles a request while the log cannot accept appends. Rejects it with COORDINATOR_NOT_AVAILABLE if it would
+    /// have to write a record.
     pub(super) fn handle_read_only(
         &mut self,
         context: &mut Context<'_>,

@@ -14,7 +14,7 @@ use crate::coordinator::snapshots::SnapshotChunk;
 use crate::protocol::Uuid;
 use crate::protocol::value::encode_value;
 
-/// A change to a consumer group, stored as one log record.
+/// A change to a consumer group or share group, stored as one log record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Change<M, C, S> {
     /// Sets the group epoch and the hash of the subscribed topics.
@@ -49,8 +49,8 @@ pub(crate) enum Change<M, C, S> {
 /// Estimated size of the fixed-length part of a member record, in bytes.
 pub(super) const MEMBER_BYTES: usize = 100;
 
-/// The panic message for record encoding. Encoding fails only if a string overflows its length field, and requests have
-/// the same limit.
+/// The panic message used if a group record cannot be encoded. Encoding fails only if a string is too long for its
+/// length field. That cannot happen, because the strings come from requests, which have the same length limit.
 pub(super) const STRINGS_FIT: &str = "group strings came from requests, so they fit in a record";
 
 /// Encodes a record value at version 0.
@@ -72,9 +72,9 @@ pub(super) fn assignment_bytes(assignment: &Assignment) -> usize {
     assignment.values().map(|partitions| 20 + 4 * partitions.len()).sum()
 }
 
-/// Passes the snapshot records of each member to `push`, in id order, starting after the id `after`.
+/// Passes the records that restate each member's state to `push`, in id order, starting after the id `after`.
 ///
-/// Returns the id to resume after if `piece` fills up, or `None` once all members are written.
+/// Returns the id to resume after if the size limit in `chunk` is reached, or `None` once all members are written.
 pub(super) fn snapshot_members<T, M, C, S>(
     members: &BTreeMap<String, T>,
     targets: &BTreeMap<String, Assignment>,
@@ -180,7 +180,8 @@ macro_rules! impl_change_codec {
                     Record { key, value }
                 }
 
-                /// Decodes a record into its group id and change. Returns `None` if it is not a consumer group record.
+                /// Decodes a record into its group id and change. Returns `None` if the record type does not belong to
+                /// this type of group.
                 ///
                 /// # Errors
                 /// Fails if the record is malformed.

@@ -229,7 +229,8 @@ impl ShareGroup {
         Ok(())
     }
 
-    /// Returns true if the target assignments do not cover exactly the initialized partitions of the subscribed topics.
+    /// Returns true if the target assignment must be recomputed, because it does not cover exactly those subscribed
+    /// partitions that the share coordinator has initialized.
     fn awaits_assignment(&self, topics: &Topics) -> bool {
         let Some(known) = &self.partitions else { return false };
         let mut assigned = Assignment::new();

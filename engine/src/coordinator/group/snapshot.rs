@@ -11,15 +11,15 @@ use super::{Group, GroupCoordinator};
 use crate::coordinator::snapshots::{SnapshotChunk, SnapshotProgress};
 use crate::coordinator::{Context, Record, Step};
 
-/// The position of a snapshot among the groups.
+/// How far a snapshot has got in rewriting the groups to the log, so that it can resume there.
 #[derive(Debug, Default)]
 pub(super) enum SnapshotCursor {
     /// No group has been written yet.
     #[default]
     Start,
-    /// Written up to and including this member (second field) of this group (first field).
+    /// The snapshot stopped within a group. Holds the group id and the id of the last member written.
     Member(String, String),
-    /// Written up to and including this group.
+    /// The snapshot has written all groups up to and including the one with this id.
     Group(String),
     /// All groups have been written.
     Done,
@@ -38,15 +38,16 @@ pub(super) fn ids_after<'a, M, T>(
 }
 
 impl GroupCoordinator {
-    /// Reports that a step's records were appended, starting at `first_offset`.
+    /// Counts `records`, appended to the log from `first_offset` on, towards the log growth that triggers the next
+    /// snapshot.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.snapshots.track_record(offset, record.size_bytes());
         }
     }
 
-    /// Writes the next chunk of the snapshot. If none is in progress, starts one provided that the log has grown
-    /// enough.
+    /// Writes the next few records of the snapshot, which restates all groups and offsets so that older records can be
+    /// deleted. Starts a snapshot if none is in progress and the log has grown enough.
     pub(super) fn continue_snapshot(&mut self, context: &Context<'_>, step: &mut Step) {
         if !self.snapshots.is_running() {
             let groups: u64 = self.groups.iter().map(|(id, group)| id.len() as u64 + group.size_bytes()).sum();

@@ -1,11 +1,11 @@
 //! Keeps the share coordinator's log short.
 //!
-//! Replay needs only each state's latest snapshot and the records after it, so the log before the oldest such snapshot
-//! is deleted periodically. A cold state, whose snapshot is old, is snapshotted again so that it does not block this.
-//! This module only computes offsets; the driver deletes the records.
+//! Replay needs only each share partition's latest snapshot and the records after it, so the log before the oldest such
+//! snapshot is deleted (pruned) periodically. A share partition whose snapshot is old, called cold, gets a new snapshot
+//! so that it does not prevent this. This module only computes offsets; the caller deletes the records.
 //!
-//! Invariants: no record needed for replay is deleted, and cold snapshots are written only if they can free at least as
-//! many records as they add.
+//! Invariants: no record needed for replay is deleted, and old snapshots are rewritten only if that can free at least
+//! as many records as it adds.
 
 use std::collections::BTreeMap;
 
@@ -17,23 +17,24 @@ use crate::protocol::data::ShareSnapshotKey;
 use crate::protocol::value::{decode_key, record_type};
 use crate::protocol::{DecodeError, RecordData};
 
-/// The snapshot offsets and timers used to prune the share coordinator's log.
+/// Tracks which records at the start of the share coordinator's log are obsolete, and when to delete them.
 #[derive(Debug, Default)]
 pub(super) struct LogPruner {
-    /// The offset of each state's last snapshot.
+    /// The log offset of each share partition's latest snapshot record.
     snapshots: BTreeMap<SharePartitionKey, i64>,
     /// The log end offset.
     end: i64,
-    /// The offset up to which the log has been pruned.
+    /// The offset below which the log's records have been deleted.
     start: i64,
-    /// Monotonic time at which cold states are next snapshotted.
+    /// Monotonic time at which share partitions with an old snapshot next get a new one, so that older log records can
+    /// be deleted.
     snapshot_at: Option<u64>,
-    /// Monotonic time at which the log is next pruned.
+    /// Monotonic time at which obsolete records are next deleted from the start of the log.
     prune_at: Option<u64>,
 }
 
 impl LogPruner {
-    /// Returns the first offset needed to reload all states.
+    /// Returns the first log offset needed to reload the state of all share partitions.
     fn first_needed(&self) -> i64 {
         self.snapshots.values().copied().min().unwrap_or(self.end)
     }
@@ -67,7 +68,8 @@ fn snapshot_key(key: &[u8]) -> Result<Option<SharePartitionKey>, DecodeError> {
 }
 
 impl ShareCoordinator {
-    /// Snapshots cold states and prunes the log when their timers have expired.
+    /// Runs the periodic tasks that are due: rewriting old share partition snapshots, and requesting the deletion of
+    /// obsolete log records.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         if !context.has_space {

@@ -56,8 +56,9 @@ impl From<&Batch> for read_share_group_state::StateBatch {
     }
 }
 
-/// Overlays the batches of `new`, in order, on `known`. Merges equal neighbours and drops offsets below `start_offset`
-/// (−1 keeps all).
+/// Combines two lists of offset ranges with their delivery states. Where ranges overlap, `new` overrides `known`, and
+/// later ranges override earlier ones. Merges adjacent ranges of equal state and count, and drops offsets below
+/// `start_offset` (−1 keeps all).
 pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<Batch> {
     let mut all: BTreeMap<i64, Batch> = BTreeMap::new();
     for batch in known.iter().chain(new).filter(|batch| batch.is_valid_range()) {
@@ -93,7 +94,8 @@ pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<
 pub(crate) struct ShareState {
     /// The sequence number of the latest snapshot.
     pub snapshot_epoch: i32,
-    /// The epoch of the initialization that this state belongs to.
+    /// The epoch given when the share partition was last initialized or reset. Requests with an older epoch are
+    /// rejected.
     pub state_epoch: i32,
     /// The epoch of the leader that wrote last.
     pub leader_epoch: i32,
@@ -155,8 +157,8 @@ impl ShareState {
     }
 }
 
-/// The panic message for record encoding. Encoding fails only if a string overflows its length field, and requests have
-/// the same limit.
+/// The panic message used if a share state record cannot be encoded. Encoding fails only if the group id is too long
+/// for its length field. That cannot happen, because the id comes from a request, which has the same length limit.
 const STRINGS_FIT: &str = "the group id came from a request, so it fits in a record";
 
 fn snapshot_key(key: &SharePartitionKey) -> bytes::Bytes {

@@ -207,9 +207,11 @@ impl TransactionCoordinator {
         Ok(())
     }
 
-    /// Handles a gap in the replayed log. An epoch assigned in the lost records must not be assigned again, because
-    /// partitions would treat the new producer's first batches as duplicates. Each transactional id seen so far
-    /// therefore gets a new producer id on its next InitProducerId.
+    /// Handles records missing from the replayed log: each transactional id seen so far gets a new producer id on its
+    /// next InitProducerId.
+    ///
+    /// The lost records may have assigned higher epochs. If such an epoch were assigned again with the same producer
+    /// id, partitions would treat the new producer's first batches as duplicates.
     pub(crate) fn replay_loss(&mut self) {
         self.suspect_producer_ids.extend(self.ids.values().map(|transaction| transaction.producer.id));
     }
@@ -394,7 +396,8 @@ impl TransactionCoordinator {
         Ok(transaction)
     }
 
-    /// Handles EndTxn before version 5. The epoch does not change, so a retry is recognized by the state only.
+    /// Handles EndTxn before version 5. These versions do not bump the producer epoch, so a request counts as a retry
+    /// if the transaction has already ended with the same outcome.
     fn end(&mut self, id: &str, end: &EndTxnArgs, now_ms: i64, step: &mut Step) -> TransactionResult {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if transaction.producer.id != end.producer.id {
@@ -412,7 +415,8 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Handles EndTxn version 5 and later. Every EndTxn bumps the epoch, so a retry is recognized by its epoch.
+    /// Handles EndTxn version 5 and later. These versions bump the producer epoch, so a retry is recognized by carrying
+    /// the epoch from before the bump.
     fn end_and_bump(&mut self, id: &str, end: &EndTxnArgs, now_ms: i64, step: &mut Step) -> TransactionResult {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         let current = transaction.producer;
@@ -574,15 +578,16 @@ impl TransactionCoordinator {
         step
     }
 
-    /// Reports that a step's records were appended, starting at `first_offset`.
+    /// Counts `records`, appended to the log from `first_offset` on, towards the log growth that triggers the next
+    /// snapshot.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.snapshots.track_record(offset, record.size_bytes());
         }
     }
 
-    /// Writes the next chunk of the snapshot. If none is in progress, starts one provided that the log has grown
-    /// enough.
+    /// Writes the next few records of the snapshot, which restates all transactional ids so that older records can be
+    /// deleted. Starts a snapshot if none is in progress and the log has grown enough.
     fn continue_snapshot(&mut self, now_ms: u64, step: &mut Step) {
         if !self.snapshots.is_running() {
             let state_bytes = self.ids.iter().map(|(id, transaction)| transaction.size_bytes(id)).sum();
@@ -658,7 +663,8 @@ fn may_init(transaction: &Transaction, expected: Producer) -> bool {
         || (expected.id == transaction.previous_id && expected.epoch >= LAST_EPOCH)
 }
 
-/// Returns the producer id and epoch that InitProducerId assigns, and the new value of `last_epoch`.
+/// Returns the producer id and epoch that InitProducerId assigns, and the previous epoch to remember for recognizing a
+/// retry (−1 for none).
 fn next_producer(
     transaction: &Transaction,
     expected: Option<Producer>,

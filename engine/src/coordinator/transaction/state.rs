@@ -104,7 +104,7 @@ pub struct Transaction {
     pub producer: Producer,
     /// The epoch before the last bump, used to recognize retries; −1 if that epoch is fenced. Not persisted.
     pub last_epoch: i16,
-    /// The producer id before the last rotation, −1 for none.
+    /// The producer id used before the current one was assigned, for example because its epochs ran out; −1 for none.
     pub previous_id: i64,
     /// The producer id to switch to when the current commit or abort completes, or −1 to keep the id.
     pub next_id: i64,
@@ -204,10 +204,10 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// Aborts the transaction on the coordinator's initiative and bumps the epoch.
+    /// Aborts the transaction because it timed out or a new producer took over, and bumps the epoch.
     ///
-    /// The producer's next abort (transaction version 2) or InitProducerId is treated as a retry and returns the bumped
-    /// epoch. As in Kafka, a producer that merely timed out can therefore continue. A replaced producer cannot, because
+    /// As in Kafka, a producer that merely timed out can continue: its next abort (transaction version 2) or
+    /// InitProducerId is treated as a retry and returns the bumped epoch. A replaced producer cannot continue, because
     /// its successor bumps the epoch again.
     pub(crate) fn fence(&mut self, now_ms: i64) {
         assert_eq!(self.state, State::Ongoing, "only an ongoing transaction can be fenced");

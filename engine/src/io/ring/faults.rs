@@ -64,7 +64,8 @@ impl Faults {
         Faults(rules.map(|rule| parse(rule).unwrap_or_else(|| panic!("invalid CORELOG_FAULT rule: {rule}"))).collect())
     }
 
-    /// Counts a submission, and removes its flush if an `unflushed` rule fires.
+    /// Applies the `unflushed` fault injection rules to an operation being submitted. If a rule fires, a durable write
+    /// becomes an ordinary write without a flush.
     pub(super) fn on_submit(&mut self, op: &mut Op) {
         for rule in self.0.iter_mut().filter(|rule| rule.fault == Fault::Unflushed) {
             if rule.fires(op, 0)
@@ -84,7 +85,9 @@ impl Faults {
                     Fault::Error(errno) => FaultAction::Report(-errno),
                     Fault::Short => FaultAction::Report(if result > 0 { (result / 2).max(1) } else { result }),
                     Fault::Delay => FaultAction::Delay(DELAY_NS),
-                    Fault::Unflushed => unreachable!("the unflushed fault is injected at submission"),
+                    Fault::Unflushed => unreachable!(
+                        "the `unflushed` fault was applied to a completion, but it is valid only for submissions"
+                    ),
                 };
             }
         }

@@ -103,7 +103,8 @@ pub(in crate::io) enum Op {
     },
 }
 
-/// Storage for the peer address that `accept` returns. An IPv4 address overlays `sin6_flowinfo`.
+/// Storage for the peer address that `accept` returns. The IPv6 struct serves both families: the kernel writes an IPv4
+/// address to the bytes of its `sin6_flowinfo` field.
 pub(in crate::io) struct PeerAddress {
     address: libc::sockaddr_in6,
     len: libc::socklen_t,

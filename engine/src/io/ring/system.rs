@@ -19,7 +19,7 @@ pub(in crate::io) fn monotonic_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
-    assert_eq!(result, 0, "CLOCK_MONOTONIC is always available on Linux");
+    assert_eq!(result, 0, "clock_gettime(CLOCK_MONOTONIC) failed");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
@@ -29,19 +29,20 @@ pub(in crate::io) fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    assert_eq!(result, 0, "CLOCK_THREAD_CPUTIME_ID is always available on Linux");
+    assert_eq!(result, 0, "clock_gettime(CLOCK_THREAD_CPUTIME_ID) failed");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Disables transparent huge pages for the process. Most allocations are small and pooled, yet each made the kernel
-/// zero 2 MiB, which was measured at 5 of 8 CPU-seconds per GB produced.
+/// Disables transparent huge pages for the process, to save CPU time. Most allocations are small and pooled, but with
+/// huge pages each one makes the kernel zero 2 MiB. In a measurement, this took 5 of the 8 CPU-seconds spent per GB
+/// produced.
 pub(in crate::io) fn disable_huge_pages() {
     // SAFETY: the call takes no pointers. It fails harmlessly on kernels without huge pages.
     let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
 }
 
 /// Raises the soft limit on open files (RLIMIT_NOFILE) to the hard limit. Returns the effective limit, or `None` if
-/// unlimited. Shells and service managers default to 1024 for programs that use `select`.
+/// unlimited. The usual soft limit of 1024 exists for programs that use `select`, and is too low for a broker.
 pub fn raise_descriptor_limit() -> Option<usize> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: `limit` is valid for both calls. If raising the limit fails, the old limit stays in effect.

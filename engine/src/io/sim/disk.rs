@@ -166,13 +166,13 @@ impl Disk {
         ancestors.iter().for_each(|dir| {
             self.sync_dir(dir, u64::MAX).expect("the mount point and its ancestors must be directories")
         });
-        let inode = self.resolve(path).expect("the mount point was just created");
+        let inode = self.resolve(path).expect("the mount point is missing right after it was created");
         assert!(
             self.directory(inode).is_ok_and(|dir| dir.entries.is_empty()),
             "the mount point must be an empty directory"
         );
         self.filesystems.push(Filesystem { capacity, used: 0 });
-        self.nodes.get_mut(&inode).expect("the mount point's inode was just resolved").filesystem =
+        self.nodes.get_mut(&inode).expect("the mount point resolved to an inode that does not exist").filesystem =
             self.filesystems.len() - 1;
     }
 
@@ -196,7 +196,8 @@ impl Disk {
         self.nodes[&inode].filesystem
     }
 
-    /// Counts an operation and returns the errno scheduled for it, if any.
+    /// Assigns the next sequence number to a disk operation. Returns the errno with which the test has scheduled that
+    /// operation to fail, if any.
     pub(super) fn count_operation(&mut self) -> Option<i32> {
         let number = self.operations;
         self.operations += 1;
@@ -228,7 +229,7 @@ impl Disk {
     fn directory_mut(&mut self, inode: Inode) -> &mut Directory {
         match self.nodes.get_mut(&inode).map(|node| &mut node.kind) {
             Some(Kind::Directory(directory)) => directory,
-            _ => unreachable!("inode {inode} was resolved as a directory"),
+            _ => unreachable!("inode {inode} was expected to be a directory, but is missing or is a file"),
         }
     }
 
@@ -418,14 +419,14 @@ impl Disk {
     fn file(&self, inode: Inode) -> &FileData {
         match self.nodes.get(&inode).map(|node| &node.kind) {
             Some(Kind::File(file)) => file,
-            _ => unreachable!("inode {inode} was opened as a file and is kept while open"),
+            _ => unreachable!("inode {inode} of an open file is missing or is a directory"),
         }
     }
 
     fn file_mut(&mut self, inode: Inode) -> &mut FileData {
         match self.nodes.get_mut(&inode).map(|node| &mut node.kind) {
             Some(Kind::File(file)) => file,
-            _ => unreachable!("inode {inode} was opened as a file and is kept while open"),
+            _ => unreachable!("inode {inode} of an open file is missing or is a directory"),
         }
     }
 
@@ -518,7 +519,8 @@ impl Disk {
         }
     }
 
-    /// Stores the bytes of a misdirected write and records them as corrupt. The file's length is unchanged.
+    /// Simulates a write that the disk sends to the wrong place: stores `bytes` at `position` and records them as
+    /// corrupt. The file's length is unchanged.
     pub(super) fn misdirect(&mut self, inode: Inode, position: u64, bytes: &[u8]) {
         self.corrupted.push(inode);
         self.store(inode, position, bytes, WriteDurability::Durable, true);
@@ -681,8 +683,8 @@ impl Disk {
         let index = clean[random.below(clean.len() as u64) as usize];
         let valid = (file.len - index * PAGE as u64).min(PAGE as u64);
         let byte = random.below(valid) as usize;
-        let page = file.pages.get_mut(&index).expect("the chosen page must exist");
-        let content = page.current.as_mut().expect("the chosen page must have content");
+        let page = file.pages.get_mut(&index).expect("the page chosen for a bit flip must exist");
+        let content = page.current.as_mut().expect("the page chosen for a bit flip must have content");
         content[byte] ^= 1 << random.below(8);
         page.corruption |= 1 << (byte / SECTOR);
         self.corrupted.push(inode);
@@ -735,7 +737,9 @@ impl Disk {
             // The directory may already exist.
             let _ = self.create_dir(dir);
         }
-        let (inode, _) = self.open(path, OpenMode::Create).expect("the file's parent directory was just created");
+        let (inode, _) = self
+            .open(path, OpenMode::Create)
+            .expect("cannot create the simulated file after creating its parent directories");
         self.truncate(inode, 0);
         let mut sectors = content.to_vec();
         sectors.resize(content.len().next_multiple_of(SECTOR), 0);

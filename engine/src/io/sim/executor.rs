@@ -28,12 +28,13 @@ use crate::io::ring::system;
 
 pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Notifications to the executor from wakers and from dropped detached streams. Kept behind a mutex because wakers must
-/// be `Send`.
+/// Pending notifications for the executor: tasks that were woken, and connections that were dropped while moving
+/// between cores. Kept behind a mutex because wakers must be `Send`.
 #[derive(Default)]
 pub(super) struct Signals {
     ready: Vec<TaskKey>,
-    /// Detached streams that were dropped unadopted: (connection, side).
+    /// Connections that were dropped while moving between cores and still have to be closed, as (connection id,
+    /// endpoint index).
     pub(super) dropped_streams: Vec<(u64, usize)>,
 }
 
@@ -153,7 +154,8 @@ pub(super) struct Sim {
     sequence: Cell<u64>,
     steps: Cell<u64>,
     trace: Cell<u64>,
-    /// Work reported during the current task poll, in cost units. `max_poll_cost` is the maximum over all polls.
+    /// Work reported during the current task poll, in units of about a microsecond. `max_poll_cost` is the maximum over
+    /// all polls.
     poll_cost: Cell<usize>,
     max_poll_cost: Cell<usize>,
     /// The node whose task polls are timed. `max_poll_ns` is the CPU time of its longest poll.
@@ -173,7 +175,7 @@ pub(super) struct Sim {
     pub(super) next_operation: Cell<u64>,
     periodic_faults_scheduled: Cell<bool>,
     pub(super) watcher: RefCell<Option<Watcher>>,
-    /// The virtual time at which the watcher runs next.
+    /// The virtual time at which the test's periodic callback runs next.
     next_watch_at: Cell<u64>,
 }
 
@@ -215,7 +217,7 @@ impl Sim {
         self.now.get()
     }
 
-    /// Runs the watcher's callback if it is due.
+    /// Runs the test's periodic callback if it is due.
     pub(super) fn run_watcher(&self) {
         if self.now() >= self.next_watch_at.get()
             && let Some(watcher) = &*self.watcher.borrow()
@@ -251,7 +253,7 @@ impl Sim {
         self.max_poll_ns.get()
     }
 
-    /// Folds an event into the trace hash.
+    /// Adds an event to the running hash of the simulation's history, which tests compare to check determinism.
     pub(super) fn trace_event(&self, kind: u64, a: u64, b: u64) {
         let mut hash = self.trace.get();
         for word in [self.now.get(), kind, a, b] {
@@ -293,13 +295,14 @@ impl Sim {
         node
     }
 
-    /// Whether the process `incarnation` of `node` still runs.
+    /// Returns true if `node` is running and has not restarted since its process start number `incarnation`.
     pub(super) fn is_alive(&self, node: usize, incarnation: u32) -> bool {
         let machines = self.machines.borrow();
         machines[node].running && machines[node].incarnation == incarnation
     }
 
-    /// Starts a process and returns its incarnation number. The process exits once `mains` main tasks have finished.
+    /// Starts a process and returns its incarnation: the number of process starts on this node so far. The process
+    /// exits once `mains` main tasks have finished.
     pub(super) fn start_process(&self, node: usize, cores: usize, mains: usize) -> u32 {
         self.schedule_periodic_faults();
         let mut machines = self.machines.borrow_mut();

@@ -75,7 +75,8 @@ pub(super) enum PathAction {
 pub(super) struct DiskOperation {
     node: usize,
     on: Target,
-    /// The errno scheduled for this operation. Ignored if the operation cannot fail that way.
+    /// The errno with which the test has scheduled this operation to fail. Ignored if the operation cannot fail that
+    /// way.
     planned: Option<i32>,
 }
 
@@ -141,13 +142,13 @@ impl SimFile {
         self.execute(|done| FileAction::Write { position, bytes, durability, done }).await
     }
 
-    /// See [`crate::io::File::sync`].
+    /// Makes completed writes durable; see [`crate::io::File::sync`].
     pub(crate) async fn sync(&self) -> io::Result<()> {
         let limit = self.io.sim.disks.borrow()[self.io.node].clock();
         self.execute(|done| FileAction::Sync { limit, done }).await
     }
 
-    /// See [`crate::io::File::allocate`].
+    /// Reserves disk space for a range of the file; see [`crate::io::File::allocate`].
     pub(crate) async fn allocate(&self, position: u64, len: u64) -> io::Result<()> {
         if !self.file.writable {
             return Err(os_error(libc::EBADF));
@@ -155,7 +156,7 @@ impl SimFile {
         self.execute(|done| FileAction::Allocate { end: position + len, done }).await
     }
 
-    /// See [`crate::io::File::truncate`].
+    /// Sets the file's length; see [`crate::io::File::truncate`].
     pub(crate) async fn truncate(&self, len: u64) -> io::Result<()> {
         if !self.file.writable {
             return Err(os_error(libc::EINVAL));
@@ -163,24 +164,25 @@ impl SimFile {
         self.execute(|done| FileAction::Truncate { len, done }).await
     }
 
-    /// See [`crate::io::File::len`].
+    /// Returns the file's length in bytes; see [`crate::io::File::len`].
     pub(crate) async fn len(&self) -> io::Result<u64> {
         self.io.check_alive().await;
         Ok(self.io.sim.disks.borrow()[self.io.node].len(self.file.inode))
     }
 
-    /// See [`crate::io::File::modified_s`]. The simulated disk stores no timestamps, so this returns the current time.
+    /// Returns the file's modification time in Unix milliseconds; see [`crate::io::File::modified_s`]. The simulated
+    /// disk stores no timestamps, so this returns the current time.
     pub(crate) async fn modified_ms(&self) -> io::Result<i64> {
         self.io.check_alive().await;
         Ok(self.io.wall_clock_ms())
     }
 
-    /// See [`crate::io::File::is_linked`].
+    /// Returns false if the file has been unlinked; see [`crate::io::File::is_linked`].
     pub(crate) fn is_linked(&self) -> bool {
         self.io.sim.disks.borrow()[self.io.node].is_linked(self.file.inode)
     }
 
-    /// See [`crate::io::File::try_lock`].
+    /// Tries to lock the file exclusively; see [`crate::io::File::try_lock`].
     pub(crate) fn try_lock(&self) -> io::Result<bool> {
         if self.file.holds_lock.get() {
             return Ok(true);
@@ -210,45 +212,45 @@ impl SimIo {
         }
     }
 
-    /// See [`crate::io::Io::open`].
+    /// Opens a file for direct I/O; see [`crate::io::Io::open`].
     pub(crate) async fn open(&self, path: &Path, mode: OpenMode) -> io::Result<SimFile> {
         let path = path.to_owned();
         let file = self.execute_path_action(|done| PathAction::Open { path, mode, done }).await?;
         Ok(SimFile { io: self.clone(), file })
     }
 
-    /// See [`crate::io::Io::create_dir`].
+    /// Creates a directory; see [`crate::io::Io::create_dir`].
     pub(crate) async fn create_dir(&self, path: &Path) -> io::Result<()> {
         self.execute_path_action(|done| PathAction::CreateDir { path: path.to_owned(), done }).await
     }
 
-    /// See [`crate::io::Io::read_dir`].
+    /// Lists a directory; see [`crate::io::Io::read_dir`].
     pub(crate) async fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>> {
         self.execute_path_action(|done| PathAction::ReadDir { path: path.to_owned(), done }).await
     }
 
-    /// See [`crate::io::Io::rename`].
+    /// Renames a file or directory; see [`crate::io::Io::rename`].
     pub(crate) async fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.execute_path_action(|done| PathAction::Rename { from: from.to_owned(), to: to.to_owned(), done }).await
     }
 
-    /// See [`crate::io::Io::remove_file`].
+    /// Removes a file; see [`crate::io::Io::remove_file`].
     pub(crate) async fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.execute_path_action(|done| PathAction::Remove { path: path.to_owned(), directory: false, done }).await
     }
 
-    /// See [`crate::io::Io::remove_dir`].
+    /// Removes an empty directory; see [`crate::io::Io::remove_dir`].
     pub(crate) async fn remove_dir(&self, path: &Path) -> io::Result<()> {
         self.execute_path_action(|done| PathAction::Remove { path: path.to_owned(), directory: true, done }).await
     }
 
-    /// See [`crate::io::Io::sync_dir`].
+    /// Makes a directory's entries durable; see [`crate::io::Io::sync_dir`].
     pub(crate) async fn sync_dir(&self, path: &Path) -> io::Result<()> {
         let limit = self.sim.disks.borrow()[self.node].clock();
         self.execute_path_action(|done| PathAction::SyncDir { path: path.to_owned(), limit, done }).await
     }
 
-    /// See [`crate::io::Io::disk_space`].
+    /// Returns the filesystem's size and free space; see [`crate::io::Io::disk_space`].
     pub(crate) async fn disk_space(&self, path: &Path) -> io::Result<DiskSpace> {
         self.sim.disks.borrow()[self.node].space(path)
     }
@@ -470,7 +472,8 @@ impl Sim {
         Ok(())
     }
 
-    /// Draws the faults common to reads, writes and flushes. `eio` is the probability of EIO.
+    /// Randomly decides whether a read, write or flush fails, and with which errno. `eio` and `canceled` are the
+    /// probabilities of EIO and ECANCELED.
     fn draw_fault(
         &self,
         faults: &Faults,
@@ -577,8 +580,8 @@ impl Sim {
         Ok(bytes.len())
     }
 
-    /// Redirects a write to a random position in a corruptible file that is large enough. Writes normally if there is
-    /// none.
+    /// Simulates a disk that writes to the wrong place: the data goes to a random position in a file that is large
+    /// enough and that the test allows to be corrupted. Writes normally if there is no such file.
     fn misdirect(
         &self,
         faults: &Faults,
@@ -626,8 +629,8 @@ impl Sim {
         os_error(code)
     }
 
-    /// Completes, tears or discards the operations that were in flight when a process exited, then applies any power
-    /// loss.
+    /// Completes, partly applies or discards the disk operations that were in flight when a process exited, then
+    /// applies any power loss.
     pub(super) fn settle_operations(&self, node: usize, crash: Option<CrashKind>) {
         let operations = std::mem::take(&mut *self.operations.borrow_mut());
         let (left, others): (Vec<_>, Vec<_>) =

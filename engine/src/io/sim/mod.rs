@@ -278,7 +278,8 @@ impl World {
         self.0.steps()
     }
 
-    /// Returns the most work done in a single task poll, in [`super::YieldBudget`] cost units.
+    /// Returns the most work that any task did without yielding, as reported to [`super::YieldBudget`]. One unit is
+    /// about a microsecond.
     pub fn max_poll_cost(&self) -> usize {
         self.0.max_poll_cost()
     }
@@ -288,8 +289,9 @@ impl World {
         self.0.time_polls(node.0);
     }
 
-    /// Returns the real CPU time of the longest task poll on the timed node. The value is not deterministic. Tests use
-    /// it to find loops without a [`super::YieldBudget`], which [`World::max_poll_cost`] cannot detect.
+    /// Returns the real CPU time of the longest task poll on the node passed to `time_polls`. The value is not
+    /// deterministic. Tests use it to find long loops that never yield. [`World::max_poll_cost`] misses those, because
+    /// it counts only work reported to a [`super::YieldBudget`].
     pub fn max_poll_time(&self) -> Duration {
         Duration::from_nanos(self.0.max_poll_ns())
     }
@@ -462,28 +464,28 @@ impl SimIo {
         }
     }
 
-    /// See [`Io::core`].
+    /// Returns this core's index; see [`Io::core`].
     pub(crate) fn core(&self) -> usize {
         self.core
     }
 
-    /// See [`Io::now`].
+    /// Reads the monotonic clock; see [`Io::now`].
     pub(crate) fn now(&self) -> Instant {
         Instant(self.sim.now())
     }
 
-    /// See [`Io::wall_clock_ms`].
+    /// Returns the Unix time in milliseconds; see [`Io::wall_clock_ms`].
     pub(crate) fn wall_clock_ms(&self) -> i64 {
         let offset = self.sim.machines.borrow()[self.node].clock_offset_ms;
         WALL_CLOCK_ORIGIN_MS + offset + (self.sim.now() / 1_000_000) as i64
     }
 
-    /// See [`Io::random_u64`].
+    /// Returns 64 random bits; see [`Io::random_u64`].
     pub(crate) fn random_u64(&self) -> u64 {
         self.sim.machines.borrow_mut()[self.node].random.next()
     }
 
-    /// See [`Io::sleep`].
+    /// Sleeps for at least `duration`; see [`Io::sleep`].
     pub(crate) async fn sleep(&self, duration: Duration) {
         let (done, fired) = oneshot();
         let slack = self.sim.timer_slack();
@@ -493,7 +495,7 @@ impl SimIo {
         }
     }
 
-    /// See [`Io::spawn`].
+    /// Spawns a detached task on this core; see [`Io::spawn`].
     pub(crate) fn spawn(&self, _class: Class, future: super::LocalFuture<'static, ()>) {
         self.sim.spawn(self.node, self.incarnation, false, future);
     }
@@ -503,7 +505,7 @@ impl SimIo {
         self.sim.record_work(cost);
     }
 
-    /// See [`Io::yield_now`].
+    /// Yields to other runnable tasks; see [`Io::yield_now`].
     pub(crate) async fn yield_now(&self) {
         let mut yielded = false;
         std::future::poll_fn(|cx| {
@@ -516,7 +518,7 @@ impl SimIo {
         .await;
     }
 
-    /// See [`Io::terminated`].
+    /// Waits for a termination signal; see [`Io::terminated`].
     pub(crate) async fn terminated(&self) {
         self.check_alive().await;
         let requested = {
@@ -533,7 +535,7 @@ impl SimIo {
         }
     }
 
-    /// See [`super::mailbox`].
+    /// Schedules the delivery of an inter-core message to core `to` after a random delay. See [`super::mailbox`].
     pub(crate) fn deliver(&self, to: usize, inbox: Arc<dyn AnyInbox>) {
         self.sim.deliver(self.node, self.incarnation, self.core, to, inbox);
     }

@@ -214,25 +214,25 @@ impl SimStream {
         }
     }
 
-    /// See [`crate::io::Stream::shutdown`].
+    /// Shuts down both directions of the connection; see [`crate::io::Stream::shutdown`].
     pub(crate) fn shutdown(&self) {
         self.0.io.sim.shut_stream(self.0.connection, self.0.side);
     }
 
-    /// See [`crate::io::Stream::is_peer_closed`].
+    /// Returns true if the peer has closed the connection; see [`crate::io::Stream::is_peer_closed`].
     pub(crate) fn is_peer_closed(&self) -> bool {
         let net = self.0.io.sim.net.borrow();
         let connection = net.connections.get(&self.0.connection);
         connection.is_none_or(|both| both.pipes[1 - self.0.side].ended || both.ends[self.0.side].reset)
     }
 
-    /// See [`crate::io::Stream::unread_bytes`].
+    /// Returns the number of incoming bytes not yet read; see [`crate::io::Stream::unread_bytes`].
     pub(crate) fn unread_bytes(&self) -> usize {
         let net = self.0.io.sim.net.borrow();
         net.connections.get(&self.0.connection).map_or(0, |both| both.pipes[1 - self.0.side].buffered)
     }
 
-    /// See [`crate::io::Stream::detach`].
+    /// Releases the connection for a move to another core; see [`crate::io::Stream::detach`].
     pub(crate) fn detach(self) -> Option<DetachedSimStream> {
         let side = Rc::into_inner(self.0)?;
         side.detached.set(true);
@@ -249,7 +249,7 @@ pub struct SimListener {
 }
 
 impl SimListener {
-    /// See [`crate::io::Listener::accept`].
+    /// Accepts the next connection; see [`crate::io::Listener::accept`].
     pub(crate) async fn accept(&self) -> io::Result<(SimStream, SocketAddr)> {
         self.io.check_alive().await;
         let (done, result) = oneshot();
@@ -273,7 +273,7 @@ impl Drop for SimListener {
 }
 
 impl SimIo {
-    /// See [`crate::io::Io::listen`].
+    /// Opens a listening socket; see [`crate::io::Io::listen`].
     pub(crate) async fn listen(&self, address: SocketAddr) -> io::Result<SimListener> {
         self.check_alive().await;
         let own = address.ip().is_unspecified()
@@ -305,7 +305,7 @@ impl SimIo {
         Ok(SimListener { io: self.clone(), id, address })
     }
 
-    /// See [`crate::io::Io::connect`].
+    /// Opens a TCP connection; see [`crate::io::Io::connect`].
     pub(crate) async fn connect(&self, address: SocketAddr) -> io::Result<SimStream> {
         self.check_alive().await;
         let node = self.node_at(address.ip()).ok_or_else(|| os_error(libc::EHOSTUNREACH))?;
@@ -327,7 +327,7 @@ impl SimIo {
         (0..nodes).find(|node| address_of(NodeId(*node)) == address)
     }
 
-    /// See [`crate::io::Io::adopt`].
+    /// Takes over a connection from another core; see [`crate::io::Io::adopt`].
     pub(crate) fn adopt(&self, mut stream: DetachedSimStream) -> SimStream {
         stream.adopted = true;
         SimStream::new(self, stream.connection, stream.side)
@@ -382,7 +382,10 @@ impl Sim {
             Connection { ends: [end(io.node, from), end(node, to)], pipes: [Pipe::new(window), Pipe::new(window)] };
         let id = net.next_id();
         net.connections.insert(id, connection);
-        let listening = net.listeners.get_mut(&listener).expect("the listener was just looked up");
+        let listening = net
+            .listeners
+            .get_mut(&listener)
+            .expect("the simulated listener disappeared while a connection was being established");
         listening.backlog.push_back(id);
         drop(net);
         self.match_acceptors(listener);
@@ -726,7 +729,7 @@ impl Sim {
         }
     }
 
-    /// Heals all links.
+    /// Ends all simulated network partitions and delivers the traffic that they held back.
     pub(super) fn heal_all(&self) {
         let links: Vec<_> = self.net.borrow().blocked_links.iter().copied().collect();
         self.heal_links(&links);

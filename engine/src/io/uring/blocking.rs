@@ -23,7 +23,7 @@ fn pending_lookups() -> MutexGuard<'static, BTreeMap<String, SharedLookup>> {
     PENDING_LOOKUPS.lock().expect("the DNS lookup mutex must not be poisoned")
 }
 
-/// See [`Io::spawn_blocking`].
+/// Runs blocking work on a new thread; see [`Io::spawn_blocking`].
 pub(in crate::io) async fn spawn_blocking<T: Send + 'static>(
     io: &Io,
     work: impl FnOnce() -> T + Send + 'static,
@@ -38,7 +38,7 @@ pub(in crate::io) async fn spawn_blocking<T: Send + 'static>(
     }
 }
 
-/// See [`Io::resolve`].
+/// Resolves `HOST:PORT` to socket addresses; see [`Io::resolve`].
 pub(in crate::io) async fn resolve(io: &Io, address: &str) -> io::Result<Vec<SocketAddr>> {
     let lookup = start_lookup(address)?;
     loop {

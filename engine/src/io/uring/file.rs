@@ -25,7 +25,7 @@ pub struct UringFile {
     file: Rc<fs::File>,
 }
 
-/// See [`crate::io::Io::open`].
+/// Opens a file for direct I/O; see [`crate::io::Io::open`].
 pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Result<UringFile> {
     let flags = match mode {
         OpenMode::Read => libc::O_RDONLY,
@@ -58,7 +58,7 @@ impl UringFile {
         let file = descriptor(&self.file);
         match self.core.start(Op::Read { file, position, buffer }).await {
             (result, Op::Read { buffer, .. }) => (result, buffer),
-            _ => unreachable!("the ring must return the operation that was submitted"),
+            _ => unreachable!("io_uring completed a file read as a different kind of operation"),
         }
     }
 
@@ -69,12 +69,12 @@ impl UringFile {
         self.core.start(Op::Write { file, position, bytes, durable }).await.0
     }
 
-    /// See [`crate::io::File::sync`].
+    /// Makes completed writes durable; see [`crate::io::File::sync`].
     pub(crate) async fn sync(&self) -> io::Result<()> {
         self.core.start(Op::Sync { file: descriptor(&self.file), metadata: false }).await.0.map(|_| ())
     }
 
-    /// See [`crate::io::File::allocate`].
+    /// Reserves disk space for a range of the file; see [`crate::io::File::allocate`].
     pub(crate) async fn allocate(&self, position: u64, len: u64) -> io::Result<()> {
         let done = self.core.start(Op::Allocate { file: descriptor(&self.file), position, len }).await.0;
         done.map(drop).map_err(|error| match error.raw_os_error() {
@@ -87,8 +87,8 @@ impl UringFile {
         })
     }
 
-    /// See [`crate::io::File::truncate`]. Before Linux 6.9 it blocks the core, while the filesystem reads the last block and
-    /// waits for its own journal.
+    /// Sets the file's length; see [`crate::io::File::truncate`]. Before Linux 6.9 it blocks the core, while the
+    /// filesystem reads the last block and waits for its own journal.
     pub(crate) async fn truncate(&self, len: u64) -> io::Result<()> {
         match self.core.ring.supports_truncate() {
             true => self.core.start(Op::Truncate { file: descriptor(&self.file), len }).await.0.map(drop),
@@ -96,23 +96,23 @@ impl UringFile {
         }
     }
 
-    /// See [`crate::io::File::len`].
+    /// Returns the file's length in bytes; see [`crate::io::File::len`].
     pub(crate) async fn len(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
-    /// See [`crate::io::File::modified_s`].
+    /// Returns the file's modification time in Unix milliseconds; see [`crate::io::File::modified_s`].
     pub(crate) async fn modified_ms(&self) -> io::Result<i64> {
         let metadata = self.file.metadata()?;
         Ok(metadata.mtime().saturating_mul(1000).saturating_add(metadata.mtime_nsec() / 1_000_000))
     }
 
-    /// See [`crate::io::File::is_linked`].
+    /// Returns false if the file has been unlinked; see [`crate::io::File::is_linked`].
     pub(crate) fn is_linked(&self) -> bool {
         self.file.metadata().map_or(true, |metadata| metadata.nlink() > 0)
     }
 
-    /// See [`crate::io::File::try_lock`].
+    /// Tries to lock the file exclusively; see [`crate::io::File::try_lock`].
     pub(crate) fn try_lock(&self) -> io::Result<bool> {
         match self.file.try_lock() {
             Ok(()) => Ok(true),

@@ -23,10 +23,10 @@ pub struct UringListener {
     address: SocketAddr,
 }
 
-/// See [`crate::io::Io::listen`]. The address may be in TIME_WAIT (SO_REUSEADDR).
+/// Opens a listening socket; see [`crate::io::Io::listen`]. The address may be in TIME_WAIT (SO_REUSEADDR).
 ///
-/// Retries for 3 s if the port is in use. The kernel tears down a process's rings after it exits, and their pending
-/// accepts hold its ports until then.
+/// Retries for 3 s if the port is in use, because a previous broker process can hold it briefly after exiting: its
+/// pending accepts keep the port bound until the kernel has torn down its io_uring instances.
 #[allow(clippy::disallowed_methods, reason = "this is where Io opens sockets")]
 pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<UringListener> {
     let mut socket = TcpListener::bind(address);
@@ -45,7 +45,7 @@ pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<Urin
     Ok(UringListener { core: io.0.clone(), socket: Rc::new(socket), address })
 }
 
-/// See [`crate::io::Io::connect`].
+/// Opens a TCP connection; see [`crate::io::Io::connect`].
 pub(super) async fn connect(core: &Rc<Core>, address: SocketAddr) -> io::Result<UringStream> {
     let socket = Rc::new(TcpStream::from(system::stream_socket(address)?));
     let (result, op) = core.start(Op::Connect { socket: descriptor(&socket), address: Address::new(address) }).await;
@@ -55,17 +55,17 @@ pub(super) async fn connect(core: &Rc<Core>, address: SocketAddr) -> io::Result<
     Ok(UringStream { core: core.clone(), socket })
 }
 
-/// See [`crate::io::Io::adopt`].
+/// Takes over a connection from another core; see [`crate::io::Io::adopt`].
 pub(super) fn adopt(core: &Rc<Core>, stream: DetachedUringStream) -> UringStream {
     UringStream { core: core.clone(), socket: Rc::new(stream.0) }
 }
 
 impl UringListener {
-    /// See [`crate::io::Listener::accept`].
+    /// Accepts the next connection; see [`crate::io::Listener::accept`].
     pub(crate) async fn accept(&self) -> io::Result<(UringStream, SocketAddr)> {
         let op = Op::Accept { socket: descriptor(&self.socket), peer: PeerAddress::new() };
         let (result, Op::Accept { peer, .. }) = self.core.start(op).await else {
-            unreachable!("the ring must return the operation that was submitted");
+            unreachable!("io_uring completed an accept as a different kind of operation");
         };
         let socket = TcpStream::from(op::opened(result?));
         // This fails if the connection has already been reset, which the first read will report.
@@ -73,7 +73,7 @@ impl UringListener {
         Ok((UringStream { core: self.core.clone(), socket: Rc::new(socket) }, peer.address()))
     }
 
-    /// See [`crate::io::Listener::local_address`].
+    /// Returns the bound address; see [`crate::io::Listener::local_address`].
     pub(crate) fn local_address(&self) -> SocketAddr {
         self.address
     }
@@ -94,7 +94,7 @@ impl UringStream {
     pub(in crate::io) async fn read_once(&self, buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
         let op = Op::Receive { socket: descriptor(&self.socket), buffer, max };
         let (result, Op::Receive { mut buffer, .. }) = self.core.start(op).await else {
-            unreachable!("the ring must return the operation that was submitted");
+            unreachable!("io_uring completed a socket read as a different kind of operation");
         };
         if let Ok(received) = result {
             op::extend_received(&mut buffer, received);
@@ -108,7 +108,7 @@ impl UringStream {
         debug_assert!(MAX_CHUNKS <= libc::UIO_MAXIOV as usize);
         match self.core.start(Op::send(descriptor(&self.socket), chunks)).await {
             (result, Op::Send { chunks, .. }) => (result, chunks),
-            _ => unreachable!("the ring must return the operation that was submitted"),
+            _ => unreachable!("io_uring completed a socket write as a different kind of operation"),
         }
     }
 
@@ -117,23 +117,24 @@ impl UringStream {
         system::try_send(self.socket.as_fd(), slices)
     }
 
-    /// See [`crate::io::Stream::shutdown`].
+    /// Shuts down both directions of the connection; see [`crate::io::Stream::shutdown`].
     pub(crate) fn shutdown(&self) {
         // An error means that the connection is already closed.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
-    /// See [`crate::io::Stream::is_peer_closed`].
+    /// Returns true if the peer has closed the connection; see [`crate::io::Stream::is_peer_closed`].
     pub(crate) fn is_peer_closed(&self) -> bool {
         system::is_peer_closed(self.socket.as_fd())
     }
 
-    /// See [`crate::io::Stream::unread_bytes`].
+    /// Returns the number of incoming bytes not yet read; see [`crate::io::Stream::unread_bytes`].
     pub(crate) fn unread_bytes(&self) -> usize {
         system::unread_bytes(self.socket.as_fd())
     }
 
-    /// See [`crate::io::Stream::detach`]. An operation whose future was dropped prevents detaching until it completes.
+    /// Releases the connection for a move to another core; see [`crate::io::Stream::detach`]. An operation whose future
+    /// was dropped prevents detaching until it completes.
     pub(crate) fn detach(self) -> Option<DetachedUringStream> {
         Rc::try_unwrap(self.socket).ok().map(DetachedUringStream)
     }

@@ -38,7 +38,8 @@ pub(super) async fn run_reactor(core: Rc<Core>, barrier: Rc<QueueBarrier>) {
     }
 }
 
-/// Polls for events, yielding to other tasks in between, until the core has been idle for the spin duration.
+/// Polls for events, yielding to other tasks in between, until the core has been idle for its configured busy-polling
+/// time.
 async fn run_until_idle(core: &Core, spare: &mut Vec<Waker>) {
     let spin_ns = core.spin.as_nanos() as u64;
     let mut idle_rounds = 0;
@@ -106,14 +107,16 @@ pub(super) async fn poll_remote_wakeups(core: Rc<Core>) {
 /// marker task at the back of each queue and waits for all the markers to run.
 #[derive(Default)]
 pub(super) struct QueueBarrier {
-    /// Number of marker tasks that have not run since they were woken.
+    /// Number of task queues that the barrier is still waiting for. A queue is done once the marker task at its back
+    /// has run.
     missing: Cell<usize>,
     tasks: [RefCell<Option<Waker>>; OTHER_QUEUES],
     reactor: RefCell<Option<Waker>>,
 }
 
 impl QueueBarrier {
-    /// The marker task for the queue with index `queue`. Never completes.
+    /// Runs the marker task of task queue `queue`. Each time it is polled, it reports to the barrier that the tasks
+    /// queued ahead of it have run. Never completes.
     pub(super) async fn run_marker(self: Rc<QueueBarrier>, queue: usize) {
         poll_fn(|cx| {
             let was_woken = self.tasks[queue].replace(Some(cx.waker().clone())).is_none();

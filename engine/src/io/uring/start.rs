@@ -143,7 +143,7 @@ where
     }
     drop(starts);
     for thread in threads {
-        thread.join().expect("a core's panic aborts the process");
+        thread.join().expect("a core thread panicked without aborting the process");
     }
     ready.map_err(|error| diagnose_memlock_error(error, needed))
 }
@@ -317,7 +317,7 @@ where
         ended: Cell::new(false),
     });
     let foreground = core.queues.of(Class::Foreground);
-    let just_made = "the task queue was just created";
+    let just_made = "cannot spawn a task on a newly created task queue";
     let barrier = Rc::new(QueueBarrier::default());
     let others: [Class; OTHER_QUEUES] = [Class::Replication, Class::CatchUp, Class::Background, Class::Maintenance];
     let mut helpers = Vec::new();

@@ -57,8 +57,8 @@ pub enum EntryKind {
     Append = 1,
     /// Advances the log start offset to `base_offset`. Has no payload.
     LogStart = 2,
-    /// Appends batches that bypassed the journal and are already durable in a segment. The payload is their
-    /// `crate::log::segment::extent::Extent`.
+    /// Appends batches that were written directly to their segment and are already durable there. The payload holds
+    /// only their location, a `crate::log::segment::extent::Extent`.
     Extent = 3,
     /// Truncates the log to `end_offset` and its segments to `base_offset`. Has no payload. See
     /// `crate::log::maintenance::truncation`.
@@ -72,7 +72,8 @@ pub struct Entry {
     pub kind: EntryKind,
     /// The partition that the entry applies to.
     pub id: PartitionId,
-    /// The partition's owner epoch, which increases each time the partition moves to another journal.
+    /// A counter that increases each time the partition moves to another journal. Recovery uses it to ignore entries
+    /// left in an earlier journal.
     pub owner_epoch: u64,
     /// The first offset that the entry covers.
     pub base_offset: i64,
@@ -141,7 +142,8 @@ impl Entry {
 /// The header fields that position a commit group in the journal's sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitGroupPosition {
-    /// Identifies the journal file, and the use of it, that the commit group is written to.
+    /// Identifies the journal file that the commit group is written to and, because files are recycled, which use of
+    /// that file.
     pub lineage: Lineage,
     /// The commit group's sequence number, consecutive within a journal.
     pub sequence: u64,
@@ -151,7 +153,8 @@ pub struct CommitGroupPosition {
     pub previous_crc: u32,
 }
 
-/// A commit group under construction. Payloads are copied directly into the buffer that is written to disk.
+/// A journal write (commit group) being assembled. Payloads are copied directly into the buffer that is written to
+/// disk.
 pub(crate) struct CommitGroupBuilder {
     buffer: Buffer,
     entries: Vec<Entry>,
@@ -230,7 +233,8 @@ impl CommitGroupBuilder {
         self.buffer = new_buffer;
     }
 
-    /// Completes the commit group: adds the entry directory, padding, header and CRC.
+    /// Finishes encoding the journal write: adds its entry list, a copy of the `previous` write's entries, padding,
+    /// header and CRC.
     pub(crate) fn finish(mut self, position: CommitGroupPosition, previous: &[Entry]) -> CommitGroup {
         assert!(position.synced_up_to < position.sequence, "a commit group cannot be durable before it is written");
         let payload_len = self.buffer.len() - HEADER_BYTES;
@@ -301,7 +305,8 @@ pub struct CommitGroup {
     pub position: CommitGroupPosition,
     /// The commit group's entries, in append order.
     pub entries: Vec<Entry>,
-    /// A copy of the preceding commit group's entries.
+    /// A copy of the preceding journal write's entries. If that write is corrupt, recovery learns from this copy what
+    /// it held.
     pub previous: Vec<Entry>,
 }
 
@@ -325,15 +330,16 @@ impl CommitGroup {
         })
     }
 
-    /// Parses the commit group at the start of `bytes`, which must belong to `lineage`.
+    /// Parses the commit group at the start of `bytes`. Fails unless it was written during the use of the journal file
+    /// that `lineage` identifies.
     #[cfg(test)]
     pub(crate) fn parse(bytes: &Bytes, lineage: Lineage) -> Result<CommitGroup, CommitGroupError> {
         let group = CommitGroup::parse_any(bytes)?;
         if group.position.lineage == lineage { Ok(group) } else { Err(CommitGroupError::Stale) }
     }
 
-    /// Parses the commit group at the start of `bytes` without checking its lineage, which is unknown if the file
-    /// header is lost.
+    /// Parses the commit group at the start of `bytes`, even if an earlier use of the recycled journal file left it
+    /// there. Needed when the file header, which identifies the current use, is lost.
     pub(crate) fn parse_any(bytes: &Bytes) -> Result<CommitGroup, CommitGroupError> {
         let header = Header::parse(bytes).ok_or(CommitGroupError::Stale)?;
         let total = header.total as usize;
@@ -360,20 +366,21 @@ impl CommitGroup {
         Ok(CommitGroup { bytes, crc: header.crc, position: header.position, entries, previous })
     }
 
-    /// Returns the size declared by the commit group header at the start of `bytes`. Returns `None` if there is no
-    /// header, if it is inconsistent, or if it does not match a given `lineage`.
+    /// Returns the size declared by the commit group header at the start of `bytes`. Returns `None` if the header is
+    /// missing or inconsistent, or is from a different use of the journal file than the given `lineage`.
     pub(crate) fn declared_size(bytes: &[u8], lineage: Option<Lineage>) -> Option<usize> {
         let header = Header::parse(bytes).filter(|header| lineage.is_none_or(|own| own == header.position.lineage))?;
         (header.directory_end() == header.total as usize).then_some(header.total as usize)
     }
 
-    /// Returns the byte position of the entry directory in a commit group with these `entries`.
+    /// Returns the combined size of the header and payloads of a journal write with these `entries`. The encoded entry
+    /// list starts at that position.
     pub(crate) fn bytes_before_directory(entries: &[Entry]) -> usize {
         HEADER_BYTES + entries.iter().map(|entry| entry.length as usize).sum::<usize>()
     }
 
-    /// Extracts the intact payloads of the corrupt commit group at the start of `bytes`. `directory` is the next
-    /// group's copy of its entries. A payload that fails its entry's CRC yields `None`.
+    /// Extracts the intact payloads of the corrupt journal write at the start of `bytes`. `directory` lists its
+    /// entries, taken from the copy that the next write stores. A payload that fails its entry's CRC yields `None`.
     pub(crate) fn salvage(bytes: &Bytes, directory: &[Entry]) -> Vec<Option<Bytes>> {
         let mut at = HEADER_BYTES;
         let payload = |entry: &Entry| {
@@ -385,8 +392,8 @@ impl CommitGroup {
         directory.iter().map(payload).collect()
     }
 
-    /// Returns the declared size if `bytes` starts with a commit group header of `lineage`, even if the group is
-    /// incomplete or inconsistent.
+    /// Returns the size declared by the commit group header at the start of `bytes`, even if the group is incomplete or
+    /// inconsistent. Returns `None` unless the header is from the use of the journal file that `lineage` identifies.
     pub(crate) fn declared_size_unchecked(bytes: &[u8], lineage: Lineage) -> Option<usize> {
         Header::parse(bytes).filter(|header| header.position.lineage == lineage).map(|header| header.total as usize)
     }
@@ -431,10 +438,12 @@ impl Header {
     }
 }
 
-/// The header of a journal file. Identifies this use of the file and the commit group that precedes it.
+/// The header of a journal file. Identifies the current use of the file, which may be recycled, and the last journal
+/// write before this file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileHeader {
-    /// The lineage that every commit group in the file must carry.
+    /// Identifies the current use of this file. A write with a different value is left over from before the file was
+    /// recycled.
     pub lineage: Lineage,
     /// Sequence number of the last commit group before this file. Later groups in an older file were never
     /// acknowledged.
@@ -528,7 +537,7 @@ impl FileHeader {
 }
 
 impl FileSpan {
-    /// Parses and verifies the span fields. Their checksum continues from `header_crc`.
+    /// Parses and verifies the header's file length and next-file flag. Their CRC is seeded with `header_crc`.
     fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
         let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
         let is_intact = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();

@@ -26,25 +26,26 @@ use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, max_ordinary_batch_bytes};
 pub(super) enum AppendPurpose {
     /// A regular append of new data.
     NewData,
-    /// A copy of batches that cannot be drained, made so that an older journal file can be released.
+    /// A copy of batches that cannot be written to their segment yet, made so that the older journal file holding them
+    /// can be reused.
     CopyForward,
 }
 
 /// A journal file that is no longer written to and has not been released yet.
 pub(super) struct FullFile {
     pub sequence: u64,
-    /// `None` if startup recovery used this file beyond the file limit. It is then closed, and the next startup removes
-    /// it.
+    /// The open file. `None` if startup recovery needed it in excess of the limit on journal files: such a file is
+    /// closed instead of reused, and the next startup removes it.
     pub file: Option<File>,
-    /// Set if this is a large file.
+    /// Set if the file is dedicated to one batch that is too large for an ordinary journal file.
     pub large: Option<LargeUse>,
 }
 
-/// The size and purpose of a large journal file that is in use.
+/// The size and purpose of a journal file that currently holds one oversized batch.
 #[derive(Clone, Copy)]
 pub(super) struct LargeUse {
     pub bytes: u64,
-    /// True if the file holds copied-forward batches instead of new data.
+    /// True if the file holds batches copied from an older journal file instead of new data.
     pub holds_copy: bool,
 }
 
@@ -52,11 +53,11 @@ pub(super) struct LargeUse {
 enum NeededFile {
     /// A file of the configured size.
     Ordinary,
-    /// A large file of this many bytes, which may equal the ordinary size.
+    /// A file of this many bytes, dedicated to one oversized batch. The size may equal the ordinary file size.
     Large(u64),
 }
 
-/// A large journal file that is free for reuse.
+/// An unused journal file for a batch that is too large for an ordinary file.
 pub(super) struct LargeFile {
     pub file: File,
     pub bytes: u64,
@@ -66,24 +67,26 @@ pub(super) struct LargeFile {
 pub(super) struct FilePool {
     /// Filled files whose commit groups may still be needed, oldest first.
     pub full: VecDeque<FullFile>,
-    /// Pre-written ordinary files that are ready for use.
+    /// Zero-filled or recycled files of the configured size that are ready for use.
     pub free: Vec<File>,
-    /// The number of ordinary files, including the current one.
+    /// The number of journal files, including the current one but excluding those for oversized batches.
     pub count: usize,
     /// The number of ordinary files created since startup, including one being created.
     pub created: usize,
-    /// The number of free files reserved for copied-forward batches.
+    /// The number of free files that new data may not use. They are kept for copying batches out of old journal files,
+    /// so that those can be reused.
     pub reserved_for_copies: usize,
-    /// Large files that are ready for use.
+    /// Unused files for batches that are too large for an ordinary journal file.
     pub free_large: Vec<LargeFile>,
-    /// The greatest large-file size requested since a large file was last prepared, in bytes, indexed by
-    /// `AppendPurpose`.
+    /// The largest file size that an oversized batch has requested since such a file was last prepared, in bytes,
+    /// indexed by `AppendPurpose`.
     pub wanted: [u64; 2],
-    /// The number of tasks waiting to append a large batch, indexed by `AppendPurpose`. They get priority once a large
-    /// file is ready, because they need an empty commit group and other appends would starve them.
+    /// The number of tasks waiting to append an oversized batch, indexed by `AppendPurpose`. Such a batch needs a
+    /// journal write to itself, so other appends would starve it. They are therefore held back once its dedicated file
+    /// is ready.
     pub large_waiting: [usize; 2],
-    /// True during startup recovery, when the pool may exceed [`JOURNAL_FILES`]. The recovered data can come from more
-    /// journals than exist now, and nothing can be drained yet to free files.
+    /// True during startup recovery, when the pool may exceed [`JOURNAL_FILES`]. The previous run may have had more
+    /// cores, and so more journal data, and no file can be freed yet by writing its batches to segments.
     pub unbounded: bool,
     /// The error of the last attempt to create a file, if that attempt failed.
     pub create_error: Option<(io::ErrorKind, String)>,
@@ -108,12 +111,12 @@ impl FilePool {
         }
     }
 
-    /// Returns the maximum number of ordinary files.
+    /// Returns the maximum number of journal files, excluding those for oversized batches.
     pub(super) fn max_files(&self) -> usize {
         JOURNAL_FILES + 2 * self.reserved_for_copies
     }
 
-    /// Returns the index of the smallest free large file that fits a commit group of `size` bytes.
+    /// Returns the index in `free_large` of the smallest file that can hold a write of `size` bytes.
     pub(super) fn large_for(&self, size: usize) -> Option<usize> {
         let fit = |large: &LargeFile| large.bytes >= FILE_GROUPS_START + size as u64;
         let fitting = self.free_large.iter().enumerate().filter(|(_, large)| fit(large));
@@ -122,7 +125,8 @@ impl FilePool {
 }
 
 impl JournalState {
-    /// Returns true if a large file may be used now. After startup, only one large file may hold new data at a time.
+    /// Returns true if an oversized batch may take a dedicated journal file now. After startup, only one such file may
+    /// hold new data at a time.
     pub(super) fn may_take_large(&self, purpose: AppendPurpose) -> bool {
         let current = self.current.iter().map(|current| current.large);
         let in_use = self.files.full.iter().map(|full| full.large).chain(current);
@@ -132,8 +136,8 @@ impl JournalState {
 }
 
 impl Journal {
-    /// Reserves enough files to copy forward `bytes` of batches that cannot be drained, in addition to the files they
-    /// occupy now.
+    /// Reserves spare journal files for `bytes` of batches that cannot be written to their segments. The batches can
+    /// then be copied into the spare files, which frees the old files that they occupy.
     pub(crate) fn reserve_for_copies(&self, bytes: usize) {
         // Every file is at least half filled.
         let files = bytes.div_ceil(max_ordinary_batch_bytes(self.config.file_bytes));
@@ -160,7 +164,7 @@ impl Journal {
         }
     }
 
-    /// Requests the creation of a large file, if an entry of `len` bytes needs one.
+    /// Requests a dedicated journal file if an entry of `len` bytes is too large for an ordinary one.
     pub(super) fn request_large_file(&self, purpose: AppendPurpose, len: usize) {
         if !self.is_large(len) {
             return;
@@ -178,8 +182,8 @@ impl Journal {
         }
     }
 
-    /// Returns true if a large file with new data is waiting for a checkpoint to release it. Other large batches may be
-    /// blocked until then.
+    /// Returns true if a journal file dedicated to an oversized batch of new data is waiting for a checkpoint to
+    /// release it. Other oversized batches may be blocked until then.
     pub(crate) fn has_full_large_file(&self) -> bool {
         self.state.borrow().files.full.iter().any(|full| full.large.is_some_and(|large| !large.holds_copy))
     }
@@ -235,7 +239,8 @@ impl Journal {
         self.work_notify.notify();
     }
 
-    /// Background task that keeps one spare file ready, within the file limit, and creates large files on request.
+    /// Background task that keeps one spare journal file ready, within the file limit, and creates dedicated files for
+    /// oversized batches on request.
     pub(super) async fn keep_files_ready(&self) {
         loop {
             let created = match self.work_notify.wait_until(|| self.missing_file()).await {
@@ -255,7 +260,8 @@ impl Journal {
         }
     }
 
-    /// Returns the file to create next, if any. A spare ordinary file has priority over a requested large file.
+    /// Returns the journal file to create next, if any. A spare file of the configured size has priority over a file
+    /// for an oversized batch.
     fn missing_file(&self) -> Option<NeededFile> {
         let state = self.state.borrow();
         if state.files.free.len() <= state.files.reserved_for_copies
@@ -286,7 +292,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Creates a large file of `bytes`, or extends a free one to that size.
+    /// Prepares a journal file of `bytes` for an oversized batch, by extending an unused one or creating a new one.
     async fn prepare_large_file(&self, bytes: u64) -> io::Result<()> {
         // If creation fails, the remaining waiters repeat their requests.
         self.state.borrow_mut().files.wanted = [0; 2];
@@ -345,7 +351,7 @@ impl Journal {
     }
 }
 
-/// A guard that registers a task as waiting to append a batch that needs a large file.
+/// A guard that registers a task as waiting to append a batch so large that it needs its own journal file.
 pub(super) struct LargeWaiter(Journal, AppendPurpose);
 
 impl LargeWaiter {

@@ -76,7 +76,7 @@ pub struct JournalConfig {
     pub file_bytes: u64,
 }
 
-/// The position at which a journal resumes writing: after the last commit group that recovery accepted.
+/// The position at which a journal resumes writing: after the last write (commit group) that recovery accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct JournalStart {
     /// The journal's random id. Each startup generates a new one, so data from a startup that never reached its first
@@ -100,7 +100,7 @@ impl JournalStart {
     }
 }
 
-/// A commit group that is on stable storage, with the journal file that holds it.
+/// One journal write (commit group) that has reached stable storage, with the journal file that holds it.
 pub struct DurableGroup {
     /// The commit group, including its entries and payloads.
     pub group: CommitGroup,
@@ -139,10 +139,11 @@ struct JournalState {
     start: JournalStart,
     current: Option<CurrentFile>,
     files: FilePool,
-    /// True if the open commit group is a copied-forward entry that needs a large file.
+    /// True if the next journal write holds batches copied from an older journal file, and they are so large that they
+    /// need a dedicated file.
     open_is_copy: bool,
     open: CommitGroupBuilder,
-    /// When the open commit group received its first entry.
+    /// When the first entry was added to the journal write that is being assembled.
     opened: Instant,
     /// The wall clock time at `opened`, in seconds since the Unix epoch.
     opened_s: u32,
@@ -154,14 +155,17 @@ struct JournalState {
     synced_up_to: u64,
     sealed: bool,
     in_flight: VecDeque<InFlightWrite>,
-    /// The ticket of the first write in `in_flight`. Tickets number all writes consecutively.
+    /// The number of the first write in `in_flight`. All writes are numbered consecutively; the code calls these
+    /// numbers tickets.
     first_in_flight: u64,
     durable: VecDeque<DurableGroup>,
 }
 
 impl JournalState {
-    /// Returns the open commit group's size with another entry of `len` bytes. Allows for one extra entry, because a
-    /// truncation entry must share a group with the batches that it keeps of a checksum range.
+    /// Returns the size of the next journal write if an entry of `len` bytes were added.
+    ///
+    /// Leaves space for one further entry, because a log truncation needs two entries in the same write: the truncation
+    /// itself, and an append that restores the batches just below the truncation point.
     fn size_with(&self, len: usize) -> usize {
         self.open.size_with(len, self.last_entries.len() + 1)
     }
@@ -219,9 +223,9 @@ impl Journal {
         }
     }
 
-    /// Durably starts the first journal file, which permanently invalidates anything that older files hold after the
-    /// last recovered commit group. Then spawns the tasks that write commit groups, seal an idle journal and prepare
-    /// files in advance.
+    /// Opens the journal for appends. Durably writes the first file's header, which permanently invalidates anything
+    /// that older files hold after the last recovered write. Then spawns the tasks that write appends, mark the end of
+    /// an idle journal and create files in advance.
     pub async fn start(&self) -> io::Result<()> {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
@@ -246,7 +250,8 @@ impl Journal {
         self.has_capacity_for(AppendPurpose::NewData, len, reserved_in_last)
     }
 
-    /// Like [`Journal::has_capacity`], but if the open commit group is full, waits for the next group before deciding.
+    /// Like [`Journal::has_capacity`], but if the write being assembled is full, waits until it has been submitted
+    /// before deciding.
     pub(crate) async fn has_capacity_soon(&self, len: usize) -> bool {
         let found = || {
             let has_capacity = self.has_capacity(len);
@@ -255,7 +260,7 @@ impl Journal {
         self.work_notify.wait_until(found).await
     }
 
-    /// Returns true if another entry of `len` bytes does not fit into the open commit group.
+    /// Returns true if another entry of `len` bytes does not fit into the journal write (commit group) being assembled.
     fn is_group_full(&self, state: &JournalState, len: usize) -> bool {
         !state.open.is_empty() && state.size_with(len) > self.max_group_bytes()
     }
@@ -289,20 +294,20 @@ impl Journal {
         self.wait_for_capacity_for(AppendPurpose::CopyForward, len).await;
     }
 
-    /// Like [`Journal::append`], for batches that cannot be drained to a segment and are copied forward from an older
-    /// journal file.
+    /// Like [`Journal::append`], for batches that cannot be written to their segment yet. They are copied from an older
+    /// journal file, so that the older file can be reused.
     pub(crate) fn append_copy(&self, entry: Entry, payload: &[u8]) {
         self.state.borrow_mut().open_is_copy = self.is_large(payload.len());
         self.append(entry, payload, |_| {});
     }
 
-    /// Returns true if an entry of `len` bytes needs a dedicated large file.
+    /// Returns true if an entry of `len` bytes is too large for an ordinary journal file and needs a file of its own.
     fn is_large(&self, len: usize) -> bool {
         len > max_ordinary_batch_bytes(self.config.file_bytes)
     }
 
-    /// Returns the maximum size of a commit group with several entries. Even with the smallest files, this leaves space
-    /// for the next group's copy of the entry directory.
+    /// Returns the maximum size of a journal write (commit group) with several entries. Each write repeats the previous
+    /// write's entry list, and this limit leaves space for that copy even in the smallest files.
     fn max_group_bytes(&self) -> usize {
         COMMIT_GROUP_BYTES.min(max_ordinary_batch_bytes(self.config.file_bytes))
     }
@@ -327,8 +332,8 @@ impl Journal {
             .await;
     }
 
-    /// Adds an entry to the open commit group. `payload` is copied, and `patch` may modify the copy. A `received_s` of
-    /// 0 is replaced with the current time. The caller must have checked for capacity.
+    /// Adds an entry to the next journal write. `payload` is copied, and `patch` may modify the copy. An
+    /// `entry.received_s` of 0 is replaced with the current time. The caller must have checked for capacity.
     pub fn append(&self, mut entry: Entry, payload: &[u8], patch: impl FnOnce(&mut [u8])) {
         let mut state = self.state.borrow_mut();
         if state.open.is_empty() {
@@ -422,8 +427,8 @@ impl Journal {
         self.state.borrow().written_bytes
     }
 
-    /// Returns the oldest file that holds a commit group not yet returned by `next_durable`. The affected logs do not
-    /// know yet that they depend on that file.
+    /// Returns the sequence number of the oldest journal file with a write that `next_durable` has not returned yet.
+    /// The file must be kept, although no partition log refers to that write yet.
     pub(crate) fn oldest_unapplied_file(&self) -> Option<u64> {
         let state = self.state.borrow();
         let in_flight = state.in_flight.iter().filter_map(|written| written.group.as_ref());
@@ -447,7 +452,7 @@ impl Journal {
         !state.open.is_empty() && state.in_flight.len() < GROUPS_IN_FLIGHT && !self.failure.is_set()
     }
 
-    /// Closes the open commit group and starts writing it, switching to a new file first if necessary.
+    /// Starts writing the entries collected so far as one commit group, switching to a new file first if necessary.
     pub(super) fn write_group(&self) {
         let size = {
             let state = self.state.borrow();
@@ -496,7 +501,8 @@ impl Journal {
         (file, position, bytes, ticket)
     }
 
-    /// Makes a free file the current file: a large one if `to_large`. The caller must write its header.
+    /// Makes a free file the current journal file. If `to_large`, picks a file prepared for one oversized batch. The
+    /// caller must write its header.
     fn switch_file(&self, to_large: bool) -> FileSwitch {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
@@ -559,7 +565,8 @@ impl Journal {
         self.write(&file, position, bytes).await
     }
 
-    /// Runs `write` in its own task. Success completes `ticket`; an error is fatal for the journal.
+    /// Runs `write` in its own task. On success, marks the write numbered `ticket` as complete. An error is fatal for
+    /// the journal.
     fn spawn_write(&self, ticket: u64, write: impl Future<Output = io::Result<()>> + 'static) {
         let journal = self.clone();
         self.io.spawn(Class::Foreground, async move {
@@ -598,7 +605,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Marks write `ticket` as complete, and publishes the commit groups that now have no incomplete write before them.
+    /// Marks the write numbered `ticket` as complete. Writes can finish out of order, so each is reported as durable
+    /// only once all earlier writes are complete too.
     fn complete(&self, ticket: u64) {
         if self.failure.is_set() {
             return;
@@ -629,8 +637,8 @@ impl Journal {
         self.work_notify.notify();
     }
 
-    /// Records flush metrics for a durable commit group. Empty groups (seals) are excluded, because no request waits
-    /// for them.
+    /// Records flush metrics for a completed journal write. The empty writes that mark the end of an idle journal are
+    /// excluded, because no request waits for them.
     fn count_durable(&self, group: &CommitGroup, opened: Instant) {
         if !group.entries.is_empty() {
             self.io.stats().stages.flush.record(self.io.now().since(opened));
@@ -638,8 +646,9 @@ impl Journal {
         }
     }
 
-    /// Writes one empty commit group (a seal) after the journal has been idle for `SEAL_AFTER`. Without a successor,
-    /// recovery could not tell a corrupt last group from a torn write.
+    /// Appends one empty write (a seal) after the journal has been idle for `SEAL_AFTER`. The seal proves that the
+    /// write before it completed. If that write later fails its checksum, recovery reports corruption instead of
+    /// discarding it as interrupted by a crash.
     async fn seal_when_idle(&self) {
         loop {
             self.work_notify.wait_until(|| (!self.state.borrow().sealed).then_some(())).await;

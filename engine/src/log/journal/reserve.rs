@@ -18,32 +18,34 @@ use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 const NAME: &str = "reserve";
 /// The number of empty files kept to reserve inodes: one per journal file, plus a few for checkpoints.
 const EMPTY_FILES: usize = JOURNAL_FILES + 4;
-/// The allocation unit of the reserve, in bytes. One unit more than startup needs is reserved, because on a full disk
-/// nothing else could absorb the checkpoint files growing by a few blocks.
+/// The granularity of the disk space set aside for the next startup, in bytes. One extra unit is set aside, so that the
+/// checkpoint files can grow by a few blocks even on a full disk.
 const UNIT_BYTES: u64 = 1 << 20;
 
-/// Returns the bytes that startup writes before it can release anything: journal files for `undrained` bytes, and both
-/// checkpoint mirrors.
+/// Returns the disk space that startup needs before it can free any: new journal files for the `undrained` bytes that
+/// are not in segments yet, and both copies of the checkpoint.
 pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
     let files = undrained.div_ceil(file_bytes) + 2;
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
 }
 
-/// The disk space that one journal reserves for the next startup.
+/// Disk space that one journal sets aside in a placeholder file, so that the next startup can recover even on a full
+/// disk.
 pub(crate) struct StartupReserve {
     io: Io,
     dir: PathBuf,
     bytes: u64,
     /// Additional bytes reserved for checkpoints that need more than [`CHECKPOINT_RESERVE_BYTES`].
     large_checkpoint: Cell<u64>,
-    /// True if `large_checkpoint` has grown since the reserve was last allocated.
+    /// True if `large_checkpoint` has grown since disk space was last set aside, so more must be allocated.
     needs_growth: Cell<bool>,
-    /// Bytes currently allocated to the reserve file.
+    /// Bytes currently allocated to the placeholder file that holds disk space for the next startup.
     held: Cell<u64>,
 }
 
 impl StartupReserve {
-    /// Describes a reserve of `bytes` for the journal in `dir`. Allocates nothing yet.
+    /// Prepares to set aside `bytes` of disk space in the journal directory `dir` for the next startup. Allocates
+    /// nothing yet.
     pub(crate) fn new(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
         StartupReserve {
             io: io.clone(),
@@ -55,8 +57,8 @@ impl StartupReserve {
         }
     }
 
-    /// Like `new`, for startup: infers the extra space for checkpoints from the size of the previous run's reserve
-    /// file.
+    /// Like `new`, but also restores the extra space that the previous run set aside for large checkpoints, inferred
+    /// from the size of its placeholder file.
     pub(crate) async fn from_existing(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
         let reserve = StartupReserve::new(io, dir, bytes);
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
@@ -67,7 +69,8 @@ impl StartupReserve {
         reserve
     }
 
-    /// Adjusts the target size for a full checkpoint of `bytes` per mirror, allowing the next one to be 50% larger.
+    /// Adjusts the disk space to set aside for the next startup, given that a full checkpoint now takes `bytes`. Allows
+    /// for two copies of a checkpoint that is 50% larger.
     pub(crate) fn expect_checkpoint(&self, bytes: u64) {
         let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(UNIT_BYTES);
         if more > self.large_checkpoint.replace(more) {
@@ -75,7 +78,7 @@ impl StartupReserve {
         }
     }
 
-    /// Returns true if the target size has grown since the reserve was last allocated.
+    /// Returns true if the disk space needed for the next startup has grown since it was last allocated.
     pub(crate) fn needs_growth(&self) -> bool {
         self.needs_growth.get()
     }
@@ -84,7 +87,8 @@ impl StartupReserve {
         self.bytes + self.large_checkpoint.get()
     }
 
-    /// Returns true if the disk has less free space or fewer free inodes than the reserves of `cores` cores need.
+    /// Returns true if the disk has too little free space or too few free inodes for the startup recovery of `cores`
+    /// cores.
     pub(crate) async fn is_scarce(&self, cores: usize) -> io::Result<bool> {
         let space = self.io.disk_space(&self.dir).await?;
         let has_inodes = space.files_available >= (EMPTY_FILES * cores) as u64;
@@ -95,7 +99,8 @@ impl StartupReserve {
         (0..EMPTY_FILES).map(|number| self.dir.join(format!("{NAME}.{number}")))
     }
 
-    /// Releases the reserve for the current startup, unless the disk has enough free space for all `cores` without it.
+    /// Frees the disk space that the previous run set aside for this startup, unless all `cores` can recover without
+    /// it.
     pub(crate) async fn release_if_needed(&self, cores: usize) -> io::Result<()> {
         if !self.is_scarce(cores).await? {
             return Ok(());
@@ -110,7 +115,7 @@ impl StartupReserve {
         Ok(())
     }
 
-    /// Removes the reserve's files. Returns true if any existed.
+    /// Removes the placeholder files that hold disk space and inodes for startup. Returns true if any existed.
     async fn release(&self) -> io::Result<bool> {
         let mut existed = false;
         for path in self.empty_files().chain([self.dir.join(NAME)]) {
@@ -125,16 +130,17 @@ impl StartupReserve {
         Ok(existed)
     }
 
-    /// Returns the bytes currently reserved, excluding the extra space for large checkpoints.
+    /// Returns the bytes of disk space currently set aside for the next startup, excluding the extra space for large
+    /// checkpoints.
     pub(crate) fn held(&self) -> u64 {
         self.held.get().min(self.bytes)
     }
 
-    /// Allocates the reserve, or as much of it as fits.
+    /// Sets aside the disk space that the next startup needs, or as much of it as fits.
     ///
     /// # Errors
-    /// If the disk has too little space. Other errors are only logged, because the reserve matters only once the disk
-    /// is full.
+    /// If the disk has too little space. Other errors are only logged, because this space matters only once the disk is
+    /// full.
     pub(crate) async fn replenish(&self) -> io::Result<()> {
         self.needs_growth.set(false);
         if planted!(StartKeepsNoReserve) {
@@ -154,12 +160,12 @@ impl StartupReserve {
         }
     }
 
-    /// Releases enough of the reserve to write a checkpoint, which in turn allows old segments to be deleted. Returns
-    /// false if the reserve is missing, incomplete or already lent. The next [`StartupReserve::replenish`] reclaims the
-    /// space.
+    /// Frees part of the space set aside for the next startup, so that a checkpoint can be written on a full disk. The
+    /// checkpoint in turn allows old segments to be deleted. Returns false if the space was not fully set aside or is
+    /// already lent. The next [`StartupReserve::replenish`] reclaims it.
     ///
     /// # Errors
-    /// If the reserve file cannot be truncated.
+    /// If the placeholder file cannot be truncated.
     pub(crate) async fn lend(&self) -> io::Result<bool> {
         let file = match self.io.open(&self.dir.join(NAME), OpenMode::ReadWrite).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -190,8 +196,8 @@ impl StartupReserve {
         }
     }
 
-    /// Resizes the reserve file to its target size, as far as space allows. The allocation is flushed so that it
-    /// survives a power failure.
+    /// Resizes the placeholder file to the space that the next startup needs, as far as the disk allows. The allocation
+    /// is flushed so that it survives a power failure.
     async fn allocate(&self) -> io::Result<()> {
         let path = self.dir.join(NAME);
         let file = self.io.open(&path, OpenMode::Create).await?;

@@ -62,8 +62,8 @@ impl Log {
         self.is_deleted() || !self.is_compacted() || self.is_running(Activity::Reset)
     }
 
-    /// Returns true if corruption or an oversized batch prevents part of the log from being compacted (compaction K8:
-    /// compaction stops at corrupt offsets).
+    /// Returns true if corruption or an oversized batch prevents part of the log from being compacted. Compaction stops
+    /// at the first corrupt offset (rule K8 of the `compaction` model).
     pub(crate) fn is_compaction_blocked(&self) -> bool {
         let corruption = self.next_corrupt_offset(self.log_start_offset() - 1);
         let is_past_corruption = |segment: &Segment| segment.sealed && segment.end_offset > corruption;
@@ -172,15 +172,15 @@ pub(crate) struct CompactionPass<'a> {
     context: &'a CleanerContext<'a>,
     log: &'a SharedLog,
     config: CompactionConfig,
-    /// The log's `settled` bound before this pass. A tombstone at or above it may still be preceded by a value for its
-    /// key.
+    /// The offset below which earlier passes have removed all superseded records. A tombstone at or above it must be
+    /// kept, because an older value for its key may still exist.
     settled: i64,
     /// The exclusive end of the offsets in the offset map. `None` if the pass only visits segments with expired
     /// tombstones.
     mapped_to: Option<i64>,
-    /// True if the offset map starts at or below `settled`, so that this pass may advance that bound. Otherwise an
-    /// earlier pass skipped a batch, it is no longer known which of that batch's records are superseded, and later
-    /// tombstones must be kept.
+    /// True if this pass may advance `settled`, the offset below which all superseded records are removed. False if an
+    /// earlier pass skipped an oversized batch that this pass does not revisit. That batch may still hold deleted
+    /// values, so later tombstones must be kept.
     advances_settled: bool,
     /// Base offset of the first batch skipped because it decompresses beyond the limit; `i64::MAX` if there is none.
     first_skipped: i64,
@@ -560,14 +560,14 @@ impl<'a> CompactionPass<'a> {
         })
     }
 
-    /// Returns true if the pass knows all keys up to `batch`. A tombstone or marker gets its delete horizon only once
-    /// the records that it deletes are removed.
+    /// Returns true if compaction has seen all keys up to the end of `batch`, and so removes every record that the
+    /// batch supersedes. Only then may a tombstone or marker in it get a delete horizon.
     fn is_mapped(&self, batch: &BatchView<'_>) -> bool {
         self.mapped_to.is_none_or(|mapped_to| batch.last_offset() < self.settled_by(mapped_to))
     }
 
-    /// Returns the `settled` bound after a pass that mapped keys up to `mapped_to`. The bound stops at a skipped batch,
-    /// which may still hold values that later tombstones delete.
+    /// Returns the offset below which all superseded records are removed, after a pass that collected keys up to
+    /// `mapped_to`. The offset stops at a skipped batch, which may still hold values that later tombstones delete.
     fn settled_by(&self, mapped_to: i64) -> i64 {
         if planted!(SettledEarly) {
             return mapped_to;

@@ -16,11 +16,11 @@ use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::{Log, SharedLog};
 use crate::log::segment::{Segment, SegmentName};
 
-/// Removes the files of segments that the log does not list. Returns true if none remain.
+/// Removes the files of segments that are no longer part of the log. Returns true if none remain.
 ///
-/// Removes nothing while the durable checkpoint still lists them, or while the log is being drained or compacted.
-/// Because it blocks drains and checkpoints, it stops after the first removal that ends past `until`. The caller must
-/// wake the waiters afterwards.
+/// Removes nothing while the durable checkpoint still lists them, or while the log's segments are being written or
+/// compacted. Segment writes and checkpoints wait for this function, so it stops after the first removal that ends past
+/// `until`. The caller must wake those waiters afterwards.
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be removed.

@@ -29,7 +29,8 @@ use crate::log::segment::{Segment, SegmentName};
 
 /// Name prefix of the staging directory of a move in progress.
 const MOVING: &str = "@moving-";
-/// The log is not locked for the final copy while more than this many bytes remain, because the lock blocks drains.
+/// The most bytes that may remain uncopied when a log directory move locks the log for its final copy. The lock must be
+/// brief, because it blocks writes to the log's segments.
 const MAX_LOCKED_COPY_BYTES: u64 = 64 << 20;
 
 /// Path functions for a segment's files other than its `.log` file.
@@ -50,9 +51,10 @@ pub(crate) fn parse_staging_name(name: &str) -> Option<PartitionId> {
 pub(crate) struct RelocationContext<'a> {
     /// The core's I/O handle.
     pub io: &'a Io,
-    /// Set if an error leaves it uncertain which directory holds the log, or what that directory contains.
+    /// The fatal disk error flag. A move sets it if an error leaves it uncertain which directory holds the log, or what
+    /// that directory contains.
     pub failure: &'a DiskFailure,
-    /// The core's open-file slots for active segments.
+    /// Limits how many active segment files this core keeps open.
     pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
@@ -84,7 +86,8 @@ pub(crate) struct Relocation<'a> {
     data_dir: PathBuf,
     copy: PathBuf,
     copied: BTreeMap<SegmentName, CopyProgress>,
-    /// The value of [`crate::log::Log::rewrites`] when copying started.
+    /// The log's truncation and repair counts ([`crate::log::Log::rewrites`]) when copying started. If they change,
+    /// copying starts over.
     rewrites: (u32, u32),
 }
 
@@ -201,8 +204,8 @@ impl<'a> Relocation<'a> {
         Ok(0)
     }
 
-    /// Returns true if the directory has files of dropped segments that only the last checkpoint needs. After another
-    /// checkpoint they need not be copied.
+    /// Returns true if the directory has files of segments that the log has dropped but that recovery from the last
+    /// checkpoint may need. Writing a new checkpoint first saves copying them.
     ///
     /// # Errors
     /// If the log's directory cannot be listed.

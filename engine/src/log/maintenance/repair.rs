@@ -20,7 +20,7 @@ use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, ActiveSegment, Segment};
 use crate::record::batch::batches;
 
-/// The result of verifying the checksum range that contains an offset.
+/// The result of checking the stored batches around an offset against the CRC in the segment's index.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RangeStatus {
     /// The range matches its checksum.
@@ -31,15 +31,15 @@ pub(crate) enum RangeStatus {
     Unknown,
 }
 
-/// A part of a segment to repair: a checksum range, or a *hole*, which is a gap in an index that was rebuilt from
-/// corrupt batches.
+/// A part of a segment to repair. It is either the batches that one index entry covers with its CRC (a checksum range),
+/// or bytes without an index entry because they were already corrupt when the index was rebuilt (a *hole*).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RepairRegion {
     /// The offsets that the region held.
     pub offsets: Range<i64>,
     /// The region's byte range in the segment file.
     pub positions: Range<u64>,
-    /// The expected CRC-32C of a checksum range; `None` for a hole.
+    /// The CRC-32C of the region's original bytes; `None` if the index has no entry for the region.
     pub crc: Option<u32>,
 }
 
@@ -49,7 +49,9 @@ impl RepairRegion {
         self.positions.end - self.positions.start
     }
 
-    /// Returns true if `bytes` is the original content: the entire checksum range, or the leading batches of a hole.
+    /// Returns true if `bytes`, fetched from another replica, is what this region originally held. If the region's CRC
+    /// is known, `bytes` must cover the whole region and match it. Otherwise the first few batches suffice, and are
+    /// checked by offset and leader epoch.
     fn matches_original(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
         if let Some(crc) = self.crc {
             return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
@@ -69,7 +71,7 @@ impl RepairRegion {
     }
 }
 
-/// A repair region together with its segment and index entry.
+/// A part of a segment to repair, together with the segment, its file and the part's index entry.
 struct LocatedRegion {
     segment: Segment,
     /// The segment's `.log` file; `None` if it is missing.
@@ -78,7 +80,7 @@ struct LocatedRegion {
     region: RepairRegion,
 }
 
-/// Reads and verifies the checksum range that contains `offset`.
+/// Reads the batches of the index entry that contains `offset`, and checks them against the entry's CRC.
 ///
 /// # Errors
 /// If the segment cannot be opened, or on resource exhaustion.
@@ -118,8 +120,9 @@ async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Locate
     Ok(region.map(|region| LocatedRegion { segment, file, range, region }))
 }
 
-/// Returns the hole between two index entries. Returns `None` if it is empty or may not have held a record at every
-/// offset, because of compaction or journal corruption.
+/// Returns the unindexed bytes between two index entries as a region to repair. Returns `None` if there are none, or if
+/// compaction or journal corruption may have left offset gaps there: without a CRC, replacement batches can be verified
+/// only if their offsets are consecutive.
 fn hole_between(
     log: &Log,
     segment: &Segment,
@@ -137,8 +140,8 @@ fn hole_between(
     })
 }
 
-/// Durably writes `bytes` at the start of the region that contains `offset`, if they match its original content.
-/// Returns true if they were written.
+/// Repairs the corrupt part of a segment that contains `offset`, by durably writing `bytes` at its start. Writes
+/// nothing unless they match its original content. Returns true if they were written.
 ///
 /// # Errors
 /// On a disk failure or resource exhaustion.
@@ -200,7 +203,8 @@ async fn rewrite_locked(
     Ok(true)
 }
 
-/// Rebuilds the in-memory index after a hole was filled, if `segment` is the active segment.
+/// Rebuilds the in-memory index after a repair restored batches that had no index entry. Does nothing unless `segment`
+/// is the active segment.
 async fn reindex_active(io: &Io, log: &SharedLog, segment: &Segment) -> io::Result<()> {
     let known = with_active(log, segment, |active| active.ranges.iter().copied().map(Some).collect::<Vec<_>>());
     let (Some(known), dir) = (known, log.borrow().dir().clone()) else { return Ok(()) };

@@ -18,7 +18,7 @@ use crate::log::partition::{Log, SharedLog, directory};
 use crate::log::segment::Segment;
 use crate::record::batch::batches;
 
-/// A part of a log that retention deletes as a whole: one segment, or all undrained batches.
+/// A part of a log that retention deletes as a whole: one segment, or all batches not yet written to a segment.
 struct RetentionUnit {
     bytes: u64,
     /// When the newest record was received, in milliseconds since the Unix epoch.
@@ -76,15 +76,16 @@ impl Log {
         self.as_later_start(start)
     }
 
-    /// Caps `start` at the committed end, and returns it if it is above the current log start offset.
+    /// Caps `start` at the end of the committed records, and returns it if it is above the current log start offset.
     fn as_later_start(&self, start: i64) -> Option<i64> {
         Some(start.min(self.committed_end())).filter(|start| *start > self.log_start_offset())
     }
 
-    /// Returns true if the oldest undrained batch is older than `segment.ms` and is holding up compaction or retention.
+    /// Returns true if batches that are only in the journal should be written to a segment now: the oldest is older
+    /// than `segment.ms` and is holding up compaction or retention.
     ///
-    /// Compaction works only on segments. Retention treats all undrained batches as one unit, whose age each new record
-    /// resets.
+    /// Compaction works only on segments. Retention deletes the batches outside segments only all together, so each new
+    /// record postpones their deletion.
     pub(crate) fn is_drain_overdue(&self, now_s: u32) -> bool {
         let Some(oldest) = self.undrained_chunks().next() else { return false };
         let age_ms = i64::from(now_s.saturating_sub(oldest.received_s)) * 1000;
@@ -96,8 +97,8 @@ impl Log {
             && !self.is_deleted()
     }
 
-    /// Returns the undrained batches as one retention unit with a receive time of at least `newest_ms`, or `None` if
-    /// there are none.
+    /// Returns the batches not yet written to a segment as one unit for retention, with a receive time of at least
+    /// `newest_ms`. Returns `None` if there are none.
     fn undrained_part(&self, newest_ms: i64) -> Option<RetentionUnit> {
         let chunks = || self.undrained_chunks();
         let received_ms = chunks().map(|chunk| i64::from(chunk.received_s) * 1000).max()?;
@@ -113,9 +114,9 @@ impl Log {
         self.change_ages(|received_s| received_s.min(now_s));
     }
 
-    /// Corrects receive times after the clock was found to have been `by_s` seconds behind since it read `since_s`.
-    /// Shifts all times from `since_s` onwards, including those that were clamped because they seemed to be in the
-    /// future.
+    /// Corrects the receive times that retention uses, after the wall clock turned out to be `by_s` seconds slow.
+    /// `since_s` is the clock's first wrong reading. Adds `by_s` to all times from `since_s` onwards, including those
+    /// that were lowered because they seemed to be in the future.
     pub(crate) fn correct_receive_times(&mut self, since_s: u32, by_s: u32) {
         self.change_ages(|received_s| received_s.saturating_add(if received_s >= since_s { by_s } else { 0 }));
     }

@@ -1,5 +1,5 @@
-//! Sequential reads of a whole segment, verified by checksum range. Bytes that no range covers, as after an index was
-//! rebuilt from corrupt batches, also count as corrupt.
+//! Sequential reads of a whole segment, verified against the CRCs in its index. Bytes that no index entry covers, as
+//! after an index was rebuilt from corrupt batches, also count as corrupt.
 
 use std::io;
 use std::path::Path;
@@ -14,13 +14,14 @@ use crate::log::partition::reader::OpenSegments;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
 
-/// Reads a segment from start to end and verifies its checksums. Holds a read permit only during each read, because a
-/// scan can take hours.
+/// Reads a segment from start to end and verifies its checksums. A scan can take hours, so it counts against the core's
+/// limit on concurrent disk reads only during each read.
 pub(crate) struct Scan {
     file: File,
     ranges: Rc<Vec<ChecksumRange>>,
     next: usize,
-    /// The byte position at which range `next` must start. It equals `size` at the end of the scan.
+    /// The byte position that the scan has reached, where the next index entry must start. It equals `size` at the end
+    /// of the scan.
     position: u64,
     size: u64,
     opened: OpenSegments,

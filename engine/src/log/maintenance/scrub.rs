@@ -16,10 +16,10 @@ use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment, transaction_index};
 
-/// The result of scrubbing one part of a log.
+/// The result of checking one stretch of a log for corruption in the background (scrubbing).
 #[derive(Debug, Default)]
 pub(crate) struct ScrubProgress {
-    /// The offset at which the next scrub step starts.
+    /// The offset at which the background check for corruption continues.
     pub next_offset: i64,
     /// The number of segment bytes verified.
     pub bytes: u64,

@@ -37,12 +37,13 @@ pub(crate) struct TruncationContext<'a> {
     pub journal: &'a Journal,
     /// The fatal disk error flag, which aborts the truncation's waits.
     pub failure: &'a DiskFailure,
-    /// The core's open-file slots for active segments.
+    /// Limits how many active segment files this core keeps open.
     pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
-    /// True if other replicas could repair corruption. Truncation then fails on corrupt batches instead of skipping
-    /// them, because their producer and transaction state would remain unknown after the repair.
+    /// True if the partition has other replicas, from which corrupt batches can be repaired. Truncation rereads batches
+    /// to rebuild producer state, and then fails on a corrupt batch instead of skipping it. Otherwise that batch's
+    /// producer and transaction state would be missing even after the repair.
     pub has_other_replicas: bool,
 }
 
@@ -140,15 +141,16 @@ async fn failed(context: &TruncationContext<'_>) {
     context.failure.wait().await;
 }
 
-/// Waits until `condition` is true, rechecking it whenever a commit group is applied or a drain ends. Fails on a fatal
-/// disk error.
+/// Waits until `condition` is true, rechecking it whenever a journal write or a segment write finishes. Fails on a
+/// fatal disk error.
 async fn wait_until(context: &TruncationContext<'_>, condition: impl Fn() -> bool) -> io::Result<()> {
     let written = context.slots.finished().wait_until(|| condition().then_some(()));
     or(context.journal.wait_until(&condition), or(written, failed(context))).await;
     if context.failure.is_set() { Err(io::Error::other("the disk has failed")) } else { Ok(()) }
 }
 
-/// Attempts the truncation. The caller must hold the drain lock and have blocked appends.
+/// Attempts to truncate the log to offset `at`. The caller must hold the lock on the log's segment files and have
+/// blocked appends.
 async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<TruncationAttempt> {
     let end = log.borrow().log_end_offset();
     if log.borrow().is_deleted() || at >= end {
@@ -204,7 +206,8 @@ async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64)
     Ok(TruncationAttempt::Done(new_end))
 }
 
-/// Returns the base offset of the checksum range that contains `at`, or `at` if no range does.
+/// Rounds `at` down to an offset at which a segment can be truncated: the start of the index entry that contains it.
+/// Returns `at` if no entry does.
 async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     let (dir, segment) = {
         let log = log.borrow();
@@ -219,8 +222,8 @@ async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) 
     Ok(range.map_or(at, |range| range.base_offset))
 }
 
-/// Reads the complete batches within `offsets`: the part of a checksum range that survives the truncation. Returns
-/// `None` if there are none.
+/// Reads the complete batches within `offsets`, or returns `None` if there are none. A segment can be truncated only at
+/// the start of an index entry, so the batches between there and the requested offset must be appended again.
 async fn read_retained_batches(
     context: &TruncationContext<'_>,
     log: &SharedLog,
@@ -244,8 +247,9 @@ async fn read_retained_batches(
     Ok((!chunk.bytes.is_empty()).then_some(chunk))
 }
 
-/// Computes the state that remains when the segments are truncated to `at`, a checksum range boundary. Missing or
-/// unreadable files do not prevent this. Also returns the first corruption that may hide producer state.
+/// Computes the segment and producer state that remains after a truncation to `at`, which must be the start of an index
+/// entry. Missing or unreadable files do not prevent this. Also returns the first corrupt offset found, in which case
+/// the producer state may be incomplete.
 ///
 /// # Errors
 /// On a disk failure.
@@ -260,7 +264,8 @@ async fn retained_prefix(
         let count = log.segments().partition_point(|segment| segment.end_offset <= at);
         (log.dir().to_owned(), log.segments()[..log.segments().len().min(count + 1)].to_vec())
     };
-    let segment = *segments.last().expect("drained records are in a segment");
+    let segment =
+        *segments.last().expect("a truncation that removes records from segments requires at least one segment");
     let (producers, corruption) = producers_at(io, opened, &dir, &segments, at).await?;
     let _permit = opened.permit().await;
     let last = if segment.base_offset < at { Some(shortened(io, &dir, &segments, at).await?) } else { None };

@@ -13,11 +13,11 @@ use super::Log;
 /// Work on a log that spans an `await` and restricts other work on the same log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// Exclusive use of the segment files: a drain, a journal bypass write, a flush, a trim, a repair, or the step of
-    /// a truncation that changes the segments.
+    /// Exclusive use of the log's segment files, to append batches, flush, release preallocated space, repair or
+    /// truncate.
     Write,
-    /// Flushing and closing the active segment, so that another log can open one. A drain waits for a close to
-    /// finish, but is skipped during any other activity that excludes it.
+    /// Flushing and closing the active segment, so that another log can open one. A background write of batches to the
+    /// segment waits for this to finish; during any other conflicting operation, that write is skipped.
     Close,
     /// Deleting the files of segments that the log no longer lists.
     Prune,
@@ -55,12 +55,13 @@ const MAY_OVERLAP: [[bool; ACTIVITY_COUNT]; ACTIVITY_COUNT] = [
     [true,   true,  true,  true,  true,   true,    true], // Reset
 ];
 
-/// The number of running instances of each activity on one log.
+/// Counts the background operations running on one log, by kind (segment write, compaction, truncation and so on).
 #[derive(Default)]
 pub(super) struct Activities([u8; ACTIVITY_COUNT]);
 
 impl Log {
-    /// Begins `activity`, or returns `None` if a running activity excludes it.
+    /// Marks a background operation, such as compaction, as running on `log` until the guard is dropped. Returns `None`
+    /// if a conflicting operation is running.
     ///
     /// # Panics
     /// If `log` is borrowed, now or when the guard is dropped.
@@ -74,19 +75,20 @@ impl Log {
         Some(ActivityGuard { log, activity })
     }
 
-    /// Whether `activity` may overlap with every running activity.
+    /// Returns true if no background operation running on this log conflicts with `activity`.
     pub(super) fn may_begin(&self, activity: Activity) -> bool {
         let mut others = self.activities.0.iter().zip(MAY_OVERLAP[activity as usize]);
         others.all(|(running, may_overlap)| may_overlap || *running == 0)
     }
 
-    /// Whether `activity` has begun and not yet ended.
+    /// Returns true if a background operation of kind `activity`, such as compaction, is running on this log.
     pub(crate) fn is_running(&self, activity: Activity) -> bool {
         self.activities.0[activity as usize] > 0
     }
 }
 
-/// A running activity, which ends when the guard is dropped. The log must not be borrowed at that moment.
+/// Marks a background operation as running on a log, which blocks conflicting operations until the guard is dropped.
+/// The log must not be borrowed at that moment.
 #[must_use = "the activity ends when the guard is dropped"]
 pub(crate) struct ActivityGuard<'a> {
     log: &'a RefCell<Log>,
@@ -94,8 +96,9 @@ pub(crate) struct ActivityGuard<'a> {
 }
 
 impl ActivityGuard<'_> {
-    /// Leaves the activity running permanently. After a disk failure the log in memory may differ from the log on
-    /// disk, and an activity that excludes [`Activity::Write`] keeps that state out of every checkpoint.
+    /// Keeps the log locked permanently. Used after a disk failure, when the log in memory may differ from the log on
+    /// disk. A checkpoint needs [`Activity::Write`] to capture the log, so a lock that excludes it keeps the unreliable
+    /// state from being saved.
     pub(in crate::log) fn hold_permanently(self) {
         std::mem::forget(self);
     }

@@ -28,23 +28,26 @@ use crate::log::journal::commit_group::{Entry, EntryKind, crc_of_batches};
 use crate::log::segment::chunk::{Chunk, batches_in};
 use crate::log::segment::extent::Extent;
 
-/// Consecutive batches queued for a direct segment write. They will share one extent.
+/// Consecutive batches waiting to be written directly to the segment. One journal entry will record their location.
 struct QueuedBatches {
     base_offset: i64,
     end_offset: i64,
     bytes: Vec<u8>,
 }
 
-/// A log's batches that bypass the journal and are not durable yet.
+/// A log's batches that are being written directly to the segment instead of through the journal, and are not durable
+/// yet.
 #[derive(Default)]
 pub(super) struct BypassQueue {
-    /// True while a bypass writer is running. All appends to the log are then queued here.
+    /// True while a task is writing this queue directly to the segment. All appends to the log are then queued here, to
+    /// preserve offset order.
     is_open: bool,
     waiting: VecDeque<QueuedBatches>,
     waiting_bytes: usize,
     /// Batches of the write that is in progress or will be retried.
     writing: VecDeque<Chunk>,
-    /// Batches already in the segment, whose extents are appended to the journal but not durable yet.
+    /// Batches already written to the segment, waiting for the journal entries that record their location to become
+    /// durable.
     journaled: VecDeque<Chunk>,
 }
 
@@ -63,7 +66,8 @@ impl BypassQueue {
         self.waiting_bytes < DIRECT_QUEUE_BYTES
     }
 
-    /// Queues a copy of `batch` and applies `patch` to the copy. Small batches share an extent.
+    /// Queues a copy of `batch` and applies `patch` to the copy. Small batches are merged, so that one journal entry
+    /// records the location of several.
     pub(super) fn push(&mut self, base_offset: i64, end_offset: i64, batch: &[u8], patch: impl FnOnce(&mut [u8])) {
         self.waiting_bytes += batch.len();
         let shares = self.waiting.back().is_some_and(|last| last.bytes.len() + batch.len() <= EXTENT_BYTES);
@@ -71,7 +75,8 @@ impl BypassQueue {
             let bytes = Vec::with_capacity(batch.len());
             self.waiting.push_back(QueuedBatches { base_offset, end_offset, bytes });
         }
-        let last = self.waiting.back_mut().expect("the queue has an entry for this batch");
+        let last =
+            self.waiting.back_mut().expect("the segment write queue must have an entry for the batch being added");
         let start = last.bytes.len();
         last.bytes.extend_from_slice(batch);
         last.end_offset = end_offset;
@@ -102,8 +107,8 @@ impl BypassQueue {
         }
     }
 
-    /// Removes the batches below `end_offset` from `writing`, after they or their extents have been appended to the
-    /// journal.
+    /// Removes the batches below `end_offset` from `writing`, after either the batches or their location in the segment
+    /// has been appended to the journal.
     fn mark_written(&mut self, end_offset: i64) {
         while self.writing.front().is_some_and(|chunk| chunk.end_offset <= end_offset) {
             self.writing.pop_front();
@@ -115,22 +120,27 @@ impl BypassQueue {
         }
     }
 
-    /// Removes and returns the batches of the extent `entry`, which has become durable in journal file `file_sequence`.
+    /// Removes and returns the batches whose location in the segment `entry` records. Called when that entry has become
+    /// durable in journal file `file_sequence`.
     pub(super) fn take_durable(&mut self, entry: &Entry, file_sequence: u64) -> Chunk {
-        let chunk = self.journaled.pop_front().expect("a newly durable extent was written by this process");
+        let chunk = self
+            .journaled
+            .pop_front()
+            .expect("a journal entry for a direct segment write must have matching queued batches");
         assert_eq!(
             (chunk.base_offset, chunk.end_offset),
             (entry.base_offset, entry.end_offset),
-            "extents must become durable in append order"
+            "batches written directly to a segment must become durable in append order"
         );
         Chunk { file_sequence, received_s: entry.received_s, ..chunk }
     }
 }
 
-/// Writes the log's bypass queue to its segments until the queue is empty.
+/// Writes the log's queue of large batches directly to its segments, bypassing the journal, until the queue is empty.
 ///
 /// On an error, or when `should_continue` returns false, the remaining batches go to the journal instead, unless the
-/// error is a failed flush. A log has at most one writer at a time, and none while it is being drained or flushed.
+/// error is a failed flush. At most one call runs per log, and its writes never overlap with another write or flush of
+/// the log's segments.
 pub(crate) async fn write_queued(
     io: &Io,
     log: &SharedLog,
@@ -165,7 +175,7 @@ pub(crate) async fn write_queued(
     }
 }
 
-/// Clears and closes the log's bypass queue.
+/// Clears the queue of batches for direct segment writes, so that future appends go through the journal again.
 fn close_queue(log: &mut Log) {
     log.direct = BypassQueue::default();
     log.update_bypass_bytes();
@@ -180,10 +190,10 @@ async fn wait_until_durable(log: &SharedLog, journal: &Journal, offset: i64) {
     journal.wait_until(reached).await;
 }
 
-/// Performs one segment write and appends its extents to the journal.
+/// Writes some queued batches directly to the segment, and records their location in the journal.
 ///
-/// If the journal no longer has capacity for the extents, returns without effect so that the caller retries. Waiting
-/// here would block the checkpoint that frees journal space.
+/// If the journal has filled up in the meantime, returns without effect so that the caller retries. Waiting here would
+/// keep the log locked, and so block the checkpoint that frees journal space.
 async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFileSlots) -> io::Result<()> {
     drain::drain_locked(io, log, slots).await?;
     drain::open_active(io, log, slots).await?;
@@ -223,7 +233,8 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFil
     Ok(())
 }
 
-/// Appends one extent to the journal for each of `chunks`, which were just written to the active segment.
+/// Appends one journal entry for each of `chunks`, recording where in the active segment those batches were just
+/// written.
 fn append_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
     let segment = log.segments.active.as_ref().expect("the active segment is still open after a write").segment;
     let mut position = segment.size;

@@ -43,8 +43,8 @@ impl WritePlan {
     }
 }
 
-/// Writes all of the log's durable, undrained batches to its segments. First waits for a segment close in progress.
-/// Returns immediately if another drain of the log is running.
+/// Writes all of the log's batches that are durable only in the journal to its segments. If the active segment is being
+/// closed, waits for that first. Returns immediately if another task has locked the segment files.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     slots.finished().wait_until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
@@ -53,18 +53,19 @@ pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io
     result
 }
 
-/// Waits for the log's drain lock and acquires it.
+/// Waits for exclusive use of the log's segment files (the drain lock), which lasts until the guard is dropped.
 pub(in crate::log) async fn lock<'a>(log: &'a SharedLog, slots: &OpenFileSlots) -> ActivityGuard<'a> {
     slots.finished().wait_until(|| Log::try_begin(log, Activity::Write)).await
 }
 
-/// Ends an activity and wakes the tasks that are waiting to begin one.
+/// Releases a lock on a log and wakes the tasks that are waiting for one.
 pub(in crate::log) fn unlock(guard: ActivityGuard<'_>, slots: &OpenFileSlots) {
     drop(guard);
     slots.finished().notify();
 }
 
-/// Writes all durable, undrained batches to segments. The caller must hold the log's drain lock.
+/// Writes all batches that are durable only in the journal to segments. The caller must hold the lock on the log's
+/// segment files.
 pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     let (mut has_abandoned, mut rolls) = (false, 0);
     loop {
@@ -137,8 +138,8 @@ fn record_drain_stats(io: &Io, bytes: &[Bytes]) {
     stats.drained_bytes.add(bytes.iter().map(Bytes::len).sum::<usize>() as u64);
 }
 
-/// Acquires an open-file slot for the log. Reopens its unsealed segment if that was closed to free a slot or has not
-/// been opened since startup.
+/// Prepares the log for a segment write, within the core's limit on open segment files. Reopens the active segment if
+/// it was closed because of that limit or has not been opened since startup.
 pub(super) async fn open_active(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     if log.borrow().deleted {
         return Ok(());
@@ -328,8 +329,8 @@ pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
     Ok(())
 }
 
-/// Flushes the drained data (active segment, its indexes, and the directory if it has new files) and returns the log's
-/// state, which the caller must write to the next checkpoint. Returns `None` if a drain is in progress.
+/// Flushes the active segment, its indexes, and the directory if it has new files. Returns the log's state, which the
+/// caller must write to the next checkpoint, or `None` if another task has locked the segment files.
 ///
 /// The state includes all producers if `all_producers` is set, otherwise only those changed since the last call. Call
 /// [`Log::on_checkpoint`] once the checkpoint is durable.
@@ -348,8 +349,8 @@ pub(crate) async fn flush(io: &Io, log: &SharedLog, all_producers: bool) -> io::
     Ok(Some(record))
 }
 
-/// Synchronous variant of [`flush`] for a log with no open segment, no new files and no running drain, which needs no
-/// I/O. Returns `None` for any other log.
+/// Returns the log's state for a checkpoint, like [`flush`], but without I/O. Returns `None` if the log may need a
+/// flush: it has an open segment, new files or a segment write in progress.
 pub(crate) fn state_if_flushed(log: &SharedLog, all_producers: bool) -> Option<LogCheckpoint> {
     let mut log = log.borrow_mut();
     let may_need_flush = log.is_draining() || log.segments.active.is_some() || log.directory_dirty;
@@ -363,15 +364,15 @@ fn capture_state(log: &mut Log, all_producers: bool) -> LogCheckpoint {
     log.record(all_producers)
 }
 
-/// Flushes and closes the active segment, and releases the log's open-file slot. No drain may be in progress.
+/// Flushes and closes the active segment, so that another log can open one. No segment write may be in progress.
 ///
-/// The caller must wake the waiters afterwards. The flushed data still has to be recorded by a checkpoint.
+/// The caller must then wake the tasks waiting for the log. The flushed data still has to be recorded by a checkpoint.
 pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
-    let _guard = Log::try_begin(log, Activity::Close).expect("a segment must not be closed during a drain");
+    let _guard = Log::try_begin(log, Activity::Close).expect("a segment must not be closed while it is being written");
     close_active(io, log).await
 }
 
-/// Releases the active segment's preallocated disk space, unless a drain is in progress.
+/// Releases the active segment's preallocated disk space, unless another task has locked the segment files.
 pub(crate) async fn trim(log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
     let result = trim_active(log).await;
@@ -387,7 +388,8 @@ async fn trim_active(log: &SharedLog) -> io::Result<()> {
     }
 }
 
-/// Trims, flushes and closes the active segment. The caller must hold the log's drain lock.
+/// Releases the active segment's preallocated space, then flushes and closes it. The caller must hold the lock on the
+/// log's segment files.
 pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result<()> {
     if !log.borrow().deleted {
         trim_active(log).await?;

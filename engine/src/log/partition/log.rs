@@ -64,23 +64,24 @@ pub struct Log {
     /// The high watermark to store in the next checkpoint. Until replication sets it, this is the value from the last
     /// checkpoint.
     committed: StoredWatermark,
-    /// Transaction markers below this offset are not tracked in `ending`. The last stable offset is unknown until the
-    /// committed end reaches it.
+    /// The log end offset at the last recovery or truncation. Transaction markers below it are missing from `ending`,
+    /// so the last stable offset cannot be computed until the high watermark reaches this offset.
     untracked_markers_end: i64,
     /// Copies of the batches that are not durable yet, for sending to followers. `None` if no copies are kept.
     pub(super) unflushed: Option<Tail>,
     pub(super) drained_end_offset: i64,
     pub(super) tail: Tail,
-    /// The size of the tail's chunks above the drained end.
+    /// Counts the bytes that are durable in the journal but not yet in a segment.
     undrained: Undrained,
     received_bytes: u64,
-    /// The number of chunks copied forward in the journal since the log last received or drained data.
+    /// How many of the log's journal entries were copied to a newer journal file since the log last received data or
+    /// wrote to a segment.
     forward_copies: u32,
     pub(super) segments: Segments,
     producers: ProducerStates,
     /// Transactions whose marker has been appended but is not committed yet, in marker order.
     ending: VecDeque<CompletedTransaction>,
-    /// Aborted transactions whose marker has not been drained yet, in marker order.
+    /// Aborted transactions whose marker has not been written to a segment yet, in marker order.
     pub(super) aborted: VecDeque<AbortedTransaction>,
     epochs: LeaderEpochs,
     corrupt_ranges: Vec<(i64, i64)>,
@@ -89,20 +90,19 @@ pub struct Log {
     broken: bool,
     /// True if the log has changed since its state was last captured for a checkpoint.
     pub(super) dirty: bool,
-    /// The background activities that are running on this log.
+    /// The background operations, such as compaction or segment writes, that are running on this log.
     pub(super) activities: Activities,
     /// How far the log has been compacted.
     pub(super) bounds: Bounds,
     /// The number of truncations started, and the number that are durable.
     truncations: (u32, u32),
-    /// The number of checksum ranges repaired since startup.
+    /// The number of corrupt parts of segments repaired since startup.
     repairs: u32,
     /// True if files were created or renamed since the directory was last synced.
     pub(super) directory_dirty: bool,
     /// Whether the log has verified that it owns `dir`.
     pub(super) dir_ownership: DirOwnership,
-    /// Membership in housekeeping's two sets of dirty logs: those visited every round, and those visited for a
-    /// checkpoint.
+    /// Whether the log is in each of the core's two lists of logs with pending background work, indexed by `DirtyList`.
     in_dirty_sets: [bool; 2],
     /// This log's current contribution to the core's disk usage total, in bytes.
     counted_bytes: u64,
@@ -110,24 +110,26 @@ pub struct Log {
     unremoved_bytes: u64,
     /// True once the topic has been deleted. Nothing more is written for the log.
     pub(super) deleted: bool,
-    /// The batches that are bypassing the journal.
+    /// The queue of large batches that are written directly to the segment instead of through the journal.
     pub(super) direct: BypassQueue,
-    /// Bytes that bypassed the journal since the last checkpoint. Recovery would have to read them back.
+    /// Bytes written directly to segments, bypassing the journal, since the last checkpoint. Recovery would have to
+    /// read them back.
     pub(super) extent_bytes: u64,
-    /// The part of `extent_bytes` covered by the checkpoint being written.
+    /// How many of the bytes written directly to segments (`extent_bytes`) the checkpoint in progress covers.
     pub(super) flushed_extent_bytes: u64,
 }
 
 /// A core's list of logs with pending work. Each log tracks its own membership, so an append needs no search.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum DirtyList {
-    /// The logs that each housekeeping round visits.
+    /// The logs that the background storage task checks in every round, for example for batches to write to segments.
     Housekeeping,
-    /// The logs that the next checkpoint visits.
+    /// The logs whose state the next checkpoint may have to save.
     Checkpoint,
 }
 
-/// Maximum number of tail chunks that `received_before` sums, for a consumer held back by an open transaction.
+/// Limits the work of `received_before`: the most groups of in-memory batches whose sizes it adds up. A consumer held
+/// back by an open transaction can be arbitrarily far behind the log end.
 const MAX_COUNTED_CHUNKS: usize = 1000;
 
 /// The offsets assigned to an appended batch.
@@ -135,7 +137,8 @@ const MAX_COUNTED_CHUNKS: usize = 1000;
 pub(crate) struct Appended {
     /// The offset of the batch's first record.
     pub base_offset: i64,
-    /// One past the offset of the batch's last record. The batch is durable once the log's durable end reaches this.
+    /// One past the offset of the batch's last record. The batch is on stable storage once the log's
+    /// `durable_end_offset` reaches this.
     pub end_offset: i64,
 }
 
@@ -204,12 +207,13 @@ impl Log {
         }
     }
 
-    /// Asserts that `drained end <= durable end <= log end`.
+    /// Asserts that the segments end at or before the durable records, and that those end at or before the log end
+    /// offset.
     fn check_ends(&self) {
         let (drained, durable, end) = (self.drained_end_offset, self.durable_end_offset, self.log_end_offset);
         assert!(
             drained <= durable && durable <= end,
-            "{}: expected drained end {drained} <= durable end {durable} <= log end {end}",
+            "{}: expected end of segments {drained} <= end of durable records {durable} <= log end {end}",
             self.id
         );
     }
@@ -234,7 +238,8 @@ impl Log {
         self.durable_end_offset
     }
 
-    /// Returns one past the last committed offset: the high watermark, capped at the local durable end.
+    /// Returns one past the last committed offset: the high watermark, capped at the end of the records that are
+    /// durable on this broker.
     pub(crate) fn committed_end(&self) -> i64 {
         self.durable_end_offset.min(self.high_watermark.max(self.log_start_offset))
     }
@@ -261,8 +266,8 @@ impl Log {
         }
     }
 
-    /// Returns the last stable offset: the committed end, capped by the first offset of any open transaction. A
-    /// transaction is open until its marker is committed.
+    /// Returns the last stable offset: the end of the committed records, capped by the first offset of any open
+    /// transaction. A transaction is open until its marker is committed.
     pub(crate) fn last_stable_offset(&self) -> i64 {
         let committed_end = self.committed_end();
         let Bounds { mut holes, mut decided, .. } = self.bounds;
@@ -389,13 +394,14 @@ impl Log {
         (self.dir, self.dir_ownership, self.directory_dirty) = (dir, DirOwnership::Verified, false);
     }
 
-    /// Returns true if the log's segments cannot be written. Undrained batches stay in the journal, and new appends are
-    /// rejected.
+    /// Returns true if the log's segments cannot be written. Batches not yet in a segment then stay in the journal, and
+    /// new appends are rejected.
     pub(crate) fn is_broken(&self) -> bool {
         self.broken
     }
 
-    /// Records whether the last drain failed because of the log's own files. Returns true if the value changed.
+    /// Records whether the last segment write failed because of a fault in this log's own files. Returns true if the
+    /// value changed.
     pub(crate) fn set_broken(&mut self, broken: bool) -> bool {
         self.undrained.set_broken(broken);
         if planted!(UnwritablePartitionHoldsMemory) {
@@ -461,7 +467,7 @@ impl Log {
         self.segments.active.is_some()
     }
 
-    /// Returns true if a drain or flush is in progress.
+    /// Returns true if a task has exclusive use of the log's segment files, for example to write or flush them.
     pub(crate) fn is_draining(&self) -> bool {
         !self.may_begin(Activity::Write)
     }
@@ -471,12 +477,13 @@ impl Log {
         self.deleted = true;
     }
 
-    /// Frees up to `chunks` tail chunks of a deleted log, and returns true if more remain. After the last one, releases
-    /// the log's memory accounting and open files, even if the log is still referenced.
+    /// Frees a deleted log's in-memory batches incrementally, up to `chunks` groups of batches per call. Returns true
+    /// if more remain. After the last one, releases the log's memory accounting and open files, even if the log is
+    /// still referenced.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
         assert!(
             self.deleted && !self.is_draining(),
-            "{}: chunks may be dropped only from a deleted log that is not draining",
+            "{}: in-memory batches may be dropped only from a deleted log with no segment write in progress",
             self.id
         );
         let has_more = self.tail.drop_first(chunks);
@@ -493,7 +500,8 @@ impl Log {
         self.deleted
     }
 
-    /// The durable chunks that are not yet completely in a segment, oldest first.
+    /// Iterates over the groups of batches that are durable in the journal but not yet completely in a segment, oldest
+    /// first.
     pub(in crate::log) fn undrained_chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.tail.from(self.drained_end_offset)
     }
@@ -503,8 +511,8 @@ impl Log {
         self.undrained_chunks().next().is_some()
     }
 
-    /// Returns true if some producers cannot be evicted only because their transaction markers have not been drained
-    /// yet.
+    /// Returns true if some producer's state must stay in memory only because its transaction marker has not been
+    /// written to a segment yet.
     pub(crate) fn has_undrained_markers(&self) -> bool {
         self.producers.has_undrained_markers()
     }
@@ -514,7 +522,7 @@ impl Log {
         self.undrained.bytes()
     }
 
-    /// Returns the log's size in bytes: its segments plus its undrained batches.
+    /// Returns the log's size in bytes: its segments plus the batches that are so far only in the journal.
     pub(crate) fn size_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() + self.undrained_bytes() as u64
     }
@@ -537,14 +545,16 @@ impl Log {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
     }
 
-    /// Returns how many record bytes below `offset` have become durable since the log was opened. Returns `None` if
-    /// `offset` is no longer in the tail or is more than `MAX_COUNTED_CHUNKS` chunks from its end.
+    /// Returns how many record bytes below `offset` have become durable since the log was opened. Returns `None` if the
+    /// batch at `offset` is no longer in memory, or is too far from the log end to count cheaply
+    /// (`MAX_COUNTED_CHUNKS`).
     pub(crate) fn received_before(&self, offset: i64) -> Option<u64> {
         let above = self.tail.bytes_from(offset, MAX_COUNTED_CHUNKS)? as u64;
         Some(self.received_bytes.saturating_sub(above))
     }
 
-    /// Returns the sequence number of the oldest journal file that holds undrained batches of this log.
+    /// Returns the sequence number of the oldest journal file that this log still needs, because it holds batches not
+    /// yet written to a segment.
     pub(crate) fn oldest_journal_file(&self) -> Option<u64> {
         let files = self.undrained_chunks().map(|chunk| chunk.file_sequence);
         if planted!(RecycledByEnd) {
@@ -553,20 +563,23 @@ impl Log {
         files.min()
     }
 
-    /// Makes future appends bypass the journal. Returns true if the caller must start [`super::direct::write_queued`].
+    /// Makes future appends go directly to the segment instead of through the journal. Returns true if the caller must
+    /// start [`super::direct::write_queued`].
     ///
-    /// Has no effect until the log has a durable record. Otherwise a crash could leave a directory unknown to both
-    /// journal and checkpoint, and startup would conclude that they had been lost.
+    /// Has no effect until the log has a durable record. Otherwise a crash could leave a partition directory that
+    /// neither the journal nor the checkpoint mentions, and startup would wrongly conclude that the journal and
+    /// checkpoint were lost.
     pub(crate) fn start_bypass(&mut self) -> bool {
         self.durable_end_offset > 0 && self.direct.open()
     }
 
-    /// Returns true if the journal bypass queue can accept another append. An empty queue always can.
+    /// Returns true if the queue of large batches waiting to be written directly to the segment can accept another
+    /// append. An empty queue always can.
     pub(crate) fn has_bypass_capacity(&self) -> bool {
         self.direct.has_capacity()
     }
 
-    /// Returns the bytes that have bypassed the journal since the last checkpoint.
+    /// Returns the bytes written directly to segments, instead of through the journal, since the last checkpoint.
     pub(crate) fn extent_bytes(&self) -> u64 {
         self.extent_bytes
     }
@@ -575,12 +588,15 @@ impl Log {
     pub(crate) fn on_checkpoint(&mut self) {
         self.segments.on_checkpoint();
         let flushed = std::mem::take(&mut self.flushed_extent_bytes);
-        assert!(flushed <= self.extent_bytes, "checkpointed extent bytes must not exceed the total extent bytes");
+        assert!(
+            flushed <= self.extent_bytes,
+            "a checkpoint must not cover more bytes of direct segment writes than the log has made"
+        );
         self.extent_bytes -= flushed;
     }
 
-    /// Assigns the next offsets to a validated batch and appends it to the journal, or to the bypass queue if that is
-    /// open. The journal must have capacity.
+    /// Assigns the next offsets to a validated batch and appends it to the journal, which must have capacity. If the
+    /// log is currently writing directly to its segment, queues the batch for that instead.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &BatchView<'_>, leader_epoch: i32) -> Appended {
         let base_offset = self.log_end_offset;
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
@@ -614,7 +630,10 @@ impl Log {
     /// # Panics
     /// If `log_start_offset` is above the committed end.
     pub(crate) fn advance_start(&mut self, journal: &Journal, log_start_offset: i64) {
-        assert!(log_start_offset <= self.committed_end(), "the log start offset must not pass the committed end");
+        assert!(
+            log_start_offset <= self.committed_end(),
+            "the log start offset must not pass the end of the committed records"
+        );
         self.pending_start_offset = self.pending_start_offset.max(log_start_offset);
         journal.append(self.entry(EntryKind::LogStart, log_start_offset, log_start_offset, 0), &[], |_| {});
         if planted!(StartAheadOfJournal) {
@@ -625,7 +644,10 @@ impl Log {
     /// Raises the in-memory log start offset to `log_start_offset`, unless it is already higher.
     pub(in crate::log) fn apply_start_offset(&mut self, log_start_offset: i64) {
         self.log_start_offset = self.log_start_offset.max(log_start_offset);
-        assert!(self.log_start_offset <= self.durable_end_offset, "the log start offset must not pass the durable end");
+        assert!(
+            self.log_start_offset <= self.durable_end_offset,
+            "the log start offset must not pass the end of the durable records"
+        );
         self.epochs.truncate_from_start(self.log_start_offset);
         // Keep corrupt ranges above the drained end, because they record which offsets have been assigned.
         let (start, drained) = (self.log_start_offset, self.drained_end_offset);
@@ -650,13 +672,14 @@ impl Log {
         self.unremoved_bytes
     }
 
-    /// Records that a prune has finished. `bytes` is the value of [`Log::unremoved_bytes`] when the prune began.
+    /// Records that the files of dropped segments have been deleted. `bytes` is the value of [`Log::unremoved_bytes`]
+    /// when the deletion began.
     pub(crate) fn on_pruned(&mut self, bytes: u64) {
         // Saturating, because another task may have deleted the same files concurrently.
         self.unremoved_bytes = self.unremoved_bytes.saturating_sub(bytes);
     }
 
-    /// Applies `change` to the receive time, in seconds, of every segment and every chunk of the tail.
+    /// Applies `change` to the receive time, in seconds, of every segment and of the batches held in memory.
     pub(in crate::log) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
         self.dirty |= self.segments.map_receive_times(&change);
         self.tail.map_receive_times(change);
@@ -673,17 +696,17 @@ impl Log {
         self.config.compaction.is_some()
     }
 
-    /// Returns the offset below which compaction may have removed records from the segments. Capped at the drained end,
-    /// because a follower adopts its leader's `decided` bound, which can cover records not yet in a segment.
+    /// Returns the offset below which compaction may have removed records from the segments. Capped at the end of the
+    /// segments, because a follower takes this offset from its leader and may not have written that far yet.
     pub(super) fn compacted_end(&self) -> i64 {
         self.bounds.decided.min(self.drained_end_offset)
     }
 
-    /// Raises the compaction bounds for a pass over all offsets below `end` (compaction K2: bounds are raised before
-    /// records are removed).
+    /// Records that compaction is about to remove records below `end`. This must happen before any record is removed
+    /// (rule K2 of the `compaction` model).
     ///
-    /// The log must not be truncated below `end` afterwards: truncation would remove a key's latest record while the
-    /// pass removes its earlier ones.
+    /// The log must not be truncated below `end` afterwards: truncation would remove a key's latest record while
+    /// compaction removes its earlier ones.
     pub(in crate::log) fn raise_compaction_bounds(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: compaction must not go beyond the last stable offset", self.id);
         let mut holes = self.committed_end();
@@ -694,7 +717,8 @@ impl Log {
         self.bounds.decided = self.bounds.decided.max(end);
     }
 
-    /// Records the end of a compaction pass, with the new values of [`Bounds::settled`] and [`Bounds::clean`].
+    /// Records how far a finished compaction pass got. All superseded records below [`Bounds::settled`] are removed,
+    /// and the next pass starts at [`Bounds::clean`].
     pub(in crate::log) fn on_compacted(&mut self, settled: i64, clean: i64) {
         self.bounds = Bounds { settled, clean, ..self.bounds };
         self.dirty = true;
@@ -725,11 +749,11 @@ impl Log {
         self.segments.count_below_start(self.log_start_offset, self.drained_end_offset, self.is_draining())
     }
 
-    /// If all of the log's records are deleted, advances the drained end past the undrained ones without writing them.
-    /// No other task may be draining the log.
+    /// Avoids writing deleted records to a segment. If the log start offset has passed all records, those that are only
+    /// in the journal are treated as already written. No other task may be writing the segments.
     ///
-    /// If any record remains, everything is drained normally: as in Kafka, a deleted record can still determine the
-    /// largest timestamp.
+    /// If any record remains, all are written normally: as in Kafka, a deleted record can still determine the largest
+    /// timestamp.
     pub(super) fn skip_draining_deleted(&mut self) {
         if self.log_start_offset < self.durable_end_offset {
             return;
@@ -756,15 +780,16 @@ impl Log {
         self.check_ends();
     }
 
-    /// Returns true if the log has undrained data, uncheckpointed extents or segments to delete, is broken, or is being
-    /// compacted, truncated or written with journal bypass.
+    /// Returns true if the background storage task must keep checking this log. That is the case while it has batches
+    /// to write to a segment, direct segment writes that are in progress or not yet checkpointed, segments to delete,
+    /// unwritable segments, or a running compaction or truncation.
     pub(crate) fn needs_housekeeping(&self) -> bool {
         let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
         let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.direct.is_open();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
     }
 
-    /// Whether the log is marked as a member of `list`.
+    /// Returns true if the log is in `list`, one of the core's lists of logs with pending background work.
     pub(crate) fn is_listed(&self, list: DirtyList) -> bool {
         self.in_dirty_sets[list as usize]
     }
@@ -774,7 +799,8 @@ impl Log {
         !std::mem::replace(&mut self.in_dirty_sets[list as usize], true)
     }
 
-    /// Ends the log's membership of `list` unless work is left. Returns true if the caller must keep the log listed.
+    /// Marks the log as removed from `list`, unless it still has background work pending. Returns true if the caller
+    /// must keep it in the list.
     pub(crate) fn retain_in_list(&mut self, list: DirtyList) -> bool {
         let has_work = match list {
             DirtyList::Housekeeping => self.needs_housekeeping(),
@@ -789,7 +815,8 @@ impl Log {
         Entry { kind, id, owner_epoch, base_offset, end_offset, received_s, truncations, length: 0, crc: 0 }
     }
 
-    /// Appends an undrained chunk to the journal again, so that the older journal file that holds it can be released.
+    /// Appends batches that are not yet in a segment to the journal again, so that the older journal file that holds
+    /// them can be reused.
     pub(crate) fn copy_forward(&mut self, journal: &Journal, chunk: &Chunk) {
         self.forward_copies += 1;
         let entry = self.entry(EntryKind::Append, chunk.base_offset, chunk.end_offset, chunk.received_s);
@@ -799,17 +826,18 @@ impl Log {
         }
     }
 
-    /// Returns the number of chunks copied forward in the journal since the log last received or drained data.
+    /// Returns how many of the log's journal entries were copied to a newer journal file since the log last received
+    /// data or wrote to a segment.
     pub(crate) fn forward_copies(&self) -> u32 {
         self.forward_copies
     }
 
-    /// Includes this log's undrained bytes in the core's `total` until the log is dropped.
+    /// Includes this log in `total`, the core's count of bytes not yet written to segments, until the log is dropped.
     pub(crate) fn count_undrained_in(&mut self, total: &UndrainedTotal) {
         self.undrained.count_in(total, self.broken);
     }
 
-    /// Returns the undrained chunks that are stored only in journal files before `file_sequence`.
+    /// Returns the batches that are not yet in a segment and are stored only in journal files before `file_sequence`.
     pub(crate) fn chunks_before_file(&self, file_sequence: u64) -> Vec<Chunk> {
         let undrained = self.undrained_chunks();
         undrained.filter(|chunk| chunk.file_sequence < file_sequence).cloned().collect()
@@ -872,7 +900,8 @@ impl Log {
         self.on_durable(entry, bytes, 1);
     }
 
-    /// Returns true if the log is deleted, or if all appends are durable and no bypass writer is running.
+    /// Returns true if the log is deleted, or if all appends are durable and no task is writing appends directly to the
+    /// segment.
     pub(in crate::log) fn is_quiescent(&self) -> bool {
         self.deleted || (self.durable_end_offset == self.log_end_offset && !self.direct.is_open())
     }
@@ -904,7 +933,7 @@ impl Log {
         Ok(())
     }
 
-    /// Rounds `offset` down to the start of its batch, if that batch is in the tail.
+    /// Rounds `offset` down to the start of its batch, if that batch is still in memory.
     pub(in crate::log) fn batch_boundary(&self, offset: i64) -> i64 {
         self.tail.batch_boundary(offset)
     }
@@ -915,7 +944,8 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Hides the log's changes from the next checkpoint. Only a planted bug may call this.
+    /// Hides the log's changes from the next checkpoint. Only for a deliberate defect that tests inject to prove that
+    /// they detect it.
     pub(in crate::log) fn skip_next_checkpoint(&mut self) {
         self.dirty = false;
     }
@@ -923,8 +953,9 @@ impl Log {
     /// Truncates the in-memory log to offset `at` and appends the truncation to the journal, which must have capacity.
     /// Returns the new log end offset.
     ///
-    /// `below` is required if drained data is removed. It holds the segments' new end, which is a checksum range
-    /// boundary, and the batches between that boundary and `at`, which are appended to the journal again.
+    /// `below` is required if records are removed from segments, which can be truncated only at the start of an index
+    /// entry. It holds the state at that boundary, and the batches between the boundary and `at`, which are appended to
+    /// the journal again.
     pub(in crate::log) fn truncate_to(
         &mut self,
         journal: &Journal,
@@ -980,8 +1011,8 @@ impl Log {
         self.rebuild_state_to(at);
     }
 
-    /// Sets the log end to `end` and rebuilds the epoch, producer and transaction state above the drained end from the
-    /// tail.
+    /// Sets the log end offset to `end`, and rebuilds leader epoch, producer and transaction state by replaying the
+    /// in-memory batches that are not yet in a segment.
     fn rebuild_state_to(&mut self, end: i64) {
         (self.log_end_offset, self.durable_end_offset) = (end, end);
         self.epochs = self.epochs.before(end.max(self.log_start_offset + 1));
@@ -1012,8 +1043,8 @@ impl Log {
         self.check_ends();
     }
 
-    /// Empties the log and restarts it at offset `start`. Increments the owner epoch, which invalidates the log's
-    /// existing journal entries once a checkpoint records it.
+    /// Empties the log and restarts it at offset `start`. Increments the epoch stamped on the log's journal entries, so
+    /// that recovery ignores the existing entries once a checkpoint records the reset.
     pub(in crate::log) fn reset(&mut self, start: i64) {
         assert!(
             self.is_truncating() && self.is_quiescent() && self.is_draining(),
@@ -1031,8 +1062,8 @@ impl Log {
         self.rebuild_state_to(start);
     }
 
-    /// Applies batches that recovery found above the drained end. They are appended to the new journal under the
-    /// current owner epoch, and count as durable once that write completes.
+    /// Applies batches that recovery found in an old journal and that the checkpointed segments do not hold. They are
+    /// appended to the new journal, and count as durable once that write completes.
     pub(crate) fn replay(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
         for batch in batches(bytes) {
             let batch = batch.expect("recovery returns only complete batches");
@@ -1053,9 +1084,13 @@ impl Log {
         journal.append(entry, bytes, |_| {});
     }
 
-    /// Sets the owner epoch for this run of the broker. It must exceed the previous epoch.
+    /// Sets the epoch stamped on this log's journal entries, by which recovery tells them from the entries of earlier
+    /// broker runs. It must exceed the previous epoch.
     pub(crate) fn set_owner_epoch(&mut self, owner_epoch: u64) {
-        assert!(owner_epoch > self.owner_epoch, "the owner epoch must increase");
+        assert!(
+            owner_epoch > self.owner_epoch,
+            "the epoch stamped on a log's journal entries must increase at each startup"
+        );
         self.owner_epoch = owner_epoch;
         self.dirty = true;
     }
@@ -1084,9 +1119,10 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Advances the drained end after `chunks` have been written to the active segment.
+    /// Updates the log's offsets, indexes and producer state after the batches in `chunks` have been written to the
+    /// active segment.
     pub(super) fn on_drained(&mut self, chunks: &[Chunk], write: SegmentWrite) {
-        let end_offset = chunks.last().expect("a segment write has at least one chunk").end_offset;
+        let end_offset = chunks.last().expect("a segment write must contain at least one batch").end_offset;
         for chunk in chunks {
             for batch in batches(&chunk.bytes) {
                 let batch = batch.expect("a journal entry holds whole batches");
@@ -1105,7 +1141,7 @@ impl Log {
         }
         let (segment, index_bytes) = (active.segment, active.index_bytes());
         self.segments.slot.iter_mut().for_each(|slot| slot.set_index_bytes(index_bytes));
-        assert!(end_offset > self.drained_end_offset, "a drain must advance the drained end");
+        assert!(end_offset > self.drained_end_offset, "a segment write must advance the end offset of the segments");
         self.drained_end_offset = end_offset;
         self.check_ends();
         self.segments.set_last(segment);
@@ -1151,23 +1187,25 @@ impl Log {
         record
     }
 
-    /// Returns the length of the chunk that ends at `end_offset`, if it is undrained and lies within the address range
-    /// `memory`.
+    /// Returns the size in bytes of the group of batches that ends at `end_offset`, if it keeps the buffer at addresses
+    /// `memory` from being freed: it lies in that buffer and is not yet in a segment.
     pub(super) fn pinned_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         self.tail.len_in(memory, end_offset).filter(|_| end_offset > self.drained_end_offset)
     }
 
-    /// Copies the chunk that ends at `end_offset` into its own allocation and returns the new address.
+    /// Copies the in-memory batches that end at `end_offset` out of their shared buffer, so that the buffer can be
+    /// freed. Returns the copy's address.
     pub(super) fn copy_out(&mut self, end_offset: i64) -> usize {
         self.tail.copy_out(end_offset)
     }
 
-    /// Updates the undrained total after the size of the bypass queue has changed.
+    /// Updates the core's count of bytes waiting to be written directly to segments, after this log's queue has
+    /// changed.
     pub(super) fn update_bypass_bytes(&mut self) {
         self.undrained.set_direct(self.direct.bytes());
     }
 
-    /// Evicts the drained chunks that end at or before `offset` from the tail.
+    /// Evicts the batches below `offset` from memory, except those not yet written to a segment.
     pub(crate) fn evict_before(&mut self, offset: i64) {
         self.tail.evict_before(offset.min(self.drained_end_offset));
     }

@@ -19,7 +19,8 @@ use crate::io::local::Notify;
 use crate::io::{Instant, Io};
 use crate::memory::{Class, MemoryBudget, Reservation};
 
-/// One core's LRU pool of slots for open active segments. Clones refer to the same pool.
+/// Limits how many active segments one core keeps open, by closing the least recently written. Each open segment
+/// occupies one *slot*. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct OpenFileSlots(Rc<Inner>);
 
@@ -28,14 +29,14 @@ struct Inner {
     memory: MemoryBudget,
     /// The memory reserved for the indexes of the open segments.
     reserved: RefCell<Reservation>,
-    /// Notified when a drain or flush ends.
+    /// Notified when a log finishes writing or flushing its segments.
     finished: Notify,
     next_sequence: Cell<u64>,
-    /// The occupied slots, least recently written first.
+    /// The logs that may keep their active segment open, least recently written first.
     occupied: RefCell<BTreeMap<u64, SlotHolder>>,
 }
 
-/// The log that occupies a slot, and when it was last written.
+/// A log that may keep its active segment open, and when it was last written.
 struct SlotHolder {
     log: Weak<RefCell<Log>>,
     last_used: Instant,
@@ -58,7 +59,7 @@ impl OpenFileSlot {
         let others = reserved
             .bytes()
             .checked_sub(self.index_bytes)
-            .expect("a slot's index bytes are included in the pool's reservation");
+            .expect("an open segment's index memory must be included in the core's total");
         reserved.force_resize(others + index_bytes);
         self.index_bytes = index_bytes;
     }
@@ -72,7 +73,8 @@ impl Drop for OpenFileSlot {
 }
 
 impl OpenFileSlots {
-    /// Creates a pool of `max_slots` slots, at least one. `finished` is notified whenever a log's drain or flush ends.
+    /// Allows up to `max_slots` open active segments, but at least one. `finished` is notified whenever a log finishes
+    /// writing or flushing its segments.
     pub(crate) fn new(max_slots: usize, memory: &MemoryBudget, finished: Notify) -> OpenFileSlots {
         let (next_sequence, occupied) = (Cell::new(0), RefCell::default());
         let (memory, reserved) = (memory.clone(), RefCell::new(memory.empty_reservation(Class::OpenSegments)));
@@ -86,8 +88,11 @@ impl OpenFileSlots {
         }))
     }
 
-    /// Returns true if the open indexes are within their memory limit: half of what the tail cache can spare, or three
-    /// quarters if no open log is idle. The limit is never below that for readers' indexes.
+    /// Returns true if the indexes of the open active segments are within their memory limit.
+    ///
+    /// They borrow memory from the cache of recent batches, and may use half of what it can spare. That rises to three
+    /// quarters if every open segment was written recently, because a closed one would soon be reopened. The limit is
+    /// never below that for readers' indexes.
     fn has_memory(&self, now: Instant) -> bool {
         let memory = &self.0.memory;
         let (reserved, min_limit) = (self.0.reserved.borrow().bytes(), memory.limit(Class::Indexes));
@@ -97,25 +102,26 @@ impl OpenFileSlots {
         reserved <= (limit / 2).max(min_limit) || reserved <= (limit / 4 * 3).max(min_limit) && !is_idle()
     }
 
-    /// Returns the number of occupied slots.
+    /// Returns the number of logs that currently may keep their active segment open.
     pub(crate) fn occupied(&self) -> usize {
         self.0.occupied.borrow().len()
     }
 
-    /// Returns the notification that fires when a drain or flush ends.
+    /// Returns the notification that fires when a log finishes writing or flushing its segments.
     pub(in crate::log) fn finished(&self) -> &Notify {
         &self.0.finished
     }
 
-    /// Acquires a slot for `log`, or marks its slot as most recently used. The caller must hold the log's drain lock.
+    /// Obtains permission for `log` to keep its active segment open, and marks it as most recently used. The caller
+    /// must hold the lock on the log's segment files.
     ///
-    /// If no slot is free, closes another log's segment. If all those logs are draining, waits for one of them; this
-    /// cannot deadlock, because each already has its slot.
+    /// At the limit, closes another log's segment. If all open segments are being written, waits for one of them. This
+    /// cannot deadlock, because those writers already have their permission.
     ///
     /// # Errors
-    /// If flushing an evicted segment fails. Such an error is not confined to one file.
+    /// If flushing the other log's segment fails. Such an error is not confined to one file.
     pub(super) async fn acquire(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
-        assert!(log.borrow().is_draining(), "a log must hold its drain lock to acquire an open-file slot");
+        assert!(log.borrow().is_draining(), "a log must lock its segment files before opening its active segment");
         drop(log.borrow_mut().segments.slot.take());
         loop {
             if self.occupied() < self.0.max_slots && self.has_memory(io.now()) {

@@ -1,4 +1,5 @@
-//! Reads a log, from the in-memory tail or as whole checksum ranges from a segment.
+//! Reads a log, from the recent batches in memory or from a segment. Segments are read in whole *checksum ranges*:
+//! consecutive batches that share one CRC in the index.
 //!
 //! Invariant: bytes from disk are returned only if their range matches its checksum. On a mismatch the entire range
 //! counts as corrupt. A batch's own CRC does not identify its partition, so a misdirected write could leave a valid,
@@ -57,7 +58,7 @@ struct CachedSegment {
     ranges: Rc<Vec<ChecksumRange>>,
     /// The segment's aborted transactions, loaded on first use.
     aborted: OnceCell<Rc<Vec<AbortedTransaction>>>,
-    /// The memory reserved for `ranges` while the entry exists.
+    /// The memory reserved for the segment's index while it is cached.
     _held: Reservation,
 }
 
@@ -76,7 +77,8 @@ struct Cache {
     /// Serializes reads of batches larger than twice [`DISK_READ_BYTES`], for which the reader could not reserve memory
     /// in advance.
     large_reads: FifoLock,
-    /// Serializes timestamp lookups. Each holds a batch and a decompression window whose size the producer chose.
+    /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
+    /// window, and a producer can make both large.
     searches: FifoLock,
 }
 
@@ -342,7 +344,7 @@ impl DiskRead {
         Ok((file, ranges))
     }
 
-    /// Returns the segment's file and checksum ranges without using or filling the cache.
+    /// Returns the segment's `.log` file and index entries without using or filling the cache.
     pub(in crate::log) async fn files(&self, io: &Io) -> io::Result<(File, Vec<ChecksumRange>)> {
         if let Some((file, ranges)) = &self.active {
             return Ok((file.clone(), ranges.to_vec()));
@@ -426,7 +428,8 @@ impl DiskRead {
     }
 }
 
-/// Reads consecutive checksum ranges and returns, for each, whether it matches its checksum.
+/// Reads the bytes that the consecutive index entries `ranges` cover, and returns for each entry whether they match its
+/// CRC.
 pub(crate) async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]) -> io::Result<Vec<bool>> {
     let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(Vec::new()) };
     let start = first.position - first.position % BLOCK as u64;

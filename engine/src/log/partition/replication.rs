@@ -40,8 +40,8 @@ impl Log {
         source.and_then(read).filter(|chunks| !chunks.is_empty())
     }
 
-    /// Returns the offset up to which `chunks`, read for `offsets`, represent the log. Returns `None` if they have a
-    /// gap that compaction cannot explain.
+    /// Returns the log end offset that a follower reaches by appending `chunks`, the batches read for `offsets`.
+    /// Returns `None` if they have an offset gap that compaction cannot explain.
     pub(crate) fn covered_end_offset(&self, offsets: Range<i64>, chunks: &[Bytes]) -> Option<i64> {
         let mut end = offsets.start;
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)) {
@@ -73,12 +73,13 @@ impl Log {
         }
     }
 
-    /// Returns the log's compaction bounds.
+    /// Returns the offsets that record how far the log has been compacted.
     pub(crate) fn bounds(&self) -> Bounds {
         self.bounds
     }
 
-    /// Sets the compaction bounds. The change becomes durable with the next checkpoint.
+    /// Sets the offsets that record how far the log has been compacted. The change becomes durable with the next
+    /// checkpoint.
     pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
         self.dirty |= std::mem::replace(&mut self.bounds, bounds) != bounds;
     }

@@ -26,7 +26,7 @@ pub(crate) struct Segments {
     list: Vec<Segment>,
     /// The unsealed segment's open files and indexes. Boxed because idle logs have none.
     pub(super) active: Option<Box<ActiveSegment>>,
-    /// The open-file slot that permits keeping `active` open.
+    /// The permit to keep `active` open, under the core's limit on open segment files.
     pub(super) slot: Option<OpenFileSlot>,
     outdated: Outdated,
 }
@@ -45,7 +45,7 @@ impl Segments {
         Segments { list, active: None, slot: None, outdated: Outdated::No }
     }
 
-    /// Closes the active segment's files without flushing, and releases the open-file slot.
+    /// Closes the active segment's files without flushing, which lets another log open its segment.
     pub(super) fn close(&mut self) {
         (self.active, self.slot) = (None, None);
     }
@@ -95,8 +95,9 @@ impl Segments {
         self.outdated = Outdated::Yes;
     }
 
-    /// Counts the leading segments that lie entirely below `log_start_offset`. An unsealed segment counts only if no
-    /// drain is running and the drained end is not above the start offset.
+    /// Counts the leading segments that lie entirely below `log_start_offset`. The active segment counts only if it is
+    /// not being written (`is_draining`) and the records written to segments (`drained_end_offset`) end at or before
+    /// that offset.
     pub(super) fn count_below_start(&self, log_start_offset: i64, drained_end_offset: i64, is_draining: bool) -> usize {
         let ends = !is_draining && drained_end_offset <= log_start_offset;
         // Keep an empty last segment, because the log continues there.

@@ -1,7 +1,7 @@
 //! The tail: a log's most recent durable batches, kept in the buffers from which the journal was written.
 //!
-//! Invariants: chunks are in offset order. Chunks at or above the drained end are pinned. Earlier ones are a cache and
-//! may be evicted at any time, oldest first. This module does no I/O.
+//! Consecutive batches form a *chunk*. Invariants: chunks are in offset order, and those not yet written to a segment
+//! stay in memory. Earlier ones are a cache and may be evicted at any time, oldest first. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -17,16 +17,17 @@ use crate::record::batch::batches;
 pub(crate) struct Tail(VecDeque<Chunk>);
 
 impl Tail {
-    /// Appends a chunk, which must not start before the end of the last one.
+    /// Appends a group of batches, which must not start before the end offset of the previous group.
     pub(crate) fn push(&mut self, chunk: Chunk) {
         assert!(
             self.0.back().is_none_or(|last| last.end_offset <= chunk.base_offset),
-            "tail chunks must be added in offset order"
+            "a log's in-memory batches must be added in offset order"
         );
         self.0.push_back(chunk);
     }
 
-    /// Replaces a chunk with its `copy` in a newer journal file, so that it no longer depends on the older file.
+    /// Replaces in-memory batches with the `copy` that was written to a newer journal file, so that the log no longer
+    /// needs the older file.
     pub(crate) fn replace_with_copy(&mut self, copy: Chunk) {
         let at = self.0.partition_point(|chunk| chunk.base_offset < copy.base_offset);
         if let Some(chunk) = self.0.get_mut(at)
@@ -34,51 +35,53 @@ impl Tail {
         {
             assert_eq!(
                 chunk.end_offset, copy.end_offset,
-                "a copied-forward chunk must cover the same offsets as its original"
+                "batches copied to a newer journal file must cover the same offsets as the originals"
             );
             *chunk = copy;
         }
     }
 
-    /// Returns the length of the chunk that ends at `end_offset`, if its bytes lie within the address range `memory`.
+    /// Returns the size in bytes of the group of batches that ends at `end_offset`, if it is stored in the buffer at
+    /// addresses `memory`.
     pub(crate) fn len_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         let chunk = self.0.get(self.0.partition_point(|chunk| chunk.end_offset < end_offset))?;
         let is_match = chunk.end_offset == end_offset && memory.contains(&(chunk.bytes.as_ptr() as usize));
         is_match.then_some(chunk.bytes.len())
     }
 
-    /// Copies the chunk that ends at `end_offset`, which must exist, into its own allocation. Returns the new address.
+    /// Copies the group of batches that ends at `end_offset`, which must exist, so that its shared buffer can be freed.
+    /// Returns the copy's address.
     pub(crate) fn copy_out(&mut self, end_offset: i64) -> usize {
         let at = self.0.partition_point(|chunk| chunk.end_offset < end_offset);
         let chunk = self
             .0
             .get_mut(at)
             .filter(|chunk| chunk.end_offset == end_offset)
-            .expect("the chunk to copy out is in the tail");
+            .expect("the batches to copy out of a shared buffer must still be in memory");
         chunk.bytes = Bytes::copy_from_slice(&chunk.bytes);
         chunk.bytes.as_ptr() as usize
     }
 
-    /// Evicts the chunks that end at or before `offset`.
+    /// Evicts the groups of batches that end at or before `offset` from memory.
     pub(crate) fn evict_before(&mut self, offset: i64) {
         while self.0.front().is_some_and(|chunk| chunk.end_offset <= offset) {
             self.0.pop_front();
         }
     }
 
-    /// Drops up to `chunks` of the oldest chunks. Returns true if more remain.
+    /// Frees up to `chunks` of the oldest groups of batches. Returns true if more remain.
     pub(crate) fn drop_first(&mut self, chunks: usize) -> bool {
         self.0.drain(..chunks.min(self.0.len()));
         !self.0.is_empty()
     }
 
-    /// Applies `change` to every chunk's receive time, to correct for a wrong clock.
+    /// Applies `change` to the receive time of all batches in memory, to correct for a wrong clock.
     pub(super) fn map_receive_times(&mut self, change: impl Fn(u32) -> u32) {
         self.0.iter_mut().for_each(|chunk| chunk.received_s = change(chunk.received_s));
     }
 
-    /// Rounds `offset` down to the base offset of the batch that contains it. Returns `offset` if no batch in the tail
-    /// does.
+    /// Rounds `offset` down to the base offset of the batch that contains it. Returns `offset` if that batch is not in
+    /// memory.
     pub(super) fn batch_boundary(&self, offset: i64) -> i64 {
         let chunk = self.from(offset).next().filter(|chunk| chunk.base_offset < offset);
         let across =
@@ -96,12 +99,12 @@ impl Tail {
         self.0.push_back(Chunk { end_offset: offset, bytes, ..last });
     }
 
-    /// Returns the first offset in the tail, or `None` if it is empty.
+    /// Returns the first offset held in memory, or `None` if no batches are.
     pub(crate) fn start_offset(&self) -> Option<i64> {
         self.0.front().map(|chunk| chunk.base_offset)
     }
 
-    /// Iterates over the chunks that contain `offset` or come after it.
+    /// Iterates over the groups of in-memory batches that contain `offset` or come after it.
     pub(crate) fn from(&self, offset: i64) -> impl Iterator<Item = &Chunk> {
         let at = self.0.partition_point(|chunk| chunk.end_offset <= offset);
         self.0.range(at..)
@@ -119,9 +122,9 @@ impl Tail {
         (is_here && chunks.next().is_none()).then_some(bytes)
     }
 
-    /// Returns complete batches, starting with the one that contains `offset`, up to `end_offset` and `max_bytes`. With
-    /// `at_least_one`, the first batch is returned even if it is larger. Returns `None` if the tail is empty or starts
-    /// after `offset`.
+    /// Returns complete batches from memory, starting with the one that contains `offset`, up to `end_offset` and
+    /// `max_bytes`. With `at_least_one`, the first batch is returned even if it is larger. Returns `None` if no batches
+    /// are in memory or they start after `offset`.
     pub(crate) fn read(
         &self,
         offset: i64,

@@ -1,9 +1,9 @@
-//! Memory accounting and eviction for the tails of one core's logs.
+//! Memory accounting and eviction for the recent batches that one core's logs keep in memory (their *tails*).
 //!
-//! Each commit group is one buffer, shared by the chunks of all partitions in that group. Buffers are evicted oldest
-//! first. A drained chunk can be evicted at any time, whereas an undrained chunk is *pinned*. If pinned chunks fill at
-//! most half of a buffer, they are copied out; otherwise the buffer is requeued. Either way they do not block the
-//! eviction of later buffers.
+//! Each journal write leaves one buffer, which holds *chunks* of consecutive batches from many partitions. Buffers are
+//! evicted oldest first. A chunk that is already in a segment can be evicted at any time; any other chunk is *pinned*.
+//! If pinned chunks fill at most half of a buffer, they are copied out; otherwise the buffer is requeued. Either way
+//! they do not block the eviction of later buffers.
 //!
 //! Examining a buffer costs time proportional to its number of chunks, so a requeued buffer is skipped for a while.
 //!
@@ -18,26 +18,27 @@ use super::{Log, SharedLog};
 use crate::io::buffer::capacity_for;
 use crate::log::PartitionId;
 
-/// Identifies a tail chunk by partition and end offset.
+/// Identifies a group of consecutive in-memory batches (a chunk) by partition and end offset.
 #[derive(Debug, Clone, Copy)]
 struct ChunkRef {
     id: PartitionId,
     end_offset: i64,
-    /// The address of the chunk's own allocation, if it was copied out of a shared buffer.
+    /// The address of the batches' own allocation, if they were copied out of a shared buffer.
     copy: Option<usize>,
 }
 
 impl ChunkRef {
-    /// Returns the chunk's length if it is undrained and still stored in its own copy or, without one, in the address
-    /// range `memory`.
+    /// Returns the size in bytes of these batches if they cannot be evicted, because they are not yet in a segment.
+    /// Returns `None` otherwise, or if they are no longer at the tracked address: their own copy, or else the buffer at
+    /// `memory`.
     fn pinned(&self, log: &Log, memory: &Range<usize>) -> Option<usize> {
         let own = self.copy.map(|at| at..at + 1);
         log.pinned_in(own.as_ref().unwrap_or(memory), self.end_offset)
     }
 }
 
-/// A cache entry: a shared buffer's address range and the chunks that may be in it. With an empty range, a set of
-/// separately allocated copies.
+/// A cached journal write buffer: its address range and the groups of batches that may still use it. If the range is
+/// empty, the batches have been copied into separate allocations.
 struct CachedBuffer {
     /// The entry's sequence number, which increases from the front of the queue to the back.
     number: u64,
@@ -45,14 +46,17 @@ struct CachedBuffer {
     /// The bytes charged to the cache's budget.
     bytes: usize,
     chunks: Vec<ChunkRef>,
-    /// The largest pinned chunk at the last examination. The buffer is skipped while that chunk stays pinned.
+    /// The largest group of batches that the last eviction attempt had to keep, because it was not yet in a segment.
+    /// Eviction skips the buffer while that remains so.
     largest: Option<ChunkRef>,
-    /// The number of skips since the last examination. Limited by `max_skips`, which doubles with each examination.
+    /// How often eviction has skipped this buffer since last trying to free it. Limited by `max_skips`, which doubles
+    /// with each attempt.
     skips: u32,
     max_skips: u32,
 }
 
-/// Maximum consecutive skips of a buffer, because its largest chunk may belong to an idle partition.
+/// The most times in a row that eviction skips a buffer while waiting for its largest batches to reach a segment.
+/// Without a limit, an idle partition could keep the whole buffer in memory for a long time.
 const MAX_SKIPS: u32 = 64;
 
 impl CachedBuffer {
@@ -60,21 +64,24 @@ impl CachedBuffer {
         CachedBuffer { number: 0, memory, bytes, chunks, largest: None, skips: 0, max_skips: 0 }
     }
 
-    /// Returns true if examining this buffer is not worthwhile yet, and counts the skip.
+    /// Returns true if eviction should skip this buffer for now, because the batches that blocked the last attempt are
+    /// still not in a segment. Counts the skip.
     fn should_skip(&mut self, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) -> bool {
         let Some(largest) = self.largest.filter(|_| self.skips < self.max_skips) else { return false };
         self.skips += 1;
         log_of(largest.id).is_some_and(|log| largest.pinned(&log.borrow(), &self.memory).is_some())
     }
 
-    /// Records the `largest` pinned chunk of a buffer that is kept, and doubles its skip limit.
+    /// Postpones the next attempt to evict this buffer: remembers the `largest` group of batches that had to be kept,
+    /// and doubles how often the buffer may be skipped.
     fn back_off(&mut self, largest: Option<ChunkRef>) {
         (self.largest, self.skips) = (largest, 0);
         self.max_skips = (2 * self.max_skips).clamp(1, MAX_SKIPS);
     }
 }
 
-/// Tracks the buffers that back one core's log tails, and evicts the oldest to stay within a memory budget.
+/// Tracks the buffers that hold the recent batches of one core's logs, and evicts the oldest to stay within a memory
+/// budget.
 pub(crate) struct TailCache {
     held: VecDeque<CachedBuffer>,
     last_number: u64,
@@ -98,7 +105,8 @@ impl TailCache {
         self.budget = budget;
     }
 
-    /// Registers a buffer whose `chunks`, given as partition and end offset, have been added to their logs' tails.
+    /// Adds a buffer that logs now serve recent batches from. `chunks` identifies each group of batches in it by
+    /// partition and end offset.
     pub(crate) fn insert(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
         if chunks.is_empty() {
             return;
@@ -123,12 +131,13 @@ impl TailCache {
             if self.bytes <= self.budget {
                 break;
             }
-            let held = self.held.pop_front().expect("the loop is limited by the number of cached buffers");
+            let held = self.held.pop_front().expect("eviction must not visit more buffers than the cache holds");
             self.bytes -= held.bytes;
             let left = self.held.len();
             self.try_release(held, &log_of);
             if planted!(EvictionStopsAtPinned) && self.held.len() > left {
-                let pinned = self.held.pop_back().expect("the pinned buffer was requeued");
+                let pinned =
+                    self.held.pop_back().expect("a buffer that could not be evicted must be back in the cache's queue");
                 self.held.push_front(CachedBuffer { number: 0, ..pinned });
                 break;
             }
@@ -136,9 +145,9 @@ impl TailCache {
         before.saturating_sub(self.bytes)
     }
 
-    /// Removes the chunks of deleted partitions, starting at buffer number `from` and stopping after about `chunks`
-    /// chunks. Returns the number at which to resume, or `None` when finished. Buffers requeued between calls have
-    /// already been checked.
+    /// Removes the batches of deleted partitions from the cache, incrementally. Starts at buffer number `from` and
+    /// checks about `chunks` groups of batches. Returns the number at which to resume, or `None` when finished. Buffers
+    /// that eviction requeues between calls have already been checked.
     pub(crate) fn purge_deleted(
         &mut self,
         from: u64,
@@ -200,7 +209,8 @@ impl TailCache {
             return self.enqueue(held);
         }
         for chunk_ref in &mut held.chunks {
-            let log = log_of(chunk_ref.id).expect("a pinned chunk's log still exists");
+            let log =
+                log_of(chunk_ref.id).expect("a log with cached batches awaiting a segment write must still exist");
             chunk_ref.copy = Some(log.borrow_mut().copy_out(chunk_ref.end_offset));
         }
         self.enqueue(CachedBuffer { memory: 0..0, bytes: pinned_bytes, largest: None, ..held });

@@ -8,22 +8,25 @@ use std::rc::Rc;
 pub(crate) struct UndrainedTotal(Rc<[Cell<usize>; 3]>);
 
 impl UndrainedTotal {
-    /// Returns the undrained bytes of all logs, including broken ones.
+    /// Returns the bytes that are in the journal but not yet in a segment, including those of logs whose segments
+    /// cannot be written.
     pub(crate) fn bytes(&self) -> usize {
         self.waiting() + self.broken()
     }
 
-    /// Returns the undrained bytes of logs that can be drained normally.
+    /// Returns the bytes in the journal that are waiting to be written to segments, excluding logs whose segments
+    /// cannot be written.
     pub(crate) fn waiting(&self) -> usize {
         self.0[0].get()
     }
 
-    /// Returns the undrained bytes of logs whose segments cannot be written.
+    /// Returns the bytes that remain in the journal because their logs' segments cannot be written.
     pub(crate) fn broken(&self) -> usize {
         self.0[1].get()
     }
 
-    /// Returns the bytes in journal bypass queues. They are not durable yet and are not included in `bytes`.
+    /// Returns the bytes waiting to be written directly to segments, bypassing the journal. They are not durable yet
+    /// and are not included in `bytes`.
     pub(crate) fn direct(&self) -> usize {
         self.0[2].get()
     }
@@ -57,18 +60,21 @@ impl Undrained {
 
     pub(super) fn sub(&mut self, bytes: usize) {
         let total = &self.total.0[usize::from(self.is_broken)];
-        assert!(bytes <= self.bytes && bytes <= total.get(), "drained bytes must not exceed the undrained count");
+        assert!(
+            bytes <= self.bytes && bytes <= total.get(),
+            "the count of bytes waiting to be written to segments must not become negative"
+        );
         self.bytes -= bytes;
         total.set(total.get() - bytes);
     }
 
-    /// Sets the size of the log's journal bypass queue, in bytes.
+    /// Sets how many bytes of this log are waiting to be written directly to its segment, bypassing the journal.
     pub(super) fn set_direct(&mut self, bytes: usize) {
         let total = &self.total.0[2];
         total.set(total.get() - std::mem::replace(&mut self.direct_bytes, bytes) + bytes);
     }
 
-    /// Moves this log's counts from its current total to `total`.
+    /// Moves this log's count of bytes not yet in a segment from its current per-core total to `total`.
     pub(super) fn count_in(&mut self, total: &UndrainedTotal, is_broken: bool) {
         let (bytes, direct_bytes) = (self.bytes, self.direct_bytes);
         self.sub(bytes);

@@ -84,8 +84,9 @@ impl ProducerMemory {
 
     /// Evicts least recently used producers while memory use exceeds the limit.
     ///
-    /// A follower cannot reject the producers that its leaders have pinned. It keeps a quarter of the limit for
-    /// unpinned producers on top of those, because otherwise it could not recognize any retried batch as a duplicate.
+    /// Producers with open transactions cannot be evicted, and a follower must accept all that its leaders send, so
+    /// they could fill the whole limit. A further quarter of the limit is therefore allowed for other producers, whose
+    /// state is needed to recognize retried batches as duplicates.
     pub(crate) fn evict_to_limit(&self) {
         let Some(core) = &self.0.core else { return };
         if planted!(ProducersWithoutBound) {
@@ -108,8 +109,8 @@ impl ProducerMemory {
         (0..max_count).all(|_| is_due() && self.evict_oldest())
     }
 
-    /// Returns true if pinning another producer would exceed the share for pinned producers, which is half of the
-    /// limit.
+    /// Returns true if no further producer may open a transaction. Such producers cannot be evicted, so they may use
+    /// only half of the memory limit.
     pub(crate) fn is_pinned_limit_reached(&self) -> bool {
         self.0.core.as_ref().is_some_and(|core| (self.0.pinned.get() + 1) * PRODUCER_BYTES > core.limit / 2)
     }
@@ -124,7 +125,7 @@ impl ProducerMemory {
         true
     }
 
-    /// Removes a producer from the LRU list or, if it is pinned, from the pinned count.
+    /// Removes a producer from the LRU list or, if it is exempt from eviction, from the count of such producers.
     fn detach(&self, handle: LruHandle) {
         if !self.0.order.borrow_mut().unlink(handle) {
             self.0.pinned.set(self.0.pinned.get() - 1);
@@ -184,7 +185,7 @@ impl LruList {
         &mut self.entries[handle.0 as usize]
     }
 
-    /// Returns the number of registered producers, including pinned ones.
+    /// Returns the number of registered producers, including those exempt from eviction.
     fn len(&self) -> usize {
         self.entries.len() - self.free.len()
     }

@@ -171,12 +171,13 @@ impl Producer {
     }
 }
 
-/// A partition's producer state in a checkpoint frame: a full snapshot, or the changes since the previous frame.
+/// A partition's producer state as one checkpoint stores it: a full snapshot, or the changes since the previous
+/// checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProducerChanges {
     /// True if `known` is a full snapshot instead of a set of changes.
     is_snapshot: bool,
-    /// The ids of producers removed since the previous frame. An id that is also in `known` was added again.
+    /// The ids of producers removed since the previous checkpoint. An id that is also in `known` was added again.
     removed: Vec<i64>,
     known: BTreeMap<i64, Arc<Producer>>,
 }
@@ -210,7 +211,7 @@ impl ProducerChanges {
         self.known
     }
 
-    /// Applies the snapshot or changes from a `later` checkpoint frame.
+    /// Applies the producer snapshot or changes from a `later` checkpoint.
     pub(in crate::log) fn update(&mut self, later: ProducerChanges) {
         if later.is_snapshot {
             *self = later;

@@ -108,16 +108,16 @@ impl ProducerStore for RefCell<ProducerTable> {
 struct Slot {
     /// The producer's state as of the log end.
     newest: Arc<Producer>,
-    /// The producer's state as of the drained end. Shared with `newest` once all its batches are drained; `None` if
-    /// none is.
+    /// The producer's state counting only batches already written to segments, as checkpoints store it. Shared with
+    /// `newest` once all its batches are in segments; `None` if none is.
     drained: Option<Arc<Producer>>,
-    /// The offset of the producer's latest abort marker, until that marker is drained.
+    /// The offset of the producer's latest abort marker, until that marker is written to a segment.
     aborted_at: Option<i64>,
     saved: CheckpointStatus,
     lru_handle: LruHandle,
 }
 
-/// Whether the checkpoint holds a producer's state as of the drained end.
+/// Whether the checkpointed state of a producer reflects all its batches that have been written to segments.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CheckpointStatus {
     Never,
@@ -126,10 +126,12 @@ enum CheckpointStatus {
 }
 
 impl Slot {
-    /// Returns true if the producer must not be evicted.
+    /// Returns true if the producer's state must not be evicted, because it is needed to tell which records were
+    /// aborted.
     ///
-    /// That is the case while it has an open transaction at the log end, or at the drained end, where replay starts. It
-    /// also holds while an abort marker is undrained, because the next drain may write the records without the marker.
+    /// That is the case while it has a transaction open at the log end, or at the end of the segments, where crash
+    /// recovery starts. It also holds while an abort marker is not yet in a segment, because the next segment write may
+    /// include the records without the marker.
     fn is_pinned(&self) -> bool {
         let is_open = |producer: &Arc<Producer>| producer.open_since.is_some();
         is_open(&self.newest) || self.drained.as_ref().is_some_and(is_open) || self.aborted_at.is_some()
@@ -142,7 +144,8 @@ impl Slot {
 }
 
 impl ProducerTable {
-    /// Removes an unpinned producer. Returns its LRU handle and its size in bytes.
+    /// Removes the state of a producer, which no transaction may still need. Returns its LRU handle and its size in
+    /// bytes.
     fn evict(&mut self, producer_id: i64) -> (LruHandle, usize) {
         let slot = self.slots.remove(&producer_id).expect("an evicted producer is in the producer table");
         assert!(!slot.is_pinned(), "a producer with an open transaction must not be evicted");
@@ -226,7 +229,7 @@ impl ProducerStates {
         self.memory.evict_to_limit();
     }
 
-    /// Returns a full snapshot of the producer state as of the drained end.
+    /// Returns a full snapshot of the producer state, counting only batches already written to segments.
     pub(in crate::log) fn at_drained_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
         for (id, slot) in &self.states.borrow().slots {
@@ -336,7 +339,8 @@ impl ProducerStates {
         states.newest(producer_id).is_some_and(|producer| producer.open_since.is_some() && producer.epoch == epoch)
     }
 
-    /// Returns true if some producer is pinned only because its transaction marker has not been drained yet.
+    /// Returns true if some producer's state must stay in memory only because its transaction marker has not been
+    /// written to a segment yet.
     pub(in crate::log) fn has_undrained_markers(&self) -> bool {
         self.states.borrow().slots.values().any(|slot| slot.is_pinned() && slot.newest.open_since.is_none())
     }
@@ -346,7 +350,8 @@ impl ProducerStates {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
-    /// Returns true if the core has so many pinned producers that no new producer may open a transaction here.
+    /// Returns true if producers with unfinished transactions have used up their share of the core's memory, so that no
+    /// new producer may open a transaction here.
     pub(crate) fn is_transaction_limit_reached(&self) -> bool {
         self.memory.is_pinned_limit_reached()
     }
@@ -381,15 +386,18 @@ impl ProducerStates {
         ended
     }
 
-    /// Updates the state as of the drained end for a batch that has been written to a segment. Ignores producers that
-    /// were evicted since the append.
+    /// Applies a batch that has been written to a segment to the copy of the producer state that checkpoints store.
+    /// Ignores producers that were evicted since the append.
     pub(in crate::log) fn apply_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let Some(BatchProducer { producer_id, epoch, marker }) = BatchProducer::from_batch(batch) else { return };
         if !self.contains(producer_id) {
             return;
         }
         self.with_slot(producer_id, |states| {
-            let slot = states.slots.get_mut(&producer_id).expect("the drained batch's producer is registered");
+            let slot = states
+                .slots
+                .get_mut(&producer_id)
+                .expect("the producer of a batch written to a segment must be in the producer table");
             slot.aborted_at = slot.aborted_at.filter(|marker| *marker > base_offset);
             if slot.saved == CheckpointStatus::Current {
                 slot.saved = CheckpointStatus::Outdated;
@@ -407,7 +415,7 @@ impl ProducerStates {
         self.memory.evict_to_limit();
     }
 
-    /// Runs `act`, then updates the producer's LRU position, pinning and memory charge.
+    /// Runs `act`, then updates the producer's LRU position, its memory charge and whether it may be evicted.
     fn with_slot<T>(&self, producer_id: i64, act: impl FnOnce(&mut ProducerTable) -> T) -> T {
         let mut states = self.states.borrow_mut();
         let before = states.slots.get(&producer_id).map_or(0, Slot::bytes);
@@ -417,7 +425,7 @@ impl ProducerStates {
         result
     }
 
-    /// Removes the producer's state unless a transaction pins it.
+    /// Removes the producer's state unless a transaction still needs it.
     pub(in crate::log) fn evict_unless_pinned(&mut self, producer_id: i64) {
         let mut states = self.states.borrow_mut();
         if states.slots.get(&producer_id).is_some_and(|slot| !slot.is_pinned()) {
@@ -426,8 +434,9 @@ impl ProducerStates {
         }
     }
 
-    /// Returns the producer state as of the drained end: everything if `all_producers` is set, otherwise the changes
-    /// since the last call. If the result does not reach a checkpoint, the next call must request everything.
+    /// Returns the producer state for a checkpoint, counting only batches already written to segments. Includes every
+    /// producer if `all_producers` is set, otherwise the changes since the last call. If the result does not reach a
+    /// checkpoint, the next call must request everything.
     pub(in crate::log) fn changes(&mut self, all_producers: bool) -> ProducerChanges {
         let states = &mut *self.states.borrow_mut();
         let removed = std::mem::take(&mut states.removed);

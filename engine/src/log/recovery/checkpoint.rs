@@ -35,16 +35,18 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// - 6: each log's truncation count, and the location of the producer snapshots taken at segment boundaries.
 /// - 7: a replica's high watermark.
 const VERSION: u16 = 7;
-/// The version of a frame that holds no high watermark, so that a single-node broker keeps writing the older format.
+/// The format version of a checkpoint that holds no high watermark, so that a single-node broker keeps writing the
+/// older format.
 const SINGLE_NODE_VERSION: u16 = 6;
 /// The oldest version that is still read.
 const OLDEST_VERSION: u16 = 3;
-/// Frame header flag that encodes [`ReplayStart::is_end`].
+/// Checkpoint header flag that marks a clean shutdown. See [`ReplayStart::is_end`].
 const IS_END: u16 = 1;
 const HEADER_BYTES: usize = 40;
 /// Length of the header part that precedes the checksum and is covered by it.
 const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - 8;
-/// A new generation starts once the file exceeds three times the size of its snapshot plus this many bytes.
+/// Limits the incremental updates appended to a checkpoint file. New files are started once it exceeds three times the
+/// size of its initial snapshot plus this many bytes.
 const SLACK_BYTES: u64 = 1 << 20;
 
 /// Where the replay of a journal starts.
@@ -54,7 +56,8 @@ pub(crate) struct ReplayStart {
     pub journal: [u8; 16],
     /// Sequence number of the first journal file that must be replayed.
     pub file_sequence: u64,
-    /// Sequence number of the last commit group known at checkpoint time. Numbering never restarts below it.
+    /// Sequence number of the last journal write at checkpoint time. After a restart, numbering continues from at least
+    /// this value.
     pub last_sequence: u64,
     /// True after a clean shutdown, when file `file_sequence` has not been started yet. If false, a missing file means
     /// data loss.
@@ -74,10 +77,10 @@ impl ReplayStart {
     }
 }
 
-/// The decoded state of one checkpoint generation, with all its frames applied.
+/// The decoded contents of a checkpoint: its full snapshot with all later incremental updates applied.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckpointContents {
-    /// The generation number, as it appears in the file names.
+    /// The number in the checkpoint's file names, which increases with each full snapshot.
     pub generation: u64,
     /// Where journal replay starts.
     pub start: ReplayStart,
@@ -85,7 +88,7 @@ pub(crate) struct CheckpointContents {
     pub logs: BTreeMap<PartitionId, LogCheckpoint>,
 }
 
-/// File name suffix that marks a generation as obsolete while it is being removed.
+/// File name suffix that marks an old checkpoint as obsolete while its files are being removed.
 const OBSOLETE_SUFFIX: &str = "gone";
 
 /// The checkpoint files of one journal, open for writing.
@@ -93,7 +96,7 @@ pub(crate) struct Checkpoint {
     io: Io,
     dir: PathBuf,
     generation: u64,
-    /// Generations to remove once the next snapshot is durable.
+    /// The generation numbers of old checkpoint files to remove once the next full snapshot is durable.
     superseded: Vec<u64>,
     files: Option<[File; 2]>,
     position: u64,
@@ -106,13 +109,13 @@ fn path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{}", ["a", "b"][mirror]))
 }
 
-/// Returns the temporary path that a mirror has until its first frame is durable.
+/// Returns the temporary path that one of a checkpoint's two copies has until its snapshot is durable.
 fn new_path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
     path(dir, generation, mirror).with_added_extension("new")
 }
 
 impl Checkpoint {
-    /// Creates a writer for the generation after `generation`. The first write creates the files.
+    /// Creates a checkpoint writer whose files are numbered from `generation + 1`. The first write creates the files.
     pub(crate) fn after(io: Io, dir: PathBuf, generation: u64) -> Checkpoint {
         Checkpoint {
             io,
@@ -136,20 +139,20 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Returns true if the next frame must be a snapshot of every partition.
+    /// Returns true if the next checkpoint must be a snapshot of every partition instead of an incremental update.
     pub(crate) fn needs_snapshot(&self) -> bool {
         self.files.is_none() || self.position > self.snapshot_bytes * 3 + SLACK_BYTES
     }
 
-    /// Closes the current generation, so that the next write is a snapshot. Required after a failed write, because the
-    /// bytes after the last complete frame can be neither trusted nor appended to.
+    /// Closes the checkpoint files, so that the next write starts new files with a full snapshot. Required after a
+    /// failed write, because the end of the files can then be neither trusted nor appended to.
     pub(crate) fn close_generation(&mut self) {
         if self.files.take().is_some() {
             self.superseded.push(self.generation);
         }
     }
 
-    /// Starts a new generation with a snapshot of every partition, then removes the older generations once it is
+    /// Writes a snapshot of every partition to a new pair of checkpoint files, then removes the older files once it is
     /// durable.
     pub(crate) async fn write_snapshot<'a>(
         &mut self,
@@ -198,7 +201,7 @@ impl Checkpoint {
         self.write(start, logs, &[]).await
     }
 
-    /// Appends an incremental frame with the changed and the removed partitions.
+    /// Appends an incremental update, with the changed and the removed partitions, to the checkpoint files.
     pub(crate) async fn write_changes<'a>(
         &mut self,
         start: ReplayStart,
@@ -215,7 +218,7 @@ impl Checkpoint {
         removed: &[PartitionId],
     ) -> io::Result<()> {
         let frame = self.encode(start, logs, removed).await;
-        let files = self.files.clone().expect("a generation begins with a snapshot");
+        let files = self.files.clone().expect("a full checkpoint must be written before an incremental one");
         for file in files {
             file.write_durable_at(self.position, frame.clone()).await?;
         }
@@ -224,7 +227,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Encodes a frame, padded to the block size. Yields periodically, because a snapshot can hold very many producers.
+    /// Encodes one checkpoint write (a snapshot or an incremental update), padded to the block size. Yields
+    /// periodically, because a snapshot can hold very many producers.
     async fn encode<'a>(
         &mut self,
         start: ReplayStart,
@@ -277,26 +281,27 @@ impl Checkpoint {
         self.files.iter().flatten().all(File::is_linked)
     }
 
-    /// Returns the size of the current generation's snapshot frame in one mirror, in bytes.
+    /// Returns the size of the latest full snapshot in one of the checkpoint's two copies, in bytes.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }
 
-    /// Returns the number of the generation being written.
+    /// Returns the number in the current checkpoint's file names, which increases with each full snapshot.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 }
 
-/// Returns the path that mirrors are renamed to during removal, which marks their generation as obsolete.
+/// Returns the path that a checkpoint's files are renamed to during removal. While it exists, recovery ignores that
+/// checkpoint.
 fn obsolete_path(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{OBSOLETE_SUFFIX}"))
 }
 
-/// Removes a generation's files, keeping an obsolete marker for as long as either mirror exists.
+/// Removes both copies of checkpoint number `generation`, keeping it marked as obsolete for as long as either exists.
 ///
-/// Without the marker, a crash could leave a single mirror. If its newest frame were corrupt, recovery would trust an
-/// older frame that refers to journal files already released.
+/// Without the mark, a crash could leave a single copy in use. If its newest update were corrupt, recovery would fall
+/// back to an older state that refers to journal files already reused.
 async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
     let obsolete = obsolete_path(dir, generation);
     for mirror in 0..2 {
@@ -319,7 +324,7 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Removes every generation but `keep`.
+/// Removes all checkpoint files in `dir` except those with the generation number `keep`.
 pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io::Result<()> {
     for generation in generations(io, dir).await?.into_keys() {
         if Some(generation) != keep {
@@ -329,7 +334,7 @@ pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io:
     Ok(())
 }
 
-/// Lists the generations that have files in `dir`. The value is false for a generation marked obsolete.
+/// Lists the generation numbers of the checkpoints in `dir`. The value is false for a checkpoint marked obsolete.
 async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     let mut found = BTreeMap::new();
     for entry in io.read_dir(dir).await? {
@@ -343,13 +348,14 @@ async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     Ok(found)
 }
 
-/// Loads the complete checkpoint generations in `dir`, newest first. Also returns the highest generation number seen.
+/// Loads the complete checkpoints in `dir`, newest first. Also returns the highest generation number in their file
+/// names.
 ///
-/// Several generations exist only after a crash during a generation change or during startup. A frame that is invalid
-/// in both mirrors ends its generation: it was still being written, so nothing depended on it.
+/// Several exist only after a crash during startup or while one checkpoint was replacing another. Reading stops at an
+/// update that is invalid in both copies: it was still being written, so nothing depended on it.
 ///
 /// # Errors
-/// `InvalidData` if generations exist under their final names but none is readable.
+/// `InvalidData` if checkpoints exist under their final names but none is readable.
 pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointContents>, u64)> {
     let mut found = Vec::new();
     let numbers = generations(io, dir).await?;
@@ -376,13 +382,13 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointConte
     Ok((found, numbers.keys().last().copied().unwrap_or(0)))
 }
 
-/// Returns the generations that are not marked obsolete, newest first.
+/// Returns the generation numbers of the checkpoints that are not marked obsolete, newest first.
 fn live_generations(generations: &BTreeMap<u64, bool>) -> impl Iterator<Item = u64> {
     generations.iter().rev().filter(|(_, is_live)| **is_live).map(|(generation, _)| *generation)
 }
 
-/// Reads a whole mirror, or returns `None` if it does not exist. Unreadable blocks are returned as zeros, since the
-/// other mirror may have them.
+/// Reads one of a checkpoint's two copies, or returns `None` if the file does not exist. Unreadable blocks are returned
+/// as zeros, since the other copy may have them.
 async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
     match io.open(path, OpenMode::Read).await {
         Ok(file) => {
@@ -414,8 +420,8 @@ fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<CheckpointCon
     contents
 }
 
-/// Iterates over a generation's frames, taking each from any mirror in which it is valid. Stops at the first frame that
-/// is valid in none.
+/// Iterates over a checkpoint's frames: its snapshot, then its incremental updates. Takes each from any copy in
+/// `mirrors` in which it is valid, and stops at the first that is valid in none.
 fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
     let (mut position, mut index, mut last_crc) = (0, 0, 0);
     std::iter::from_fn(move || {
@@ -427,11 +433,11 @@ fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterato
     })
 }
 
-/// Returns the mirrors of the newest generation that have fewer valid frames than both together, which means redundancy
-/// is lost. The second mirror may be one frame short, because a crash can cause that.
+/// Returns the paths of the newest checkpoint's corrupt copies. A copy is corrupt if it yields fewer valid updates than
+/// both copies together. The second copy may be one update short, because a crash can occur between the two writes.
 ///
 /// # Errors
-/// If the directory cannot be listed or a mirror cannot be opened.
+/// If the directory cannot be listed or a copy cannot be opened.
 pub(crate) async fn corrupt_mirrors(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
     for generation in live_generations(&generations(io, dir).await?) {
         let paths = [0, 1].map(|mirror| path(dir, generation, mirror));
@@ -459,7 +465,7 @@ pub(crate) async fn corrupt_mirrors(io: &Io, dir: &Path) -> io::Result<Vec<PathB
     Ok(Vec::new())
 }
 
-/// A checkpoint frame whose checksum has been verified.
+/// One snapshot or incremental update from a checkpoint file, with a verified checksum.
 struct Frame<'a> {
     head: FrameHeader,
     body: &'a [u8],
@@ -471,8 +477,9 @@ struct FrameHeader {
     flags: u16,
 }
 
-/// Parses the frame at the start of `bytes`. Returns `None` unless it is intact and has the expected generation, index
-/// and previous checksum.
+/// Parses the checkpoint snapshot or update at the start of `bytes`. Returns `None` unless it is intact and belongs at
+/// this position: its header must match the file's `generation`, its `index` in the file, and the preceding checksum
+/// `last_crc`.
 fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc: u32) -> Option<Frame<'a>> {
     let mut header = bytes.get(..HEADER_BYTES)?;
     let checked = &bytes[..CHECKED_HEADER_BYTES];

@@ -16,7 +16,8 @@ use crate::io::{File, Io, OpenMode};
 use crate::limits::JOURNAL_READ_BYTES;
 use crate::log::journal::commit_group::{CommitGroup, FILE_GROUPS_START, FileHeader, Lineage};
 
-/// Pads `bytes` with zeros to a block boundary. In a shortened file, a commit group can be intact without its padding.
+/// Pads `bytes` with zeros to a block boundary, so that a journal write can still be read if a shortened file has lost
+/// only its padding.
 fn pad_to_blocks(bytes: Bytes) -> Bytes {
     if bytes.len().is_multiple_of(BLOCK) {
         return bytes;
@@ -31,8 +32,8 @@ pub(super) struct JournalFile {
     pub(super) name: String,
     pub(super) header: FileHeader,
     pub(super) reader: WindowedReader,
-    /// The highest sequence number that this file shows to have been synced; see [`proven_synced`]. Computed on first
-    /// use, because it requires a full scan.
+    /// The sequence number of the latest journal write that this file records as flushed; see [`proven_synced`].
+    /// Computed on first use, because it requires a full scan.
     proven_synced: Cell<Option<u64>>,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct WindowedReader {
     bytes: usize,
     /// The open file; `None` until the first read and after `release`.
     file: RefCell<Option<File>>,
-    /// The file position and contents of the cached window.
+    /// The file position and contents of the part of the file that is buffered.
     window: RefCell<(usize, Bytes)>,
     /// Positions of the blocks that failed to read. Reads return zeros for them.
     unreadable: RefCell<BTreeSet<usize>>,
@@ -136,7 +137,8 @@ impl WindowedReader {
         self.unreadable.borrow().range(range).next().is_some()
     }
 
-    /// Returns the valid commit group at `position`, if any. It must match `lineage` if one is given.
+    /// Returns the valid journal write (commit group) at `position`, if any. If `lineage` is given, ignores writes from
+    /// other uses of the recycled file.
     pub(super) async fn group(&self, position: usize, lineage: Option<Lineage>) -> io::Result<Option<CommitGroup>> {
         let here = self.read_at(position, BLOCK).await?;
         let Some(total) = CommitGroup::declared_size(&here, lineage) else { return Ok(None) };
@@ -144,7 +146,8 @@ impl WindowedReader {
         Ok(CommitGroup::parse_any(&here).ok())
     }
 
-    /// Calls `visit` for each valid commit group at or after `position`, passing the group's position.
+    /// Calls `visit` for each valid journal write (commit group) at or after `position`, passing its position in the
+    /// file.
     pub(super) async fn each_group(
         &self,
         position: usize,
@@ -159,7 +162,7 @@ impl WindowedReader {
         Ok(())
     }
 
-    /// Closes the file and frees the cached window.
+    /// Closes the file and frees the read buffer.
     pub(super) fn release(&self) {
         self.file.take();
         self.window.take();
@@ -171,7 +174,8 @@ impl JournalFile {
         JournalFile { name, header, reader, proven_synced: Cell::new(None) }
     }
 
-    /// Returns the valid commit group at `position`, if it belongs to the current use of the file.
+    /// Returns the valid journal write (commit group) at `position`, unless it is left over from before the file was
+    /// recycled.
     pub(super) async fn group(&self, position: usize) -> io::Result<Option<CommitGroup>> {
         let mut lineage = Some(self.header.lineage);
         if planted!(NoIncarnationGuard) {
@@ -180,8 +184,8 @@ impl JournalFile {
         self.reader.group(position, lineage).await
     }
 
-    /// Returns true if the file has been shortened and originally had bytes in `range`. Every file originally had space
-    /// for at least one commit group, whatever its header records.
+    /// Returns true if the file has been shortened and originally had bytes in `range`. The original length comes from
+    /// the header, but is at least enough for one journal write.
     pub(super) fn is_truncated_in(&self, range: Range<usize>) -> bool {
         if planted!(ShortFileIsTornEnd) {
             return false;
@@ -191,7 +195,7 @@ impl JournalFile {
         range.start.max(self.reader.bytes) < end
     }
 
-    /// Counts the valid commit groups that belong to the current use of the file.
+    /// Counts the valid journal writes in the file, ignoring those left over from before it was recycled.
     pub(super) async fn count_groups(&self) -> io::Result<usize> {
         let mut groups = 0;
         self.reader.each_group(FILE_GROUPS_START as usize, Some(self.header.lineage), |_, _| groups += 1).await?;
@@ -199,8 +203,8 @@ impl JournalFile {
         Ok(groups)
     }
 
-    /// Scans the valid commit groups at or after `position`. Returns the lowest-numbered one above `sequence`, and the
-    /// highest sequence that they report as synced.
+    /// Scans the valid journal writes at or after `position`, to see what follows an invalid one. Returns the
+    /// lowest-numbered write above `sequence`, and the highest sequence number that any of them records as flushed.
     pub(super) async fn lookahead(&self, position: usize, sequence: u64) -> io::Result<Lookahead> {
         let mut lookahead = Lookahead::default();
         let visit = |at, group: CommitGroup| {
@@ -227,20 +231,22 @@ impl JournalFile {
     }
 }
 
-/// The result of scanning the rest of a journal file for valid commit groups.
+/// The result of scanning the rest of a journal file for valid writes (commit groups).
 #[derive(Default)]
 pub(super) struct Lookahead {
-    /// The commit group with the lowest sequence above the given one, and its position. It need not be first in the
-    /// file, because a misdirected write can put a later group before it.
+    /// The next valid journal write by sequence number, and its position in the file. It need not be the first one
+    /// found, because the disk may have misdirected a later write to an earlier position.
     pub(super) next: Option<(usize, CommitGroup)>,
-    /// The highest sequence number that any scanned commit group reports as synced.
+    /// The highest sequence number that any of the scanned journal writes records as already flushed.
     pub(super) synced_up_to: u64,
 }
 
-/// Returns the highest sequence number, among the commit groups before `files`, that `files` show to have been synced.
+/// Returns the sequence number up to which the journal writes before `files` are known to have been flushed, according
+/// to `files`. An invalid write up to that number is corrupt, not merely interrupted by a crash.
 ///
-/// A file that continues from an earlier group than its predecessors was written after a restart that recovered only
-/// that far. Its higher sequence numbers refer to different groups and prove nothing.
+/// After a restart, numbering resumes from the last recovered write, so higher numbers are reused for different writes.
+/// A file's evidence therefore counts only up to the lowest number from which it or an earlier one of `files`
+/// continued.
 pub(super) async fn proven_synced(files: &[JournalFile]) -> io::Result<u64> {
     let (mut branch, mut highest) = (u64::MAX, 0);
     for file in files {

@@ -14,13 +14,13 @@ use crate::protocol::Uuid;
 const IS_SUSPENDED: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
 
-/// A replica's checkpointed high watermark (replication R12: the stored value may be stale).
+/// A replica's checkpointed high watermark. It may be lower than the actual one (rule R12 of the `replication` model).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredWatermark {
     /// All offsets below this one are committed.
     pub high_watermark: i64,
-    /// The latest unclean-election epoch known when the watermark was stored; -1 if none (replication R22: a later
-    /// unclean election invalidates the watermark).
+    /// The leader epoch of the latest unclean election known when the watermark was stored; -1 if none. A later unclean
+    /// election may discard committed records, and so invalidates the watermark (rule R22 of the `replication` model).
     pub unclean_epoch: i32,
 }
 
@@ -34,7 +34,8 @@ impl StoredWatermark {
 pub(crate) struct LogCheckpoint {
     /// The partition that the log belongs to.
     pub id: PartitionId,
-    /// Increases each time the partition moves to another journal, which happens at every startup.
+    /// A counter stamped on the partition's journal entries, by which recovery ignores those of earlier runs. It
+    /// increases each time the partition moves to another journal, which happens at every startup.
     pub owner_epoch: u64,
     /// The log's first readable offset.
     pub log_start_offset: i64,
@@ -42,9 +43,9 @@ pub(crate) struct LogCheckpoint {
     pub drained_end_offset: i64,
     /// The log's segments, oldest first. Only the last may be unsealed.
     pub segments: Vec<Segment>,
-    /// Producer state as of `drained_end_offset`.
+    /// The producer state at the end of the flushed segments (`drained_end_offset`).
     pub producers: ProducerChanges,
-    /// The leader epochs that start before `drained_end_offset`.
+    /// The leader epochs that start before the end of the flushed segments (`drained_end_offset`).
     pub epochs: LeaderEpochs,
     /// Offset ranges whose records were lost to corruption. Fetches of them get CORRUPT_MESSAGE, and the offsets are
     /// never reused.
@@ -54,8 +55,8 @@ pub(crate) struct LogCheckpoint {
     pub suspended: bool,
     /// How far the log has been compacted.
     pub bounds: Bounds,
-    /// The number of truncations reflected in `segments` (truncation T5: it changes only together with the drained end
-    /// offset).
+    /// The number of log truncations reflected in `segments`; recovery replays any later ones. It must be saved
+    /// together with the segments' end offset (rule T5 of the `truncation` model).
     pub truncations: u32,
     /// The replica's high watermark at checkpoint time.
     pub committed: StoredWatermark,
@@ -156,7 +157,7 @@ impl LogCheckpoint {
         })
     }
 
-    /// Replaces this state with the one from a `later` frame, merging the incremental producer changes.
+    /// Replaces this state with the one from a `later` checkpoint, merging the incremental producer changes.
     pub(super) fn update(&mut self, mut later: LogCheckpoint) {
         let changed = std::mem::replace(&mut later.producers, std::mem::take(&mut self.producers));
         *self = later;

@@ -54,19 +54,20 @@ const MAX_MISSING_FILES: usize = 1 << 16;
 pub(crate) struct RecoveredLog {
     /// The state from the newest checkpoint, updated with later changes from the journal such as the log start offset.
     pub record: LogCheckpoint,
-    /// The steps that restore the log above its drained end, in order.
+    /// The operations that restore the part of the log that the checkpointed segments do not hold, in order.
     pub steps: Vec<ReplayStep>,
 }
 
-/// One step in restoring a log above its drained end.
+/// One operation that recovery applies to a log on top of its checkpointed state.
 #[derive(Debug)]
 pub(crate) enum ReplayStep {
-    /// Truncate the segments to this offset, which is below the checkpointed drained end. If present, this step comes
-    /// first.
+    /// Truncate the segments to this offset, because the log was truncated after the checkpoint. If present, this
+    /// operation comes first.
     Truncate(i64),
     /// Append these batches, which were read from the journal.
     Bytes(Entry, Bytes),
-    /// Append batches that bypassed the journal and must be read from a segment, starting at the entry's base offset.
+    /// Append batches that were written directly to a segment instead of the journal. They must be read back from that
+    /// segment, starting at the entry's base offset.
     Extent(Entry, Extent),
     /// Mark the offsets up to this one as assigned but lost to corruption.
     Corrupt(i64),
@@ -85,10 +86,11 @@ pub(crate) struct RecoveredJournal {
     pub needed: Vec<String>,
     /// Names of the files that hold nothing needed and can be reused.
     pub free: Vec<String>,
-    /// The highest checkpoint generation found.
+    /// The highest generation number in the names of the journal's checkpoint files. Each full checkpoint gets a new
+    /// number.
     pub generation: u64,
-    /// True if the journal has a checkpoint other than the empty initial one, so that a startup completed recovery into
-    /// it.
+    /// True if an earlier startup finished recovery with this journal: it has a checkpoint other than the empty one
+    /// written at its creation.
     pub has_checkpoint: bool,
     /// The number for the name of the next journal file.
     pub next_name: u32,
@@ -103,9 +105,9 @@ pub(crate) struct Recovered {
     pub journals: Vec<RecoveredJournal>,
     /// Total bytes read from journal files.
     pub bytes_read: u64,
-    /// The number of corrupt commit groups found.
+    /// The number of journal writes (commit groups) found to be corrupt.
     pub corrupt_groups: u64,
-    /// True if the contents of a corrupt commit group are unknown. It may have held a partition's first records, in
+    /// True if recovery cannot tell what a corrupt journal write held. It may have held a partition's first records, in
     /// which case that partition is missing from `logs`.
     pub has_unknown_loss: bool,
     /// The last wall clock reading that was trusted, in seconds since the Unix epoch; 0 if unknown.
@@ -118,8 +120,8 @@ impl Recovered {
         self.journals.iter().all(|journal| !journal.has_checkpoint)
     }
 
-    /// Returns true if a journal has data but no checkpoint, and no other checkpoint lists segments for partition `id`.
-    /// A lost checkpoint may then have listed some.
+    /// Returns true if the list of partition `id`'s segments may have been lost with a checkpoint: some journal has
+    /// data but no checkpoint, and no remaining checkpoint lists segments for the partition.
     pub(crate) fn may_have_lost_segments_of(&self, id: PartitionId) -> bool {
         let is_checkpoint_missing =
             self.journals.iter().any(|journal| !journal.has_checkpoint && !journal.needed.is_empty());
@@ -140,20 +142,22 @@ enum Payload {
     Intact(Bytes),
     /// Not kept in memory, because the journal's own checkpoint shows that the batches are in a segment.
     InSegment,
-    /// Lost, because the commit group that held it is corrupt.
+    /// Lost, because the journal write that held the payload is corrupt.
     Corrupt,
 }
 
-/// Marks that a journal has lost commit groups with unknown contents, the last of them being `last_unknown`.
+/// Records that a partition may have lost entries, because its journal has corrupt writes with unknown contents.
+/// `last_unknown` is the sequence number of the last such write.
 #[derive(Clone, Copy)]
 struct Gap {
     journal: usize,
     last_unknown: u64,
-    /// The partition's highest owner epoch found in this journal.
+    /// The highest epoch that this journal recorded for the partition. A checkpoint with a higher epoch shows that the
+    /// partition has since moved to another journal, so the loss does not affect it.
     owner_epoch: u64,
 }
 
-/// The checkpoints and commit groups read from one journal.
+/// The checkpoints and entries that recovery read from one journal.
 pub struct JournalScan {
     journal: RecoveredJournal,
     contents: Vec<CheckpointContents>,
@@ -162,7 +166,7 @@ pub struct JournalScan {
 }
 
 impl JournalScan {
-    /// Returns the number of commit groups that had been synced but are now corrupt.
+    /// Returns the number of journal writes that had been flushed to disk but are now corrupt.
     pub(crate) fn corrupt_groups(&self) -> u64 {
         self.walk.corrupt_groups
     }
@@ -186,8 +190,8 @@ pub(crate) async fn journals(io: &Io, root: &Path) -> io::Result<Vec<usize>> {
 
 /// Reads one journal and its checkpoints. Journals are independent, so any core may read any of them.
 ///
-/// A possibly torn commit group is copied to `quarantine`. If that is `None`, the journal is only inspected: nothing is
-/// locked, flushed or written.
+/// A write that a crash seems to have interrupted is copied to the directory `quarantine`. If that is `None`, the
+/// journal is only inspected: nothing is locked, flushed or written.
 pub(crate) async fn read_journal(
     io: &Io,
     root: &Path,
@@ -263,7 +267,7 @@ struct ReplayFiles {
     next_name: u32,
     /// True if the first file to replay is missing or cannot be distinguished from a free file.
     is_first_lost: bool,
-    /// True if the last of `files` records a next file that was not found.
+    /// True if the newest journal file is missing: the header of the last of `files` says that another file follows.
     is_last_lost: bool,
 }
 
@@ -336,8 +340,9 @@ async fn open_reader(io: &Io, path: PathBuf, read_only: bool) -> io::Result<Wind
     Ok(WindowedReader::new(io, path, file.len().await?))
 }
 
-/// Resolves files that claim the same sequence number by keeping the one with more commit groups of that sequence. A
-/// misdirected write over a file's first group can cause this. Returns the kept and the discarded files.
+/// Resolves journal files that claim the same sequence number, by keeping the one with more valid writes under that
+/// number. This can happen if the disk misdirected a write to the start of another file. Returns the kept and the
+/// discarded files.
 async fn remove_duplicates(files: Vec<JournalFile>) -> io::Result<(Vec<JournalFile>, Vec<(String, WindowedReader)>)> {
     let sequence = |file: &JournalFile| file.header.lineage.file_sequence;
     let mut seen = BTreeMap::new();
@@ -370,8 +375,8 @@ fn missing(files: &[JournalFile], contents: &[CheckpointContents]) -> BTreeSet<u
     (needed_from..=last).filter(|sequence| !present.contains(sequence)).take(MAX_MISSING_FILES).collect()
 }
 
-/// Returns a journal file's header. Derives it from the first commit group if both copies are corrupt, or are stale
-/// because their last write was lost.
+/// Returns a journal file's header. If both stored copies are corrupt, or are outdated because the disk lost their
+/// update, reconstructs the header from the first write (commit group) in the file.
 fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHeader> {
     let header = FileHeader::parse(head);
     let first = CommitGroup::parse_any(&head.slice(head.len().min(FILE_GROUPS_START as usize)..)).ok();
@@ -384,7 +389,7 @@ fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHead
         .max_by_key(|header| header.lineage.file_sequence)
 }
 
-/// Reconstructs a file's header from its `first` commit group.
+/// Reconstructs a journal file's header from the header of the `first` write (commit group) in the file.
 fn header_from_group(first: CommitGroupPosition) -> FileHeader {
     FileHeader {
         lineage: first.lineage,
@@ -395,8 +400,8 @@ fn header_from_group(first: CommitGroupPosition) -> FileHeader {
     }
 }
 
-/// Scans a file that has lost its header and first commit groups, and reconstructs a header from the earliest valid
-/// group whose lineage passes `is_wanted`.
+/// Reconstructs the header of a journal file whose beginning is corrupt. Uses the earliest valid write in the file
+/// whose journal id and file sequence number pass `is_wanted`.
 async fn scan_for_header(
     reader: &WindowedReader,
     is_wanted: impl Fn(&Lineage) -> bool,
@@ -412,8 +417,9 @@ async fn scan_for_header(
     Ok(first.map(header_from_group))
 }
 
-/// Copies the invalid data at the end of the journal to the `quarantine` directory. It is not replayed but is
-/// preserved, because a corrupt last commit group cannot be distinguished from a torn one.
+/// Copies the invalid data at the end of the journal to the `quarantine` directory. Recovery treats it as an
+/// unacknowledged write that a crash interrupted. It is preserved because an acknowledged last write that was corrupted
+/// later looks the same.
 async fn quarantine_tail(io: &Io, file: &JournalFile, position: usize, quarantine: &Path) -> io::Result<()> {
     let max_bytes = COMMIT_GROUP_BYTES + DIRECTORY_BYTES;
     let rest = file.reader.read_at(position, max_bytes).await?;
@@ -442,7 +448,8 @@ fn journal_start(io: &Io, contents: &[CheckpointContents], files: &[JournalFile]
     JournalStart { file_sequence: next_file, last_sequence, last_crc, ..JournalStart::new(io) }
 }
 
-/// Records a gap for every partition that may have had entries in commit groups with unknown contents.
+/// If the journal has corrupt writes with unknown contents, records a possible loss in `gaps` for every partition known
+/// to have used that journal.
 fn record_gaps(
     journal: usize,
     contents: &[CheckpointContents],
@@ -464,8 +471,8 @@ fn record_gaps(
     }
 }
 
-/// Selects each partition's checkpointed state: the one with the highest owner epoch and, among equals, the newest.
-/// `contents` is ordered newest first.
+/// Selects each partition's most recent checkpointed state. The highest `owner_epoch`, which increases at every
+/// startup, wins; among equals, the newest checkpoint does. `contents` is ordered newest first.
 fn collect_records(contents: Vec<CheckpointContents>, records: &mut BTreeMap<PartitionId, LogCheckpoint>) {
     for (id, record) in contents.into_iter().flat_map(|contents| contents.logs) {
         match records.get(&id) {
@@ -549,8 +556,8 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
                 let (drained, entry_end) = (drained_end, entry.end_offset);
                 assert!(
                     entry_end <= drained,
-                    "{}: the drained end {drained} must not be below {entry_end}, which a checkpoint recorded as \
-                     drained",
+                    "{}: the segments end at offset {drained}, but a checkpoint recorded that they reach \
+                     offset {entry_end}",
                     record.id
                 );
             }
@@ -595,8 +602,8 @@ impl TruncationHistory {
         TruncationHistory(found.iter().filter(is_truncation).map(|found| found.entry).collect())
     }
 
-    /// Returns the offset below which journal entries written with truncation count `truncations` are still valid;
-    /// `i64::MAX` if no later truncation exists.
+    /// Returns the lowest offset that the log was truncated to after its first `truncations` truncations, or `i64::MAX`
+    /// if there were no more. Journal entries written at that count are valid only below this offset.
     fn entries_valid_end(&self, mut truncations: u32) -> i64 {
         if planted!(AppendKeepsTruncationCount) {
             truncations = truncations.saturating_sub(1);
@@ -609,8 +616,8 @@ impl TruncationHistory {
             .unwrap_or(i64::MAX)
     }
 
-    /// Returns the offset below which segment data written with truncation count `truncations` is still valid;
-    /// `i64::MAX` if no later truncation exists.
+    /// Returns the lowest offset that the segments were truncated to after the log's first `truncations` truncations,
+    /// or `i64::MAX` if there were no more. Segment data written at that count is valid only below this offset.
     fn segments_valid_end(&self, truncations: u32) -> i64 {
         self.0
             .iter()

@@ -1,8 +1,8 @@
-//! Walks a journal's files in order and decides which commit groups to accept.
+//! Walks a journal's files in order and decides which writes (commit groups) recovery accepts.
 //!
-//! An invalid group is *corrupt* if something later in the same journal shows that it had been synced, and *torn*
-//! otherwise. Only the payloads of undrained entries are kept in memory, because the rest can be as large as the
-//! journal.
+//! An invalid write is *corrupt* if something later in the same journal shows that it had been flushed. Otherwise it is
+//! *torn*: interrupted by a crash. Only batches that are not yet in a segment are kept in memory, because the rest can
+//! be as large as the journal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,13 +20,15 @@ use crate::limits::COMMIT_GROUP_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{CommitGroup, Entry, EntryKind, FILE_GROUPS_START};
 
-/// Size allowance for a commit group beyond its payload: its own entry directory and the copy of the previous one.
+/// Bytes to allow for a journal write beyond its payload: its own entry list and its copy of the previous write's list.
 pub(super) const DIRECTORY_BYTES: usize = 64 << 10;
 
-/// Each partition's drained end according to the journal's own checkpoint.
+/// The offset at which each partition's segments end, according to the journal's own checkpoint. Batches below it need
+/// no replay.
 pub(super) struct DrainedEnds(BTreeMap<PartitionId, DrainedEnd>);
 
-/// A log's checkpointed drained end offset, with its owner epoch and truncation count.
+/// The checkpointed end offset of a log's segments, with the epoch and truncation count that tell which journal entries
+/// it applies to.
 #[derive(Clone, Copy)]
 struct DrainedEnd {
     owner_epoch: u64,
@@ -35,7 +37,7 @@ struct DrainedEnd {
 }
 
 impl DrainedEnds {
-    /// Collects the drained ends from a journal's checkpoint generations, given newest first.
+    /// Collects the end offset of each partition's segments from a journal's checkpoints, given newest first.
     pub(super) fn new(contents: &[CheckpointContents]) -> DrainedEnds {
         let mut ends: BTreeMap<PartitionId, DrainedEnd> = BTreeMap::new();
         for record in contents.iter().flat_map(|contents| contents.logs.values()) {
@@ -72,22 +74,23 @@ impl DrainedEnds {
 }
 
 enum EntryStatus {
-    /// The entry is from an earlier owner epoch: the partition has since moved to another journal.
+    /// The entry is outdated: it was written before the partition last moved to another journal.
     Obsolete,
     InSegment,
     Needed,
 }
 
-/// The accepted and lost commit groups found by walking one journal.
+/// The valid and the corrupt writes (commit groups) that recovery found in one journal.
 #[derive(Default)]
 pub(super) struct WalkResult {
-    /// The accepted commit groups that have entries to replay.
+    /// The valid journal writes that have entries to replay.
     pub(super) groups: Vec<AcceptedGroup>,
-    /// Each partition's newest already drained entry, with its commit group's sequence number.
+    /// Each partition's newest journal entry whose batches are already in a segment, with the sequence number of the
+    /// write that held it.
     pub(super) in_segments: BTreeMap<PartitionId, (u64, Entry)>,
     pub(super) lost: Vec<LostEntry>,
-    /// Sequence numbers of corrupt commit groups with unknown contents. Of a consecutive series, only the last ones are
-    /// listed.
+    /// Sequence numbers of corrupt journal writes whose contents cannot be determined. Of a consecutive series, only
+    /// the last ones are listed.
     pub(super) unknown: Vec<u64>,
     pub(super) corrupt_groups: u64,
     pub(super) last_sequence: u64,
@@ -95,28 +98,28 @@ pub(super) struct WalkResult {
 }
 
 impl WalkResult {
-    /// Records that commit groups with unknown contents may have followed the last accepted one.
+    /// Records that the end of the journal is lost: writes with unknown contents may have followed the last valid one.
     pub(super) fn mark_end_lost(&mut self) {
         self.unknown.push(self.last_sequence + 1);
         self.corrupt_groups += 1;
     }
 }
 
-/// A valid commit group, reduced to the entries that must be replayed.
+/// A valid journal write (commit group), reduced to the entries that must be replayed.
 pub(super) struct AcceptedGroup {
     pub(super) sequence: u64,
     pub(super) entries: Vec<(Entry, Bytes)>,
 }
 
-/// An entry of a corrupt commit group, known from the next group's copy of the entry directory.
+/// An entry of a corrupt journal write. It is known because each write repeats the previous write's entry list.
 pub(super) struct LostEntry {
     pub(super) sequence: u64,
     pub(super) entry: Entry,
-    /// The payload, if it is intact because the corruption is elsewhere in the commit group.
+    /// The entry's payload, if it is intact because the corruption is elsewhere in the same journal write.
     pub(super) bytes: Option<Bytes>,
 }
 
-/// The position just after the last accepted commit group in a file.
+/// The position in a journal file just after the last write that recovery accepted.
 #[derive(Clone, Copy)]
 struct FileEnd<'a> {
     file: &'a JournalFile,
@@ -127,11 +130,12 @@ struct FileEnd<'a> {
 struct Walker<'a> {
     drained: &'a DrainedEnds,
     found: WalkResult,
-    /// The end of the accepted groups in the last file that was read. Later files may have been skipped.
+    /// Where the accepted writes end in the last journal file that was read. Later files may have been skipped.
     end: Option<FileEnd<'a>>,
 }
 
-/// Walks `files` and collects their valid commit groups. A torn group is copied to `quarantine`, if that is given.
+/// Reads the journal `files` in order and collects their valid writes. A write that a crash interrupted is copied to
+/// the directory `quarantine`, if that is given.
 pub(super) async fn walk(
     io: &Io,
     files: &[JournalFile],
@@ -179,8 +183,8 @@ pub(super) async fn walk(
 }
 
 impl<'a> Walker<'a> {
-    /// Continues the walk into the first of `files`. Returns false if that file follows a torn commit group, so that
-    /// nothing in it was acknowledged.
+    /// Moves recovery on to the first of `files`. Returns false if the file must be skipped because an earlier write
+    /// never completed. Writes are acknowledged in order, so nothing in this file was acknowledged.
     async fn enter_file(&mut self, files: &[JournalFile]) -> io::Result<bool> {
         let header = &files[0].header;
         if header.last_sequence < self.found.last_sequence {
@@ -202,8 +206,8 @@ impl<'a> Walker<'a> {
         Ok(true)
     }
 
-    /// Accepts the commit groups of `file`. Returns the position of a torn group: one that was started, is invalid, and
-    /// is not known to have been synced.
+    /// Collects the valid writes of one journal file. Returns the position of a write that a crash interrupted, if any:
+    /// one that was started, is invalid, and is not known to have been flushed.
     async fn read_file(&mut self, file: &'a JournalFile, later: &[JournalFile]) -> io::Result<Option<usize>> {
         let mut position = FILE_GROUPS_START as usize;
         while position < file.reader.len() {
@@ -242,8 +246,8 @@ impl<'a> Walker<'a> {
         Ok(None)
     }
 
-    /// Returns true if unreadable or truncated blocks at `end` may have held a commit group. A torn group, by contrast,
-    /// is readable and can be recognized.
+    /// Returns true if acknowledged writes may be lost after `end`, because the blocks there are unreadable or missing
+    /// from the file. A write merely interrupted by a crash would have left readable blocks.
     async fn may_have_lost(&self, end: FileEnd<'_>) -> io::Result<bool> {
         let here = end.file.reader.read_at(end.position, BLOCK).await?;
         let begun = CommitGroup::declared_size_unchecked(&here, end.file.header.lineage);
@@ -279,8 +283,9 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Records the commit groups between the last accepted one and `next` as corrupt. `witness` is the first valid
-    /// group after them, and `location` is where the first corrupt one should start.
+    /// Records the journal writes between the last accepted one and sequence number `next` as corrupt. `witness` is the
+    /// first valid write after them, which repeats its predecessor's entry list. `location` is where the first corrupt
+    /// write should start.
     async fn record_corrupt_groups(
         &mut self,
         location: Option<FileEnd<'_>>,

@@ -1,4 +1,4 @@
-//! Consecutive record batches in memory: the unit that the tail holds and that a segment appends.
+//! Consecutive record batches in memory: the unit in which a log caches recent records and appends them to a segment.
 
 use std::ops::Range;
 

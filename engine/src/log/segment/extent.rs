@@ -13,7 +13,8 @@ use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::log::PartitionId;
 
-/// The location, in a segment file, of batches that bypassed the journal.
+/// The location of large batches that were written directly to a segment file. The journal stores this in place of the
+/// batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
     /// The base offset of the segment.
@@ -26,7 +27,7 @@ pub(crate) struct Extent {
     pub crc: u32,
 }
 
-/// Encoded size of an extent in a journal entry.
+/// Encoded size of an `Extent`, the segment location that a journal entry stores in place of large batches.
 const EXTENT_ENTRY_BYTES: usize = 24;
 
 impl Extent {
@@ -49,13 +50,14 @@ impl Extent {
         })
     }
 
-    /// Reads the extent's batches from the partition directory `dir`. Returns `None` if they are missing or corrupt.
+    /// Reads the batches at this segment location from the partition directory `dir`. Returns `None` if they are
+    /// missing or corrupt.
     pub(crate) async fn read(&self, io: &Io, dir: &Path, id: PartitionId) -> io::Result<Option<Bytes>> {
         let path = Segment::new(self.segment).log_path(dir);
         let file = match io.open(&path, OpenMode::Read).await {
             Err(error) if DiskFault::is_file_error(&error) => {
-                tracing::error!(partition = %id, extent = ?self, "cannot open the segment that holds batches written with journal bypass; these batches are \
-                     lost: {error}");
+                tracing::error!(partition = %id, extent = ?self, "cannot open the segment that holds batches written directly to it (--journal-bypass); the \
+                     journal has no copy, so these batches are lost: {error}");
                 return Ok(None);
             }
             file => file?,
@@ -71,8 +73,8 @@ impl Extent {
         }
         let verified = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
         if verified.is_none() {
-            tracing::error!(partition = %id, extent = ?self, "batches written with journal bypass are corrupt in their segment and cannot be recovered from \
-                 this disk");
+            tracing::error!(partition = %id, extent = ?self, "batches written directly to their segment (--journal-bypass) are corrupt and cannot be \
+                 recovered from this disk");
         }
         Ok(verified)
     }

@@ -67,9 +67,10 @@ pub(crate) struct Segment {
     /// The earliest delete horizon of the segment's tombstones and markers, in milliseconds since the Unix epoch;
     /// `i64::MAX` if compaction has set none.
     pub horizon_ms: i64,
-    /// The number of closed checksum ranges, which are the entries of the index file.
+    /// The number of entries in the index file. Each covers consecutive batches with one CRC.
     pub ranges: u32,
-    /// The last checksum range, which is still growing and not in the index file. Sealing the segment closes it.
+    /// The index entry for the newest batches. It still grows with each append, and reaches the index file only when it
+    /// is full or the segment is sealed.
     pub open_range: Option<ChecksumRange>,
     /// The number of entries in the segment's transaction index.
     pub aborted: u32,
@@ -132,7 +133,8 @@ impl Segment {
         dir.join(self.name().file("log"))
     }
 
-    /// Returns the path of the segment's `.index` file, which lists its checksum ranges.
+    /// Returns the path of the segment's `.index` file, which holds the offsets, position and CRC of each group of
+    /// batches.
     pub(crate) fn index_path(&self, dir: &Path) -> PathBuf {
         dir.join(self.name().file("index"))
     }
@@ -257,7 +259,7 @@ impl SegmentName {
 pub(crate) struct ActiveSegment {
     /// The segment's current metadata, as the next checkpoint will store it.
     pub segment: Segment,
-    /// The closed checksum ranges, oldest first.
+    /// The completed index entries, oldest first. Excludes the last entry while appends still extend it.
     pub ranges: Vec<ChecksumRange>,
     /// The transactions whose abort markers are in this segment, in marker order.
     pub aborted: Vec<AbortedTransaction>,
@@ -265,7 +267,7 @@ pub(crate) struct ActiveSegment {
     dir: PathBuf,
     file: File,
     index: File,
-    /// The number of `ranges` already written to the index file.
+    /// The number of index entries already written to the index file.
     indexed: usize,
     /// The number of `aborted` entries already written to the transaction index file.
     aborted_written: usize,
@@ -361,7 +363,7 @@ impl ActiveSegment {
         })
     }
 
-    /// Updates the segment's metadata and checksum ranges after `write` has completed.
+    /// Updates the segment's metadata and in-memory index after `write` has completed.
     pub(crate) fn appended(&mut self, chunks: &[Chunk], write: SegmentWrite) {
         self.partial = write.partial;
         if let Some(growth) = write.growth {
@@ -404,23 +406,27 @@ impl ActiveSegment {
         segment.max_timestamp = segment.max_timestamp.max(max_timestamp);
     }
 
-    /// Applies a repair of `bytes` at `position` to the cached last block. That block may have been read while corrupt,
-    /// and each append writes it again.
+    /// Applies a repair of `bytes` at `position` to the in-memory copy of the segment's last block. Each append
+    /// rewrites that block from the copy, so a copy read while the block was corrupt would undo the repair.
     pub(super) fn on_rewritten(&mut self, position: u64, bytes: &[u8]) {
         let start = self.segment.size - self.partial.len() as u64;
         let own = self.partial.iter_mut().skip(position.saturating_sub(start) as usize);
         own.zip(bytes.iter().skip(start.saturating_sub(position) as usize)).for_each(|(own, byte)| *own = *byte);
     }
 
-    /// Replaces the closed ranges after a repair filled a gap between them. The next sync rewrites the index file.
+    /// Replaces the completed index entries after a repair restored batches that had no entry. The next flush rewrites
+    /// the index file.
     pub(super) fn on_hole_filled(&mut self, ranges: Vec<ChecksumRange>) {
         (self.segment.ranges, self.ranges, self.indexed) = (ranges.len() as u32, ranges, 0);
     }
 
-    /// Extends the segment and its last checksum range to `end_offset`, to cover trailing offsets that compaction
-    /// removed.
+    /// Extends the segment and its last index entry to `end_offset`, to cover trailing offsets that compaction removed.
     pub(super) fn extend_to(&mut self, end_offset: i64) {
-        let last = self.segment.open_range.as_mut().expect("a non-empty active segment has an open checksum range");
+        let last = self
+            .segment
+            .open_range
+            .as_mut()
+            .expect("a non-empty active segment must have an index entry for its newest batches");
         assert!(
             last.end_offset <= end_offset && self.segment.end_offset <= end_offset,
             "a segment's end offset must not move back"
@@ -440,7 +446,7 @@ impl ActiveSegment {
         self.segment.aborted_crc = transaction_index::checksum(self.segment.aborted_crc, aborted);
     }
 
-    /// Returns the memory used by the checksum ranges and aborted transactions, in bytes.
+    /// Returns the memory used by the segment's offset index and transaction index, in bytes.
     pub(super) fn index_bytes(&self) -> usize {
         self.ranges.capacity() * size_of::<ChecksumRange>() + self.aborted.capacity() * size_of::<AbortedTransaction>()
     }
@@ -450,7 +456,7 @@ impl ActiveSegment {
         self.aborted_written < self.aborted.len()
     }
 
-    /// Prepares a flush of the current batches, closed checksum ranges and aborted transactions.
+    /// Prepares a flush of the current batches, completed index entries and aborted transactions.
     pub(crate) fn prepare_sync(&self) -> SegmentSync {
         SegmentSync {
             file: self.file.clone(),
@@ -677,7 +683,7 @@ pub(super) async fn open_exclusive(io: &Io, path: &Path, mode: OpenMode) -> io::
     Ok(file)
 }
 
-/// Reads the segment's last, partial block. Also returns whether the open checksum range is intact.
+/// Reads the segment's last, partial block. Also returns whether the newest batches match the CRC in their index entry.
 async fn load_last_block(file: &File, segment: &Segment) -> io::Result<(Vec<u8>, bool)> {
     let block_start = segment.size - segment.size % BLOCK as u64;
     let from = segment.open_range.map_or(block_start, |range| range.position.min(block_start));
@@ -703,7 +709,7 @@ fn too_short_error(segment: &Segment) -> io::Error {
     )
 }
 
-/// Returns true if the segment's index file has valid entries for all its closed checksum ranges.
+/// Returns true if the segment's index file has all its expected entries and they are valid.
 ///
 /// # Errors
 /// On resource exhaustion.
@@ -711,8 +717,9 @@ pub(crate) async fn is_index_intact(io: &Io, dir: &Path, segment: &Segment) -> i
     Ok(is_intact(segment, &read_index(io, dir, segment).await?))
 }
 
-/// Returns true if `entries` are valid and cover the closed part of the segment without gaps. An index written with a
-/// gap is not intact, because its batches may have been repaired since.
+/// Returns true if the index `entries` are valid and cover the segment without gaps, up to the entry that is still
+/// growing. Even a gap left deliberately for corrupt batches counts, so that a rebuild finds them if they have been
+/// repaired since.
 fn is_intact(segment: &Segment, entries: &[Option<ChecksumRange>]) -> bool {
     let follow = |position, entry: &Option<ChecksumRange>| {
         entry.filter(|range| range.position == position).map(|range| range.end_position())
@@ -720,8 +727,8 @@ fn is_intact(segment: &Segment, entries: &[Option<ChecksumRange>]) -> bool {
     entries.iter().try_fold(0, follow) == Some(segment.end_of_closed_ranges())
 }
 
-/// Loads a segment's closed checksum ranges from its index file. Missing, corrupt or unreadable entries are rebuilt
-/// from the batches that pass their own CRC and are in offset order.
+/// Loads the entries of a segment's index file. Missing, corrupt or unreadable entries are rebuilt from the batches
+/// that pass their own CRC and are in offset order.
 pub(crate) async fn load_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<ChecksumRange>> {
     load_or_rebuild_index(io, dir, segment).await.map(|(ranges, _)| ranges)
 }
@@ -795,10 +802,10 @@ pub(super) async fn rebuild_index(
     Ok(ranges)
 }
 
-/// Scans the byte range `hole` and appends checksum ranges for its batches, stopping at the first that is corrupt or
-/// out of offset order. `offset` is the first expected offset.
+/// Rebuilds the index entries for `hole`, a byte range of the segment that has none, and appends them to `ranges`.
+/// Stops at the first batch that is corrupt or out of offset order. `offset` is the first expected offset.
 ///
-/// Reads `DISK_READ_BYTES` at a time, or one batch if that is larger. With `has_gaps`, the ranges also cover the
+/// Reads `DISK_READ_BYTES` at a time, or one batch if that is larger. With `has_gaps`, the entries also cover the
 /// offsets that compaction removed.
 async fn walk_hole(
     io: &Io,
@@ -841,8 +848,8 @@ async fn walk_hole(
     Ok(())
 }
 
-/// Adds the batch at `position` to the last range if it fits, or else starts a new range. The first `known` ranges are
-/// never extended.
+/// Adds the batch at `position` to the last index entry in `ranges` if it fits, or else starts a new entry. The first
+/// `known` entries are never extended.
 fn add_to_ranges(
     ranges: &mut Vec<ChecksumRange>,
     known: usize,

@@ -14,7 +14,7 @@ use crate::io::{Io, OpenMode};
 use crate::log::PartitionId;
 use crate::log::producers::changes::ProducerChanges;
 
-/// Writes a snapshot of the producer state at the log's drained end, where `segment` starts. The caller must sync the
+/// Writes a snapshot of `known`, the producer state at the base offset of the new `segment`. The caller must sync the
 /// directory.
 ///
 /// # Errors

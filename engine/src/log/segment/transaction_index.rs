@@ -181,12 +181,12 @@ pub(crate) async fn is_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Res
     }
 }
 
-/// Adds to `found` the transactions that may have records in `from..to`. Returns true if no later entry can overlap
-/// that range.
+/// Adds to `found` the aborted transactions that may have records in `from..to`. Returns true if no later entry can
+/// overlap that range.
 ///
-/// `entries` must be in marker order. Entries that end before `known_to` are skipped as already collected. Placeholders
-/// are never skipped, because only the segment with the missing markers lists them, however far after the records it
-/// is.
+/// `entries` must be in marker order. Entries that end before `known_to` are skipped, because they were collected from
+/// earlier segments. Placeholders for transactions whose outcome was lost are never skipped: only the segment with the
+/// missing markers lists them, and it may come long after their records.
 pub(crate) fn collect<'a>(
     entries: impl IntoIterator<Item = &'a AbortedTransaction>,
     (from, known_to): (i64, i64),

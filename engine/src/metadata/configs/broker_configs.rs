@@ -399,7 +399,8 @@ pub(crate) fn find_ignoring_listener(name: &str) -> Option<&'static BrokerConfig
     find(strip_listener_prefix(name).unwrap_or(name))
 }
 
-/// Returns `name` followed by its synonyms in coarser units, in order of precedence.
+/// Returns `name` followed by the configs that set the same value in coarser units, in order of precedence. For
+/// example, `log.roll.ms` is followed by `log.roll.hours`.
 pub(crate) fn synonyms(name: &'static str) -> Vec<&'static str> {
     let family = TOPIC_CONFIGS.iter().find(|def| def.synonyms.iter().any(|synonym| synonym.name == name));
     match family {
@@ -408,7 +409,8 @@ pub(crate) fn synonyms(name: &'static str) -> Vec<&'static str> {
     }
 }
 
-/// Validates static configs. Each must be known and valid, also as the topic config whose default it sets.
+/// Validates the broker configs given at startup. Each must be known and valid. A value that sets the default of a
+/// topic config must also be valid for that topic config.
 ///
 /// # Errors
 /// Returns a message that names the first invalid config.
@@ -641,14 +643,16 @@ impl<'a> BrokerValues<'a> {
         }
     }
 
-    /// Replaces one dynamic level with `values`: the broker's own if `is_own`, otherwise the cluster-wide one.
+    /// Replaces this broker's dynamic configs with `values` if `is_own`, and the cluster-wide dynamic configs
+    /// otherwise.
     pub(crate) fn with(mut self, is_own: bool, values: &'a BTreeMap<String, String>) -> BrokerValues<'a> {
         let source = if is_own { ConfigSource::DynamicBroker } else { ConfigSource::DynamicDefaultBroker };
         self.levels[usize::from(!is_own)] = Some(Level { source, values });
         self
     }
 
-    /// Iterates over the levels, highest precedence first.
+    /// Iterates over the sources of config values in order of precedence: per-broker dynamic, cluster-wide dynamic,
+    /// static.
     pub(crate) fn levels(&self) -> impl Iterator<Item = Level<'a>> + use<'a> {
         self.levels.into_iter().flatten()
     }
@@ -664,11 +668,11 @@ impl<'a> BrokerValues<'a> {
     /// # Panics
     /// If `name` is not an integer config with a default.
     pub fn number(&self, name: &str) -> i64 {
-        let text = self.text(name).expect("the broker config exists and has a default");
-        text.parse().expect("stored config values have been validated")
+        let text = self.text(name).expect("the requested broker config must exist and have a default");
+        text.parse().expect("a stored config value failed to parse although it was validated")
     }
 
-    /// Returns the effective values of all configs that are explicitly set at any level.
+    /// Returns the effective values of all configs that are explicitly set, whether dynamically or at startup.
     pub fn all_set(&self) -> BTreeMap<String, String> {
         self.levels.iter().rev().flatten().flat_map(|level| level.values.clone()).collect()
     }
@@ -678,7 +682,9 @@ impl<'a> BrokerValues<'a> {
     pub fn listener_limit(&self, listener: &str, name: &str) -> i64 {
         let own = listener_prefix(listener) + name;
         let own = self.levels().find_map(|level| level.values.get(&own));
-        let own = own.map(|value| value.trim().parse().expect("stored config values have been validated"));
+        let own = own.map(|value| {
+            value.trim().parse().expect("a stored config value failed to parse although it was validated")
+        });
         own.unwrap_or(i64::MAX).min(self.number(name))
     }
 
@@ -700,7 +706,7 @@ impl<'a> BrokerValues<'a> {
     /// # Panics
     /// If the config has neither a value nor a default.
     pub fn list(&self, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
-        list(self.text(name).expect("the broker config exists and has a default"))
+        list(self.text(name).expect("the requested broker config must exist and have a default"))
     }
 
     /// Returns the effective value of a boolean config.
@@ -708,7 +714,7 @@ impl<'a> BrokerValues<'a> {
     /// # Panics
     /// If the config has neither a value nor a default.
     pub fn boolean(&self, name: &str) -> bool {
-        self.text(name).expect("the broker config exists and has a default").eq_ignore_ascii_case("true")
+        self.text(name).expect("the requested broker config must exist and have a default").eq_ignore_ascii_case("true")
     }
 }
 

@@ -9,7 +9,7 @@ use super::list;
 use super::topic_configs::{self, TopicConfigDef};
 use crate::record::Codec;
 
-/// A topic's effective configs, parsed for use by the shards. Sizes are in bytes and times in milliseconds.
+/// A topic's effective configs, parsed into typed values. Sizes are in bytes and times in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct TopicConfig {
     /// Whether old segments are deleted (`cleanup.policy`).
@@ -110,7 +110,8 @@ impl<'a> TopicConfigResolver<'a> {
         TopicConfigResolver { broker, inherited: TopicConfig::resolve(&BTreeMap::new(), &broker) }
     }
 
-    /// Returns true if topics would inherit different configs from `broker`.
+    /// Returns true if the topic defaults that follow from `broker` differ from those that this resolver was created
+    /// with.
     pub(crate) fn differ_from(&self, broker: &BrokerValues<'_>) -> bool {
         self.inherited != TopicConfig::resolve(&BTreeMap::new(), broker)
     }
@@ -146,20 +147,21 @@ struct Values<'a> {
 
 impl Values<'_> {
     fn text(&self, name: &str) -> String {
-        let def = topic_configs::find(name).expect("the topic config is defined");
+        let def = topic_configs::find(name)
+            .expect("the requested topic config is missing from the table of config definitions");
         resolve(def, self.own, self.broker)
     }
 
     fn long(&self, name: &str) -> i64 {
-        self.text(name).trim().parse().expect("stored config values have been validated")
+        self.text(name).trim().parse().expect("a stored config value failed to parse although it was validated")
     }
 
     fn int(&self, name: &str) -> i32 {
-        self.text(name).trim().parse().expect("stored config values have been validated")
+        self.text(name).trim().parse().expect("a stored config value failed to parse although it was validated")
     }
 
     fn double(&self, name: &str) -> f64 {
-        self.text(name).trim().parse().expect("stored config values have been validated")
+        self.text(name).trim().parse().expect("a stored config value failed to parse although it was validated")
     }
 }
 

@@ -12,7 +12,7 @@ pub struct ConfigReference {
     pub name: &'static str,
     /// Kafka's name for the value type, such as `INT`.
     pub type_name: &'static str,
-    /// The value that applies when no level sets one.
+    /// The value that applies when the config is not set anywhere.
     pub default: Option<&'static str>,
     /// Whether the config can change without a restart: `yes`, `no` or `per broker`.
     pub dynamic: &'static str,

@@ -191,7 +191,8 @@ fn check_match(value: &str) -> Result<(), String> {
     }
 }
 
-/// Checks that one config is known and that its value is valid on its own, which is all that an image requires.
+/// Checks that one config is known and that its value is valid, regardless of other configs and broker limits. This is
+/// the only check made when a record from the metadata log is applied.
 ///
 /// # Errors
 /// Returns the error message for the client.
@@ -211,7 +212,7 @@ pub(crate) fn check(
 ) -> Result<(), String> {
     for (name, value) in settings {
         check_one(kind, name, value)?;
-        let def = find(kind, name).expect("a validated config name is defined");
+        let def = find(kind, name).expect("a config has no definition although its name was validated");
         check_limits(def, value, broker)?;
     }
     if kind == ResourceKind::ClientMetrics {
@@ -234,7 +235,7 @@ fn check_limits(def: &ResourceConfigDef, value: &str, broker: &BrokerValues<'_>)
     let Some([_, min, max]) = def.broker else {
         return Ok(());
     };
-    let value: i64 = value.trim().parse().expect("a validated integer config parses");
+    let value: i64 = value.trim().parse().expect("an integer config failed to parse although it was validated");
     let name = def.config.name;
     if broker.known_number(min).is_some_and(|limit| value < limit) {
         return Err(format!("{name} must be greater than or equal to {min}"));
@@ -260,8 +261,12 @@ pub(crate) fn resolve(
 /// # Panics
 /// If `name` is not an integer group config.
 pub fn number(name: &str, settings: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> i64 {
-    let def = find(ResourceKind::Group, name).expect("the group config is defined");
-    resolve(def, settings, broker).trim().parse().expect("stored config values have been validated")
+    let def = find(ResourceKind::Group, name)
+        .expect("the requested group config is missing from the table of config definitions");
+    resolve(def, settings, broker)
+        .trim()
+        .parse()
+        .expect("a stored config value failed to parse although it was validated")
 }
 
 #[cfg(test)]

@@ -31,7 +31,8 @@ impl Synonym {
         if self.factor == 1 {
             return value.to_owned();
         }
-        let number: i64 = value.trim().parse().expect("stored config values have been validated");
+        let number: i64 =
+            value.trim().parse().expect("a stored config value failed to parse although it was validated");
         if number < 0 { "-1".to_owned() } else { number.saturating_mul(self.factor).to_string() }
     }
 }
@@ -149,7 +150,7 @@ pub(crate) fn check_each(settings: &BTreeMap<String, String>) -> Result<(), Stri
         find(name).ok_or_else(|| format!("Unknown topic config name: {name}"))?;
     }
     for (name, value) in settings {
-        find(name).expect("unknown config names were rejected above").config.check(value)?;
+        find(name).expect("a topic config has no definition although its name was validated").config.check(value)?;
     }
     Ok(())
 }

@@ -41,9 +41,10 @@ pub(crate) const COMPACT_AFTER_BYTES: u64 = 4 << 20;
 
 const NAMES: [&str; 2] = ["log-a", "log-b"];
 const NEW_NAMES: [&str; 2] = ["log-a.new", "log-b.new"];
-/// Preallocation step of the mirrors, so that on a full disk an append fails before anything is written.
+/// The log files are preallocated in steps of this many bytes, so that on a full disk an append fails before anything
+/// is written.
 const GROWTH_BYTES: u64 = 1 << 20;
-/// Maximum size of one I/O operation when a whole mirror is read or written.
+/// Maximum size of one I/O operation when a whole log file is read or written.
 const CHUNK_BYTES: usize = 256 << 10;
 /// How long startup waits for a file lock, which a dead process holds until its pending writes complete.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,19 +53,19 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 /// An error from opening or compacting the metadata log.
 #[derive(Debug, Error)]
 pub(crate) enum MetadataLogError {
-    /// Neither mirror has a valid file header.
+    /// Neither of the log's two copies has a valid file header.
     #[error("both copies of the metadata log in {0} have a corrupt header; restore either file from the newest backup")]
     NoHeader(PathBuf),
-    /// Acknowledged records are corrupt in both mirrors.
+    /// Acknowledged records are corrupt in both copies of the log.
     #[error(
         "both copies of the metadata log are corrupt at byte {position}, and acknowledged records follow; \
          restore either file from the newest backup"
     )]
     Corrupt {
-        /// Byte position of the first frame that is corrupt in both mirrors.
+        /// Byte position of the first batch that is corrupt in both copies of the log.
         position: u64,
     },
-    /// Both mirrors have unreadable blocks that may hold acknowledged records.
+    /// Both copies of the log have unreadable blocks that may hold acknowledged records.
     #[error("neither copy of the metadata log is readable from byte {position} onwards; the device returns I/O errors")]
     Unreadable {
         /// Byte position at which the readable log ends.
@@ -103,7 +104,8 @@ pub(crate) struct Recovered {
     pub last_index: i64,
     /// One human-readable message for each repair made.
     pub repairs: Vec<String>,
-    /// True if a mirror was corrupt, outdated or missing. Discarding a torn append does not count.
+    /// True if one of the log's two copies was corrupt, outdated or missing. Discarding an append that a crash
+    /// interrupted does not count.
     pub was_repaired: bool,
 }
 
@@ -114,7 +116,8 @@ pub(crate) struct MetadataLog {
     directory: PathBuf,
     files: [File; 2],
     header: FileHeader,
-    /// The chain fields of the next frame, which will be written at byte `position`.
+    /// The file nonce, sequence number and preceding CRC to store with the next batch, which will be written at byte
+    /// `position`.
     next: ChainLink,
     position: u64,
     next_index: i64,
@@ -135,8 +138,8 @@ impl MetadataLog {
         Ok(io.read_dir(directory).await?.iter().any(|entry| NAMES.contains(&entry.name.as_str())))
     }
 
-    /// Returns the size in bytes of the larger accessible mirror, which is how much a repair of the other mirror
-    /// writes.
+    /// Returns the size in bytes of the larger of the log's two copies, ignoring an inaccessible one. Repairing the
+    /// other copy writes this much.
     pub(crate) async fn max_mirror_bytes(io: &Io, directory: &Path) -> u64 {
         let mut max = 0;
         for name in NAMES {
@@ -146,7 +149,8 @@ impl MetadataLog {
         max
     }
 
-    /// Opens the log in `directory`, creating both if necessary, and repairs each mirror from the other.
+    /// Opens the log in `directory`, creating the log and the directory if necessary. Repairs each of the log's two
+    /// copies from the other.
     ///
     /// # Errors
     /// If acknowledged records are lost, or on an I/O error.
@@ -290,13 +294,15 @@ impl MetadataLog {
         Ok(self.last_index())
     }
 
-    /// Durably writes to one mirror, retrying on resource exhaustion. Failing instead could leave the batch complete in
-    /// the other mirror, at a position that the next batch would reuse.
+    /// Durably writes to one of the log's two copies, retrying while disk space or another resource is exhausted.
+    /// Giving up is unsafe: the other copy may already hold this batch, and the next batch would be written at the same
+    /// position.
     async fn write(&self, mirror: &File, bytes: Bytes) -> io::Result<()> {
         mirror.write_durable_retrying(&self.io, self.position, bytes).await
     }
 
-    /// Returns false if either mirror has been unlinked. Data written to such a file is lost when the process exits.
+    /// Returns false if either of the log's two files has been unlinked. Data written to such a file is lost when the
+    /// process exits.
     pub(crate) fn files_exist(&self) -> bool {
         self.files.iter().all(File::is_linked)
     }
@@ -308,8 +314,8 @@ impl MetadataLog {
         }
     }
 
-    /// Preallocates both files up to `end` plus at least one spare step, so that topics can still be deleted on a full
-    /// disk. Falls back to exactly `end` if space is short.
+    /// Preallocates both log files to at least `GROWTH_BYTES` beyond `end`, so that a topic deletion can still be
+    /// recorded on a full disk. Falls back to exactly `end` if space is short.
     async fn grow(&mut self, end: u64) -> io::Result<()> {
         match self.allocate((end + GROWTH_BYTES).next_multiple_of(GROWTH_BYTES)).await {
             Err(error) if DiskFault::exhausted(&error).is_some() => self.allocate(end).await,
@@ -392,8 +398,8 @@ impl MetadataLog {
     }
 }
 
-/// Reconstructs the newest generation of the log from all its files, including a `.new` file that has not been renamed
-/// yet.
+/// Reconstructs the log from all copies written by its latest compaction, including a `.new` file that has not been
+/// renamed yet.
 fn merge_mirrors(
     directory: &Path,
     finals: &[Option<(File, MirrorContents)>; 2],
@@ -409,8 +415,9 @@ fn merge_mirrors(
     Ok((header, merged))
 }
 
-/// Returns the generation 1 header from a `.new` file, for the case where creation renamed only one mirror and that
-/// mirror is corrupt. Nothing was acknowledged at that point. In later generations both final names exist.
+/// Finds the file header after a crash during the log's creation, when only one of the two copies got its final name
+/// and that copy is corrupt. The header then comes from the other copy's `.new` file, which is safe because nothing was
+/// acknowledged yet. The case cannot arise later, when both final names exist.
 fn first_generation_header(
     finals: &[Option<(File, MirrorContents)>; 2],
     pending: &[Option<(File, MirrorContents)>; 2],
@@ -435,8 +442,8 @@ async fn remove(io: &Io, path: &Path) -> Result<(), MetadataLogError> {
     }
 }
 
-/// Opens, locks and reads a mirror. Returns `None` if it does not exist. The lock guarantees that no write of a dead
-/// process is pending.
+/// Opens, locks and reads one copy of the log. Returns `None` if it does not exist. A killed process keeps the lock
+/// until its writes complete, so the file cannot change after it is read.
 async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, MirrorContents)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::ReadWrite).await {
@@ -479,7 +486,7 @@ async fn read_chunk(io: &Io, file: &File, length: usize, copy: &mut MirrorConten
     let start = copy.bytes.len();
     let end = round_up(length).min(start + CHUNK_BYTES);
     let read = async || file.read_skipping_bad_blocks(io, start as u64, end - start).await;
-    let (bytes, unreadable) = retry_on_exhaustion(io, "a read of the metadata log", read).await?;
+    let (bytes, unreadable) = retry_on_exhaustion(io, "reading the metadata log", read).await?;
     copy.bytes.extend_from_slice(&bytes);
     copy.unreadable_to = unreadable.last().map_or(copy.unreadable_to, |block| *block as usize + BLOCK);
     // Pad a short read with zeros.
@@ -498,8 +505,8 @@ async fn lock(io: &Io, file: &File, path: &Path) -> Result<(), MetadataLogError>
     Ok(())
 }
 
-/// Durably creates and locks the `.new` file of mirror `which` with `content`. Preallocates it to `capacity` bytes if
-/// the disk has space.
+/// Durably creates and locks the `.new` file, holding `content`, that will replace copy `which` (0 or 1) of the log.
+/// Preallocates it to `capacity` bytes if the disk has space.
 async fn write_new(
     io: &Io,
     directory: &Path,
@@ -535,11 +542,11 @@ async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 
     Ok([write_new(io, directory, 0, content, 0).await?, write_new(io, directory, 1, content, 0).await?])
 }
 
-/// Completes a compaction after the first mirror has been renamed. That rename cannot be undone, so each step is
-/// retried on resource exhaustion.
+/// Completes a compaction after the first of the log's two files has been replaced. That cannot be undone, so each
+/// remaining operation is retried while disk space, file descriptors or memory are exhausted.
 async fn finish_renames(io: &Io, directory: &Path) -> io::Result<()> {
     let (from, to) = (directory.join(NEW_NAMES[1]), directory.join(NAMES[1]));
-    let description = "a compaction of the metadata log";
+    let description = "compacting the metadata log";
     retry_on_exhaustion(io, description, async || io.sync_dir(directory).await).await?;
     retry_on_exhaustion(io, description, async || io.rename(&from, &to).await).await?;
     retry_on_exhaustion(io, description, async || io.sync_dir(directory).await).await
@@ -552,8 +559,8 @@ async fn install(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2],
     Ok(files)
 }
 
-/// Makes one mirror match the recovered log. A mirror that differs is replaced. One that matches is flushed, because
-/// the data read may be only in a volatile cache.
+/// Makes one of the two log files match the recovered log. A file that differs is replaced. One that matches is
+/// flushed, because the data read may be only in a volatile cache.
 async fn repair(
     io: &Io,
     directory: &Path,

@@ -33,8 +33,8 @@ pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 /// The value of the term field that marks a batch as holding `RaftLogRecord`s. Single-node batches have 0 and hold
 /// metadata records directly.
 const RAFT_BATCH_TERM: i32 = 1;
-/// After a snapshot, the latest entries stay in memory for slightly lagging nodes, up to the snapshot threshold divided
-/// by this.
+/// Limits the entries kept in memory after a snapshot, which let slightly lagging nodes catch up without it. The limit
+/// is the log growth in bytes that triggers a snapshot, divided by this number.
 const RETAINED_ENTRIES_DIVISOR: u64 = 4;
 /// Delay between attempts to write a snapshot that Raft requires in order to continue.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -62,12 +62,14 @@ pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u6
 /// One record in a quorum member's on-disk log.
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::quorum) enum RaftLogRecord {
-    /// The directory's identity. Always the first record (bootstrap F0: durable before anything is sent).
+    /// The node id, directory id and initial controller list. Always the first record, and durable before any message
+    /// is sent (rule F0 of the bootstrap model).
     Identity(Identity),
     Bootstrap(BootstrapRecord),
-    /// An incarnation with this id has started on the directory.
+    /// A broker process with this incarnation id has started on the data directory.
     Started(Uuid),
-    /// This incarnation's registration is in the metadata, so earlier incarnations can be forgotten.
+    /// The broker process with this incarnation id has registered with the controller, so the ids of earlier processes
+    /// can be forgotten.
     Registered(Uuid),
     /// Raft's hard state: term, vote and commit index. The commit index refers to an entry written before this record.
     Vote(u64, u64, u64),
@@ -75,15 +77,17 @@ pub(in crate::quorum) enum RaftLogRecord {
     /// A snapshot replaces the entries up to this (index, term). Its contents follow as `Records`.
     Snapshot(u64, u64),
     Records(Bytes),
-    /// The cluster epochs, one for each `force-standalone`. The stored bootstrap record belongs to the last.
+    /// One random id for each `force-standalone` recovery in the cluster's history, oldest first. The stored bootstrap
+    /// record was created by the last.
     ClusterEpochs(Vec<u32>),
-    /// The bootstrap record can never reach a majority, so it may be aborted (bootstrap F6).
+    /// Too many initial voters are lost for the new cluster to ever reach a majority, so an operator may abort the
+    /// bootstrap (rule F6 of the bootstrap model).
     BootstrapFailed,
     /// The last committed index that each other voter has reported as durable, by Raft id. Used to detect restored
     /// disks.
     PeerProgress(BTreeMap<u64, u64>),
-    /// Part of the image at this offset, saved when the disk was marked as restored. Only disaster recovery reads it,
-    /// and the next snapshot drops it.
+    /// One chunk of the metadata as of this offset, saved by the `mark-restored` command in case no other copy
+    /// survives. Only disaster recovery reads it, and the next snapshot drops it.
     SavedImage(u64, Bytes),
 }
 variants!(RaftLogRecord {
@@ -125,7 +129,8 @@ pub(in crate::quorum) struct PersistentState {
     pub bootstrap_failed: bool,
     /// The last durable committed index of each other voter; see [`RaftLogRecord::PeerProgress`].
     pub peer_progress: BTreeMap<u64, u64>,
-    /// The last incarnation known to be registered, and all later ones.
+    /// The ids of the broker processes that ran on this data directory: the last one known to have registered, and all
+    /// later ones.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
     /// Index and term of the entry just before `entries`.
@@ -297,8 +302,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Discards the vote and all entries, in order to join the cluster epoch created by another node's
-    /// `force-standalone`.
+    /// Discards the Raft vote and all entries, in order to rejoin the cluster after an operator ran `force-standalone`
+    /// on another node.
     pub(in crate::quorum) async fn join_cluster_epoch(
         &mut self,
         bootstrap: BootstrapRecord,
@@ -308,8 +313,8 @@ impl RaftLog {
         self.reset(self.persistent.header_records()).await
     }
 
-    /// Discards all entries and takes a new directory id, so that the node loses its vote and its broker leaves every
-    /// ISR and ELR. Saves `image` for disaster recovery.
+    /// Discards all entries and takes a new directory id. The cluster then treats the disk as a new one, so the node
+    /// loses its quorum vote and leaves every ISR and ELR. Saves `image` for disaster recovery.
     pub(in crate::quorum) async fn replace_directory_id(
         &mut self,
         directory_id: Uuid,
@@ -325,7 +330,8 @@ impl RaftLog {
         self.reset(log_records).await
     }
 
-    /// Rewrites the log to start a new cluster epoch from `image`, advancing the term by `terms`.
+    /// Rewrites the log so that this node continues as the only voter from a snapshot of `image`. Advances the Raft
+    /// term by `terms`.
     pub(in crate::quorum) async fn force_standalone(
         &mut self,
         bootstrap: BootstrapRecord,
@@ -360,7 +366,7 @@ impl RaftLog {
         image_of(offset, records.into_iter())
     }
 
-    /// Takes the snapshot read at startup, as a sequence of parts.
+    /// Takes the metadata snapshot read at startup, as a sequence of chunks.
     pub(in crate::quorum) fn take_snapshot(&mut self) -> impl Iterator<Item = SnapshotPart> + use<> {
         self.persistent.saved_image = Default::default();
         let ((index, term), count) = (self.persistent.base, self.persistent.snapshot.len() as u32);
@@ -419,7 +425,7 @@ impl RaftLog {
                 .entries
                 .drain(..=last_dropped)
                 .next_back()
-                .expect("the drained range must include the entry just found");
+                .expect("trimming the in-memory Raft log must remove at least one entry");
             self.persistent.base = (last.index, last.term);
         }
         Ok(())
@@ -486,7 +492,7 @@ impl RaftLog {
     pub(in crate::quorum) async fn append(&mut self, log_records: Vec<RaftLogRecord>) -> io::Result<()> {
         for (count, payload) in batches_of(&log_records) {
             let append = async || self.files.append(RAFT_BATCH_TERM, count, payload.clone()).await;
-            retry_on_exhaustion(&self.io, "a write to the metadata log", append).await?;
+            retry_on_exhaustion(&self.io, "writing to the metadata log", append).await?;
         }
         log_records.into_iter().for_each(|log_record| {
             self.persistent.add(log_record).expect("records written to the Raft log must be valid for replay")
@@ -533,8 +539,11 @@ impl RaftLog {
 
 impl Storage for RaftLog {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let bootstrap =
-            self.persistent.bootstrap.as_ref().expect("bootstrap F4: Raft must not start without a bootstrap record");
+        let bootstrap = self
+            .persistent
+            .bootstrap
+            .as_ref()
+            .expect("Raft was started before the cluster's initial voters were known (model rule: bootstrap F4)");
         let voters = bootstrap.voters.values().copied().map(raft_id).collect();
         Ok(RaftState::new(self.persistent.hard_state.clone(), ConfState { voters, ..ConfState::default() }))
     }
@@ -568,8 +577,8 @@ impl Storage for RaftLog {
         Ok(self.persistent.last_index())
     }
 
-    /// Returns only the snapshot's index and term, which a voter's image must reach. The contents are transferred
-    /// outside of Raft.
+    /// Returns a Raft snapshot that has only an index and a term. The metadata itself is sent outside of Raft; the
+    /// receiver accepts this snapshot once its metadata has reached that index.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let mut snapshot = Snapshot::default();
         (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.persistent.base;

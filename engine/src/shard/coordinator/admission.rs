@@ -39,7 +39,7 @@ impl WaitQueue {
 pub(super) struct RegexLookups {
     /// Heartbeats that are blocked until their regex is resolved.
     blocking: RefCell<VecDeque<QueuedRequest>>,
-    /// Background refreshes for groups that meanwhile keep using the previous result.
+    /// Regexes to resolve again in the background. Their groups use the previously matched topics until then.
     background: RefCell<VecDeque<(PartitionId, RegexLookup)>>,
     notify: Notify,
 }

@@ -1,7 +1,7 @@
 //! Loads a coordinator by replaying its partition's log into a new state machine.
 //!
-//! Invariant: only the most recently started load of a slot may install its state machine. This module does not
-//! interpret the records.
+//! Invariant: if several loads of one partition overlap, only the most recently started one may install its state
+//! machine. This module does not interpret the records.
 
 use std::io;
 use std::rc::Rc;
@@ -19,12 +19,12 @@ use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 
-/// Poll interval of a load that is waiting for the rest of the log to be committed.
+/// How often a loading coordinator checks whether the rest of its log has been committed.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Delay before a load retries a failed log read.
+/// Delay before a loading coordinator retries a failed read of its log.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Failed reads after which a load skips a segment whose file is missing, so that the remaining groups or transactions
-/// become available.
+/// Number of failed reads after which a loading coordinator skips a segment whose file is missing, so that the
+/// remaining groups or transactions become available.
 const MAX_LOAD_ATTEMPTS: usize = 3;
 
 impl Coordinators {

@@ -123,8 +123,8 @@ impl MarkerSender {
     }
 }
 
-/// Returns true if a marker write must be retried. A partition that has seen a newer epoch has nothing left of this
-/// transaction to end.
+/// Returns true if a transaction marker write that returned `error` must be retried. Fencing errors are not retried:
+/// the partition has seen a newer producer or coordinator epoch, so this marker is obsolete.
 fn should_retry(error: ErrorCode) -> bool {
     match error {
         ErrorCode::None => false,

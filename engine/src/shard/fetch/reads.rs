@@ -13,12 +13,13 @@ use crate::record::batches;
 use crate::shard::message::{Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
 use crate::shard::purgatory::PendingAwait;
 
-/// A read stops returning records after this many partitions whose first batch exceeded the remaining byte limit.
+/// Limits wasted disk reads in a fetch. Once this many partitions had a first batch too large for the space left in the
+/// response, the remaining partitions return no records.
 const MAX_MISSES: usize = 4;
 
 /// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which
-/// clients retry. A timestamp lookup decompresses a batch, possibly to a thousand times its size, and delays other
-/// requests.
+/// clients retry. The limit keeps timestamp lookups from delaying other requests: each decompresses a batch, possibly
+/// to a thousand times its size.
 const LIST_OFFSETS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Fetcher {
@@ -207,8 +208,8 @@ impl Fetcher {
     }
 }
 
-/// Returns an error if the log, or the record at `offset`, was deleted during a read. A deleted log's paths may now
-/// belong to a new topic of the same name. If the start offset has passed `offset`, the read may have silently skipped
+/// Returns an error if the log, or the record at `offset`, was deleted during a read. The result of that read is
+/// unusable: it may come from the files of a new topic with the same name, or may have silently skipped the deleted
 /// records.
 fn check_not_deleted(log: &SharedLog, offset: i64) -> Option<ErrorCode> {
     let log = log.borrow();

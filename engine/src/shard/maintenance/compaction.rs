@@ -59,8 +59,8 @@ impl Compactor {
         }
     }
 
-    /// Counts `bytes` appended to a compacted log. Compaction stops yielding to producers when it falls behind this
-    /// count.
+    /// Counts `bytes` appended to a compacted log. Compaction normally slows down in favor of producers, and uses this
+    /// count to stop doing so when it cannot keep up with them.
     pub(in crate::shard) fn record_dirtied(&self, bytes: u64) {
         self.dirtied_bytes.set(self.dirtied_bytes.get() + bytes);
     }
@@ -206,8 +206,9 @@ impl Compactor {
         }
     }
 
-    /// Pauses compaction to delete the files of replaced segments for at least one time slice, so that a pass needs
-    /// little more than one segment of extra disk space.
+    /// Deletes the files of segments that compaction has replaced, so that a pass needs little more than one segment of
+    /// extra disk space. Compaction pauses for one round of deletion; any remaining files are deleted in the
+    /// background.
     async fn delete_replaced_segments(&self, log: &SharedLog) {
         self.set_compacting(log);
         // Also delete segments that retention has expired meanwhile: housekeeping may not get to them before the next
@@ -227,7 +228,8 @@ impl Compactor {
         guard
     }
 
-    /// Sets whether the log is being compacted, and marks it dirty so that checkpoints record its changed segments.
+    /// Called when compaction of the log starts or stops. Marks the log as changed, so that the next checkpoint records
+    /// its segments, and wakes tasks that wait for the compaction.
     fn set_compacting(&self, log: &SharedLog) {
         let mut state = log.borrow_mut();
         self.store.dirty_logs.mark_dirty(log, &mut state);

@@ -1,7 +1,7 @@
-//! Handles DeleteRecords and reports log sizes.
+//! Handles DeleteRecords.
 //!
-//! Invariant: a new log start offset is durable in the journal before any client sees it, and it never decreases. The
-//! data itself is deleted later, in whole segments, by housekeeping.
+//! Invariant: a new log start offset is durable in the journal before any client sees it, and it never decreases. A
+//! background task deletes the data itself later, in whole segments.
 
 use std::rc::Rc;
 

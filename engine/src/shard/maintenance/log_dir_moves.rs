@@ -37,11 +37,11 @@ const RATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval while waiting for readers to finish with a moved log's old directory, or for obsolete files to be
 /// deleted.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of polls that a move waits for a checkpoint to release obsolete files. After that they are copied
-/// too.
+/// How many times a log directory move polls for the log's obsolete files to be deleted, which happens after the next
+/// checkpoint. After that, the move copies those files too.
 const MAX_OBSOLETE_FILE_POLLS: usize = 100;
-/// How many times the final phase of a move may be postponed because the log grew too much. After that the log is
-/// paused for as long as the remaining copy takes.
+/// How many times a move may postpone switching a log to its new directory because too much new data remains to be
+/// copied. After that, the log is paused for as long as the remaining copy takes.
 const MAX_POSTPONEMENTS: usize = 5;
 
 /// A requested move of a partition to another data directory.
@@ -66,7 +66,7 @@ pub(crate) struct Moves {
     last_number: Cell<u64>,
     /// The partition being copied and its destination directory. Only the move task may touch that copy.
     copying: Cell<Option<(PartitionId, usize)>>,
-    /// The partition whose log is paused for the final phase of its move.
+    /// The partition whose log is paused while its last data is copied and it switches to the new directory.
     finishing: Cell<Option<PartitionId>>,
     max_disk: Option<MaxDisk>,
 }

@@ -1,8 +1,9 @@
 //! Enforces time and size retention in the background.
 //!
-//! All logs are checked every `log.retention.check.interval.ms`. A log is also checked after each drain, so that
-//! `retention.bytes` holds at any write rate. [`crate::log::maintenance::retention`] computes the new log start offset,
-//! this module writes it to the journal, and housekeeping deletes the files.
+//! All logs are checked every `log.retention.check.interval.ms`. A log is also checked whenever records are written
+//! from the journal to its segments, so that `retention.bytes` holds at any write rate.
+//! [`crate::log::maintenance::retention`] computes the new log start offset, this module writes it to the journal, and
+//! the housekeeping task deletes the files.
 //!
 //! A wrong clock must not delete recent records. Nothing expires by age until the wall clock has run without a jump for
 //! one check interval (at most five minutes). If startup finds the clock behind the last trusted time, or far ahead of
@@ -16,8 +17,9 @@ use crate::log::maintenance::retention;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::housekeeping::Housekeeper;
 
-/// Upper limit on how long the clock must run without a jump to be trusted. Applies when the retention check interval
-/// is long, because compaction also waits for the clock.
+/// Upper limit on how long the wall clock must run without a jump before it is used to expire data. The period is
+/// normally one retention check interval. It is capped so that a long interval does not delay compaction, which needs a
+/// reliable clock too.
 const MAX_STABILITY_PERIOD: Duration = Duration::from_mins(5);
 
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.

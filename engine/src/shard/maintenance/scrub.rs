@@ -18,7 +18,7 @@ use crate::shard::context::ShardContext;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;
 
-/// The corrupt offset ranges found by the latest scrub of each partition.
+/// The corrupt offset ranges found by the latest background checksum verification of each partition.
 type CorruptRanges = BTreeMap<PartitionId, Vec<Range<i64>>>;
 
 /// Pause after a read error, and interval between config checks while scrubbing is disabled.
@@ -64,7 +64,8 @@ impl Scrubber {
         }
     }
 
-    /// Scrubs each log once, at a rate that finishes within half of `interval`. Returns the bytes read.
+    /// Verifies the checksums of each log once, at a rate that finishes within half of `interval`. Returns the bytes
+    /// read.
     async fn scrub_all(&self, interval: Duration, corruption: &mut CorruptRanges) -> u64 {
         let yield_budget = YieldBudget::new(&self.context.io);
         // Hold ids rather than logs: a scrub takes days, and topics may be deleted meanwhile.
@@ -99,7 +100,7 @@ impl Scrubber {
         limiter.total_bytes()
     }
 
-    /// Scrubs one log and returns the corrupt offset ranges that could not be repaired.
+    /// Verifies the checksums of one log and returns the corrupt offset ranges that could not be repaired.
     async fn scrub_log(&self, log: &SharedLog, limiter: &mut RateLimiter, bytes_per_second: u64) -> Vec<Range<i64>> {
         let (mut found, mut tried, mut offset) = (Vec::new(), Vec::new(), log.borrow().log_start_offset());
         while !self.context.is_shutting_down() && !log.borrow().is_deleted() {

@@ -1,6 +1,6 @@
 //! Appends validated batches, and completes produce requests once the batches are on stable storage.
 //!
-//! Invariant: a response is sent only when its records and all earlier journal commit groups are committed. The
+//! Invariant: a response is sent only when its records are committed and all earlier journal writes are durable. The
 //! exceptions are acks=0 and `durability=relaxed`.
 
 use std::rc::Rc;
@@ -84,8 +84,8 @@ impl Shard {
         }
     }
 
-    /// Rejects a batch with a retriable error, and records the rejection in the partition because the producer will
-    /// resend the batch.
+    /// Rejects a batch with a retriable error. The partition remembers the rejection, so that the producer's later
+    /// batches cannot be appended before the retry.
     pub(super) fn reject_retriable(&self, part: &message::ProducePart, error: ErrorCode) -> Produced {
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&part.id) {
             partition.record_rejection(part);
@@ -117,8 +117,8 @@ impl Shard {
         }
     }
 
-    /// Task that applies each durable commit group to its partitions and completes the requests waiting for it. Never
-    /// returns.
+    /// Task that, after each journal flush, marks the flushed batches as durable in their partitions and completes the
+    /// requests waiting for them. Never returns.
     pub(in crate::shard) async fn apply_durable_commit_groups(&self) {
         loop {
             let durable = self.context.journal.next_durable().await;

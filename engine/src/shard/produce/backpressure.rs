@@ -1,4 +1,5 @@
-//! Backpressure: appends wait for disk quota, journal space, and memory for undrained records.
+//! Backpressure: appends wait for disk space, for journal space, and for memory to hold the records until they are
+//! written to segments.
 //!
 //! The whole produce queue waits while its head does, which preserves each connection's batch order.
 //!
@@ -21,11 +22,13 @@ use crate::shard::storage::data_dirs::DirAssignment;
 /// How often queued requests are checked for timeouts while the head of the queue is blocked.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// With several data directories, the maximum wait for disk quota. Short, because the wait also blocks writes to the
-/// other disks. After a timeout, batches for that directory are rejected immediately until quota is granted.
+/// With several data directories, how long a batch waits for its shard to be granted more disk space. Short, because
+/// the wait also blocks writes to the other disks. After a timeout, batches for that directory are rejected immediately
+/// until space is granted.
 const QUOTA_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Tracks how long a leader has been out of capacity, which limits how long further batches wait.
+/// Tracks how long appends have been timing out for want of disk space or memory, so that further batches fail
+/// immediately once the shortage has lasted too long.
 #[derive(Default)]
 pub(crate) struct Backpressure {
     /// The start of the current streak of timed-out waits for space, and the time of the latest timeout.
@@ -33,9 +36,10 @@ pub(crate) struct Backpressure {
 }
 
 impl Shard {
-    /// Like [`Shard::wait_for_capacity`], for a produced batch. In a cluster, batches stop waiting once no space has
-    /// been available for `replica.lag.time.max.ms`. The rejections move leadership to a replica that has space
-    /// (replication R24: a leader that cannot store may hand over).
+    /// Waits for the disk space and memory to append a produced batch, like [`Shard::wait_for_capacity`]. In a cluster,
+    /// batches are rejected without waiting once the shortage has lasted `replica.lag.time.max.ms`. A rejection counts
+    /// as a disk problem, which makes the leader hand over to a replica that has space (replication R24: a leader that
+    /// cannot store may hand over).
     pub(super) async fn wait_as_leader(
         self: &Rc<Shard>,
         id: PartitionId,
@@ -113,8 +117,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns true if `size` bytes fit into the quota of the partition's data directory, or if the partition does not
-    /// exist.
+    /// Returns true if this shard's share of the free space in the partition's data directory covers `size` bytes, or
+    /// if the partition does not exist.
     pub(super) fn has_disk_quota(&self, id: PartitionId, size: usize) -> bool {
         self.context.with_data_dir(id, |assignment| assignment.has_quota(size)).unwrap_or(true)
     }

@@ -28,8 +28,8 @@ use crate::shard::message::{Origin, Produce, ProducePart, Produced};
 use crate::shard::partition::BatchRules;
 use crate::shard::reply::ReplyTo;
 
-/// Minimum time allowed for a slow path validation, even past the request's deadline. Otherwise, with many large
-/// batches queued, each would time out just before it finished.
+/// Minimum time allowed for validating a large or slow batch, even past the request's deadline. Without it, each batch
+/// in a long queue would start close to its deadline and time out, and none would succeed.
 const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
 
 /// A produce request being processed, with the per-partition results so far.
@@ -56,16 +56,17 @@ type PendingValidation = Pin<Box<dyn Future<Output = ValidationOutcome>>>;
 /// The outcome of a batch validation.
 struct ValidationOutcome {
     verdict: Result<DetachedValidated, Rejected>,
-    /// CPU cost of the validation, in [`YieldBudget`] units.
+    /// CPU work that the validation took, in the units that [`YieldBudget`] counts to decide when a task must yield.
     cost: usize,
     scratch: Scratch,
 }
 
-/// One partition's batch waiting on the slow path.
+/// A produced batch that was set aside so that it does not delay others: it is very large or slow to validate, or must
+/// follow such a batch.
 struct SlowBatch {
     request: Rc<InFlightProduce>,
     part: usize,
-    /// The partly completed validation, if it was kept.
+    /// The batch's partly completed validation, to be resumed. `None` if validation must start from the beginning.
     check: Option<PendingValidation>,
 }
 
@@ -82,7 +83,7 @@ pub(crate) struct ProduceQueue {
 #[derive(Default)]
 pub(crate) struct SlowPath {
     queues: RefCell<BTreeMap<Origin, VecDeque<SlowBatch>>>,
-    /// Number of batches on the slow path, per connection and partition.
+    /// Number of batches queued here or being processed, per connection and partition.
     waiting: RefCell<BTreeMap<(Origin, PartitionId), usize>>,
     notify: Notify,
     scratch: RefCell<Option<Scratch>>,
@@ -93,7 +94,7 @@ impl SlowPath {
         self.waiting.borrow().contains_key(&(origin, id))
     }
 
-    /// Returns true if the connection has any batch on the slow path.
+    /// Returns true if the connection has an unfinished batch in this queue of large or slow batches.
     fn contains_origin(&self, origin: Origin) -> bool {
         let first = PartitionId { topic_id: Uuid::ZERO, partition: i32::MIN };
         self.waiting.borrow().range((origin, first)..).next().is_some_and(|((other, _), _)| *other == origin)
@@ -116,7 +117,8 @@ impl SlowPath {
         let following = queues.range((Bound::Excluded(last), Bound::Unbounded)).next();
         let origin = *following.or_else(|| queues.iter().next())?.0;
         let queue = queues.get_mut(&origin).expect("the connection was just found in the map");
-        let next = queue.pop_front().expect("a connection's slow path queue is removed when it becomes empty");
+        let next =
+            queue.pop_front().expect("a connection's queue of slow batches must be removed when it becomes empty");
         if queue.is_empty() {
             queues.remove(&origin);
         }
@@ -139,7 +141,7 @@ impl SlowPath {
     fn finish(&self, origin: Origin, id: PartitionId) {
         let mut waiting = self.waiting.borrow_mut();
         let count =
-            waiting.get_mut(&(origin, id)).expect("a batch leaving the slow path must have been counted on entry");
+            waiting.get_mut(&(origin, id)).expect("a finished slow batch must have been counted when it was queued");
         *count -= 1;
         if *count == 0 {
             waiting.remove(&(origin, id));
@@ -166,8 +168,9 @@ impl Shard {
         }
     }
 
-    /// Validates and appends one partition's batch, or moves it to the slow path. Returns the CPU cost beyond that
-    /// already charged for its wire size.
+    /// Validates and appends one partition's batch, or moves it to the separate queue for large or slow batches.
+    /// Returns the extra CPU work done, such as decompression, which the caller counts to decide when to yield. The
+    /// caller has already counted the batch's wire size.
     async fn process_part(self: &Rc<Shard>, request: &Rc<InFlightProduce>, part: usize) -> usize {
         let input = &request.produce.parts[part];
         if self.slow_path.contains(request.produce.origin, input.id) {
@@ -217,7 +220,8 @@ impl Shard {
         }
     }
 
-    /// Task that validates and appends the batches on the slow path. Never returns.
+    /// Task that validates and appends the batches that were too large or too slow to validate for the main produce
+    /// queue. Never returns.
     pub(in crate::shard) async fn run_slow_path(self: Rc<Shard>) {
         let mut last = Origin::default();
         loop {
@@ -270,7 +274,8 @@ impl Shard {
         future::or(async { Some(check.await) }, timeout).await
     }
 
-    /// Fails with `REQUEST_TIMED_OUT` the requests in the queue and on the slow path whose deadline has passed.
+    /// Fails with `REQUEST_TIMED_OUT` all queued produce requests whose deadline has passed, including batches set
+    /// aside as large or slow.
     pub(super) fn expire_queued(&self) {
         if planted!(QueueWaitsForItsHead) {
             return;

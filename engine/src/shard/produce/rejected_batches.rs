@@ -19,8 +19,8 @@ use crate::log::producers::state::IncomingBatch;
 use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
 
-/// Maximum number of batches after a rejected one that get a retriable error. Further ones are reported as out of
-/// order, because the log may really have lost their predecessors.
+/// After a producer's batch is rejected, this many of its following batches get a retriable error. Further ones get
+/// `OUT_OF_ORDER_SEQUENCE_NUMBER`, because the sequence gap may then mean that the log really lost records.
 const MAX_HELD_BACK: u8 = 4;
 
 /// Tracks, per producer, the first batch that a partition rejected with a retriable error, so that later batches cannot
@@ -30,8 +30,8 @@ pub(crate) struct Rejections {
     memory: ProducerMemory,
 }
 
-/// Maps a producer id to its epoch, the lowest rejected sequence, the number of later batches seen since, and its slot
-/// in the producer state memory.
+/// Maps a producer id to its epoch, the lowest rejected sequence, the number of later batches seen since, and its
+/// handle in the LRU list that limits producer state memory.
 #[derive(Default)]
 struct RejectedSequences(BTreeMap<i64, (i16, i32, u8, LruHandle)>);
 

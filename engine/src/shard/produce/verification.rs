@@ -23,7 +23,7 @@ struct Entry {
     slot: LruHandle,
 }
 
-/// Outstanding guards by producer id.
+/// The transaction verification guards (KIP-890) issued and not yet used, by producer id.
 #[derive(Default)]
 struct Entries(BTreeMap<i64, Entry>);
 
@@ -86,7 +86,7 @@ impl Verifications {
         guard
     }
 
-    /// Invalidates every guard issued so far.
+    /// Invalidates every transaction verification guard issued so far.
     pub(crate) fn invalidate_all(&mut self) {
         self.issued_before_epoch = self.issued;
         std::mem::take(&mut self.entries.borrow_mut().0)
@@ -100,8 +100,9 @@ impl Verifications {
         }
     }
 
-    /// Checks a batch that would open a transaction. `known` is true if the partition has state for the producer. In
-    /// that case the sequence was already validated, and any lower sequence seen here belonged to a duplicate.
+    /// Checks that a batch that would open a transaction has a valid verification guard and has not overtaken an
+    /// earlier batch. The order check is skipped if the partition already has state for the producer (`known`), because
+    /// the regular sequence check has then covered it.
     ///
     /// # Errors
     /// - `NOT_LEADER_OR_FOLLOWER` (retriable) for a guard from an earlier leader epoch.
@@ -127,13 +128,15 @@ impl Verifications {
         Ok(())
     }
 
-    /// Consumes the producer's guard after its transaction has opened.
+    /// Removes the producer's verification guard, which is no longer needed once its transaction is open in the
+    /// partition.
     pub(crate) fn on_transaction_opened(&mut self, producer_id: i64) {
         self.remove(producer_id);
     }
 
-    /// Invalidates the guard of the transaction that a marker has ended, or of an earlier one. If the epoch was
-    /// `bumped`, a guard with the marker's epoch belongs to the next transaction and is kept.
+    /// Invalidates the producer's verification guard after a commit or abort marker, so that a delayed batch cannot
+    /// reopen the transaction. A guard for a later transaction is kept: one with a higher epoch than the marker, or
+    /// with the same epoch if the marker `bumped` it.
     pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
         let has_ended = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
         if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| has_ended(entry.epoch)) {

@@ -153,7 +153,7 @@ impl Shard {
                     partition.name
                 );
                 *filler = replication::filler(gap_end - end);
-                BatchView::parse(filler).expect("a filler batch must parse")
+                BatchView::parse(filler).expect("a placeholder batch built for an offset gap must parse")
             });
             let size = batch.total_size();
             // Like the leader, accept coordinator records and markers on a full disk. Otherwise no group could commit
@@ -192,8 +192,9 @@ impl Shard {
         }
     }
 
-    /// Advances the log start offset to the leader's, but not past the local committed end (replication R19: log start
-    /// <= high watermark). Until it gets there, empty appends are rejected so that the leader repeats them.
+    /// Advances this follower's log start offset to the leader's, but not past its own high watermark (replication R19:
+    /// log start <= high watermark). While it is still below the leader's, appends without records are rejected, so
+    /// that the leader sends its start offset again.
     fn follow_log_start(&self, partition: &Partition, append: &Append) -> NextStep {
         let mut log = partition.log.borrow_mut();
         self.delete_before(&mut log, append.log_start);

@@ -24,16 +24,18 @@ use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
 use crate::shard::Shard;
 
-/// Target size of a frame of appends, in bytes. The next frame is built only when less than this is queued.
+/// Target size of one replication message to a follower, in bytes. The next message is built only when less than this
+/// is waiting to be sent.
 const FRAME_BYTES: usize = 1 << 20;
-/// Bytes counted for each append in addition to its batches.
+/// Estimated per-partition overhead in a replication message, in bytes, on top of the batches.
 const APPEND_OVERHEAD_BYTES: usize = 128;
 /// Bytes read from a segment at a time for a follower that is catching up. A read starts only when less than this is
 /// queued.
 const CATCH_UP_READ_BYTES: usize = 512 << 10;
 /// Delay before a failed log read for a follower is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A throttled read covers this much time at the configured rate, or at least one batch.
+/// Sizes the reads for a throttled follower: each reads as many bytes as the throttle rate allows in this time, and at
+/// least one batch.
 const THROTTLE_STEP: Duration = Duration::from_millis(250);
 /// Maximum pause after a throttled send, however low the rate.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(10);
@@ -73,7 +75,8 @@ enum SendOutcome {
 }
 
 impl Shard {
-    /// Sends in-memory batches of the link's due partitions, for as long as the connection lasts.
+    /// Sends batches that are still in memory to the follower, for each partition queued on `link`. Runs for as long as
+    /// the connection lasts.
     pub(super) async fn send_from_memory(&self, link: &Link) -> io::Result<()> {
         let yield_budget = YieldBudget::new(&self.context.io);
         loop {
@@ -122,8 +125,9 @@ impl Shard {
         ))
     }
 
-    /// Adds an append of `chunks`, the first batches of the range just returned by [`Shard::to_send`]. Returns their
-    /// size in bytes, or `None` if batches are missing.
+    /// Adds the batches in `chunks` to the outgoing `appends` for a follower. They must be the first batches of
+    /// `offsets`, the range just returned by [`Shard::to_send`]. Returns their size in bytes, or `None` if batches are
+    /// missing.
     fn add_append(
         &self,
         link: &Link,

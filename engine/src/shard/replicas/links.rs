@@ -82,7 +82,7 @@ pub(super) struct Link {
     retargeted: Notify,
     is_up: Cell<bool>,
     pub outbox: Outbox,
-    /// Orders the tasks that wait for capacity in the outbox.
+    /// Makes the tasks that wait for space in the send queue proceed in FIFO order.
     senders: FifoLock,
     pub stats: Arc<PeerStats>,
     /// Leader partitions that may have something to send from memory. The next field holds those that must read from
@@ -125,7 +125,8 @@ impl Link {
         self.outbox.wait_until_below(bytes).await;
     }
 
-    /// Queues a partition for sending. Does nothing while disconnected, because a new connection probes all partitions.
+    /// Marks a partition as having data to send to the follower. Does nothing while disconnected, because every
+    /// partition is checked on reconnect anyway.
     pub(super) fn schedule_send(&self, id: PartitionId) {
         if self.is_up.get() {
             self.due.push(id);
@@ -138,8 +139,8 @@ pub(super) struct LeaderLink {
     from: Sender,
     route: Route,
     pub stats: Arc<PeerStats>,
-    /// Until this time, appends that find no space are rejected instead of waiting. Set after a wait times out, because
-    /// a waiting append blocks the whole connection.
+    /// Until this time, replicated batches are rejected immediately if this follower has no disk space or memory for
+    /// them. Set after a wait for space times out, because waiting blocks every partition on the connection.
     pub no_wait_until: Cell<Instant>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
@@ -211,8 +212,9 @@ impl Shard {
         Some(link)
     }
 
-    /// Points all links at the broker incarnations in `image`. A link with outstanding requests to a fenced broker is
-    /// reconnected, which fails them: that broker may never respond, and its partitions have new leaders.
+    /// Updates the outgoing connections to match the broker registrations in `image`. A connection to a fenced broker
+    /// is also reopened if it has outstanding requests. That fails the requests, which might never get a response, so
+    /// that they can be retried at the new leaders.
     pub(in crate::shard) fn retarget_links(&self, image: &MetadataImage) {
         self.cluster().links.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
@@ -422,8 +424,9 @@ impl Shard {
         cluster.leader_links.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &leader_link));
     }
 
-    /// Sends queued responses and periodic keep-alives. Responses are flushed before each keep-alive, so that a
-    /// keep-alive never overtakes a fencing response.
+    /// Sends this follower's queued responses and periodic keep-alives to the leader. Queued responses always go first:
+    /// one may tell the leader that it has been replaced, and a keep-alive arriving before it would let that leader
+    /// keep serving.
     async fn send_responses(&self, leader_link: &LeaderLink) -> io::Result<()> {
         let (cluster, push) =
             (self.cluster(), |message| leader_link.outbox.push(self.cluster().own, &Frame::Replication(message)));

@@ -89,7 +89,8 @@ impl Shard {
 
     async fn empty_log(self: &Rc<Shard>, log: &SharedLog, start: i64) -> io::Result<()> {
         let id = log.borrow().id;
-        let guard = Log::try_begin(log, Activity::Reset).expect("no activity excludes a reset");
+        let guard = Log::try_begin(log, Activity::Reset)
+            .expect("a log reset must be able to start regardless of other work on the log");
         self.store.drained.wait_until(|| (!self.compactor.is_compacting(id)).then_some(())).await;
         self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
         let emptied = truncation::reset(&self.truncator.truncation_context(id), log, start).await;

@@ -1,7 +1,8 @@
-//! Repairs corruption found by a read or by the scrub with data from another replica, while the reader waits.
+//! Repairs corruption with data from another replica. The read or background verification that found it waits
+//! meanwhile.
 //!
-//! Checksum ranges are repaired one at a time. Any replica can be the source, leader or not, because
-//! [`crate::log::maintenance::repair`] verifies the bytes.
+//! The unit of repair is a checksum range: consecutive batches under one CRC. Ranges are repaired one at a time. Any
+//! replica can be the source, leader or not, because [`crate::log::maintenance::repair`] verifies the bytes.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -25,7 +26,7 @@ use crate::shard::message::{RepairRange, Reply, Request};
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
-/// How long to wait for one replica to send a checksum range.
+/// How long to wait for another replica to send its copy of the corrupt batches.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a reader waits for a repair.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,8 +58,8 @@ impl Repairs {
         }
     }
 
-    /// Queues a repair of the checksum range that contains `offset`, and waits until it has been attempted or the wait
-    /// times out.
+    /// Queues a repair of the corrupt batches around `offset` from another replica, and waits until it has been
+    /// attempted or the wait times out.
     pub(in crate::shard) async fn wait_for_repair(&self, id: PartitionId, offset: i64) {
         let Repairs { pending, notify, .. } = self;
         if pending.borrow().len() < MAX_PENDING_REPAIRS && pending.borrow_mut().insert((id, offset)) {
@@ -68,8 +69,8 @@ impl Repairs {
         or(tried, self.context.io.sleep(READER_TIMEOUT)).await;
     }
 
-    /// Task that performs queued repairs. Works round-robin, because readers keep requeuing a range that cannot be
-    /// repaired. Never returns.
+    /// Task that performs queued repairs of corrupt records. It takes them round-robin, so that an unrepairable range,
+    /// which readers keep requeuing, cannot starve the others. Never returns.
     pub(in crate::shard) async fn run_repairs(self: Rc<Self>) {
         let (Repairs { pending, notify, .. }, mut last) = (&*self, None);
         loop {
@@ -155,8 +156,8 @@ impl Repairs {
         partition.replicated.as_ref().filter(|it| it.is_assigned && !it.is_resetting).map(|_| partition.log.clone())
     }
 
-    /// Reads the batches that another replica needs for a repair. Local corruption in that range is not repaired first,
-    /// because the two replicas would wait for each other.
+    /// Reads the batches that another replica needs for a repair. If they are corrupt here too, no local repair is
+    /// started, because each replica would then wait for the other's copy.
     pub(in crate::shard) async fn copy_range(
         &self,
         RepairRange { id, base_offset, end_offset, bytes }: RepairRange,

@@ -85,8 +85,9 @@ impl RpcRequest {
         }
     }
 
-    /// Converts to a shard request. Returns `None` if it adds a partition to a transaction that `image` does not
-    /// contain yet: the coordinator would consider that partition deleted and write no marker to it.
+    /// Converts to a shard request. Returns `None` for an AddPartitions request that names a partition not yet in this
+    /// broker's metadata `image`. If it were accepted, the transaction coordinator would consider that partition
+    /// deleted and write no marker to it.
     pub(super) fn into_request(self, image: &MetadataImage) -> Option<Request> {
         Some(match self {
             RpcRequest::WriteMarkers(parts) => Request::WriteMarkers(parts),

@@ -23,8 +23,8 @@ const NOT_LOADED: ShareRejection = ShareRejection(
 const NOT_AVAILABLE: ShareRejection =
     ShareRejection(ErrorCode::CoordinatorNotAvailable, "The share coordinator is not available.");
 
-/// A request's effect on one share partition: the load id and the state to persist, `None` if nothing changed, or an
-/// error.
+/// A request's effect on one share partition: the state to persist, `None` if nothing changed, or an error. The `u64`
+/// identifies the loaded instance of the share partition, to detect a reload before the write.
 type Change = (PartitionId, Result<Option<(u64, StateWrite)>, ShareRejection>);
 
 impl Shares {

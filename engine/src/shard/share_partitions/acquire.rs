@@ -118,8 +118,8 @@ impl Shares {
         self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_TIMEOUT)
     }
 
-    /// Returns the share partition's load id and next fetch offset, or `None` if nothing can be acquired now. Starts
-    /// loading the share partition on first use.
+    /// Returns the id of the share partition's loaded instance (which changes on reload) and its next fetch offset, or
+    /// `None` if nothing can be acquired now. Starts loading the share partition on first use.
     fn share_offset(
         self: &Rc<Self>,
         id: PartitionId,
@@ -235,7 +235,8 @@ impl Shares {
 /// Batches read from a share partition's log, not yet acquired.
 #[derive(Default)]
 struct ShareLogRead {
-    /// Id of the share partition load for which the read was made.
+    /// Identifies the loaded instance of the share partition, so that this read is discarded if the share partition is
+    /// reloaded meanwhile.
     load: u64,
     offset: i64,
     /// True if the size limit ended the read before the visible end of the log.

@@ -16,7 +16,8 @@ use crate::log::{Log, PartitionId};
 use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
 
-/// Copies the undrained records that startup recovery found into the new journal.
+/// At startup, copies recovered records that are not in segments yet into the new journal, so that the old journal
+/// files can be reused.
 pub(crate) struct Adopter {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
@@ -27,8 +28,8 @@ impl Adopter {
         Adopter { context: context.clone(), store: store.clone() }
     }
 
-    /// Adopts the batches, truncations and corrupt ranges that recovery found after the drained end offset of partition
-    /// `id`.
+    /// Replays into partition `id` what startup recovery found beyond the end of its segments: batches, truncations and
+    /// corrupt ranges. The batches are copied into the new journal.
     pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
         for piece in pieces {
             match piece {
@@ -41,7 +42,7 @@ impl Adopter {
                         .partitions
                         .borrow()
                         .get(&id)
-                        .expect("the partition of an adopted log must exist")
+                        .expect("a partition must exist before its recovered records are replayed")
                         .log
                         .clone();
                     // Check that the directory belongs to this partition. Otherwise the batches would not be found and
@@ -64,17 +65,24 @@ impl Adopter {
         Ok(())
     }
 
-    /// Replays a journaled truncation to `at`, which lies below the log's checkpointed end offset.
+    /// At startup, repeats a truncation to offset `at` that the journal recorded but the last checkpoint does not
+    /// reflect.
     async fn adopt_truncation(&self, id: PartitionId, at: i64) -> io::Result<()> {
-        let log =
-            self.context.partitions.borrow().get(&id).expect("the partition of an adopted log must exist").log.clone();
+        let log = self
+            .context
+            .partitions
+            .borrow()
+            .get(&id)
+            .expect("a partition must exist before its recovered truncation is replayed")
+            .log
+            .clone();
         truncation::replay_truncation(&self.context.io, &self.store.open_segments, &log, at).await?;
         self.store.dirty_logs.mark_dirty(&log, &mut log.borrow_mut());
         Ok(())
     }
 
-    /// Marks the offsets from the log's durable end up to `end` as corrupt. First waits for the records adopted earlier
-    /// to become durable, so that the range excludes them.
+    /// At startup, marks the offsets from the end of the log's durable records up to `end` as corrupt. First waits for
+    /// the records already replayed to become durable, so that they are not marked too.
     async fn adopt_corruption(&self, id: PartitionId, end: i64) {
         self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         self.with_log(id, |log| {
@@ -117,7 +125,13 @@ impl Adopter {
 
     pub(in crate::shard) fn with_log(&self, id: PartitionId, action: impl FnOnce(&mut Log)) {
         let partitions = self.context.partitions.borrow();
-        action(&mut partitions.get(&id).expect("the partition of an adopted log must exist").log.borrow_mut());
+        action(
+            &mut partitions
+                .get(&id)
+                .expect("a partition must exist before startup recovery modifies its log")
+                .log
+                .borrow_mut(),
+        );
     }
 
     pub(crate) fn journal_files_created(&self) -> usize {

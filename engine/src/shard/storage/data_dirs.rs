@@ -19,7 +19,7 @@ use crate::shard::message::{DirUsage, QuotaGrant};
 pub(crate) struct FoundDir {
     /// Index of the data directory.
     pub data_dir: usize,
-    /// True if the directory has the partition's alternate name instead of `<topic>-<partition>`.
+    /// True if the directory is named `@<topic id>-<partition>`, the fallback used when `<topic>-<partition>` is taken.
     pub has_alternate_name: bool,
 }
 
@@ -30,9 +30,9 @@ struct DataDir {
     free_bytes: Cell<u64>,
     /// Bytes that producers may still append to this directory through this shard.
     quota: Cell<u64>,
-    /// Size of the largest batch waiting for quota, in bytes.
+    /// Size of the largest batch that is waiting for this shard to be granted more space in the directory, in bytes.
     requested_bytes: Cell<u64>,
-    /// True if a wait for quota has timed out since the last grant.
+    /// True if a batch has timed out waiting for disk space, and this shard has been granted none since.
     is_starved: Cell<bool>,
     /// True if the disk has no free space and none is about to be freed.
     is_full: Cell<bool>,
@@ -43,8 +43,8 @@ pub(crate) struct DataDirs {
     all: Vec<Rc<DataDir>>,
     /// Number of leading entries of `all` that accept new partitions. The remaining directories are being evacuated.
     active_count: usize,
-    /// Index of the directory that this shard prefers on a tie, so that the shards' first partitions land in different
-    /// directories.
+    /// Index of the directory that this shard chooses for a new partition when several are equally loaded. It varies by
+    /// shard, so that the shards' first partitions land in different directories.
     first: usize,
 }
 
@@ -70,30 +70,31 @@ impl DirAssignment {
         self.dir.is_full.get()
     }
 
-    /// Returns true if a batch of `size` bytes fits into the remaining quota.
+    /// Returns true if a batch of `size` bytes fits into this shard's remaining share of the directory's free space.
     pub(crate) fn has_quota(&self, size: usize) -> bool {
         self.dir.quota.get() >= size as u64
     }
 
-    /// Requests quota for `size` bytes. Returns true if a wait for quota has timed out since the last grant, in which
-    /// case the caller should not wait.
+    /// Asks for this shard to be granted disk space for `size` bytes. Returns true if the caller should not wait for
+    /// it, because an earlier wait timed out and nothing has been granted since.
     pub(crate) fn is_starved_for(&self, size: usize) -> bool {
         self.request_quota(size);
         self.dir.is_starved.get()
     }
 
-    /// Records that a wait for quota timed out.
+    /// Records that a batch timed out waiting for space in this directory, so that later batches fail immediately until
+    /// more is granted.
     pub(crate) fn mark_starved(&self) {
         self.dir.is_starved.set(true);
     }
 
-    /// Requests quota for a batch of `size` bytes. Other batches may use up the grant, so a caller that is still
-    /// waiting must repeat the request.
+    /// Asks for this shard to be granted disk space for a batch of `size` bytes. Other batches may use up the grant, so
+    /// a caller that is still waiting must repeat the request.
     pub(crate) fn request_quota(&self, size: usize) {
         self.dir.requested_bytes.update(|requested_bytes| requested_bytes.max(size as u64));
     }
 
-    /// Deducts an appended batch of `size` bytes from the quota.
+    /// Deducts an appended batch of `size` bytes from this shard's share of the directory's free space.
     pub(crate) fn consume_quota(&self, size: usize) {
         self.dir
             .quota
@@ -213,8 +214,9 @@ impl DataDirs {
         }
     }
 
-    /// Releases half of each directory's quota. Returns, per directory, the remaining quota and the size of the largest
-    /// waiting batch.
+    /// Gives back half of this shard's quota (the bytes it may still append) in each directory, so that it can be
+    /// redistributed among the shards. Returns, per directory, the remaining quota and the size of the largest waiting
+    /// batch.
     pub(super) fn release_quota(&self) -> Vec<DirUsage> {
         let of_dir = |dir: &Rc<DataDir>| {
             dir.quota.update(|quota| quota / 2);
@@ -223,7 +225,8 @@ impl DataDirs {
         self.all.iter().map(of_dir).collect()
     }
 
-    /// Adds the granted quota to each directory. Returns true if any directory has just become full.
+    /// Raises the bytes that this shard may append to each directory by the granted amount. Returns true if any
+    /// directory has just become full.
     pub(super) fn add_quota(&self, grants: &[QuotaGrant]) -> bool {
         assert_eq!(grants.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut became_full = false;

@@ -1,22 +1,25 @@
-//! Tracks the logs that need housekeeping, so that its cost depends on how many logs changed rather than on the
+//! Tracks the logs that need background work, so that its cost depends on how many logs changed rather than on the
 //! partition count.
 //!
-//! Invariant: a log with undrained records is in the `busy` list, and a log with changes missing from the checkpoint is
-//! in the `changed` list. Appends cause such changes only when a record becomes durable, or in the drain that follows.
+//! Invariant: a log with records not yet written to segments is in the `busy` list, and a log with changes missing from
+//! the checkpoint is in the `changed` list. Appends cause such changes only when a record becomes durable, or when it
+//! is later written to its segment.
 
 use std::cell::{Cell, RefCell};
 
 use crate::log::Log;
 use crate::log::partition::{DirtyList, SharedLog};
 
-/// The logs of a shard that need to be drained, pruned or checkpointed.
+/// The logs of a shard with pending background work: records to write to segments, old files to delete, or changes to
+/// checkpoint.
 #[derive(Default)]
 pub(crate) struct DirtyLogs {
-    /// Logs with undrained records or with segments to delete. Examined in every housekeeping round.
+    /// Logs with records to write from the journal to segments, or with segments to delete. The housekeeping task
+    /// examines them on every iteration.
     busy: RefCell<Vec<SharedLog>>,
     /// Logs marked dirty since the last checkpoint.
     changed: RefCell<Vec<SharedLog>>,
-    /// Total segment bytes of all logs, as of the last housekeeping round.
+    /// Total segment bytes of all logs, as last counted by the background housekeeping task.
     bytes: Cell<u64>,
 }
 
@@ -26,7 +29,8 @@ impl DirtyLogs {
         self.mark_dirty(shared, &mut shared.borrow_mut());
     }
 
-    /// Adds a log to both lists unless it is in them already. `log` must be the borrowed contents of `shared`.
+    /// Marks a log as changed, so that background segment writes and the next checkpoint include it. `log` must be the
+    /// borrowed contents of `shared`.
     pub(crate) fn mark_dirty(&self, shared: &SharedLog, log: &mut Log) {
         for (index, list) in [(DirtyList::Housekeeping, &self.busy), (DirtyList::Checkpoint, &self.changed)] {
             if log.join_list(index) {
@@ -35,7 +39,8 @@ impl DirtyLogs {
         }
     }
 
-    /// Returns the logs that need housekeeping, and drops the others from that list.
+    /// Returns the logs with records to write to segments or with segments to delete. Logs with no such work left are
+    /// removed from the `busy` list.
     pub(super) fn busy(&self) -> Vec<SharedLog> {
         let mut busy = self.busy.borrow_mut();
         busy.retain(|log| {
@@ -62,12 +67,13 @@ impl DirtyLogs {
         changed.iter().filter(|log| log.borrow().is_dirty() && !log.borrow().is_deleted()).cloned().collect()
     }
 
-    /// Drops the logs that a newly durable checkpoint fully describes from the `changed` list.
+    /// Called when a checkpoint is durable. Removes from the `changed` list the logs that have no changes beyond that
+    /// checkpoint.
     pub(super) fn on_checkpoint(&self) {
         self.changed.borrow_mut().retain(|log| log.borrow_mut().retain_in_list(DirtyList::Checkpoint));
     }
 
-    /// Drops the logs of deleted topics from both lists.
+    /// Stops tracking the logs of deleted topics.
     pub(super) fn remove_deleted(&self) {
         for list in [&self.busy, &self.changed] {
             list.borrow_mut().retain(|log| !log.borrow().is_deleted());

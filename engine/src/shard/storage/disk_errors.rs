@@ -20,8 +20,8 @@ use crate::shard::context::ShardContext;
 
 /// Delay before retrying after a full disk or an unwritable segment file.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Delay before retrying after running out of file descriptors or memory. Short, because such shortages pass quickly
-/// and producers may be waiting for the drain to free journal space.
+/// Delay before retrying after running out of file descriptors or memory. Short, because such shortages pass quickly,
+/// and producers may be blocked on a full journal until its records are written to segments.
 const SHORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Minimum interval between log messages about ongoing resource exhaustion.
 const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
@@ -32,7 +32,8 @@ const MIN_FREE_INODES: u64 = 16;
 pub(crate) struct DiskHealth {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    /// True if the journal's disk has too little space to drain the journal or to restart.
+    /// True if the journal's disk has too little space to write the journaled records to segments, or to restart the
+    /// broker.
     disk_full: Cell<bool>,
     /// Notified when a disk fills up or the shard stops, so that waiting appends can be rejected.
     notify: Notify,
@@ -54,7 +55,8 @@ impl DiskHealth {
         }
     }
 
-    /// True while the journal's disk has too little space to drain the journal or to restart.
+    /// True while the journal's disk has too little space to write the journaled records to segments, or to restart the
+    /// broker.
     pub(in crate::shard) fn is_disk_full(&self) -> bool {
         self.disk_full.get()
     }
@@ -76,8 +78,9 @@ impl DiskHealth {
     }
 
     /// Returns true if internal records, such as committed offsets, may be appended. They are accepted even on a full
-    /// disk, since the journal files already exist, provided that a restart would still have enough space. They may
-    /// then use twice the memory limit for undrained records, which producers may have exhausted.
+    /// disk, since the journal files are already allocated, provided that a restart would still have enough space. On a
+    /// full disk, records pile up in memory because they cannot be written to segments. Producers may already have
+    /// reached the limit on that memory, so internal records may go up to twice the limit.
     pub(in crate::shard) fn accepts_internal_appends(&self) -> bool {
         let is_running = !self.context.failure.is_set() && !self.context.stopping.get();
         let has_memory = self.store.tails.undrained() < 2 * self.store.tails.undrained_limit();
@@ -115,13 +118,15 @@ impl DiskHealth {
         kept.is_ok()
     }
 
-    /// Reserves the files that the next startup will need. Called at the end of this startup.
+    /// Reserves inodes, so that the next startup can create its files even if the filesystem has run out. Called at the
+    /// end of this startup.
     pub(crate) async fn reserve_startup_files(&self) {
         self.reserve.reserve_inodes().await;
     }
 
-    /// Returns true if the reserved disk space would suffice for a restart now. Undrained bytes count twice, because
-    /// batches may fill as little as half of each journal file.
+    /// Returns true if the disk space set aside for startup would suffice for a restart now. Startup copies all records
+    /// not yet in segments into new journal files. Their size is doubled here, because large batches can leave each
+    /// file half empty.
     fn has_space_to_restart(&self) -> bool {
         let undrained = self.store.tails.undrained_total().bytes();
         self.reserve.held() >= startup_bytes(2 * undrained as u64, self.context.journal.file_bytes())
@@ -132,7 +137,8 @@ impl DiskHealth {
         self.reserve.is_scarce(self.context.shards).await
     }
 
-    /// Returns true if the journal's disk has enough space and inodes for all undrained records.
+    /// Returns true if the journal's disk has enough space and inodes to write all records that are only in the journal
+    /// to their segments.
     async fn has_space_to_drain(&self) -> bool {
         let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
         space.is_ok_and(|space| {
@@ -171,7 +177,7 @@ impl DiskHealth {
     }
 
     /// Handles the result of writing a log's segment. If the error is confined to that log's files, only that log stops
-    /// accepting batches and its drain is retried later. Other errors are returned.
+    /// accepting batches, and the write is retried later. Other errors are returned.
     pub(super) fn handle_log_io_error(&self, log: &SharedLog, result: io::Result<()>) -> io::Result<()> {
         // A full disk that does not hold the journal affects only the logs stored on it.
         let is_elsewhere = !log.borrow().dir().starts_with(self.store.data_dirs.path(self.store.journal_dir));
@@ -194,7 +200,7 @@ impl DiskHealth {
                 }
             }
         }
-        if broken { Ok(()) } else { self.fail_if_fatal("a write to a segment", result) }
+        if broken { Ok(()) } else { self.fail_if_fatal("writing records to a segment file", result) }
     }
 
     /// Fails the shard immediately if `result` is a fatal error, without waiting for concurrent operations that may be

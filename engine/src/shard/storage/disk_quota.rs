@@ -2,11 +2,11 @@
 //!
 //! Every second, shard 0 measures the free space and distributes it to all shards as a quota per data directory. If a
 //! disk has no space left and none is being freed, produce requests to its partitions are rejected until space is
-//! available. Everything else keeps working, because part of each disk is reserved for draining the journals and for
-//! the broker's internal records. Which segments to delete is decided by the `--max-disk` logic.
+//! available. Everything else keeps working, because part of each disk is reserved for writing journaled records to
+//! segments and for the broker's internal records. Which segments to delete is decided by the `--max-disk` logic.
 //!
-//! Invariant: the shards' usage plus their outstanding quota exceeds neither a byte limit nor any disk's capacity. A
-//! producer that writes faster than old segments are deleted therefore waits.
+//! Invariant: the shards' usage plus their unused quota exceeds neither a `--max-disk` byte limit nor any disk's
+//! capacity. A producer that writes faster than old segments are deleted therefore waits.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,7 +29,7 @@ use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// Interval between disk usage checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between disk usage checks while a batch is waiting for quota.
+/// Interval between disk usage checks while a produced batch is waiting for disk space.
 const STARVED_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// One shard's disk usage: the total size of its records in bytes, and details per data directory.
@@ -47,11 +47,12 @@ pub(crate) struct Disk {
     is_known: bool,
     /// Bytes of deleted segments whose files have not been removed yet.
     pub(super) pending_deletion: u64,
-    /// Bytes that the journals will write to this disk even if no more records arrive.
+    /// Bytes that will be written to this disk even if no more records arrive: journaled records not yet in segments,
+    /// and journal files not created yet.
     pending_writes: u64,
-    /// Quota granted to the shards and not used yet, in bytes.
+    /// Bytes that the shards have been allowed to append to this disk and have not used yet.
     pub(super) granted: u64,
-    /// True if a batch is waiting for quota on this disk.
+    /// True if a produced batch is waiting for space on this disk.
     pub(crate) has_waiters: bool,
 }
 
@@ -61,13 +62,14 @@ impl Disk {
         disk_full_threshold(self.space.bytes)
     }
 
-    /// Returns the bytes available to producers, ignoring `--max-disk`. Negative if other writers have used part of the
-    /// reserved space.
+    /// Returns the free bytes available to producers, ignoring `--max-disk`. Excludes pending writes and a safety
+    /// margin kept for the broker's own use. Negative if other writers have used part of that margin.
     fn available_to_producers(&self) -> i64 {
         self.space.bytes_available as i64 - self.pending_writes as i64 - self.reserved_bytes() as i64
     }
 
-    /// Returns the bytes to free so that the space available to producers is as large as the reserved space.
+    /// Returns how many bytes to delete from a nearly full disk. The goal is to give producers as much free space as
+    /// the safety margin that the broker keeps for its own use.
     pub(super) fn shortfall(&self) -> u64 {
         (self.reserved_bytes() as i64 - self.available_to_producers().max(0)).max(0) as u64
     }
@@ -80,7 +82,8 @@ impl Disk {
     }
 }
 
-/// Reports this shard's disk usage and receives its quota. On shard 0, also distributes the quotas of all shards.
+/// Manages this shard's disk quota, the bytes that its producers may still append: reports usage and receives grants.
+/// On shard 0, also divides the free space among all shards.
 pub(crate) struct DiskQuota {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
@@ -88,9 +91,9 @@ pub(crate) struct DiskQuota {
     housekeeper: Rc<Housekeeper>,
     max_disk_enforcer: MaxDiskEnforcer,
     router: Upcall<dyn RequestRouter>,
-    /// Notified when the shard is granted disk quota.
+    /// Notified when this shard is granted a share of the free disk space.
     quota_granted: Notify,
-    /// Notified on shard 0 when any shard needs more quota.
+    /// Notified on shard 0, which divides the free disk space among the shards, when any shard needs more.
     quota_needed: Notify,
 }
 
@@ -115,12 +118,12 @@ impl DiskQuota {
         }
     }
 
-    /// Notified each time this shard receives its quota from shard 0.
+    /// Notified each time shard 0 grants this shard a share of the free disk space.
     pub(in crate::shard) fn quota_granted(&self) -> &Notify {
         &self.quota_granted
     }
 
-    /// Task that periodically measures disk usage and grants quota to all shards. Runs only on shard 0.
+    /// Task that periodically measures the free disk space and divides it among all shards. Runs only on shard 0.
     pub(in crate::shard) async fn run_disk_quota(self: Rc<Self>) {
         if self.context.number != 0 {
             return;
@@ -138,9 +141,9 @@ impl DiskQuota {
         }
     }
 
-    /// Grants quota to the shards. Each gets enough for its waiting batch, or an even share of half the free space if
-    /// that is more; the other half is held back for later requests. A full disk yields no quota. Returns false if a
-    /// waiting batch could not be given enough.
+    /// Divides the free disk space among the shards. Each gets enough for its waiting batch, or an even share of half
+    /// the free space if that is more; the other half is held back for later requests. Nothing is granted on a full
+    /// disk. Returns false if a waiting batch could not be given enough.
     async fn distribute_quota(
         &self,
         disks: &[Disk],

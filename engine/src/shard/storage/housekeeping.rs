@@ -35,24 +35,27 @@ use crate::shard::context::{ShardContext, logs};
 
 /// Interval between checks that the journal and metadata log files have not been deleted externally.
 pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A log with fewer undrained bytes than this is copied forward into the current journal file instead of being drained.
-/// That costs one write for many logs, rather than two writes and a flush for each.
+/// When an old journal file is to be reused, a log with fewer than this many bytes not yet in segments has them copied
+/// to the current journal file instead of written to its segment. That costs one write for many logs, rather than two
+/// writes and a flush for each.
 const COPY_FORWARD_BYTES: usize = 16 << 10;
 /// Interval between scans for expired producers. One eighth of `producer.id.expiration.ms` is used if that is shorter.
 const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
-/// Time slice for deleting old files. The journal absorbs incoming records in the meantime.
+/// How long to spend deleting old files before returning to other background work. Incoming records accumulate in the
+/// journal meanwhile.
 const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
 
-/// Drains logs to segments, writes checkpoints, and releases the files that a checkpoint makes obsolete.
+/// Writes records from the journal to their segments, writes checkpoints, and releases the files that a checkpoint
+/// makes obsolete.
 pub(crate) struct Housekeeper {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
     journal_bypass: Rc<JournalBypass>,
     removal: Rc<Removal>,
-    /// Notified when there may be something to drain or to checkpoint.
+    /// Notified when there may be records to write to segments, or a checkpoint to write.
     notify: Notify,
-    /// True while a round of drains and checkpoints is in progress.
+    /// True while the housekeeping task is writing segments, writing a checkpoint or deleting files.
     is_busy: Cell<bool>,
     /// The checkpoint files. `None` while a checkpoint is being written.
     checkpoint: RefCell<Option<Checkpoint>>,
@@ -65,14 +68,15 @@ pub(crate) struct Housekeeper {
     last_requested: Cell<u64>,
     /// The first journal file that recovery from the last checkpoint replays. Earlier files may have been reused.
     replay_from: Cell<u64>,
-    /// A checkpoint is forced after this many journal bytes, because recovery holds them in memory.
+    /// A checkpoint is forced after this many bytes are written to the journal. This limits memory use in crash
+    /// recovery, which loads everything written since the last checkpoint.
     max_replay_bytes: u64,
     /// Logs with obsolete files (expired segments, or segments replaced by compaction), which can be deleted after the
     /// next checkpoint.
     outdated: RefCell<Vec<SharedLog>>,
     /// Logs whose obsolete files are being deleted right now.
     deleting: RefCell<Vec<SharedLog>>,
-    /// When to next retry draining the logs whose segment files are unwritable.
+    /// When to next retry writing to the logs whose segment files were unwritable.
     broken_retry_at: Cell<Instant>,
 }
 
@@ -107,12 +111,12 @@ impl Housekeeper {
         }
     }
 
-    /// Requests a housekeeping round without waiting for the timer.
+    /// Wakes the background task that writes segments and checkpoints, without waiting for its timer.
     pub(in crate::shard) fn wake(&self) {
         self.notify.notify();
     }
 
-    /// True while a housekeeping round drains logs, writes a checkpoint or deletes files.
+    /// True while the housekeeping task is writing segments, writing a checkpoint or deleting files.
     pub(in crate::shard) fn is_busy(&self) -> bool {
         self.is_busy.get()
     }
@@ -122,8 +126,8 @@ impl Housekeeper {
         self.outdated.borrow_mut().extend(logs);
     }
 
-    /// The housekeeping task. Drains logs with a large backlog promptly, and writes a checkpoint covering all logs when
-    /// the journal fills up. Runs until the shard fails or stops.
+    /// The housekeeping task. Writes a log's records from the journal to its segments once enough have accumulated, and
+    /// writes a checkpoint covering all logs when the journal fills up. Runs until the shard fails or stops.
     pub(in crate::shard) async fn run_housekeeping(self: &Rc<Self>) {
         let (mut next_expiration, mut next_trim, mut next_file_check) =
             (self.context.io.now(), self.context.io.now(), self.context.io.now());
@@ -197,13 +201,15 @@ impl Housekeeper {
     }
 
     /// Attempts a checkpoint and returns true if it was written. `frees_space` means that it will allow old segments to
-    /// be deleted.
+    /// be deleted, so on a full disk it may use the space set aside for startup.
     async fn try_checkpoint(self: &Rc<Self>, frees_space: bool) -> bool {
         let made = self.make_checkpoint(frees_space).await;
         let is_made = made.is_ok();
         match made {
-            Ok(drained) => self.health.handle_io_error("a write to a segment", drained).await,
-            Err(error) => self.health.handle_io_error("a checkpoint", Err(error)).await,
+            Ok(drained) => {
+                self.health.handle_io_error("writing records from the journal to a segment file", drained).await
+            }
+            Err(error) => self.health.handle_io_error("writing a recovery checkpoint to disk", Err(error)).await,
         }
         is_made
     }
@@ -260,7 +266,7 @@ impl Housekeeper {
         }
     }
 
-    /// Deletes a log's obsolete files for one time slice, and leaves the rest to housekeeping.
+    /// Deletes a log's obsolete files for a limited time, and leaves the rest to the background housekeeping task.
     pub(in crate::shard) async fn prune(&self, log: &SharedLog) {
         if !self.remove_unknown_files(log, self.context.io.now() + REMOVAL_TIME_SLICE).await {
             self.outdated.borrow_mut().push(log.clone());
@@ -302,8 +308,9 @@ impl Housekeeper {
         }
     }
 
-    /// Drains, a few at a time, the logs with a large backlog and those whose pinned producer state prevents new
-    /// transactions from opening.
+    /// Writes journaled records to segments for the logs that have accumulated many, a few logs at a time. If the
+    /// memory for transaction state is full, also does so for logs with transaction markers not yet in a segment, which
+    /// frees memory for new transactions.
     async fn drain_large(self: &Rc<Self>) {
         let (is_due, is_full) = (self.is_broken_retry_due(), self.store.producers.is_pinned_limit_reached());
         let needs_drain = |log: &SharedLog| {
@@ -313,11 +320,11 @@ impl Housekeeper {
         };
         let large: Vec<_> = self.store.dirty_logs.busy().into_iter().filter(needs_drain).collect();
         let result = self.drain_all(large).await;
-        self.health.handle_io_error("a write to a segment", result).await;
+        self.health.handle_io_error("writing records from the journal to a segment file", result).await;
     }
 
-    /// Drains logs whose records have been only in the journal for longer than the segment roll time, so that
-    /// compaction and retention can process them.
+    /// Writes to segments the records that have been only in the journal for longer than the segment roll time, because
+    /// compaction and retention work only on segments.
     pub(in crate::shard) async fn drain_overdue(self: &Rc<Self>) {
         let now_s = self.context.io.wall_clock_s();
         let is_overdue = |log: &SharedLog| log.borrow().is_drain_overdue(now_s);
@@ -326,11 +333,12 @@ impl Housekeeper {
             let result = self.drain_all(overdue).await;
             // A shutdown may be waiting for this drain after the housekeeping task has exited.
             self.store.drained.notify();
-            self.health.handle_io_error("a write to a segment", result).await;
+            self.health.handle_io_error("writing records from the journal to a segment file", result).await;
         }
     }
 
-    /// Drains the logs with the largest backlog when undrained records use too much memory.
+    /// Frees memory when too much is held by records that are not in segments yet, by writing out the logs that have
+    /// the most.
     async fn drain_for_memory(self: &Rc<Self>) {
         if self.store.tails.undrained_total().waiting() <= self.store.tails.undrained_limit() / 2 {
             return;
@@ -347,10 +355,11 @@ impl Housekeeper {
         let few = few.count();
         all.truncate(few);
         let result = self.drain_all(all).await;
-        self.health.handle_io_error("a write to a segment", result).await;
+        self.health.handle_io_error("writing records from the journal to a segment file", result).await;
     }
 
-    /// Frees memory that is no longer needed: state of removed partitions, excess tail cache and pooled buffers.
+    /// Frees memory that is no longer needed: state of removed partitions, cached batches over the cache limit, and
+    /// pooled buffers.
     async fn release_unused_memory(&self, next_trim: &mut Instant) {
         if planted!(RemovedTopicKeepsTail) {
             self.removal.take_deletion_flag();
@@ -376,7 +385,8 @@ impl Housekeeper {
         is_due
     }
 
-    /// Drains the given logs, a few at a time. Returns the first error that is not confined to a single log.
+    /// Writes the given logs' records from the journal to their segments, a few logs at a time. Returns the first error
+    /// that is not confined to a single log.
     async fn drain_all(self: &Rc<Self>, list: Vec<SharedLog>) -> io::Result<()> {
         let drain = |this: Rc<Self>, log: SharedLog| async move {
             let result = drain::drain(&this.context.io, &log, &this.store.open_files).await;
@@ -417,11 +427,11 @@ impl Housekeeper {
         results.take().into_values().collect()
     }
 
-    /// Empties all journal files before the current one by draining or copying forward, writes a checkpoint, and
-    /// releases those files. If a full disk prevents draining, the checkpoint is still written, because it allows old
-    /// segments to be deleted.
+    /// Frees the journal files before the current one: moves their remaining records to segments or to the current
+    /// file, writes a checkpoint, and releases the files. If a full disk prevents the segment writes, the checkpoint is
+    /// still written, because it allows old segments to be deleted.
     ///
-    /// The inner result is the error, if any, that prevented draining.
+    /// The outer result is the checkpoint's; the inner result is that of the segment writes.
     async fn make_checkpoint(self: &Rc<Self>, frees_space: bool) -> io::Result<io::Result<()>> {
         let target = self.context.journal.current_file_sequence();
         let behind = |log: &SharedLog| log.borrow().oldest_journal_file().is_some_and(|oldest| oldest < target);
@@ -462,16 +472,16 @@ impl Housekeeper {
         Ok(drained)
     }
 
-    /// Returns the oldest journal file with data that is not yet in a segment. Includes commit groups still in flight,
-    /// and records appended since the logs were drained.
+    /// Returns the sequence number of the oldest journal file with data that is not yet in a segment. Also counts
+    /// journal writes still in flight, and records appended since the latest segment writes.
     fn oldest_needed_file(&self) -> Option<u64> {
         let logs = self.store.dirty_logs.busy();
         let needed = logs.iter().filter_map(|log| log.borrow().oldest_journal_file());
         needed.chain(self.context.journal.oldest_unapplied_file()).min()
     }
 
-    /// Appends to the journal again the records that the `small` logs have in files before `target`. Returns the logs
-    /// that did not fit.
+    /// Copies the records that the `small` logs still have in journal files before `target` to the end of the journal,
+    /// so that those files can be reused. Returns the logs that did not fit.
     async fn copy_forward(&self, small: Vec<SharedLog>, target: u64) -> Vec<SharedLog> {
         let mut not_copied = Vec::new();
         // Copy at most one file's worth. Otherwise many slowly growing logs would be copied over and over.
@@ -500,8 +510,9 @@ impl Housekeeper {
         not_copied
     }
 
-    /// Returns true if the journal has space to copy `len` bytes of the log forward. A log with an unwritable segment
-    /// waits longer and may use extra journal files, because without the copy no later journal file could be reused.
+    /// Returns true if `len` bytes of the log can be copied from an old journal file to the end of the journal. A log
+    /// with an unwritable segment waits longer and may use extra journal files. Its records have nowhere else to go,
+    /// and would keep the old file and all later ones from being reused.
     async fn has_space_to_copy(&self, log: &SharedLog, len: usize) -> bool {
         let mut is_broken = log.borrow().is_broken();
         if planted!(UnwritablePartitionPinsJournal) {
@@ -525,8 +536,8 @@ impl Housekeeper {
         futures_lite::future::or(space, timeout).await
     }
 
-    /// Flushes the drained segments and records that in a checkpoint frame. `replay_from` is the first journal file
-    /// that recovery will need afterwards.
+    /// Flushes the segments written since the last checkpoint, then records their state in a new checkpoint.
+    /// `replay_from` is the first journal file that crash recovery will need afterwards.
     pub(crate) async fn write_checkpoint(self: &Rc<Self>, replay_from: u64) -> io::Result<()> {
         let mut checkpoint = self.checkpoint.borrow_mut().take().expect("only one checkpoint may be written at a time");
         let began = self.context.io.now();
@@ -606,7 +617,9 @@ impl Housekeeper {
         loop {
             let seen = self.store.drained.generation();
             let flushed = drain::flush(&self.context.io, log, whole).await;
-            if let Some(record) = self.health.fail_if_fatal("a checkpoint", flushed)? {
+            if let Some(record) =
+                self.health.fail_if_fatal("flushing a segment file for a recovery checkpoint", flushed)?
+            {
                 self.store.drained.notify();
                 return Ok(record);
             }
@@ -619,7 +632,10 @@ impl Housekeeper {
         if self.context.failure.is_set() {
             return Err(io::Error::other("the disk has failed"));
         }
-        assert!(self.context.stopping.get(), "appends must be stopped before the final drain");
+        assert!(
+            self.context.stopping.get(),
+            "appends must be stopped before shutdown writes the last records to segments"
+        );
         let busy = self.store.dirty_logs.busy();
         for log in &busy {
             // Wait for any file deletion or truncation in progress. A truncation appends part of the log to the journal

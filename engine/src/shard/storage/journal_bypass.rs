@@ -1,7 +1,7 @@
 //! Journal bypass: large batches are written directly to their segments.
 //!
-//! Startup recovery must read every batch that bypassed the journal since the last checkpoint. The bypass therefore
-//! closes at a byte limit and opens again after a checkpoint.
+//! Startup recovery must read every batch written this way since the last checkpoint. To limit that work, the bypass is
+//! disabled after a set number of bytes, until the next checkpoint.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -18,12 +18,12 @@ pub(crate) struct JournalBypass {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     health: Rc<DiskHealth>,
-    /// Batches of at least this many bytes bypass the journal.
+    /// Batches of at least this many bytes are written directly to their segment instead of to the journal.
     min_batch_bytes: usize,
     /// Maximum bytes that may bypass the journal between two checkpoints. Beyond that, large batches go through the
     /// journal until the next checkpoint.
     max_bytes: u64,
-    /// Bytes that have bypassed the journal since the last checkpoint.
+    /// Bytes written directly to segments, bypassing the journal, since the last checkpoint.
     bytes: Cell<u64>,
     /// Number of logs with a direct segment write in progress.
     writers: Cell<usize>,
@@ -48,12 +48,13 @@ impl JournalBypass {
         }
     }
 
-    /// True if a batch of `size` bytes is large enough to bypass the journal and the byte limit is not reached.
+    /// True if a batch of `size` bytes should be written directly to its segment: it is large enough, and the limit on
+    /// such writes between checkpoints is not reached.
     pub(in crate::shard) fn accepts_batch(&self, size: usize) -> bool {
         size >= self.min_batch_bytes && self.can_bypass_journal()
     }
 
-    /// Counts `bytes` that bypassed the journal against the limit.
+    /// Counts `bytes` written directly to a segment towards the limit on such writes between checkpoints.
     pub(in crate::shard) fn record_bypassed(&self, bytes: u64) {
         self.bytes.set(self.bytes.get() + bytes);
     }
@@ -63,8 +64,8 @@ impl JournalBypass {
         self.writers.get() == 0
     }
 
-    /// Makes the log's appends bypass the journal, and spawns a writer task that runs until no batch is pending. Does
-    /// nothing if the bypass is already active.
+    /// Switches the log to writing batches directly to its segment instead of to the journal, and spawns a writer task
+    /// that runs until no batch is pending. Does nothing if the log is already in that mode.
     pub(in crate::shard) fn open_direct(self: &Rc<Self>, log: &SharedLog) {
         if !log.borrow_mut().start_bypass() {
             return;
@@ -89,18 +90,19 @@ impl JournalBypass {
             if result.is_err()
                 && let Err(error) = this.health.handle_log_io_error(&log, result)
             {
-                this.health.handle_io_error("a write to a segment", Err(error)).await;
+                this.health.handle_io_error("writing large batches directly to a segment file", Err(error)).await;
             }
         });
     }
 
-    /// Returns true if more bytes may bypass the journal before the next checkpoint.
+    /// Returns true if more batches may be written directly to segments, bypassing the journal, before the next
+    /// checkpoint.
     fn can_bypass_journal(&self) -> bool {
         self.bytes.get() < self.max_bytes
     }
 
-    /// Recounts the bytes that bypassed the journal, and returns true if recovery would have to read enough of them to
-    /// justify a checkpoint.
+    /// Recounts the bytes written directly to segments since the last checkpoint, all of which crash recovery would
+    /// have to read. Returns true once they reach a quarter of their limit, meaning that a checkpoint is due.
     pub(super) fn has_many_extents(&self) -> bool {
         let bytes: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
         self.bytes.set(bytes);

@@ -250,7 +250,7 @@ impl MaxDiskEnforcer {
         self.delete_candidates(candidates, bytes).await
     }
 
-    /// Returns the deletable segments in `data_dirs`. Only sealed segments qualify, never a log's active segment.
+    /// Returns the segments in `data_dirs` that may be deleted to free space. A log's active segment never qualifies.
     async fn candidates(&self, data_dirs: &[usize]) -> Vec<Candidate> {
         let is_in_dirs = |partition: &Partition| data_dirs.contains(&partition.data_dir().number());
         let is_deletable = |id: PartitionId| {

@@ -45,7 +45,7 @@ pub(crate) struct Removal {
     store: Rc<LogStore>,
     /// Removed partitions that the latest checkpoint still lists.
     removed: RefCell<Vec<PartitionId>>,
-    /// True if the tail cache may still hold batches of removed partitions.
+    /// True if the in-memory cache of recent batches may still hold batches of removed partitions.
     has_stale_tails: Cell<bool>,
     /// Names of topics whose directories are being renamed.
     renaming: RefCell<BTreeSet<String>>,
@@ -79,7 +79,7 @@ impl Removal {
         self.removed.borrow_mut().drain(..count);
     }
 
-    /// True if a partition was deleted since the last call. The tail cache may still hold its batches.
+    /// True if a partition was deleted since the last call. Its batches may still be cached in memory.
     pub(super) fn take_deletion_flag(&self) -> bool {
         self.has_stale_tails.take()
     }
@@ -190,7 +190,7 @@ impl Removal {
 
     /// Runs `work`, retrying on resource exhaustion; see [`retry_on_exhaustion`].
     async fn retry_on_exhaustion<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
-        retry_on_exhaustion(&self.context.io, "the removal of a partition", work).await
+        retry_on_exhaustion(&self.context.io, "removing the directory of a deleted partition", work).await
     }
 }
 

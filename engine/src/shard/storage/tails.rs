@@ -1,8 +1,8 @@
 //! Memory accounting and eviction for log tails: the most recent batches of each log, kept in memory because they are
 //! not in a segment yet or are likely to be read.
 //!
-//! Invariant: undrained batches are never evicted. Drained batches are evicted as needed to stay within the cache
-//! budget.
+//! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
+//! within the cache budget.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -16,17 +16,18 @@ use crate::log::partition::undrained::UndrainedTotal;
 use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::shard::context::ShardContext;
 
-/// Number of tail cache chunks examined before yielding.
+/// Number of cache entries examined before yielding to other tasks, when dropping the batches of removed partitions.
 const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 
-/// Keeps the tail cache within its memory budget and counts the bytes that are not yet drained to segments.
+/// Keeps the cache of each log's most recent batches within its memory budget, and counts the bytes not yet written to
+/// segments.
 pub(crate) struct Tails {
     context: Rc<ShardContext>,
     cache: RefCell<TailCache>,
     /// Total bytes not yet written to segments. Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
     max_undrained: usize,
-    /// Memory reservations for the undrained batches and for the rest of the cache.
+    /// Two memory reservations: one for batches not yet written to segments, one for the other cached batches.
     reservations: RefCell<[Reservation; 2]>,
 }
 
@@ -48,22 +49,24 @@ impl Tails {
         &self.undrained
     }
 
-    /// The number of undrained bytes at which appends start to wait.
+    /// Returns the limit on bytes held in memory and not yet written to segments. Appends wait once it is reached.
     pub(in crate::shard) fn undrained_limit(&self) -> usize {
         self.max_undrained
     }
 
-    /// The memory that the tail cache holds, in bytes.
+    /// Returns the memory used by the cache of recent batches, in bytes.
     pub(in crate::shard) fn cached_bytes(&self) -> usize {
         self.cache.borrow().bytes()
     }
 
-    /// Adds a durable buffer to the cache. `ends` lists the partition and end offset of each entry in the buffer.
+    /// Adds a buffer of batches that have just become durable to the read cache. `ends` lists the partition and end
+    /// offset of each entry in the buffer.
     pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, ends: Vec<(PartitionId, i64)>) {
         self.cache.borrow_mut().insert(buffer, ends);
     }
 
-    /// Evicts drained batches while the tail cache is over budget, examining at most `max_buffers` buffers.
+    /// Evicts cached batches that are already in segments while the cache is over budget, examining at most
+    /// `max_buffers` buffers.
     pub(in crate::shard) fn evict(&self, max_buffers: usize) {
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
@@ -102,8 +105,8 @@ impl Tails {
         }
     }
 
-    /// Reports tail memory usage to the memory budget. The limits are enforced elsewhere, by append backpressure and
-    /// cache eviction.
+    /// Reports the memory used by cached batches to the core's memory budget. The limits are enforced elsewhere, by
+    /// append backpressure and cache eviction.
     fn update_tail_memory(&self) {
         let undrained = self.undrained.bytes();
         let [undrained_memory, cache_memory] = &mut *self.reservations.borrow_mut();
@@ -111,23 +114,26 @@ impl Tails {
         cache_memory.force_resize(self.cache.borrow().bytes().saturating_sub(undrained));
     }
 
-    /// Returns true if undrained records are within their memory limit. Logs with an unwritable segment may
-    /// additionally use the tail cache's budget.
+    /// Returns true if the records waiting to be written to segments are within their memory limit, so that more may be
+    /// appended. Records of logs with an unwritable segment may additionally use the read cache's budget.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
         undrained < self.max_undrained || undrained == 0
     }
 
-    /// Bytes that count against [`Tails::has_memory`].
+    /// Returns the bytes waiting to be written to segments that count towards the memory limit checked by
+    /// [`Tails::has_memory`].
     pub(super) fn undrained(&self) -> usize {
         let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
         self.undrained.waiting() + self.undrained.direct() + beyond_cache
     }
 }
 
-/// Returns the byte budget for tails: the tail cache and undrained limits, plus part of the memory that other classes
-/// leave idle. The borrowed part is capped at the tail cache limit, because on a core with very little memory only that
-/// limit shrinks, and the other limits overstate what is available.
+/// Returns how many bytes of recent batches may be kept in memory. This is the read cache's limit, plus the limit for
+/// records not yet in segments, plus a share of the core's unused memory.
+///
+/// That share is capped at the read cache's limit. On a core with very little memory, only that limit is scaled down,
+/// so the unused memory computed from the other limits may not really exist.
 fn tail_budget(memory_budget: &MemoryBudget) -> usize {
     let own = memory_budget.limit(Memory::TailCache);
     own + memory_budget.limit(Memory::Undrained) + (memory_budget.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own)

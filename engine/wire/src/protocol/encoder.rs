@@ -36,7 +36,8 @@ pub enum EncodeError {
 /// Initial size of the buffer for non-record data. Most responses fit without reallocation.
 const INITIAL_CAPACITY: usize = 256;
 
-/// Shared arrays up to this encoded size are copied at each occurrence, because a separate chunk would cost as much.
+/// An array that occurs several times in a message is copied at each occurrence if it encodes to at most this many
+/// bytes. Larger arrays are shared as a separate output buffer, which for small ones would cost as much as the copy.
 const MAX_COPIED_ARRAY_BYTES: usize = 512;
 
 /// Error messages are truncated to this many bytes, well below the protocol's string limit of 32,767.
@@ -50,7 +51,8 @@ const FRAME_PREFIX: usize = 4;
 /// The `flexible` argument of its methods selects the compact encoding, with varint lengths (KIP-482).
 #[derive(Debug)]
 pub struct Encoder {
-    /// All output except the zero-copy chunks.
+    /// The encoded output, except for record batches and large repeated arrays, which are referenced in `spliced`
+    /// instead of being copied.
     small: BytesMut,
     /// The zero-copy chunks, each with the position in `small` at which it is inserted.
     spliced: Vec<(usize, Bytes)>,
@@ -319,7 +321,7 @@ impl Encoder {
         self.uvarint(tag);
         let (start, spliced) = (self.small.len(), self.spliced.len());
         write(self);
-        assert_eq!(spliced, self.spliced.len(), "Kafka has no records in tagged fields");
+        assert_eq!(spliced, self.spliced.len(), "a tagged field must not contain record batches");
         // The size precedes the value but is known only afterwards, so shift the value. Tagged values are small (nodes,
         // features, a leader).
         let size = self.small.len() - start;

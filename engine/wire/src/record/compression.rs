@@ -100,8 +100,8 @@ const SNAPPY_MAX_EXPANSION: usize = 22;
 
 /// The highest zstd level at which the encoder may choose its own table sizes, which then total tens of MB.
 const ZSTD_MAX_UNCAPPED_LEVEL: i32 = 9;
-/// Base-2 logarithm of zstd's window and table sizes at high levels. The defaults take up to 800 MB when the input size
-/// is unknown. A batch larger than the window just compresses slightly worse.
+/// Caps zstd's window and table sizes at high compression levels, as a base-2 logarithm. Without the cap, zstd uses up
+/// to 800 MB when the input size is unknown. A batch larger than the window just compresses slightly worse.
 const ZSTD_MAX_TABLE_LOG: u32 = 20;
 
 const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
@@ -212,7 +212,7 @@ pub(super) async fn decompress_yielding(
 pub fn compress(codec: Codec, level: i32, input: &[u8], out: &mut Vec<u8>) {
     let mut encoder = Encoder::new(codec, level, std::mem::take(out), usize::MAX, Some(input.len()));
     encoder.write(input);
-    *out = encoder.finish().expect("an encoder without a size limit cannot overflow");
+    *out = encoder.finish().expect("the compressed output exceeded a size limit although none was set");
 }
 
 /// Like [`compress`], but reports the work of each step, in bytes, to `on_progress`, which may yield.
@@ -229,7 +229,7 @@ pub(super) async fn compress_yielding(
         // Compression is several times slower than decompression.
         on_progress(part.len() * 4).await;
     }
-    *out = encoder.finish().expect("an encoder without a size limit cannot overflow");
+    *out = encoder.finish().expect("the compressed output exceeded a size limit although none was set");
 }
 
 /// A streaming compressor with a limit on the output size.
@@ -243,7 +243,7 @@ enum Writer {
     Zstd(zstd::stream::write::Encoder<'static, LimitedBuffer>),
 }
 
-const INFALLIBLE: &str = "a write to memory does not fail";
+const INFALLIBLE: &str = "compressing into an in-memory buffer failed unexpectedly";
 
 impl Encoder {
     /// Creates an encoder that appends to `out`, up to a total length of `max` bytes. `size` is the total input size,
@@ -278,7 +278,7 @@ impl Encoder {
                 // If zstd knows that the input is small, it initialises small tables instead of hundreds of KB.
                 encoder
                     .set_pledged_src_size(size.map(|size| size as u64))
-                    .expect("the zstd input size is set before any data is written");
+                    .expect("zstd rejected the input size although no data had been written yet");
                 if level > ZSTD_MAX_UNCAPPED_LEVEL {
                     let tables = [CParameter::WindowLog, CParameter::HashLog, CParameter::ChainLog];
                     let set = tables.into_iter().try_for_each(|table| encoder.set_parameter(table(ZSTD_MAX_TABLE_LOG)));
@@ -362,7 +362,7 @@ impl Write for LimitedBuffer {
     }
 }
 
-/// A streaming decompressor that buffers one window of output at a time.
+/// A streaming decompressor that holds 32 KiB of output at a time.
 pub(super) struct Stream<'a> {
     codec: Codec,
     decoder: Decoder<'a>,
@@ -376,7 +376,7 @@ pub(super) struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Decompresses the next bytes into the window. Returns false at the end of the stream.
+    /// Refills the output buffer with the next decompressed bytes. Returns false at the end of the stream.
     fn fill(&mut self) -> Result<bool, CompressionError> {
         let read = match &mut self.decoder {
             Decoder::Plain(reader) => reader.read(self.window),
@@ -410,8 +410,8 @@ impl Stream<'_> {
         self.copy
     }
 
-    /// Skips up to `n` bytes within the current window, refilling it first if it is empty. Returns the number of bytes
-    /// left to skip.
+    /// Skips up to `n` of the buffered decompressed bytes, refilling the buffer first if it is empty. Returns the
+    /// number of bytes left to skip.
     pub(super) fn skip_buffered(&mut self, n: u64) -> Result<u64, StreamError> {
         if self.at == self.filled {
             self.refill()?;
@@ -435,7 +435,8 @@ pub(super) enum StreamError {
     Compression(#[from] CompressionError),
 }
 
-/// Skips keys, values and headers instead of collecting them, so parsing needs no memory beyond the window.
+/// Skips keys, values and headers instead of collecting them, so parsing needs no memory beyond the fixed-size
+/// decompression buffer.
 impl Source for Stream<'_> {
     type Bytes = ();
     type Error = StreamError;

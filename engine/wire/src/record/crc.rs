@@ -12,7 +12,8 @@ const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// The polynomial 1 (x⁰) in bit-reflected form.
 const ONE: u32 = 1 << 31;
 
-/// Entry n is `x^(8 · 2^n)`: the factor that shifts a CRC past 2^n appended bytes.
+/// Precomputed factors for combining the CRCs of two byte strings. Entry n is the polynomial `x^(8 · 2^n)`, by which
+/// the first string's CRC is multiplied when 2^n bytes follow it.
 const SHIFT_FACTORS: [u32; 64] = {
     let mut powers = [0; 64];
     // x⁸.

@@ -25,9 +25,11 @@ const IS_PLAIN: u32 = 1 << 31;
 const MAX_EXPANSION: usize = 255;
 /// Minimum number of literal bytes at the end of a block.
 const LAST_LITERALS: usize = 5;
-/// Minimum distance in bytes from the start of the last match to the end of a full block.
+/// The LZ4 format requires the last match (back-reference) of a full block to start at least this many bytes before the
+/// block's end.
 const MATCH_LIMIT: usize = 12;
-/// Minimum number of bytes after non-final literals: a match offset, a token and the final literals.
+/// Minimum number of bytes that must follow any run of literal bytes but the last in an LZ4 block: a 2-byte match
+/// offset, the next sequence's token byte and the block's final literals.
 const MIN_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
 
@@ -178,7 +180,8 @@ fn decompressed_size(block: &[u8], max_block_size: usize) -> Option<usize> {
     }
 }
 
-/// Reads a literal or match length, given its four bits from the token.
+/// Reads the length of an LZ4 literal run or match. `in_token` is the 4-bit length from the sequence's first byte; 15
+/// means that more length bytes follow at `at`.
 fn length(block: &[u8], at: &mut usize, in_token: u8) -> Option<usize> {
     let mut length = usize::from(in_token);
     if in_token == 15 {

@@ -81,7 +81,7 @@ impl<'a> Iterator for Headers<'a> {
         self.left -= 1;
         let end = self.source.total;
         let header = read_header(&mut self.source, end);
-        Some(header.expect("the headers were validated when the record was parsed"))
+        Some(header.expect("a record header failed to parse although the record was validated"))
     }
 }
 
@@ -185,7 +185,7 @@ fn unzigzag(value: u64) -> i64 {
     ((value >> 1) as i64) ^ -((value & 1) as i64)
 }
 
-/// A record as read from any source.
+/// The fields of a parsed record. `B` is a byte slice, or `()` if the key, value and headers were skipped.
 pub(super) struct Parsed<B> {
     attributes: i8,
     pub(super) timestamp_delta: i64,
@@ -268,8 +268,8 @@ pub(super) async fn next_record(
     Ok(record)
 }
 
-/// Like [`read_fields`], but yields while skipping field contents. In a malicious batch, one record can span the entire
-/// decompressed size.
+/// Like [`read_fields`], but lets other tasks run while it skips field contents. A malicious batch can decompress to
+/// one huge record, so yielding only between records could stall the core.
 async fn skip_fields(
     stream: &mut Stream<'_>,
     end: u64,
@@ -310,7 +310,8 @@ async fn skip_nullable(
     Ok(Some(()))
 }
 
-/// The fixed cost charged per field, in byte equivalents, because a record may have millions of empty fields.
+/// Extra bytes of work reported for each record field, so that the parser still yields to other tasks while reading a
+/// record with millions of empty fields.
 const FIELD_COST_BYTES: usize = 8;
 
 type Header<B> = (B, Option<B>);
@@ -321,8 +322,8 @@ fn read_header<S: Source>(source: &mut S, end: u64) -> Result<Header<S::Bytes>, 
     Ok((key, value))
 }
 
-/// Interprets a field length, where -1 means null. Other negative lengths are rejected, because some clients would get
-/// stuck on them.
+/// Interprets a field length, where -1 means null. Other negative lengths are rejected, because some consumers could
+/// not read past such a record once it was stored.
 fn nullable_length(length: i32) -> Result<Option<u64>, Malformed> {
     match length {
         -1 => Ok(None),
@@ -338,7 +339,7 @@ fn read_nullable<S: Source>(source: &mut S, end: u64) -> Result<Option<S::Bytes>
     source.take(length).map(Some)
 }
 
-/// Records that lie in memory.
+/// Input for the record parser that reads from an uncompressed byte slice.
 #[derive(Debug, Clone)]
 pub(super) struct SliceSource<'a> {
     all: &'a [u8],

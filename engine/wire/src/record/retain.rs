@@ -39,10 +39,10 @@ pub struct BatchFilter {
     plain: Vec<u8>,
 }
 
-/// Number of record bytes processed between progress reports.
+/// Number of record bytes processed between calls to the progress callback, which may yield to other tasks.
 const STEP_BYTES: usize = 32 << 10;
 
-/// Counts record bytes that have been processed but not yet reported.
+/// Counts the record bytes processed since the progress callback was last called.
 #[derive(Default)]
 struct UnreportedBytes(usize);
 

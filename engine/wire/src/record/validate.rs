@@ -295,7 +295,9 @@ pub fn validate<'a>(
     let future = pin!(validate_yielding(records, rules, append, scratch, &never_yield));
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,
-        Poll::Pending => unreachable!("validation cannot suspend when the progress callback never yields"),
+        Poll::Pending => {
+            unreachable!("synchronous batch validation suspended although its progress callback never yields")
+        }
     }
 }
 
@@ -325,7 +327,12 @@ pub async fn validate_yielding<'a>(
             let encoder = Encoder::new(target, level, header, rules.max_message_bytes, size);
             let mut stream = scratch.stream(source, section, usize::MAX, Some(encoder))?;
             validator.stream(&mut stream, on_progress).await?;
-            Some(stream.into_copy().expect("the stream was created with an encoder").finish())
+            Some(
+                stream
+                    .into_copy()
+                    .expect("the encoder for recompressing the batch is missing from the decompression stream")
+                    .finish(),
+            )
         }
         _ if source == Codec::None => {
             on_progress(section.len()).await;

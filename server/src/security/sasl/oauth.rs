@@ -12,7 +12,7 @@ use crate::security::scope::Scope;
 
 /// The error sent to the client for any rejected token. It does not reveal the reason.
 const INVALID_TOKEN: &str = r#"{"status":"invalid_token"}"#;
-/// Maximum token size in bytes. A token with hundreds of groups needs about a quarter of this.
+/// Maximum size of an OAuth token in bytes. Even a token that lists hundreds of group memberships is only about 16 KiB.
 const MAX_TOKEN_BYTES: usize = 64 << 10;
 /// Maximum length of a user name in bytes. The name is kept for the lifetime of the connection.
 const USER_BYTES: usize = 1 << 10;

@@ -89,8 +89,9 @@ impl Challenge {
         Some((signed, BASE64_STANDARD.decode(proof).ok().filter(|_| is_own)?))
     }
 
-    /// Looks up the credential and identity of the user or token. If there is none, returns a deterministic fake
-    /// credential that no proof matches, with the reason.
+    /// Looks up the SCRAM credential and identity of the user or delegation token. If there is none, returns the reason
+    /// and a deterministic fake credential that no password matches, so that the exchange does not reveal which names
+    /// exist.
     fn credential(&self, context: &SaslContext<'_>) -> (ScramCredential, Result<Identity, &'static str>) {
         let seed = [&[u8::from(self.is_token)], self.name.as_bytes()].concat();
         let secret = self.mechanism.hmac(&context.image.scram_secret.0, &seed);
@@ -148,7 +149,8 @@ fn xor(one: &[u8], other: &[u8]) -> Vec<u8> {
     one.iter().zip(other).map(|(one, other)| one ^ other).collect()
 }
 
-/// Formats `bits` in base 36, like the salts and nonces of Java clients, so that a fake salt looks real.
+/// Formats `bits` in base 36, the format of the salts and nonces that Java clients generate. This makes the fake salt
+/// sent for an unknown user look like a real one.
 fn base36(mut bits: u128) -> String {
     let digit = |_| {
         let digit = char::from_digit((bits % 36) as u32, 36).expect("a remainder modulo 36 is a base-36 digit");

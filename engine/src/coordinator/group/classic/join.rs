@@ -14,8 +14,8 @@ use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
-/// Minimum extension of the join phase, in milliseconds, when only absent static members remain. Applies if their
-/// rebalance timeout is shorter.
+/// Minimum time in milliseconds by which the join phase is extended when only static members remain and none has
+/// rejoined, so that no leader can be elected. Their rebalance timeout is used instead if it is longer.
 const MIN_JOIN_WAIT_MS: u64 = 1_000;
 
 impl ClassicGroup {

@@ -214,9 +214,9 @@ impl ConsumerGroup {
         }
     }
 
-    /// Adds the group's snapshot records to `step`: first the group-level records, then the members in id order.
-    /// Resumes after member `after`, if given. Returns the last member written if `chunk` filled up, or `None` when the
-    /// group is complete.
+    /// Adds records that restate the group's whole state (a snapshot) to `step`: first the group-level records, then
+    /// the members in id order. Resumes after member `after`, if given. Returns the last member written if the size
+    /// limit in `chunk` was reached, or `None` when the group is complete.
     pub(in crate::coordinator) fn write_snapshot(
         &self,
         after: Option<&str>,

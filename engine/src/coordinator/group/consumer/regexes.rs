@@ -20,26 +20,28 @@ use crate::coordinator::group::VisibleTopics;
 use crate::coordinator::pattern::Pattern;
 use crate::protocol::ErrorCode;
 
-/// The persisted topics of a subscription regex, and the state of its refresh.
+/// The stored list of topics that match a subscription regex, and the progress of updating that list.
 #[derive(Debug, Clone)]
 pub(super) struct RegexEntry {
     pub(super) topics: BTreeSet<String>,
-    /// Monotonic time of the last lookup. `None` if the next heartbeat must start a new one.
+    /// Monotonic time at which the regex was last matched against the topic names. `None` if the next heartbeat must
+    /// start matching it again.
     resolved_at_ms: Option<u64>,
     refresh: RefreshState,
 }
 
-/// The state of a background refresh of a regex.
+/// The progress of matching a subscription regex against the topic names again, in the background.
 #[derive(Debug, Clone)]
 enum RefreshState {
     Idle,
     InProgress,
-    /// The refresh has finished; the next heartbeat applies the result.
+    /// Matching the regex has finished. The next heartbeat applies the new topic list to the group.
     Done(ResolvedRegex),
 }
 
 impl RegexEntry {
-    /// Creates an entry from persisted topics. The entry is due for a refresh.
+    /// Creates an entry from the stored topics of a regex. The next heartbeat matches the regex against the topic names
+    /// again.
     pub(super) fn new(topics: BTreeSet<String>) -> RegexEntry {
         RegexEntry { topics, resolved_at_ms: None, refresh: RefreshState::Idle }
     }
@@ -50,7 +52,7 @@ impl RegexEntry {
     }
 }
 
-/// Whether a heartbeat waits for the regex lookup that it triggers.
+/// Whether a heartbeat waits while its subscription regex is matched against the topic names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookupMode {
     /// The regex has not been resolved before, so the heartbeat waits for the result.
@@ -75,7 +77,8 @@ pub struct ResolvedRegex {
     regex: String,
     /// The visible topics that match, including internal topics, or the reason why the regex was rejected.
     topics: Result<BTreeSet<String>, String>,
-    /// The value of [`Topics::change_count`] when the lookup started.
+    /// The value of [`Topics::change_count`] when matching started. A different value later means that the result may
+    /// be out of date.
     changes: u64,
 }
 
@@ -147,8 +150,9 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Returns how `regex` must be looked up for a heartbeat, or `None` if no lookup is needed. A background refresh is
-    /// marked as in progress.
+    /// Decides whether a heartbeat needs `regex` matched against the topic names, and whether it must wait for the
+    /// result. Returns `None` if the stored result is recent or is already being refreshed. Marks a new background
+    /// refresh as in progress.
     pub(crate) fn begin_regex_lookup(&mut self, regex: &str, now_ms: u64, refresh_ms: u64) -> Option<LookupMode> {
         let Some(entry) = self.regexes.get_mut(regex) else { return Some(LookupMode::Blocking) };
         let is_due = entry.resolved_at_ms.is_none_or(|at| now_ms >= at.saturating_add(refresh_ms));
@@ -159,7 +163,8 @@ impl ConsumerGroup {
         Some(LookupMode::Background)
     }
 
-    /// Stores the result of a background refresh for the next heartbeat to apply.
+    /// Stores the topics that a background refresh found for a subscription regex. The next heartbeat applies them to
+    /// the group.
     pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
         if let Some(entry) = self.regexes.get_mut(&resolved_regex.regex) {
             entry.refresh = RefreshState::Done(resolved_regex);

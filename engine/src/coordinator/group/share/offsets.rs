@@ -48,7 +48,7 @@ pub(crate) struct StatePartitions {
 /// The share partitions whose state the share coordinator must initialize.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialization {
-    /// The state epoch to give the partitions.
+    /// The state epoch to give the partitions. The share coordinator uses it to reject outdated requests.
     pub state_epoch: i32,
     /// Start offsets by topic id and partition. −1 lets the partition leader choose.
     pub partitions: BTreeMap<Uuid, BTreeMap<i32, i64>>,
@@ -57,14 +57,16 @@ pub struct Initialization {
 /// The share partitions whose state the share coordinator must delete.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StateDeletion {
-    /// The group epoch at the time of deletion. State initialized by later members has a higher epoch and is kept.
+    /// The group epoch when the deletion started. If members join afterwards and initialize the partitions again, that
+    /// state has a higher epoch and is not deleted.
     pub epoch: i32,
     /// The partitions whose state is deleted.
     pub partitions: Assignment,
 }
 
 impl StatePartitions {
-    /// Returns the initialized partitions of the topics in `names`. Only these may be assigned.
+    /// Returns the partitions of the topics in `names` whose state exists in the share coordinator. Only these may be
+    /// assigned to members.
     pub(crate) fn assignable(&self, names: &BTreeSet<&str>, topics: &Topics) -> Assignment {
         let wanted = self.initialized.iter().filter_map(|(id, known)| {
             let name = topics.name(*id)?;

@@ -62,7 +62,8 @@ pub enum ShareGroupRequest {
         /// The ids of the topics whose state was deleted.
         topics: BTreeSet<Uuid>,
     },
-    /// Prepares these groups for DeleteGroups. Unknown groups and other group types have no share state to delete.
+    /// Starts DeleteGroups by finding the share coordinator state that must be deleted for each of these groups.
+    /// Unknown groups and other group types have none.
     BeginDelete(Vec<String>),
 }
 
@@ -77,7 +78,8 @@ pub enum ShareGroupReply {
     Done,
     /// The group's initialized partitions.
     Partitions(Assignment),
-    /// The response to send on success, and the initialization for the share coordinators.
+    /// The AlterShareGroupOffsets response to send on success, and the start offsets that the share coordinators must
+    /// store first.
     AlterOffsets(Result<(Vec<AlterShareGroupOffsetsResponseTopic<'static>>, Initialization), GroupError>),
     /// Error responses for topics without offsets, and the state that the share coordinators must delete.
     BeginDeleteOffsets(Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, StateDeletion), GroupError>),

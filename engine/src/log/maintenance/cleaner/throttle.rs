@@ -20,8 +20,9 @@ const PAUSE_TO_WORK_RATIO: u32 = 7;
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of batches processed between pauses: about 0.2 ms of work with small records.
 const STEP_BYTES: usize = 48 << 10;
-/// Bytes of I/O that compaction must do to keep up with one byte appended to a compacted log. The default dirty ratio
-/// needs four; doubling that allows for logs that take several passes.
+/// Bytes of I/O that compaction must do to keep up with one byte appended to a compacted log. At the default dirty
+/// ratio, it reads and writes about four bytes per new byte. The value is twice that, to allow for logs that take
+/// several passes.
 const OWED_PER_BYTE: u64 = 8;
 
 /// The current values that decide how a compaction pass is throttled.
@@ -45,20 +46,21 @@ pub(super) struct Throttle<'a> {
     limiter: RateLimiter,
     /// The configured rate when `limiter` was started; 0 before the first transfer.
     bytes_per_second: f64,
-    /// The inputs sampled at the end of the previous chunk.
+    /// The rate limit and write counters as sampled after compaction's previous read or write.
     seen: ThrottleInputs,
-    /// True if the pass should pause: producers wrote during the previous chunk and compaction is keeping up.
+    /// True if compaction should pause: producers wrote during its previous read or write, and it is keeping up with
+    /// them.
     should_pause: bool,
     /// When the last pause or rate-limit wait ended.
     work_began: Instant,
-    /// Bytes processed in the current step.
+    /// Bytes of batches compacted since the last opportunity to pause, which comes every `STEP_BYTES`.
     step_bytes: usize,
     /// Bytes that compaction must read or write to catch up before it may pause again.
     owed_bytes: u64,
 }
 
 impl<'a> Throttle<'a> {
-    /// Creates a throttle and starts timing the first chunk.
+    /// Creates a throttle and starts measuring compaction's work time, which determines the length of its pauses.
     pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> ThrottleInputs) -> Throttle<'a> {
         Throttle {
             io,
@@ -84,7 +86,7 @@ impl<'a> Throttle<'a> {
         Ok(())
     }
 
-    /// Accounts for one processed batch of `bytes`. Pauses at the end of a step if producers have priority.
+    /// Counts one compacted batch of `bytes`. After every `STEP_BYTES`, pauses if producers currently have priority.
     pub(super) async fn step(&mut self, bytes: usize) {
         self.step_bytes += bytes;
         if self.step_bytes >= STEP_BYTES {

@@ -58,9 +58,11 @@ pub(crate) async fn store(io: &Io, dir: &Path, segment: &Segment, entries: &[Abo
 /// How a scan treats offsets that have no readable batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GapPolicy {
-    /// Ignore them. Either the original index also skipped them, or the checksum will not match.
+    /// Skip the unreadable offsets. This is safe because the rebuilt index is then used only if it matches the
+    /// original's checksum.
     Ignore,
-    /// Add a placeholder entry, because any open transaction may have ended in the gap.
+    /// Add an entry that marks transaction outcomes as unknown, because any open transaction may have ended at the
+    /// unreadable offsets.
     MarkUnknown,
 }
 
@@ -95,7 +97,7 @@ async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: GapPolicy) -> io:
     Ok(walk.found)
 }
 
-/// Opens a segment and loads its checksum ranges. Returns `None` if its file is missing or unreadable.
+/// Opens a segment and loads its offset index. Returns `None` if its file is missing or unreadable.
 async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File, Vec<ChecksumRange>)>> {
     let opened = async {
         let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
@@ -111,8 +113,8 @@ async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File
 }
 
 impl TransactionScan {
-    /// Scans the intact checksum ranges of a segment. With `has_gaps`, missing offsets within a range are due to
-    /// compaction.
+    /// Collects aborted transactions from a segment, skipping the batches of any index entry in `ranges` whose CRC does
+    /// not match. With `has_gaps`, missing offsets within an entry are due to compaction, not loss.
     async fn scan_segment(&mut self, io: &Io, file: &File, ranges: &[ChecksumRange], has_gaps: bool) -> io::Result<()> {
         for range in ranges {
             let start = range.position - range.position % BLOCK as u64;
@@ -143,7 +145,8 @@ impl TransactionScan {
         covered.into_iter().for_each(|covered| self.offset = self.offset.max(covered.end));
     }
 
-    /// Moves the scan to `offset`. With `MarkUnknown`, adds a placeholder entry for any skipped offsets.
+    /// Moves the scan to `offset`. With `MarkUnknown`, records that transaction outcomes are unknown for any skipped
+    /// offsets.
     fn skip_to(&mut self, offset: i64) {
         if offset <= self.offset || self.gaps == GapPolicy::Ignore {
             return;

@@ -23,12 +23,13 @@ const FRAME_HEAD_BYTES: usize = 52;
 /// Byte position at which CRC coverage starts, directly after the CRC field.
 const CRC_FROM: usize = 8;
 
-/// The header of a metadata log file, identical in both mirrors.
+/// The header of a metadata log file, identical in both copies of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileHeader {
     /// Increases by one with each compaction.
     pub(super) generation: u64,
-    /// A random number that ties frames to this generation.
+    /// A random number repeated in every frame of the file, so that leftover frames of an earlier file are not
+    /// accepted.
     pub(super) nonce: u64,
     /// Byte position at which the snapshot's frames end. Everything before it was durable before the file got its final
     /// name.
@@ -71,13 +72,14 @@ impl FileHeader {
         })
     }
 
-    /// Returns the chain fields that the file's first frame must have.
+    /// Returns the nonce, sequence number and preceding CRC that the file's first frame must carry.
     pub(super) fn first_frame(&self) -> ChainLink {
         ChainLink { nonce: self.nonce, sequence: 0, previous_crc: 0 }
     }
 }
 
-/// The fields that chain a frame to its file and to the previous frame.
+/// The header fields that tie a frame (one stored batch) to its file and to the previous frame, so that stale or
+/// misplaced data is detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChainLink {
     /// The nonce from the file header.
@@ -89,7 +91,7 @@ pub(super) struct ChainLink {
 }
 
 impl ChainLink {
-    /// Returns the chain fields of the next frame, given this frame's `crc`.
+    /// Returns the nonce, sequence number and preceding CRC that the next frame must carry, given this frame's `crc`.
     pub(super) fn after(&self, crc: u32) -> ChainLink {
         ChainLink { nonce: self.nonce, sequence: self.sequence + 1, previous_crc: crc }
     }
@@ -143,8 +145,8 @@ pub(super) fn encode(link: &ChainLink, batch: &Batch) -> (Buffer, u32) {
     (buffer, crc)
 }
 
-/// Decodes the frame at the start of `bytes` without checking its chain fields. Returns `None` if it is incomplete or
-/// corrupt.
+/// Decodes the frame at the start of `bytes`, without checking that it belongs at this position of this file. Returns
+/// `None` if it is incomplete or corrupt.
 pub(super) fn decode(bytes: &[u8]) -> Option<Frame> {
     let mut head = bytes.get(..FRAME_HEAD_BYTES)?;
     let magic = head.get_u32_le();

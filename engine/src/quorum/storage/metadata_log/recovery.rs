@@ -8,7 +8,7 @@ use super::MetadataLogError;
 use super::frame::{self, Batch, ChainLink, FRAMES_START, FileHeader};
 use crate::io::buffer::BLOCK;
 
-/// The contents of one mirror file, as read from disk.
+/// The contents of one of the metadata log's two redundant files, as read from disk.
 pub(super) struct MirrorContents {
     /// The file's bytes, with zeros for unreadable blocks.
     pub(super) bytes: Vec<u8>,
@@ -30,13 +30,13 @@ impl MirrorContents {
     }
 }
 
-/// The log reconstructed from the mirrors of one generation.
+/// The metadata log as reconstructed from the intact portions of its copies.
 pub(super) struct MergedLog {
-    /// The bytes that an intact mirror must contain.
+    /// The bytes that an intact copy of the log must contain.
     pub(super) content: Vec<u8>,
     /// The snapshot's batches, followed by the batches appended since.
     pub(super) batches: Vec<Batch>,
-    /// The chain fields of the next frame to append.
+    /// The nonce, sequence number and preceding CRC that the next appended frame must carry.
     pub(super) next: ChainLink,
     /// The index of the next record.
     pub(super) next_index: i64,
@@ -85,7 +85,8 @@ impl MergedLog {
         true
     }
 
-    /// Returns true if `copy` has a valid frame of this generation at or beyond the recovered end.
+    /// Returns true if `copy` has a valid frame of this log at or beyond the point where recovery stopped. Recovery
+    /// then stopped at corruption, not at the true end of the log.
     fn has_later_frame(&self, copy: &MirrorContents) -> bool {
         (self.content.len()..copy.bytes.len()).step_by(BLOCK).any(|position| {
             let found = frame::decode(&copy.bytes[position..]);

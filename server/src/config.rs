@@ -133,7 +133,8 @@ pub struct Serve {
     insecure: bool,
     /// Accept data loss: resume writes to partitions whose latest acknowledged records were lost to disk corruption. In
     /// a cluster, also let this node rejoin with an empty disk even if its old disk held the last complete replica of a
-    /// partition
+    /// partition. Also permits a start with a missing journal or data directory. Use it for one start only, never in a
+    /// service file
     #[arg(long)]
     accept_loss: bool,
     /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
@@ -856,6 +857,8 @@ mod tests {
             ("", "192.0.2.1:9093", false),
             ("", "192.0.2.1:9093\nadvertised.listeners=CONTROLLER://192.0.2.1:9093", true),
             ("", "192.0.2.1:9093\nadvertised.listeners=CONTROLLER://192.0.2.2:9093", false),
+            ("", "127.0.0.11:9093\nadvertised.listeners=CONTROLLER://127.0.0.12:9093", false),
+            ("", "127.0.0.1:9093\nadvertised.listeners=CONTROLLER://localhost:9093", true),
         ] {
             match node_on(host, &format!("controller.quorum.bootstrap.servers={servers}")) {
                 Ok(node) => assert!(starts && node.cluster.is_none(), "{host} {servers}"),
@@ -870,6 +873,7 @@ mod tests {
             "process.roles=controller\nlisteners=CONTROLLER://:9093\ncontroller.quorum.bootstrap.servers=localhost:9093",
             "process.roles=broker",
             "zookeeper.connect=zk:2181",
+            "controller.quorum.voters=",
             "controller.quorum.auto.join.enable=true",
             "controller.quorum.voters=1@127.0.0.1:9093\ncontroller.quorum.bootstrap.servers=192.0.2.1:9093",
         ] {

@@ -97,7 +97,7 @@ fn setting_row(config: &reference::ConfigReference) -> String {
         Some(value) => format!("`{value}`"),
     };
     let mut description = config_docs::documentation(config.name).expect("every config has a description").into_owned();
-    description.extend(config.inherits.map(|name| format!(" Broker setting: `{name}`.")));
+    description.extend(config.inherits.map(|name| format!(" The default comes from the broker setting `{name}`.")));
     table_row(&[&code_list([config.name]), &config.type_name.to_lowercase(), &default, config.dynamic, &description])
 }
 

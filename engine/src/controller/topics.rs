@@ -137,7 +137,7 @@ fn create_one(
     let replication_factor = replicas[0].len();
     budget.reserve(&topic.name, replicas.len())?;
     let default_min = default_min_isr(replication_factor);
-    // During a rolling upgrade, an override is the only way to make older nodes apply the default.
+    // Until every node is upgraded, an override is the only way to make older nodes apply the default.
     if context.image.has_legacy_min_isr()
         && context.image.inherited_min_isr(&topic.name).is_some_and(|(min, _)| min < default_min)
     {

@@ -64,6 +64,9 @@ impl MetadataImage {
     /// Returns the value that the whole cluster uses for the minimum ISR config `name`, one of [`setting_names`]. Each
     /// node's value follows Kafka's precedence (per-broker, cluster-level, static), and the highest across nodes wins.
     /// Stopped nodes are included, so a node failure never lowers the minimum.
+    ///
+    /// A value that lowers the minimum applies only once all brokers or all voters set the config. Otherwise a single
+    /// joining broker could weaken the durability of every topic.
     pub(crate) fn broker_min_isr(&self, name: &str) -> Option<(usize, ConfigSource)> {
         let cluster = number(&self.cluster_configs, name).map(|value| (value, ConfigSource::DynamicDefaultBroker));
         if self.has_legacy_min_isr() {
@@ -76,7 +79,13 @@ impl MetadataImage {
                 Some((usize::try_from(value).ok()?, ConfigSource::StaticBroker))
             })
         };
-        self.brokers.keys().chain(self.voters.keys()).filter_map(of_node).max().or(cluster)
+        let highest = self.brokers.keys().chain(self.voters.keys()).filter_map(of_node).max().or(cluster)?;
+        let general = if name == MIN_INSYNC_REPLICAS { None } else { self.broker_min_isr(MIN_INSYNC_REPLICAS) };
+        let if_unset = general.map_or(default_min_isr(usize::MAX), |(value, _)| value);
+        let is_set = |id: &i32| of_node(id).is_some();
+        let is_unanimous =
+            self.brokers.keys().all(is_set) || (!self.voters.is_empty() && self.voters.keys().all(is_set));
+        (is_unanimous || highest.0 >= if_unset).then_some(highest)
     }
 
     /// Returns true if the cluster was created by a build without the [`MIN_ISR_VERSION`] feature and has not been

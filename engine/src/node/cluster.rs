@@ -46,6 +46,8 @@ const MAX_LISTED_PARTITIONS: usize = 10;
 const NODE_INFO_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a starting broker checks whether its static minimum ISR sizes have reached the metadata.
 const MIN_ISR_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time for the other nodes to start and publish their minimum ISR settings before this node compares them to its own.
+const MIN_ISR_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Interval between increments of the disk generation, a counter kept both on disk and in the cluster metadata to
 /// detect a disk restored from an older copy.
 const DISK_GENERATION_INTERVAL: Duration = Duration::from_mins(1);
@@ -121,6 +123,32 @@ fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64
         only_known: may_be_incomplete.then(|| logs_where(|_| true)),
         with_gaps: logs_where(has_hole),
         disk_generation: generation,
+    }
+}
+
+/// Logs a warning if this node's static minimum ISR setting `name=value` does not apply to all topics.
+fn warn_if_overridden(image: &MetadataImage, name: &str, value: i16) {
+    let reason = match image.broker_min_isr(name) {
+        Some((effective, _)) if usize::try_from(value) == Ok(effective) => None,
+        _ if image.has_legacy_min_isr() => Some("not every node has started with this version of Corelog yet"),
+        None => Some("it would lower the minimum, and other brokers do not set it; use one value on all nodes"),
+        Some((_, ConfigSource::StaticBroker)) => Some("another node sets a higher value; use one value on all nodes"),
+        Some(_) => Some("a dynamic broker config takes precedence; change it with kafka-configs.sh"),
+    };
+    if let Some(reason) = reason {
+        tracing::warn!("the static setting {name}={value} is not in effect: {reason}");
+        return;
+    }
+    let is_lower = |text: &String| text.trim().parse().is_ok_and(|min: i16| min < value);
+    let mut lower = image.topics.values().filter(|topic| topic.configs.get(name).is_some_and(is_lower));
+    if let Some(first) = lower.next() {
+        let topics = 1 + lower.count();
+        tracing::warn!(
+            topics,
+            example = %first.name,
+            "some topics override {name}={value} with a lower value; if that is not intended, run \
+             kafka-configs.sh --alter --topic NAME --delete-config {name}"
+        );
     }
 }
 
@@ -355,16 +383,11 @@ impl Core {
         while member.image().node_infos.get(&id).is_none_or(|info| info.static_min_isr != own) {
             self.io().sleep(MIN_ISR_POLL_INTERVAL).await;
         }
-        let image = member.image();
-        for (name, value) in own {
-            let reason = match image.broker_min_isr(&name) {
-                Some((effective, _)) if usize::try_from(value) == Ok(effective) => continue,
-                _ if image.has_legacy_min_isr() => "some nodes run an older version; upgrade or unregister them",
-                Some((_, ConfigSource::StaticBroker)) => "another node sets a higher value; use one value on all nodes",
-                _ => "a dynamic broker config takes precedence; change it with kafka-configs.sh",
-            };
-            tracing::warn!("the static setting {name}={value} is not in effect: {reason}");
-        }
+        let core = self.clone();
+        self.io().spawn(Class::Background, async move {
+            core.io().sleep(MIN_ISR_WARNING_DELAY).await;
+            own.iter().for_each(|(name, value)| warn_if_overridden(&core.image(), name, *value));
+        });
     }
 
     /// Reports to the controller that this broker is ready or stopping, and replies once that has taken effect (or,

@@ -115,10 +115,11 @@ impl Serve {
         };
         let (listen, advertise) = (take("listeners"), take("advertised.listeners"));
         fill(&mut self.roles, file.remove("process.roles").filter(|roles| !roles.is_empty()));
-        let voters = file.remove(VOTERS).filter(|voters| !voters.is_empty());
+        let voters = file.get(VOTERS).filter(|voters| !voters.is_empty()).cloned();
         if self.controllers.is_none() {
             check_quorum(file, voters.as_deref(), |server| is_own(server, listen.as_deref(), advertise.as_deref()))?;
         }
+        file.remove(VOTERS);
         file.remove(BOOTSTRAP_SERVERS);
         fill(&mut self.controllers, voters);
         let between_brokers =
@@ -168,8 +169,9 @@ fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> b
         return Ok(());
     }
     let implies_cluster = |name: &str| name == "zookeeper.connect" || name.starts_with("controller.quorum.");
-    match file.iter().find(|(name, value)| implies_cluster(name) && !value.is_empty()) {
-        Some((name, _)) => Err(format!("{name} implies a cluster, but no controllers are configured. {REMEDY}")),
+    // An empty value counts too: it is usually a template variable that was not set.
+    match file.keys().find(|name| implies_cluster(name)) {
+        Some(name) => Err(format!("{name} implies a cluster, but no controllers are configured. {REMEDY}")),
         None => Ok(()),
     }
 }
@@ -182,7 +184,13 @@ fn is_own(server: &str, listen: Option<&str>, advertise: Option<&str>) -> bool {
         return true;
     }
     let resolve = |address: &str| address.to_socket_addrs().into_iter().flatten().collect::<Vec<_>>();
-    let (targets, bound) = (resolve(server), resolve(listen));
+    let (targets, mut bound) = (resolve(server), resolve(listen));
+    // A node that advertises one loopback address is not the node at another loopback address.
+    let advertised = advertise.map(resolve).unwrap_or_default();
+    if advertised.iter().any(|own| own.ip().is_loopback()) {
+        bound.retain(|own| !own.ip().is_unspecified());
+        bound.extend(advertised);
+    }
     let reaches_listener = |target: &SocketAddr| {
         let is_wildcard = |own: &SocketAddr| own.ip().is_unspecified() && own.port() == target.port();
         bound.contains(target) || (target.ip().is_loopback() && bound.iter().any(is_wildcard))

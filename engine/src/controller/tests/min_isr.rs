@@ -24,15 +24,11 @@ impl Cluster {
     }
 
     fn start_node(&mut self, id: i32, settings: &[(&str, i16)]) {
-        let mut profile = local_node_info(None);
-        profile.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
-        let introduction = node_info::NodeAnnouncement {
-            id,
-            directory_id: DIRECTORY,
-            address: format!("n{id}:1"),
-            node_info: profile,
-        };
-        self.handle(ControllerRequest::AnnounceNode(introduction));
+        let mut info = local_node_info(None);
+        info.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
+        let announcement =
+            node_info::NodeAnnouncement { id, directory_id: DIRECTORY, address: format!("n{id}:1"), node_info: info };
+        self.handle(ControllerRequest::AnnounceNode(announcement));
     }
 
     fn create_on(&mut self, name: &str, replicas: &[i32]) -> NewTopicState {
@@ -79,8 +75,9 @@ fn the_default_rises_when_a_reassignment_to_three_replicas_completes() {
     let mut cluster = Cluster::of_four(None);
     cluster.create_on("t", &[1]);
     cluster.create_on("__consumer_offsets", &[1]);
-    let wishes = vec![elections::Reassignment { topic: "t".to_owned(), partition: 0, replicas: Some(vec![1, 2, 3]) }];
-    cluster.handle(ControllerRequest::Reassign { reassignments: wishes, may_change_factor: true });
+    let reassignments =
+        vec![elections::Reassignment { topic: "t".to_owned(), partition: 0, replicas: Some(vec![1, 2, 3]) }];
+    cluster.handle(ControllerRequest::Reassign { reassignments, may_change_factor: true });
     cluster.handle(ControllerRequest::MaintainPartitions);
     for name in ["t", "__consumer_offsets"] {
         assert_eq!(cluster.min_isr(name), (1, Source::Default));
@@ -95,7 +92,7 @@ fn each_level_overrides_the_levels_below_it() {
     let mut cluster = Cluster::of_four(None);
     cluster.create_on("t", &[1, 2, 3]);
     cluster.create_on("__transaction_state", &[1, 2, 3]);
-    cluster.start_node(2, &[(MIN, 1), ("transaction.state.log.min.isr", 3)]);
+    (1..=3).for_each(|id| cluster.start_node(id, &[(MIN, 1), ("transaction.state.log.min.isr", 3)]));
     assert_eq!(cluster.min_isr("t"), (1, Source::StaticBroker));
     assert_eq!(cluster.min_isr("__transaction_state"), (3, Source::StaticBroker));
     cluster.start_node(3, &[(MIN, 3)]);
@@ -108,6 +105,21 @@ fn each_level_overrides_the_levels_below_it() {
     assert_eq!(cluster.min_isr("t"), (3, Source::DynamicBroker));
     cluster.alter(named("t"), &[(MIN, SET, Some("2"))]).unwrap();
     assert_eq!(cluster.min_isr("t"), (2, Source::DynamicTopic));
+}
+
+#[test]
+fn one_broker_cannot_lower_the_minimum_of_the_cluster() {
+    let mut cluster = Cluster::of_four(None);
+    cluster.create_on("t", &[1, 2, 3]);
+    cluster.create_on("__transaction_state", &[1, 2, 3]);
+    for (id, expected) in [(1, 2), (2, 2), (3, 1)] {
+        cluster.start_node(id, &[(MIN, 1)]);
+        assert_eq!(cluster.min_isr("t").0, expected, "after broker {id}");
+    }
+    for (id, expected) in [(1, 3), (2, 3), (3, 2)] {
+        cluster.start_node(id, &[(MIN, 3), ("transaction.state.log.min.isr", 2)]);
+        assert_eq!(cluster.min_isr("__transaction_state").0, expected, "after broker {id}");
+    }
 }
 
 #[test]

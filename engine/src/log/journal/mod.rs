@@ -51,7 +51,7 @@ impl DiskFailure {
         if self.is_set() {
             return;
         }
-        tracing::error!("fatal storage error; this node stops acknowledging writes and will exit: {message}");
+        tracing::error!("fatal error; this node stops acknowledging writes and will exit: {message}");
         *self.0.borrow_mut() = Some(message);
         self.1.notify();
     }

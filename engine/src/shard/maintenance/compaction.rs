@@ -165,7 +165,7 @@ impl Compactor {
         self.compacting.set(Some(log.borrow().id));
         let result = self.run_compaction_pass(&context, log, plan).await;
         self.compacting.set(None);
-        self.set_compacting(log);
+        self.on_compaction_change(log);
         self.housekeeper.schedule_pruning([log.clone()]);
         self.housekeeper.wake();
         // A failed flush is fatal, because earlier writes may have been lost.
@@ -210,7 +210,7 @@ impl Compactor {
     /// extra disk space. Compaction pauses for one round of deletion; any remaining files are deleted in the
     /// background.
     async fn delete_replaced_segments(&self, log: &SharedLog) {
-        self.set_compacting(log);
+        self.on_compaction_change(log);
         // Also delete segments that retention has expired meanwhile: housekeeping may not get to them before the next
         // group of segments is rewritten.
         let old = self.housekeeper.forget_old_segments();
@@ -224,13 +224,13 @@ impl Compactor {
 
     async fn begin_compaction<'a>(&self, log: &'a SharedLog) -> ActivityGuard<'a> {
         let guard = self.store.drained.wait_until(|| Log::try_begin(log, Activity::Compact)).await;
-        self.set_compacting(log);
+        self.on_compaction_change(log);
         guard
     }
 
     /// Called when compaction of the log starts or stops. Marks the log as changed, so that the next checkpoint records
     /// its segments, and wakes tasks that wait for the compaction.
-    fn set_compacting(&self, log: &SharedLog) {
+    fn on_compaction_change(&self, log: &SharedLog) {
         let mut state = log.borrow_mut();
         self.store.dirty_logs.mark_dirty(log, &mut state);
         // A log directory move may be waiting for the compaction to finish.

@@ -12,8 +12,8 @@
 //! - [`shard`]: one core's event loop over its partitions.
 //! - [`link`]: connections between nodes, used by the metadata [`quorum`] and by partition [`replication`].
 
-/// Evaluates to true if the named planted bug, a deliberate fault that tests must detect, is enabled. Without the
-/// `planted` feature it is the constant `false`.
+/// Evaluates to true if the named planted bug is enabled. A planted bug is a deliberate defect that is switched on to
+/// check that the tests detect it. Without the `planted` feature, this is the constant `false`.
 #[cfg(feature = "planted")]
 macro_rules! planted {
     ($bug:ident) => {

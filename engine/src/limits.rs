@@ -2,23 +2,27 @@
 
 use std::time::Duration;
 
-/// Minimum memory per core, in bytes. With this much, the share set aside for ordinary requests can hold a Produce
-/// request with one batch of the default maximum size.
+/// Minimum memory per core, in bytes. Only part of a core's memory is available for client requests. At this minimum,
+/// that part still fits a Produce request with one batch of the default maximum size.
 pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 
-/// Measured memory of an idle partition in bytes, including its part of the metadata images. A core with 1 GiB fits
-/// 67,000 partitions.
+/// The measured memory use of one idle partition, in bytes, including its entries in the in-memory cluster metadata. A
+/// core with 1 GiB of memory is allowed 67,000 partitions.
 pub(crate) const PARTITION_BYTES: usize = 2_750;
 
-/// Configs, ACLs, quotas and credentials may use the broker's memory divided by this number; 1 GiB allows 130,000
-/// entries. This comes out of the portion of `--memory` that is not divided among the cores.
+/// Limits the memory for configs, ACLs, quotas and credentials to 1/16 of the broker's memory. A broker with 1 GiB can
+/// hold 130,000 such entries.
+///
+/// This memory comes from the broker-wide part of `--memory`, not from the per-core budgets.
 pub(crate) const SETTINGS_MEMORY_DIVISOR: u64 = 16;
 
 /// The part of a broker's partition limit reserved for internal topics, which groups and transactions require.
 pub(crate) const INTERNAL_PARTITIONS: usize = 200;
 
-/// Maximum concurrent journal writes (commit groups) per core. Measured: 8 durable 4 KiB writes in flight reach 37,000
-/// commits/s with a fifth of the CPU of serial writes. More only add latency.
+/// Maximum number of concurrent writes to one core's write-ahead journal.
+///
+/// In measurements, 8 concurrent durable writes of 4 KiB reached 37,000 commits/s, using a fifth of the CPU of serial
+/// writes. More only add latency.
 pub(crate) const GROUPS_IN_FLIGHT: usize = 8;
 
 /// Maximum bytes of batches combined into one write to the write-ahead journal. Larger writes hold memory longer and
@@ -28,11 +32,12 @@ pub(crate) const COMMIT_GROUP_BYTES: usize = 1 << 20;
 /// The number of files in a journal. Journal space is recycled one file at a time.
 pub const JOURNAL_FILES: usize = 8;
 
-/// A journal file's size is a multiple of this many bytes. It is small so that tests can exercise file recycling.
+/// The granularity of journal file sizes, in bytes. It is small so that tests can fill files quickly and exercise their
+/// reuse.
 pub(crate) const JOURNAL_FILE_STEP: u64 = 64 << 10;
 
-/// Minimum journal size per shard, in bytes. Its files must fit a batch of the default maximum size (see
-/// `max_ordinary_batch_bytes`).
+/// Minimum size of one core's write-ahead journal, in bytes. Each of its files must be able to hold a record batch of
+/// the default maximum size (see `max_ordinary_batch_bytes`).
 pub const MIN_JOURNAL_BYTES: u64 = JOURNAL_FILES as u64 * (4 << 20);
 
 /// Returns the size of the largest batch stored in regular journal files of `file_bytes`; a larger batch gets a
@@ -62,12 +67,17 @@ pub(crate) const SEAL_AFTER: Duration = Duration::from_millis(50);
 /// write-ahead journal.
 pub(crate) const DRAIN_BYTES: usize = 512 << 10;
 
-/// To free an old journal file, the few batches of a quiet partition are copied to a newer one instead of being written
-/// to a segment. This limits how often, so that they are not copied forever.
+/// Maximum number of times that a low-traffic partition's batches are copied from one journal file to the next.
+///
+/// Copying a few batches frees the old journal file without a segment write. At this limit they are written to a
+/// segment instead, so that they are not copied forever.
 pub(crate) const MAX_FORWARD_COPIES: u32 = 2;
 
-/// Maximum number of quiet partitions per checkpoint whose batches are written to segments because they have already
-/// been copied between journal files `MAX_FORWARD_COPIES` times. Each one needs files opened and flushed.
+/// Maximum number of low-traffic partitions that one checkpoint forces to write their batches to segments. Each needs
+/// files opened and flushed.
+///
+/// Normally their few batches are just copied to a newer journal file, to free the old one. The segment write is forced
+/// after `MAX_FORWARD_COPIES` such copies.
 pub(crate) const MAX_IDLE_DRAINS_PER_CHECKPOINT: usize = 256;
 
 /// Connection limit per core. Each connection has a read in flight. The core's io_uring is sized for somewhat more,
@@ -84,19 +94,22 @@ pub const TLS_CONNECTION_BYTES: usize = 32 << 10;
 /// up with appends, yet cheap when most buffers cannot be evicted.
 pub(crate) const TAIL_EVICTION_BATCH: usize = 64;
 
-/// The cache of recent batches may borrow the memory that other uses leave idle, divided by this number. The rest stays
-/// free for those uses until the cache has shrunk again, which takes at most one journal write.
+/// Sets how much of a core's unused memory the cache of recent batches may borrow: 2 means half.
+///
+/// The rest stays free, so that other components can allocate before the cache has shrunk. Shrinking takes at most one
+/// journal write.
 pub(crate) const TAIL_IDLE_MEMORY_DIVISOR: usize = 2;
 
-/// Limits the idle buffers that a core keeps for reuse to the core's memory divided by this number.
+/// Limits a core's pool of reusable buffers: idle buffers may take at most `1 / POOL_SHARE` of the core's memory.
 pub(crate) const POOL_SHARE: u64 = 16;
 
 /// How often a core frees the pooled buffers that it has not used.
 pub(crate) const POOL_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Limits the segment rolls that `segment.ms` and `segment.index.bytes` can cause each time a partition's pending
-/// batches are written to segments. Beyond it, both settings are ignored until the next time. They can demand a roll
-/// per batch, and the resulting file creations and flushes could stall all producers on the core.
+/// Maximum number of segment rolls that `segment.ms` and `segment.index.bytes` may cause in one round of writing a
+/// partition's batches to segments. Both settings are ignored for the rest of that round.
+///
+/// They can demand a roll per batch. Creating and flushing that many files could stall all producers on the core.
 pub(crate) const MAX_EARLY_ROLLS: usize = 16;
 
 /// Maximum bytes in one segment write, unless a single batch is larger.
@@ -106,8 +119,10 @@ pub(crate) const SEGMENT_WRITE_BYTES: usize = 1 << 20;
 /// batches share one such entry up to this many bytes, which recovery reads and replays together.
 pub(crate) const EXTENT_BYTES: usize = 64 << 10;
 
-/// Journal space in bytes needed to record the locations of the batches in one direct segment write. Any two adjacent
-/// location entries cover more than [`EXTENT_BYTES`], so a 1 MiB write needs at most 33 entries, of 85 bytes each.
+/// Bytes of journal space needed for one segment write that bypasses the journal.
+///
+/// Large batches are written directly to their segment, and journal entries of 85 bytes record only their locations.
+/// Any two adjacent entries describe more than [`EXTENT_BYTES`] of batches, so a 1 MiB write needs at most 33 entries.
 pub(crate) const EXTENTS_JOURNAL_BYTES: usize = 4 << 10;
 
 /// Size limit in bytes of a partition's queue of large batches waiting to be written directly to the segment. Appends
@@ -146,8 +161,8 @@ pub(crate) const MIN_CLEANED_BATCH_BYTES: usize = 8 << 20;
 /// Upper limit on the decompressed batch size that compaction processes, in bytes, regardless of memory.
 pub(crate) const MAX_CLEANED_BATCH_BYTES: usize = 64 << 20;
 
-/// Segment files are preallocated (`fallocate`) this many bytes at a time, without delaying produce acknowledgements.
-/// Smaller files double in size instead.
+/// Bytes of disk space preallocated (`fallocate`) each time a segment file must grow. A file smaller than this doubles
+/// in size instead. Preallocation does not delay produce acknowledgements.
 pub(crate) const SEGMENT_STEP: u64 = 1 << 20;
 
 /// Returns the free space below which a disk of `bytes` counts as full for producers. The margin lets the broker still
@@ -172,18 +187,22 @@ pub const fn log_descriptors(descriptors: usize) -> usize {
     descriptors / 2
 }
 
-/// Returns the maximum number of not yet identified connections on the inter-node port, given the process's file
-/// descriptor limit.
+/// Returns how many connections the inter-node port keeps from peers not yet identified as cluster members.
+/// `descriptors` is the process's file descriptor limit.
 pub fn max_unauthenticated_peers(descriptors: usize) -> usize {
     (descriptors / 64).clamp(4, 64)
 }
 
-/// File descriptors set aside before those for logs are divided among the cores. They serve the metadata log and,
-/// during startup, the journal being read.
+/// File descriptors reserved for the cluster metadata log, and for reading the journal during startup. They are
+/// deducted before the descriptors for partition logs are divided among the cores.
 pub const METADATA_DESCRIPTORS: usize = 16;
 
-/// File descriptors that each core sets aside for its journal files, one file being created, the old and new checkpoint
-/// files, the file that reserves disk space for the next startup, and the segments that compaction reads and writes.
+/// File descriptors that each core reserves for these files:
+///
+/// - its journal files, plus one being created;
+/// - the old and new checkpoint files;
+/// - the file that reserves disk space for the next startup;
+/// - the segments that compaction reads and writes.
 pub const JOURNAL_DESCRIPTORS: usize = JOURNAL_FILES + 13;
 
 /// Limits on a core's segment I/O, derived from its share of file descriptors.
@@ -195,10 +214,11 @@ pub(crate) struct SegmentDescriptors {
     pub cached: usize,
     /// Maximum concurrent disk reads, at two descriptors each.
     pub reads: usize,
-    /// Maximum partitions whose journaled batches are being written to segments at once. Each opens one extra index
-    /// file or directory.
+    /// Maximum number of partitions that copy batches from the journal to segments at once. Each needs one extra file
+    /// descriptor, for an index file or a directory.
     pub drains: usize,
-    /// Maximum concurrent flushes. Each opens one extra directory.
+    /// Maximum number of concurrent segment flushes. Each needs one extra file descriptor, to sync the partition
+    /// directory.
     pub flushes: usize,
 }
 
@@ -217,8 +237,11 @@ pub(crate) fn segment_descriptors(descriptors: Option<usize>, shards: usize) -> 
     }
 }
 
-/// Maximum size of a coordinator's batch in bytes, unless a single record is larger. A coordinator waits for this much
-/// journal capacity before each operation, although most write one record of a few hundred bytes.
+/// Maximum size in bytes of a record batch that a coordinator appends to its internal topic, unless a single record is
+/// larger.
+///
+/// Before each operation, a coordinator waits until the write-ahead journal can accept this many bytes. Most operations
+/// write only one record of a few hundred bytes.
 pub(crate) const COORDINATOR_BATCH_BYTES: usize = 64 << 10;
 
 /// Bytes of records appended to a coordinator's log before it writes a new snapshot of its state. This limits load
@@ -263,15 +286,17 @@ pub(crate) const BATCHES_PER_PRODUCER: usize = 5;
 /// map and the core's LRU list, which may be only half full.
 pub(crate) const PRODUCER_BYTES: usize = 400;
 
-/// Additional memory charged per producer and partition, in bytes, while some of the producer's batches are not yet
-/// written to a segment.
+/// Bytes of memory charged for a second copy of a producer's state in one partition.
+///
+/// Checkpoints store the state as of the last batch written to a segment. That copy is kept while the producer has
+/// newer batches that are only in the journal.
 pub(crate) const PRODUCER_COPY_BYTES: usize = 256;
 
 /// How many idle producers are expired at a time: about a millisecond of work.
 pub(crate) const PRODUCER_EXPIRY_BATCH: usize = 4_096;
 
-/// Memory charged for remembering that a producer asked to open a transaction in a partition or had a batch rejected,
-/// in bytes.
+/// Bytes of memory charged for a partition's entry about a producer whose batch it has not accepted yet. The entry
+/// records either a request to open a transaction or a rejected batch.
 pub(crate) const PRODUCER_ADMISSION_BYTES: usize = 200;
 
 /// Measured memory per partition of a fetch session in bytes, excluding the topic name.
@@ -290,16 +315,21 @@ pub(crate) const SHARE_COORDINATOR_RETRY: Duration = Duration::from_millis(50);
 /// How long a share partition's leader retries its share coordinator before returning an error to the group's members.
 pub(crate) const SHARE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of ranges (consecutive offsets with the same delivery state, roughly a hundred bytes each) that a
-/// share partition tracks. Acknowledgements that would create more are rejected. Even the highest
-/// `group.share.partition.max.record.locks` needs only 10,000 ranges, unless single batches hold far more records than
-/// that.
+/// Maximum number of offset ranges that a share partition tracks. A range is a run of offsets with the same delivery
+/// state, and takes roughly a hundred bytes. A share consumer's acknowledgement is rejected if it would exceed the
+/// limit.
+///
+/// Even the highest `group.share.partition.max.record.locks` needs only 10,000 ranges, unless single batches hold far
+/// more records than that.
 pub(crate) const MAX_SHARE_RANGES: usize = 20_000;
 
-/// Maximum number of state batches (offset ranges with one delivery state, 20 bytes each) persisted for a share
-/// partition. All of them must fit in one record batch, even with the smallest journal (see [`MIN_JOURNAL_BYTES`]). The
-/// limit exceeds the leader's [`MAX_SHARE_RANGES`], because the persisted state can lag behind and hold ranges that the
-/// leader has dropped.
+/// Maximum number of state batches persisted for a share partition. A state batch is an offset range with one delivery
+/// state, and takes 20 bytes.
+///
+/// All of them must fit in one record batch, even with a journal of only [`MIN_JOURNAL_BYTES`].
+///
+/// The limit exceeds the partition leader's in-memory limit, [`MAX_SHARE_RANGES`]. The persisted state can lag behind,
+/// and so hold ranges that the leader has dropped.
 pub(crate) const SHARE_STATE_BATCHES: usize = 40_000;
 
 /// Memory that a share coordinator charges per share partition in bytes, excluding the group id and the state batches.
@@ -308,11 +338,11 @@ pub(crate) const SHARE_STATE_BYTES: usize = 200;
 /// Upper limit on the size of one share partition's persisted state in bytes: 24 per state batch, plus the group id.
 pub(crate) const MAX_SHARE_STATE_BYTES: usize = 24 * SHARE_STATE_BATCHES + (64 << 10);
 
-/// Maximum number of individually released records that a share group member acquires from one range at a time, unless
-/// it asked for more.
+/// Maximum number of records redelivered to a share consumer from one offset range at a time, unless it asked for more.
+/// Applies to records that were released one by one instead of as a whole batch.
 pub(crate) const SHARE_REDELIVERY_BATCH: i64 = 10_000;
 
-/// Maximum number of share partition states fetched concurrently for one request.
+/// Maximum number of share partitions whose state the broker queries concurrently while it serves one request.
 pub(crate) const MAX_CONCURRENT_SHARE_STATES: usize = 1_000;
 
 /// How long a share partition's load failure is remembered. After that, the next request loads it again.

@@ -1,14 +1,19 @@
-//! A core's memory budget, divided into classes by use (requests, responses, producer state and so on).
+//! A core's memory budget. It is divided into *classes*: categories of use such as requests, responses and producer
+//! state, each with its own limit. This is accounting only: the module neither allocates nor knows what the bytes are
+//! for.
 //!
-//! Code that holds data whose size clients control reserves memory first. If the class is full, that code waits,
-//! shrinks, evicts or rejects. Memory for partitions and connections is taken from the share of the tail cache, which
-//! holds recently appended batches. Groups and transactional ids may grow into the rest of that share, which makes the
-//! cache evict more. This is accounting only: the module neither allocates nor knows what the bytes are for.
+//! Code reserves memory before it holds data whose size clients control. If the class is full, that code waits, uses
+//! less, evicts other data or rejects the request.
 //!
-//! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions. A
-//! reservation may grow freely while it is the only one in its class. And to prevent deadlock, one reservation per
-//! class at a time may get permission to exceed the limit, called the *overdraft* (see
-//! [`Reservation::grow_or_overdraw`]).
+//! The cache of recently appended batches gives up memory to other classes. The overhead of partitions and connections
+//! comes out of its share. Groups and transactional ids may grow into the rest of that share, which makes the cache
+//! evict more.
+//!
+//! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions:
+//!
+//! - A reservation may grow freely while it is the only one in its class.
+//! - To prevent deadlock, one reservation per class at a time may exceed the limit. This is called the *overdraft*; see
+//!   [`Reservation::grow_or_overdraw`].
 
 mod queue;
 
@@ -24,21 +29,24 @@ use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(usize)]
 pub enum Class {
-    /// Small requests, from before their body is read until their response is ready.
+    /// Memory for small client requests. It is reserved before a request's body is read, and held until the response is
+    /// ready.
     RequestsSmall,
-    /// Requests of ordinary size.
+    /// Memory for client requests of ordinary size. Small and large requests have their own budgets.
     Requests,
-    /// Large requests, kept separate so that they cannot block ordinary ones.
+    /// Memory for large client requests. They have their own budget, so that they cannot block ordinary requests.
     RequestsLarge,
-    /// Small responses, until they are written to the connection.
+    /// Memory for small responses, held until they are written to the connection.
     ResponsesSmall,
-    /// All other responses, until they are written to the connection.
+    /// Memory for responses too large for `ResponsesSmall`, held until they are written to the connection.
     Responses,
-    /// Finished responses that are waiting for memory in `ResponsesSmall` or `Responses`.
+    /// Memory for responses that are already built but do not fit in their regular budget yet. They are counted here
+    /// until `ResponsesSmall` or `Responses` has enough free.
     ResponsesWaiting,
-    /// Appended batches that have not been written to a segment yet.
+    /// Memory for batches that have been appended to a log but not yet written to a segment file.
     Undrained,
-    /// Recent batches that are already in a segment, cached for consumers that read near the end of a log.
+    /// Memory for the cache of recent batches, which serves consumers that read near the end of a log. These batches
+    /// are already in a segment file.
     TailCache,
     /// Per-partition state of idempotent and transactional producers.
     Producers,
@@ -46,28 +54,28 @@ pub enum Class {
     FetchSessions,
     /// Per-partition state of share sessions.
     ShareSessions,
-    /// Requests waiting for new records, charged for each partition that they wait on.
+    /// Memory for requests that are waiting for new records. A request is charged for each partition that it waits on.
     Purgatory,
     /// Groups, their members and their offsets, and the states of share partitions.
     Groups,
-    /// Transactional ids and open transactions.
+    /// Memory for the state of transactional ids and open transactions.
     Transactions,
-    /// Indexes of rolled (no longer active) segments that are kept open for reading.
+    /// Memory for the indexes of rolled segments that are kept open for reading.
     Indexes,
     /// Working memory for decoding requests with very many elements, and for building responses of unknown size.
     RequestProcessing,
-    /// The fixed overhead of each partition, as measured when idle.
+    /// The fixed memory overhead of each partition. The amount is based on measurements of idle partitions.
     Partitions,
-    /// The offset map of the log that is being compacted.
+    /// Memory for the key-to-offset map that log compaction builds.
     Compaction,
-    /// Indexes of active segments that are open for writing.
+    /// Memory for the indexes of active segments that are open for writing.
     OpenSegments,
-    /// The fixed overhead of each connection, as measured when idle.
+    /// The fixed memory overhead of each connection. The amount is based on measurements of idle connections.
     Connections,
 }
 
 impl Class {
-    /// All classes, in discriminant order.
+    /// All memory categories, in discriminant order.
     pub const ALL: [Class; 20] = [
         Class::RequestsSmall,
         Class::Requests,
@@ -95,18 +103,20 @@ impl Class {
         self as usize
     }
 
-    /// Returns true if this kind of memory use may take memory from the cache of recent batches, whose shrinking costs
-    /// only performance. That applies to state that cannot be evicted, and to work that briefly needs a lot of memory.
+    /// Returns true if this memory category may grow beyond its own budget by borrowing from the cache of recent
+    /// batches. A smaller cache costs only performance. The categories that may borrow hold state that cannot be
+    /// evicted, or do work that briefly needs a lot of memory.
     fn may_borrow(self) -> bool {
         matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
     }
 }
 
-/// The number of equal shares into which a core's memory is divided.
+/// The number of equal shares into which a core's memory is divided. The budgets for requests, responses and other uses
+/// are given in these shares.
 const TOTAL_SHARES: u64 = 64;
 
-/// Returns how many 64ths of a core's memory are assigned to `class`. The unassigned remainder goes to the pool of idle
-/// buffers; see [`crate::limits::POOL_SHARE`].
+/// Returns the budget of the memory category `class`, in 64ths of a core's memory. Memory assigned to no category goes
+/// to the pool of buffers kept for reuse; see [`crate::limits::POOL_SHARE`].
 const fn class_shares(class: Class) -> u64 {
     match class {
         // At the minimum memory per core: sixteen 64 KiB requests, or thousands of heartbeats.
@@ -146,7 +156,8 @@ const fn class_shares(class: Class) -> u64 {
     }
 }
 
-/// Returns the bytes available for partition overhead on a core with `memory_bytes`.
+/// Returns how many bytes a core may spend on the fixed memory overhead of its partitions. `memory_bytes` is the core's
+/// total memory.
 fn bytes_for_partitions(memory_bytes: u64) -> usize {
     let shares = class_shares(Class::TailCache);
     (memory_bytes.max(MIN_MEMORY_PER_CORE) / TOTAL_SHARES * shares) as usize
@@ -157,8 +168,11 @@ pub(crate) fn max_partitions(memory_bytes: u64, cores: usize) -> usize {
     bytes_for_partitions(memory_bytes) * cores / PARTITION_BYTES
 }
 
-/// Returns the maximum number of connections for a core with `memory_bytes`. Connections may use half of the memory.
-/// That overlaps the budgets for other uses, most of which are largely unused in workloads with so many connections.
+/// Returns the maximum number of connections for a core: as many as fit in half of `memory_bytes`, at
+/// `connection_bytes` each.
+///
+/// This overcommits memory, because that half is also budgeted for other uses. Workloads with so many connections leave
+/// most of those budgets largely unused.
 pub fn max_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
     memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 2 / connection_bytes
 }
@@ -182,20 +196,23 @@ pub struct MemoryBudget(Rc<[ClassBudget; Class::ALL.len()]>);
 struct ClassBudget {
     limit: usize,
     used: Cell<usize>,
-    /// The number of non-empty reservations.
+    /// The number of reservations that currently hold at least one byte of this budget.
     holders: Cell<usize>,
     /// The reservations waiting for memory.
     queue: WaitQueue,
-    /// True while some reservation has permission to exceed the limit. One at a time may do so, which prevents
-    /// deadlock.
+    /// True while some reservation is allowed to exceed this budget's limit. One reservation at a time may do so.
+    /// Otherwise tasks could deadlock, each waiting for memory that the others hold.
     overdraft_taken: Cell<bool>,
-    /// The size in bytes of the one reservation that is currently allowed to exceed the limit; 0 if there is none.
+    /// The size in bytes of the reservation that may currently exceed this budget's limit; 0 if there is none. One
+    /// reservation at a time may do so, so that tasks waiting for each other's memory cannot deadlock.
     overdraft_bytes: Cell<usize>,
 }
 
 impl MemoryBudget {
-    /// Creates the budget of a core that may use `memory_bytes` in total. A value below [`MIN_MEMORY_PER_CORE`] counts
-    /// as that minimum, except in the limits for cached batches and for batches not yet written to a segment.
+    /// Creates a core's memory budget by dividing `memory_bytes` among the categories of use.
+    ///
+    /// Most limits are computed as if the core had at least [`MIN_MEMORY_PER_CORE`]. Two always use the actual value:
+    /// the limit for cached batches, and the limit for batches not yet written to a segment.
     pub fn new(memory_bytes: u64) -> MemoryBudget {
         let limits = Class::ALL.map(|class| {
             let memory = match class {
@@ -228,8 +245,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns the bytes that other memory categories, except `excluded`, have borrowed from the cache of recent
-    /// batches.
+    /// Returns how many bytes of the budget for caching recent batches are lent to other memory categories. Bytes lent
+    /// to the category `excluded`, if given, are not counted.
     fn lent(&self, excluded: Option<Class>) -> usize {
         let states = Class::ALL.into_iter().filter(|class| class.may_borrow() && Some(*class) != excluded);
         let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
@@ -238,23 +255,24 @@ impl MemoryBudget {
         self.used(Class::Partitions) + of_connections + of_states
     }
 
-    /// Returns the bytes currently reserved in `class`.
+    /// Returns the bytes currently reserved in the memory category `class`.
     pub fn used(&self, class: Class) -> usize {
         self.of(class).used.get()
     }
 
-    /// Returns the number of non-empty reservations in `class`.
+    /// Returns the number of reservations that hold at least one byte in the memory category `class`.
     pub fn holders(&self, class: Class) -> usize {
         self.of(class).holders.get()
     }
 
-    /// Returns the bytes that can still be reserved in `class`.
+    /// Returns the bytes that can still be reserved in the memory category `class`.
     pub fn available(&self, class: Class) -> usize {
         self.limit(class).saturating_sub(self.used(class))
     }
 
-    /// Returns the bytes that are budgeted but unused, leaving out the budgets for cached batches and for batches not
-    /// yet written to a segment. The cache may borrow some of this memory.
+    /// Returns the unused budget, in bytes, of the memory categories for requests, responses and similar uses. The
+    /// cache of recent batches may borrow some of it. The cache's own budget is not counted, nor is the budget for
+    /// batches not yet written to a segment.
     pub(crate) fn idle_bytes(&self) -> usize {
         let is_other = |class: &Class| {
             !matches!(
@@ -266,30 +284,32 @@ impl MemoryBudget {
         others.map(|class| self.of(class).limit.saturating_sub(self.used(class))).sum()
     }
 
-    /// Returns the bytes currently reserved in all classes.
+    /// Returns the bytes currently reserved across all memory categories.
     pub fn total(&self) -> usize {
         Class::ALL.iter().map(|class| self.used(*class)).sum()
     }
 
-    /// Returns true if any reservation is waiting for memory in `class`.
+    /// Returns true if any task is waiting to reserve memory in the category `class`.
     pub fn has_waiters(&self, class: Class) -> bool {
         !self.of(class).queue.is_empty()
     }
 
-    /// Returns the memory categories that are over their limit, which only [`Reservation::force_resize`] can cause.
-    /// Excess due to a category's only reservation, or to the one reservation allowed to exceed the limit, does not
-    /// count.
+    /// Returns the memory categories that [`Reservation::force_resize`] has pushed over their limit. Two other kinds of
+    /// excess are allowed by design, and are not reported:
+    ///
+    /// - A reservation may be of any size while it is the only one in its category.
+    /// - One reservation per category may exceed the limit to prevent deadlock.
     pub fn exceeded(&self) -> Vec<Class> {
         Class::ALL.into_iter().filter(|class| !self.of(*class).is_within(self.limit(*class))).collect()
     }
 
-    /// Reserves `bytes` in `class`, or returns `None` if that would require waiting.
+    /// Reserves `bytes` in the memory category `class`, or returns `None` if that would require waiting.
     pub fn try_reserve(&self, class: Class, bytes: usize) -> Option<Reservation> {
         let mut reservation = self.empty_reservation(class);
         reservation.try_grow(bytes).then_some(reservation)
     }
 
-    /// Reserves `bytes` in `class`, waiting until they are available.
+    /// Reserves `bytes` in the memory category `class`, waiting until they are available.
     #[cfg(test)]
     pub(crate) async fn reserve(&self, class: Class, bytes: usize) -> Reservation {
         let mut reservation = self.empty_reservation(class);
@@ -297,7 +317,7 @@ impl MemoryBudget {
         reservation
     }
 
-    /// Returns a reservation of zero bytes in `class`, to be grown later.
+    /// Returns a reservation of zero bytes in the memory category `class`, to be grown later.
     pub fn empty_reservation(&self, class: Class) -> Reservation {
         Reservation { budget: self.clone(), class, bytes: 0, has_overdraft: false }
     }
@@ -313,7 +333,7 @@ impl ClassBudget {
         self.used.get() - overdraft_bytes <= limit || self.holders.get() - usize::from(overdraft_bytes > 0) <= 1
     }
 
-    /// Wakes the waiters whose requests can now be satisfied.
+    /// Wakes the tasks that are waiting for memory from this budget and whose requests can now be granted.
     fn wake_waiters(&self) {
         if !self.queue.is_empty() {
             self.queue.wake(Capacity {
@@ -326,7 +346,8 @@ impl ClassBudget {
     }
 }
 
-/// An entry in the queue of reservations waiting for memory. Dropping it leaves the queue, so a wait can be cancelled.
+/// A guard for a task's entry in the queue of tasks waiting for memory. Dropping the guard removes the entry, so the
+/// wait can be cancelled.
 struct WaitGuard<'a> {
     class_budget: &'a ClassBudget,
     key: WaiterKey,
@@ -346,13 +367,16 @@ pub struct Reservation {
     budget: MemoryBudget,
     class: Class,
     bytes: usize,
-    /// True while this reservation may exceed the class's limit. Ends on drop, or when it shrinks and the class is
-    /// within its limit again.
+    /// True while this reservation may exceed the limit of its memory category. One reservation at a time may do so, so
+    /// that tasks waiting for each other's memory cannot deadlock.
+    ///
+    /// The exemption ends when the reservation is dropped, or when it shrinks and the category is within its limit
+    /// again.
     has_overdraft: bool,
 }
 
 impl Reservation {
-    /// Returns the memory class that the reservation is charged to.
+    /// Returns the memory category that the reservation is charged to.
     pub fn class(&self) -> Class {
         self.class
     }
@@ -362,14 +386,18 @@ impl Reservation {
         self.bytes
     }
 
-    /// Returns true if the reservation is non-empty and belongs to `class`.
+    /// Returns true if the reservation holds at least one byte in the memory category `class`.
     pub fn holds(&self, class: Class) -> bool {
         self.class == class && self.bytes > 0
     }
 
-    /// Tries to reserve `more` bytes without waiting. Succeeds if they fit, if this is the only reservation in its
-    /// memory category, or if it has permission to exceed the limit. For fairness, an empty reservation fails while
-    /// others are waiting.
+    /// Tries to add `more` bytes to the reservation without waiting. Succeeds in any of these cases:
+    ///
+    /// - The bytes fit within the limit of its memory category.
+    /// - It is the only reservation in that category.
+    /// - It is the one reservation currently allowed to exceed the limit, to prevent deadlock.
+    ///
+    /// For fairness, a reservation that holds nothing yet cannot grow while others are waiting.
     pub fn try_grow(&mut self, more: usize) -> bool {
         let overtakes = self.bytes == 0 && more > 0 && self.budget.has_waiters(self.class);
         !overtakes && self.grow_now(more)
@@ -392,10 +420,10 @@ impl Reservation {
         self.wait(more, false).await;
     }
 
-    /// Reserves `more` bytes, waiting until they are available or this reservation gets permission to exceed the limit.
+    /// Adds `more` bytes to the reservation, exceeding the memory limit if necessary. Only one reservation per memory
+    /// category may exceed it at a time. This call therefore waits until the bytes are available or its turn comes.
     ///
-    /// One reservation per memory category at a time gets that permission (the overdraft). Without it, reservations
-    /// that grow gradually could deadlock, each waiting for the others' memory.
+    /// With a strict limit, reservations that grow gradually could deadlock, each waiting for the others' memory.
     pub async fn grow_or_overdraw(&mut self, more: usize) {
         self.wait(more, true).await;
     }
@@ -433,8 +461,10 @@ impl Reservation {
         true
     }
 
-    /// Shrinks the reservation to `bytes`. If its memory category is then within the limit, the reservation loses any
-    /// permission to exceed that limit.
+    /// Shrinks the reservation to `bytes`, releasing the rest.
+    ///
+    /// To prevent deadlock, one reservation per memory category may exceed the category's limit. If this is that
+    /// reservation and usage is now within the limit, its exemption ends.
     ///
     /// # Panics
     /// If the reservation holds fewer than `bytes`.
@@ -446,8 +476,8 @@ impl Reservation {
         }
     }
 
-    /// Sets the reservation to `bytes`, ignoring the limit. For memory that is already allocated; the caller must free
-    /// capacity beforehand or immediately afterwards.
+    /// Sets the reservation to `bytes`, even if that exceeds the memory limit. Use this to account for memory that is
+    /// already allocated. The caller must free enough other memory, either beforehand or immediately afterwards.
     pub fn force_resize(&mut self, bytes: usize) {
         self.resize(bytes);
     }

@@ -19,45 +19,49 @@ pub enum Bug {
     TokenAfterExpiry,
     /// A client keeps its principal after failing re-authentication.
     IdentityOutlivesFailure,
-    /// A follower catches up across a range from which the leader has removed tombstones (`catch-up-across` in the
-    /// `compaction` model).
+    /// A lagging follower keeps its log although the leader has compacted away tombstones that the follower never
+    /// received. It thus keeps deleted values (`catch-up-across` in the `compaction` model).
     CatchUpPastTombstones,
-    /// A replicated append starts at its first batch's offset instead of where the previous append ended
-    /// (`frame-by-base`).
+    /// A leader declares that the data it sends to a follower starts at the first batch's base offset, instead of where
+    /// the previous send ended. The two differ if compaction left an offset gap (model bug `frame-by-base`).
     AppendByBase,
-    /// A follower that is copying a compacted log from scratch checks for missed tombstones as if it were only catching
-    /// up (model bug `restart-as-proposed`).
+    /// A follower that is copying a compacted log from scratch needlessly starts over when the leader has removed
+    /// tombstones beyond the follower's log end. That check is meant only for a follower catching up with an existing
+    /// log (model bug `restart-as-proposed`).
     RebuildAsCatchUp,
-    /// A follower that is copying a compacted log from scratch continues under a new leader, regardless of how far that
-    /// leader has compacted (model bug `rebuild-mixed`).
+    /// A follower that is copying a compacted log from scratch continues after a leader change, without checking how
+    /// far the new leader has compacted. It can then miss a tombstone (model bug `rebuild-mixed`).
     RebuildMixed,
-    /// A rebuilt replica does not inherit the offset up to which its leader has removed tombstones
-    /// (`gone-not-inherited`).
+    /// A follower that copies a compacted log from scratch does not record the offset up to which the leader had
+    /// removed tombstones (model bug `gone-not-inherited`).
     TombstoneRemovalNotInherited,
-    /// A follower that stops copying a compacted log from scratch, and catches up normally, keeps the former leader's
-    /// `settled` offset. It then wrongly assumes that all values deleted by tombstones below that offset are gone
-    /// (model bug `settled-kept`).
+    /// A follower wrongly assumes that its log no longer has the values that its tombstones delete. This happens when a
+    /// leader change interrupts its copying of a compacted log: it keeps the former leader's compaction progress, the
+    /// `settled` offset (model bug `settled-kept`).
     SettledKept,
-    /// A follower does not inherit the offset below which its leader's log has compaction gaps (`holes-not-inherited`).
+    /// A follower that copies compacted batches does not record the offset below which the leader's compaction may have
+    /// removed records (model bug `holes-not-inherited`).
     HolesNotInherited,
-    /// A follower underestimates how far compaction has left offset gaps in its log: it records the lower offset up to
-    /// which tombstones are fully applied (model bug `holes-as-settled`).
+    /// A follower underestimates the offset below which the leader's compaction may have removed records. It uses the
+    /// leader's `settled` offset instead, up to which tombstones are fully applied and which can be lower (model bug
+    /// `holes-as-settled`).
     HolesAsSettled,
-    /// A follower serves a compacted range before it has the newer records that superseded the removed ones
-    /// (`serve-below-holes`).
+    /// A follower serves reads from a compacted log too early. The leader has removed a key's old record, and the
+    /// follower has not received the newer one yet (model bug `serve-below-holes`).
     ServesBelowHoles,
-    /// A follower compacts a range before it has the newer records that superseded those its leader removed
-    /// (`clean-below-holes`).
+    /// A follower compacts its log too early. The leader has removed a key's old record, and the follower has not
+    /// received the newer one yet (model bug `clean-below-holes`).
     CleansBelowHoles,
     /// A replica keeps a transaction open until it sees the marker, even if the leader has compacted the marker away
     /// (`transactions-stay-open`).
     TransactionsStayOpen,
     /// A leader proposes adding a follower to the ISR regardless of its log end offset (`expand-behind-source`).
     ExpandBehindAll,
-    /// A follower whose journal has lost records keeps acknowledging later ones (`ack-past-hole` and `hole-matches-any`
-    /// in the `replication` model).
+    /// A follower that has lost records from the middle of its log keeps acknowledging later offsets to the leader
+    /// (`ack-past-hole` and `hole-matches-any` in the `replication` model).
     AckPastHole,
-    /// Lost records are repaired with batches from any leader epoch (`repair-any-epoch` in the `replication` model).
+    /// A replica replaces lost records with another replica's batches without checking that they have the same leader
+    /// epoch (`repair-any-epoch` in the `replication` model).
     RepairAnyEpoch,
     /// A follower appends compacted batches before it has durably recorded how far the leader had compacted them.
     /// Violates rules K5 and K7 of the compaction model.
@@ -67,7 +71,8 @@ pub enum Bug {
     /// A transaction coordinator reports that a producer has no transaction, without verifying that it is still the
     /// coordinator.
     DeposedCoordinatorRejects,
-    /// Keep-alives that were queued while the process was paused are treated as fresh.
+    /// After a process pause, a leader takes old keep-alives that were queued in its sockets as proof that it is still
+    /// in contact with its followers.
     WaitingKeepAliveCounts,
     /// A replica keeps its compacted log after an unclean leader election, instead of starting over with an empty one.
     /// Violates rule K10 of the compaction model.
@@ -78,7 +83,7 @@ pub enum Bug {
     RetryExecutedTwice,
     /// A journal write is not flushed.
     WriteWithoutFlush,
-    /// A journal write is treated as durable although an earlier one is not.
+    /// A write to the journal (write-ahead log) is acknowledged as durable while an earlier write is not durable yet.
     AcknowledgePastGap,
     /// Recovery accepts stale data left from a previous use of a recycled journal file.
     NoIncarnationGuard,
@@ -91,11 +96,11 @@ pub enum Bug {
     TruncateAtCorruptMiddle,
     /// Producer state starts empty after a restart.
     ForgetProducerState,
-    /// The offsets of records lost in a corrupt journal write are reassigned to new records.
+    /// When records are lost to corruption in the journal (write-ahead log), their offsets are given to new records.
     IgnorePreviousDirectory,
-    /// A journal file is recycled before the segments that hold its data are flushed.
+    /// A journal (write-ahead log) file is reused before the segments to which its records were copied are flushed.
     RecycleBeforeSegmentFlush,
-    /// A checkpoint records a segment end that has not been flushed.
+    /// A recovery checkpoint counts data as stored in a segment before that data is flushed.
     CheckpointAheadOfFlush,
     /// The broker serves requests before the data that recovery read and rewrote is flushed.
     ServeBeforeRecoveryFlush,
@@ -107,7 +112,8 @@ pub enum Bug {
     SnapshotHoldsBatchPastEnd,
     /// A producer id is handed out before the allocation of its id block is durable.
     ProducerIdReused,
-    /// For batches written directly to a segment, the journal records their location before the segment is flushed.
+    /// The journal (write-ahead log) points to segment data that is not flushed yet. This affects large batches, which
+    /// go directly to their segment while the journal stores only their location.
     ExtentBeforeSegmentFlush,
     /// A partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
@@ -119,7 +125,8 @@ pub enum Bug {
     MarkerOfPreviousEpochAccepted,
     /// The last stable offset passes an open transaction.
     StableOffsetAheadOfOpenTransaction,
-    /// After a flush fails on a full disk, the pending directory flush is forgotten.
+    /// When a segment flush fails on a full disk, the retry omits the `fsync` of the partition's directory, which new
+    /// files need.
     DirectoryForgottenAfterFullDisk,
     /// A segment that is closed to free its file descriptors is not flushed first.
     CloseWithoutFlush,
@@ -147,17 +154,19 @@ pub enum Bug {
     OlderDirectoryWins,
     /// Journal replay ignores a truncation and restores the truncated records.
     TruncationForgottenByReplay,
-    /// A truncation also removes earlier batches that share a segment checksum with the first truncated batch.
+    /// A log truncation removes too much. Consecutive batches in a segment share one checksum, and the whole group is
+    /// dropped even if the truncation point lies inside it.
     TruncationDropsWholeRange,
     /// Producer state is not rolled back after a truncation.
     TruncationKeepsProducers,
-    /// A checkpoint does not record which truncation its segments reflect (`no-truncation-in-checkpoint` in the `truncation`
-    /// model).
+    /// A checkpoint omits how many times a log has been truncated, so recovery cannot tell which truncations are
+    /// already applied to the segments (`no-truncation-in-checkpoint` in the `truncation` model).
     NoTruncationInCheckpoint,
-    /// Journal replay skips everything written before the last truncation (`older-truncation-dropped`).
+    /// Recovery skips all journal entries written before a log's last truncation, even for records that the truncation
+    /// kept (model bug `older-truncation-dropped`).
     OlderTruncationDropped,
-    /// Journal replay skips everything written before the truncation that the checkpoint records
-    /// (`checkpoint-truncation-enough`).
+    /// Recovery skips all journal entries written before a log's last checkpointed truncation, even for records that
+    /// the truncation kept (model bug `checkpoint-truncation-enough`).
     CheckpointTruncationEnough,
     /// Journal entries appended after a log truncation are treated as if they had been written before it (model bug
     /// `append-keeps-truncation`).
@@ -165,55 +174,62 @@ pub enum Bug {
     /// A log truncation is ignored if the journal write that recorded it is corrupt (model bug
     /// `lost-truncation-ignored`).
     LostTruncationIgnored,
-    /// Recovery does not apply truncations made since the checkpoint to the segments (`no-truncation-at-recovery`).
+    /// Recovery does not truncate the segment files of a log that was truncated after the last checkpoint (model bug
+    /// `no-truncation-at-recovery`).
     NoTruncationAtRecovery,
     /// Segment files are truncated before the truncation is in the journal (`segments-truncated-early`).
     SegmentsTruncatedEarly,
-    /// A truncation takes effect before it is durable (`recycled-by-undurable-truncation`).
+    /// A log truncation takes effect before it is durable (model bug `recycled-by-undurable-truncation`).
     TruncationCountsBeforeDurable,
-    /// A checkpoint records a truncation that its segments do not reflect (`checkpoint-before-truncation`,
-    /// `checkpoint-mixed`).
+    /// A checkpoint claims that a log truncation has been applied to the segment files when it has not (model bugs
+    /// `checkpoint-before-truncation`, `checkpoint-mixed`).
     CheckpointBeforeTruncation,
-    /// A journal file that contains a truncation is recycled before a checkpoint records the truncation
-    /// (`truncation-recycled-early`).
+    /// A journal file is reused while it holds the only record of a log truncation, which no checkpoint includes yet
+    /// (model bug `truncation-recycled-early`).
     TruncationRecycledEarly,
-    /// A journal file can be reused while a log still needs its records, because only the file with the log's last
-    /// record is protected (model bug `recycled-by-end`).
+    /// A journal file can be overwritten while it holds records that are not in a segment yet. Each log protects only
+    /// the newest file with such records, instead of all of them (model bug `recycled-by-end`).
     RecycledByEnd,
-    /// Recovery replays obsolete journal entries, written before a later startup moved the log to a new journal file
-    /// (model bug `ownership-ignored`).
+    /// Recovery replays obsolete journal entries. Each startup copies the entries that a log still needs into a new
+    /// journal file, after which the originals should be ignored (model bug `ownership-ignored`).
     OwnerEpochIgnored,
-    /// A log moves to another journal without the records that are not yet in a segment (`move-undrained`).
+    /// When startup assigns a partition to another journal (write-ahead log), it does not copy over the records that
+    /// are not in a segment yet (model bug `move-undrained`).
     TakenOverWithoutCopy,
-    /// When a truncation splits batches that share one checksum, the surviving batches and the truncation go into
-    /// separate journal writes, so a crash can persist only one (model bug `rest-apart`).
+    /// A log truncation is not crash-atomic. If it cuts through a group of batches that share one checksum, the
+    /// surviving batches must go into the same journal write as the truncation. This bug uses two writes (model bug
+    /// `rest-apart`).
     RestApart,
     /// A log can be truncated within the range that is being compacted (`holes-after-the-pass` in the `compaction`
     /// model).
     HolesAfterThePass,
     /// Compaction drops unreadable records (`clean-over-corruption`).
     CleanOverCorruption,
-    /// Compaction can remove a tombstone before all the values that it deletes (`settled-early`).
+    /// Compaction can remove a tombstone while older values of its key are still in the log (model bug
+    /// `settled-early`).
     SettledEarly,
     /// Compaction processes records beyond the last stable offset (`clean-above-hw`).
     CleanAboveStable,
     /// Compaction renumbers records to close offset gaps (`offsets-changed`).
     OffsetsChanged,
-    /// A checkpoint does not record the offset up to which tombstones have been removed (`gone-not-durable`).
+    /// A checkpoint omits the offset up to which compaction has removed tombstones, so a restart forgets it (model bug
+    /// `gone-not-durable`).
     TombstoneRemovalNotDurable,
-    /// Compaction removes an abort marker without recording that a follower that missed it must rebuild its log, as it
-    /// does for a tombstone (model bug `abort-not-counted`).
+    /// Compaction removes an abort marker without recording the removal. As with a tombstone, that record is what makes
+    /// a follower that missed the marker copy the log from scratch (model bug `abort-not-counted`).
     AbortNotCounted,
-    /// Compaction records the removal of a commit marker like that of a tombstone, which needlessly makes lagging
-    /// followers rebuild their logs (model bug `markers-in-d`).
+    /// A follower that missed a commit marker, because compaction removed it, needlessly copies the log from scratch.
+    /// The removal is recorded as if it were that of a tombstone (model bug `markers-in-d`).
     CommitCounted,
-    /// A log can be truncated immediately after the end of its compacted range (`holes-at-the-bound`).
+    /// Compaction protects only the compacted range from later truncation, instead of everything that was committed at
+    /// the time (model bug `holes-at-the-bound`).
     HolesAtTheBound,
     /// A journal file does not record that a newer file follows it, so the loss of the newer file goes unnoticed.
     NextFileUnannounced,
     /// A transaction whose marker was lost from the journal gets the outcome of the producer's next transaction.
     LostMarkerForgotten,
-    /// If the newest journal file has been shortened, recovery treats that as the normal end of the journal.
+    /// Recovery does not notice that the newest journal file is shorter than its header says, and takes the cut for the
+    /// normal end of the journal.
     ShortFileIsTornEnd,
     /// A log adopts a directory with a matching name without checking the identity stored in it.
     DirectoryTakenByName,
@@ -225,14 +241,15 @@ pub enum Bug {
     PruneBeforeSnapshotIsWhole,
     /// A coordinator's old log records are deleted although they hold offset commits of open transactions.
     SnapshotLeavesOutPending,
-    /// An incremental checkpoint omits a producer that changed after an earlier increment included it.
+    /// An incremental checkpoint omits a change to a producer's state if an earlier incremental checkpoint already
+    /// included that producer.
     CheckpointLeavesOutProducer,
     /// Startup fails if a block is unreadable in just one of a checkpoint's two copies.
     MirrorFaultEndsStart,
-    /// A Fetch request's waiters on other cores are not cancelled when the request completes.
+    /// When a Fetch request completes, its long polls for partitions on other cores are not cancelled.
     WaiterOutlivesFetch,
-    /// Eviction from the cache of recent batches stops at the first buffer whose data is not yet in a segment, instead
-    /// of skipping it.
+    /// Eviction from the cache of recent batches stops at the first buffer that cannot be evicted, instead of skipping
+    /// it. A buffer cannot be evicted until its data is written to a segment.
     EvictionStopsAtPinned,
     /// The cache of recent batches retains data of deleted topics.
     RemovedTopicKeepsTail,
@@ -242,23 +259,26 @@ pub enum Bug {
     ExhaustionFailsJournal,
     /// A read silently skips batches that fail their segment checksum.
     ReaderSkipsCorruption,
-    /// A request reserves memory for its declared size, including memory needed by small requests, and is never
-    /// evicted.
+    /// A client that sends a request slowly can starve others of memory. The request's whole declared size is reserved
+    /// before the bytes arrive, small requests get no separate memory, and the slow client is never disconnected.
     ReservedByAnnouncement,
     /// Failing to rename a partition's directory stops the broker.
     StuckDirectoryIsDiskFailure,
-    /// The records of a partition whose segments are unwritable are copied to a newer journal file only if space
-    /// happens to be free. They can thus block the reuse of the old file.
+    /// A partition that cannot write to its segments can block the reuse of an old journal file. Its records should be
+    /// copied to a newer journal file, but this bug copies them only if space happens to be free.
     UnwritablePartitionPinsJournal,
-    /// An unwritable partition's memory is counted as if it were about to be freed by writing to segments.
+    /// The broker expects the memory of a partition's buffered batches to be freed soon, although the partition cannot
+    /// write them to its segments.
     UnwritablePartitionHoldsMemory,
-    /// Queued produce requests get a response only after all requests ahead of them have.
+    /// A queued produce request does not time out at its deadline. It gets a response only after all requests ahead of
+    /// it.
     QueueWaitsForItsHead,
     /// Startup does not reserve disk space for the next startup.
     StartKeepsNoReserve,
-    /// Files written by an interrupted startup are kept, so the next startup needs as much disk space again.
+    /// Recovery keeps the redundant journal files that an interrupted startup wrote, so each further attempt needs
+    /// additional disk space.
     InterruptedStartCounts,
-    /// Coordinators wait for journal space even for requests that turn out to write nothing.
+    /// While the journal (write-ahead log) is full, coordinators delay even those requests that write nothing.
     BackpressureBeforeDecision,
     /// A topic deletion takes effect only after its files are unlinked.
     ChangeWaitsForUnlinks,
@@ -268,7 +288,8 @@ pub enum Bug {
     SessionsWithoutBound,
     /// Records read for responses ignore the memory limit.
     ResponsesWithoutBound,
-    /// Startup does not create a larger journal file for a batch that exceeds the normal file size.
+    /// When startup copies recovered batches into new journal files, it does not create a larger file for a batch that
+    /// exceeds the normal file size.
     LargeBatchNotAdopted,
     /// A coordinator detects an oversized record only after changing its state, and has to reload the state.
     LargeRecordReloads,
@@ -336,25 +357,27 @@ pub enum Bug {
     SettleWithoutEcho,
     /// The controller accepts a leader's ISR change while a fenced member's removal is pending (`alter-while-pending`).
     AlterWhilePending,
-    /// A broker registers while its removal from an ISR is pending (`registration-keeps-pending`,
-    /// `register-while-pending`).
+    /// The controller lets a fenced broker register again before it has finished removing that broker from an ISR
+    /// (model bugs `registration-keeps-pending`, `register-while-pending`).
     RegisterWhilePending,
-    /// The high watermark ignores an ISR member that is fenced but not yet removed (`hw-skips-pending`).
+    /// The high watermark advances without waiting for a broker that is fenced but still in the ISR (model bug
+    /// `hw-skips-pending`).
     HwSkipsPending,
     /// The controller accepts a broker registration no matter how long ago it was sent.
     LateRegistration,
     /// A new cluster is formed on the basis of a node's report that its disk is empty, however old that report is
     /// (model bug `stale-hello`).
     StaleHello,
-    /// A node accepts a delayed invitation to a new cluster, although it has since confirmed to a later bootstrap
-    /// attempt that it has no cluster (model bug `late-offer`).
+    /// A node accepts a delayed invitation from an earlier attempt to form a cluster. It should refuse, because it has
+    /// since told a later attempt that it has no cluster (model bug `late-offer`).
     LateOffer,
     /// A node becomes an initial voter of a new cluster whose voter list has its node id but a different directory id
     /// (model bug `accept-by-node`).
     AcceptByNode,
     /// Nodes with different controller lists bootstrap a cluster together (`lists-not-compared`).
     ListsNotCompared,
-    /// Bootstrap does not reconfirm all directory ids after one of them changes (`one-round`).
+    /// When a node's directory id changes while a cluster is being formed, only that node confirms again that it has no
+    /// cluster. All nodes should (model bug `one-round`).
     OneRound,
     /// A node that has joined one newly formed cluster accepts an invitation to another (model bug `holder-accepts`).
     HolderAccepts,
@@ -363,13 +386,17 @@ pub enum Bug {
     OnlyInitiatorOffers,
     /// Bootstrap requires only a majority of the listed controllers instead of all (`bootstrap-with-majority`).
     BootstrapWithMajority,
-    /// A bootstrap is aborted although it can still reach a majority (`abandon-unchecked`).
+    /// An attempt to form a cluster is aborted although its initial voters can still reach a majority (model bug
+    /// `abandon-unchecked`).
     AbandonUnchecked,
-    /// Aborting a bootstrap treats an unreachable node's directory as lost (`abandon-without-all-heard`).
+    /// When deciding whether an attempt to form a cluster may be aborted, a node that is merely unreachable counts as
+    /// having lost its disk (model bug `abandon-without-all-heard`).
     AbandonUnheard,
-    /// A bootstrap is aborted although the Raft log already has an entry (`abandon-with-entry`).
+    /// An attempt to form a cluster is aborted although the Raft log already has an entry (model bug
+    /// `abandon-with-entry`).
     AbandonWithEntry,
-    /// A node keeps its directory id after aborting a bootstrap (`abandon-keeps-directory`).
+    /// After aborting an attempt to form a cluster, a node keeps its directory id instead of generating a new one
+    /// (model bug `abandon-keeps-directory`).
     AbandonKeepsDirectory,
     /// A node announces a new cluster's id and voters before it has stored them durably (model bug
     /// `offer-before-durable`).
@@ -388,7 +415,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// Bugs in quorum members, planted by the engine's cluster tests.
+    /// The deliberate bugs in the metadata quorum that the engine's cluster tests enable and must detect.
     pub const QUORUM_BUGS: [Bug; 9] = [
         Bug::OlderDiskVotes,
         Bug::AbandonWithEntry,
@@ -401,11 +428,13 @@ impl Bug {
         Bug::RepliesBeforeCommit,
     ];
 
-    /// Multi-broker bugs that the server's randomized simulation detects. Its scripted scenarios plant additional ones.
+    /// The deliberate multi-broker bugs that the server's randomized simulation must detect. Scripted test scenarios
+    /// cover additional ones.
     pub const CLUSTER_BUGS: [Bug; 4] =
         [Bug::AckPastHole, Bug::RepeatsEndedTransaction, Bug::AcknowledgesWithoutFollowers, Bug::CatchUpPastTombstones];
 
-    /// Multi-replica bugs from the `compaction` model that the server's randomized simulation detects.
+    /// The deliberate bugs in the replication of compacted logs that the server's randomized simulation must detect.
+    /// They come from the `compaction` model.
     pub const COMPACTED_REPLICA_BUGS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
 
     /// Bugs from the `replication` model, planted by the engine's cluster tests.
@@ -464,7 +493,8 @@ impl Bug {
     pub const SECURITY_BUGS: [Bug; 4] =
         [Bug::DenyAfterAllow, Bug::DecisionOutlivesChange, Bug::TokenAfterExpiry, Bug::IdentityOutlivesFailure];
 
-    /// Bugs that require retention, compaction, truncation or a log move, planted by the engine's node tests.
+    /// The deliberate bugs that show only with retention, compaction, truncation or a log move between disks. The
+    /// engine's node tests enable them.
     pub const LOG_BUGS: [Bug; 41] = [
         Bug::StartAheadOfJournal,
         Bug::TombstoneBeforeItsHorizon,
@@ -509,7 +539,7 @@ impl Bug {
         Bug::DirectoryTakenByName,
     ];
 
-    /// General broker bugs that belong to none of the other lists.
+    /// The deliberate bugs in general broker code, which belong to none of the more specific `*_BUGS` lists.
     pub const BROKER_BUGS: [Bug; 50] = [
         Bug::AcknowledgeBeforeFlush,
         Bug::WriteWithoutFlush,

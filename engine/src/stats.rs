@@ -125,7 +125,8 @@ pub struct Stages {
     pub queue: Histogram,
     /// Time to validate and append all batches of a Produce request, including backpressure waits.
     pub append: Histogram,
-    /// Time from adding the first batch to a journal write until that write is durable; one sample per write.
+    /// Latency of journal writes, with one sample per write. A write collects several batches, and is timed from when
+    /// its first batch is added until it is durable.
     pub flush: Histogram,
     /// Time from the start of a write to a connection until the peer's host has received all of it.
     pub respond: Histogram,
@@ -153,12 +154,12 @@ pub struct ConnectionRejections {
     pub address: Counter,
     /// The TLS handshake or SASL authentication failed.
     pub authentication: Counter,
-    /// The connection took too long to authenticate, or was closed because too many others were waiting to
-    /// authenticate.
+    /// Counts connections closed before they finished authenticating. Either they took too long, or too many other
+    /// connections were waiting to authenticate.
     pub slow: Counter,
 }
 
-/// Counts of requests that closed their connection instead of getting a response, by reason.
+/// Counts how often the broker closed a client's connection instead of responding to its request, by reason.
 #[derive(Debug, Default)]
 pub struct RequestRejections {
     /// The request's declared size is outside the accepted range.
@@ -167,10 +168,11 @@ pub struct RequestRejections {
     pub malformed: Counter,
     /// The request's API key or version is not supported.
     pub unsupported: Counter,
-    /// The client sent the request or read the response too slowly while others waited for the memory.
+    /// Counts connections closed because the client sent a request or read a response too slowly. The broker does this
+    /// to free the connection's buffer memory when other requests are waiting for memory.
     pub slow: Counter,
-    /// No response could be produced, for example because the node is shutting down or the response cannot be encoded
-    /// in the request's version.
+    /// Counts connections closed because the broker could not produce a response. For example, the node was shutting
+    /// down, or the response could not be encoded in the request's version.
     pub no_response: Counter,
 }
 
@@ -188,7 +190,8 @@ impl Default for ErrorCounts {
 }
 
 impl ErrorCounts {
-    /// Counts one occurrence of `code`, ignoring 0 (no error). Only the owning core may call this.
+    /// Counts one occurrence of the Kafka error `code`, ignoring 0 (no error). Each core has its own counters, and only
+    /// that core may update them.
     pub fn record(&self, code: i16) {
         if code != 0 {
             self.0[Self::index(code)].add(1);
@@ -208,15 +211,17 @@ impl ErrorCounts {
 /// Metrics of a core's journal, the write-ahead log that its partitions share.
 #[derive(Debug, Default)]
 pub struct JournalStats {
-    /// Payload bytes appended to the journal.
+    /// Payload bytes appended to the core's write-ahead journal.
     pub appended_bytes: Counter,
-    /// Bytes written to journal files, including headers, each write's list of entries, and padding.
+    /// Total bytes written to the files of the write-ahead journal. Besides the payload, this includes headers, padding
+    /// and the list of entries stored with each write.
     pub written_bytes: Counter,
-    /// The number of non-empty journal writes (group commits) that became durable.
+    /// The number of non-empty writes to the write-ahead journal that became durable. One write can hold many batches.
     pub commit_groups: Counter,
-    /// Duration of each journal write, including its flush.
+    /// Duration of each write to the write-ahead journal, including the flush to disk.
     pub flush: Histogram,
-    /// The number of journal files in use; normally at most [`crate::limits::JOURNAL_FILES`].
+    /// The number of files that the core's write-ahead journal is using; normally at most
+    /// [`crate::limits::JOURNAL_FILES`].
     pub files: Gauge,
 }
 
@@ -229,22 +234,25 @@ pub struct HousekeepingStats {
     pub deleted_bytes: Counter,
     /// Bytes of segments processed by compaction.
     pub compacted_bytes: Counter,
-    /// The part of `compacted_bytes` that compaction kept.
+    /// Bytes that log compaction kept, out of the `compacted_bytes` that it processed.
     pub compaction_retained_bytes: Counter,
-    /// The number of partitions that cannot be fully compacted.
+    /// The number of partitions that cannot be fully compacted, because their log compaction failed recently or is
+    /// blocked.
     pub uncleanable: Gauge,
     /// Segment bytes that the background corruption check has verified.
     pub scrubbed_bytes: Counter,
-    /// The number of corrupt offset ranges that the background check of segments has found.
+    /// The number of offset ranges found to be corrupt by the background task that verifies segment files.
     pub corrupt_ranges: Gauge,
     /// When the core last finished checking all its segments for corruption, in seconds since the Unix epoch; 0 if it
     /// has not yet.
     pub scrubbed_s: Gauge,
-    /// The number of writes that copied journaled batches to segment files.
+    /// The number of background writes that copied batches to their segment files. Such batches were first stored in
+    /// the write-ahead journal.
     pub drains: Counter,
-    /// Bytes of journaled batches copied to segment files.
+    /// Bytes of batches copied to their segment files after first being stored in the write-ahead journal.
     pub drained_bytes: Counter,
-    /// Duration of each completed checkpoint, including the segment flushes before it.
+    /// Duration of each completed checkpoint, including the segment flushes before it. A checkpoint records on disk
+    /// what the segments hold and where replay of the write-ahead journal starts after a crash.
     pub checkpoints: Histogram,
 }
 
@@ -260,29 +268,33 @@ pub struct ReplicationStats {
     pub isr_expands: Counter,
     /// Per-peer metrics, by broker id.
     peers: Mutex<BTreeMap<i32, Arc<PeerStats>>>,
-    /// The number of corrupt segment ranges (consecutive batches under one checksum) repaired from another replica.
+    /// The number of corrupt ranges in segment files that were repaired with data from another replica. A range is a
+    /// run of consecutive batches covered by one checksum.
     pub repaired_ranges: Counter,
-    /// The number of partitions led here with a replica outside the ISR, not counting replicas that a reassignment is
-    /// adding.
+    /// The number of partitions led by this broker that have a replica outside the ISR. Replicas that a reassignment is
+    /// adding are ignored.
     pub under_replicated: Gauge,
-    /// The number of partitions led here whose ISR is too small to commit records.
+    /// The number of partitions led by this broker whose ISR is too small to commit records.
     pub under_min_isr: Gauge,
     /// The number of partitions in the cluster that have no leader.
     pub offline: Gauge,
     /// The number of fenced brokers in the cluster.
     pub fenced_brokers: Gauge,
-    /// The number of brokers that were presumed dead because their ports refused connections, but proved to be alive. A
-    /// real failure of such a broker is detected more slowly, by missed heartbeats only.
+    /// The number of brokers that were wrongly presumed dead because their ports refused connections.
+    ///
+    /// A refused connection normally serves as a quick sign that a broker has died. For these brokers, a real failure
+    /// is detected only by missed heartbeats, which is slower.
     pub connection_refused_brokers: Gauge,
-    /// The offset of the metadata image that this node serves to clients.
+    /// The metadata log offset of the cluster metadata snapshot that this node serves to clients.
     pub metadata_offset: Gauge,
     /// 1 while this node is the active controller.
     pub is_controller: Gauge,
-    /// The number of committed metadata entries not yet visible to this node's clients.
+    /// The number of committed entries in the cluster metadata log that are not yet visible to this node's clients.
     pub metadata_lag: Gauge,
-    /// The number of requests at the active controller that are queued or waiting for their log entry to commit.
+    /// The number of unfinished requests at the active controller. Each is either queued or waiting for its metadata
+    /// log entry to commit.
     pub controller_queue: Gauge,
-    /// Time from proposing a metadata entry until the active controller has applied it.
+    /// Latency of metadata changes at the active controller, from proposing a metadata log entry to applying it.
     pub controller_commits: Histogram,
 }
 
@@ -302,11 +314,12 @@ impl ReplicationStats {
 /// Metrics of replication between one core and one peer broker.
 #[derive(Debug, Default)]
 pub struct PeerStats {
-    /// Bytes of batches sent to the peer for partitions that it follows.
+    /// Bytes of batches that this core, as leader, has replicated to the peer broker.
     pub sent_bytes: Counter,
-    /// Bytes of batches received from the peer for partitions that it leads.
+    /// Bytes of batches that this core, as follower, has received from the peer broker.
     pub received_bytes: Counter,
-    /// The number of records in partitions led by this core that are not yet durable on the peer.
+    /// The peer broker's replication lag: the number of records that are not yet durable on it, over the partitions
+    /// that this core leads.
     pub lag: Gauge,
 }
 
@@ -315,9 +328,10 @@ pub struct PeerStats {
 pub struct ConnectionStats {
     /// The number of currently open connections.
     pub open: Gauge,
-    /// The number of accepted connections, counted on the accepting core.
+    /// The number of client connections that this core has accepted from a listening socket.
     pub accepted: Counter,
-    /// Rejected connections by reason, counted on the accepting core.
+    /// Counts of rejected client connections, by reason. Each is counted on the core that took it from the listening
+    /// socket.
     pub rejected: ConnectionRejections,
 }
 
@@ -325,10 +339,12 @@ pub struct ConnectionStats {
 #[derive(Debug)]
 #[repr(align(128))]
 pub struct CoreStats {
-    /// When the core last ran its tasks, in nanoseconds on the [`crate::io::Io::now`] clock; 0 before the first time.
+    /// The time at which the core last ran its tasks, which shows whether it has stalled. In nanoseconds on the
+    /// [`crate::io::Io::now`] clock; 0 until the core first runs them.
     pub heartbeat_ns: Counter,
-    /// 1 while produce requests are rejected because the disk is full or has failed. On a controller-only node, 1 while
-    /// it has no contact with an active controller.
+    /// 1 while the core is not ready to serve, otherwise 0. It is not ready in either of these cases:
+    /// - Produce requests are rejected because the disk is full or has failed.
+    /// - The node is only a controller and has no contact with an active controller.
     pub is_unready: Gauge,
     /// The number of partitions that the core owns.
     pub partitions: Gauge,
@@ -342,17 +358,19 @@ pub struct CoreStats {
     pub rejections: RequestRejections,
     /// Rejected produce batches, by error code.
     pub produce_errors: ErrorCounts,
-    /// Journal throughput, latency and file usage.
+    /// Throughput, latency and file usage of the core's write-ahead journal.
     pub journal: JournalStats,
-    /// Background storage work such as segment writes, checkpoints and cache evictions.
+    /// Metrics of background storage work, such as segment writes, recovery checkpoints and cache evictions.
     pub housekeeping: HousekeepingStats,
     /// Replication and cluster state.
     pub replication: ReplicationStats,
     /// Open, accepted and rejected client connections.
     pub connections: ConnectionStats,
-    /// The number of requests waiting on this core's partitions for durability or for new records.
+    /// The number of requests that are waiting on this core's partitions, either for records to become durable or for
+    /// new records to arrive.
     pub waiting: Gauge,
-    /// Memory used by each class in bytes, in the order of [`crate::memory::Class::ALL`].
+    /// The core's memory usage in bytes, broken down by what the memory is used for. The categories are in the order of
+    /// [`crate::memory::Class::ALL`].
     pub memory: [Gauge; Class::ALL.len()],
     /// The number of acknowledged records that are not durable yet. Always 0 unless `durability=relaxed`.
     pub acknowledged_not_durable: Gauge,
@@ -386,14 +404,16 @@ impl CoreStats {
         &self.apis[usize::try_from(key).unwrap_or(APIS).min(APIS - 1)]
     }
 
-    /// Records that the core ran its tasks at `now_ns`, on its own clock. The stored time never decreases.
+    /// Updates the timestamp that shows that the core is still running its tasks. `now_ns` is read from the core's own
+    /// clock. The stored time never decreases.
     pub fn record_heartbeat(&self, now_ns: u64) {
         let past = now_ns.saturating_sub(self.heartbeat_ns.get());
         self.heartbeat_ns.add(past);
     }
 }
 
-/// Tracks each log's range of acknowledged but not yet durable offsets, for the `acknowledged_not_durable` gauge.
+/// Maintains the `acknowledged_not_durable` gauge. For each partition log, it tracks the range of offsets that were
+/// acknowledged to producers but are not yet durable on disk.
 #[derive(Debug)]
 pub(crate) struct Unflushed<K>(BTreeMap<K, (i64, i64)>);
 
@@ -404,7 +424,8 @@ impl<K> Default for Unflushed<K> {
 }
 
 impl<K: Ord + Copy> Unflushed<K> {
-    /// Records that `log` is acknowledged up to `end` but durable only up to `durable_end`.
+    /// Updates the `acknowledged_not_durable` gauge after records of `log` were acknowledged to a producer. Offsets up
+    /// to `end` are acknowledged, but only those up to `durable_end` are durable on disk.
     pub(crate) fn acknowledged(&mut self, stats: &CoreStats, log: K, durable_end: i64, end: i64) {
         if end <= durable_end {
             return;
@@ -415,7 +436,7 @@ impl<K: Ord + Copy> Unflushed<K> {
         (*from, *to) = (new_from, new_to);
     }
 
-    /// Records that `log` is now durable up to `durable_end`.
+    /// Lowers the `acknowledged_not_durable` gauge now that `log` is durable up to offset `durable_end`.
     pub(crate) fn durable(&mut self, stats: &CoreStats, log: K, durable_end: i64) {
         let Some((from, to)) = self.0.get_mut(&log) else { return };
         let now = durable_end.clamp(*from, *to);
@@ -426,7 +447,7 @@ impl<K: Ord + Copy> Unflushed<K> {
         }
     }
 
-    /// Stops tracking a log that has been removed.
+    /// Stops counting the records of a removed partition log in the `acknowledged_not_durable` gauge.
     pub(crate) fn forget(&mut self, stats: &CoreStats, log: K) {
         self.durable(stats, log, i64::MAX);
     }

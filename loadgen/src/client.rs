@@ -229,7 +229,8 @@ impl Connection {
         }
     }
 
-    /// Requests the topic's metadata once. The inner error is a retriable error code.
+    /// Sends one Metadata request for topic `name`. Returns `Ok(Err(code))` if the result is a Kafka error that the
+    /// caller can retry.
     async fn request_topic(&mut self, name: &str) -> Result<Result<Topic, i16>> {
         let topic = MetadataRequestTopic { name: Some(name.into()), ..Default::default() };
         let request =
@@ -332,12 +333,13 @@ fn read_topic(response: &MetadataResponse<'_>, name: &str) -> Result<Result<Topi
     Ok(Ok(Topic { name: name.to_owned(), id: topic.topic_id, leaders }))
 }
 
-/// The work of one connection: a broker and some of the partitions it leads.
+/// The broker and partitions that one load generator connection produces to or consumes from. The broker leads all of
+/// these partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Assignment {
     pub(crate) address: SocketAddr,
     pub(crate) partitions: Vec<i32>,
-    /// Whether other connections may use the same partitions.
+    /// Whether other connections of the load test may use the same partitions as this connection.
     pub(crate) shared: bool,
 }
 

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::payload::{self, Filler};
 
-/// Maximum number of connections in a run.
+/// Maximum number of connections in a load test.
 const MAX_CONNECTIONS: usize = 10_000;
 /// Maximum number of in-flight requests per connection.
 const MAX_IN_FLIGHT: usize = 10_000;
@@ -23,7 +23,7 @@ const MAX_IN_FLIGHT: usize = 10_000;
 const MAX_IDEMPOTENT_IN_FLIGHT: usize = 5;
 /// Maximum size of a record or batch in bytes. Brokers normally have a much lower limit (`message.max.bytes`).
 const MAX_BATCH_BYTES: usize = 64 << 20;
-/// Maximum duration of a run, in seconds.
+/// Maximum duration of a load test, in seconds.
 const MAX_SECONDS: f64 = 30.0 * 86_400.0;
 
 const EXAMPLES: &str = "Examples:
@@ -311,7 +311,8 @@ impl Common {
         resolve(&self.bootstrap)
     }
 
-    /// Returns the measurement duration, or the maximum if `--duration` is not set.
+    /// Returns how long the load test measures after its warm-up. This is `--duration`, or the longest allowed duration
+    /// if that option is not set.
     pub(crate) fn measured(&self) -> Duration {
         Duration::from_secs_f64(self.duration.unwrap_or(MAX_SECONDS))
     }

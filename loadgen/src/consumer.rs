@@ -20,20 +20,21 @@ use crate::run::{Run, Sample};
 
 /// Maximum decompressed size of a batch, in bytes.
 const MAX_PLAIN_BYTES: usize = 256 << 20;
-/// Maximum number of producers tracked per partition.
+/// Maximum number of producers per partition whose sequence numbers the load generator's consumer tracks to verify
+/// record order.
 const MAX_PRODUCERS: usize = 1 << 16;
 
-/// The parameters of one consumer connection.
+/// The parameters of one consumer connection of a load test.
 pub(crate) struct Job {
     pub(crate) run: Arc<Run>,
     pub(crate) args: Arc<ConsumeArgs>,
     pub(crate) topic: Arc<Topic>,
     pub(crate) assignment: Assignment,
-    /// Index of the connection within the run.
+    /// Index of this connection among all connections of the load test.
     pub(crate) index: usize,
 }
 
-/// A violation of a producer's sequence order.
+/// The way in which a consumed record's sequence number differs from the next one expected from its producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OutOfOrder {
     /// The sequence number is higher than expected, so records are missing.
@@ -42,12 +43,13 @@ enum OutOfOrder {
     Duplicate { expected: u64 },
 }
 
-/// Checks the per-producer sequence numbers in one partition.
+/// Checks that the records consumed from one partition have consecutive sequence numbers for each producer.
 #[derive(Debug, Default)]
 struct Sequences {
     /// The next expected sequence number of each producer.
     next: BTreeMap<u64, u64>,
-    /// Whether reading began at offset 0, in which case every producer must start at sequence 0.
+    /// Whether the partition is being consumed from offset 0. If so, the first record seen from each producer must have
+    /// sequence number 0.
     complete: bool,
 }
 
@@ -67,7 +69,7 @@ impl Sequences {
     }
 }
 
-/// The read state of one assigned partition.
+/// A consumer connection's progress in reading and verifying one partition.
 struct Partition {
     index: i32,
     /// The offset to fetch next.
@@ -95,12 +97,12 @@ struct Consumer {
     fetches: usize,
     scratch: Scratch,
     plain: Vec<u8>,
-    /// Identifies this machine's monotonic clock. Latency is measured only for records whose send time came from the
-    /// same clock.
+    /// An id for this machine's monotonic clock. Each record carries its send time and the id of its producer's clock.
+    /// Latency is measured only if the ids match, because times from different clocks are not comparable.
     clock: u16,
 }
 
-/// Runs one consumer connection to completion. An error fails and stops the whole run.
+/// Runs one consumer connection to completion. An error stops the whole load test and marks it as failed.
 pub(crate) async fn consume(io: Io, job: Job) {
     let (run, index) = (job.run.clone(), job.index);
     if let Err(error) = Consumer::connect_and_run(io, job).await {
@@ -171,8 +173,10 @@ impl Consumer {
         self.partitions.iter().all(|partition| partition.position >= partition.end)
     }
 
-    /// Sends a Fetch for the current positions. Rotates the partition order each time, because a response that reaches
-    /// its size limit omits the last partitions, which would otherwise starve.
+    /// Sends a Fetch request for the next records of the assigned partitions.
+    ///
+    /// The partition order rotates with each request. A response that reaches its size limit omits the last partitions,
+    /// so a fixed order would starve them.
     async fn fetch(&mut self) -> Result<()> {
         self.fetches += 1;
         let args = &self.job.args;
@@ -201,8 +205,8 @@ impl Consumer {
         self.connection.stream.write(chunks).await.context("writing to the broker")
     }
 
-    /// Advances the positions past the batches in a response, reading only their headers. Returns the records to
-    /// verify.
+    /// Advances each partition's fetch offset past the batches in `response`, reading only the batch headers. Returns
+    /// the fetched records, which still have to be verified.
     fn advance_positions<'a>(&mut self, response: &'a FetchResponse<'_>) -> Result<Vec<Fetched<'a>>> {
         ensure!(response.error_code == 0, "Fetch: {}", error_name(response.error_code));
         let mut fetched = Vec::new();
@@ -224,7 +228,8 @@ impl Consumer {
         Ok(fetched)
     }
 
-    /// Verifies the records of one response. Returns false once the run has reached `--records`.
+    /// Verifies the records of one Fetch response. Returns false once the load test has consumed the number of records
+    /// requested with `--records`.
     fn verify_all(&mut self, fetched: &[Fetched<'_>], now: Instant, start: Instant) -> bool {
         let (mut records, mut bytes) = (0, 0);
         for part in fetched {
@@ -249,7 +254,8 @@ impl Consumer {
         !enough
     }
 
-    /// Verifies one batch. Returns its record count and the total size of the values.
+    /// Verifies a fetched batch's CRC and each record's checksum, partition and sequence number. Returns the record
+    /// count and the total size of the record values.
     fn verify(
         &mut self,
         part: &Fetched<'_>,

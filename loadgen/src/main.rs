@@ -125,14 +125,14 @@ fn finish(report: Report<'_>) -> Result<bool> {
     Ok(report.failures.count == 0)
 }
 
-/// The topic and the assignment of its partitions to connections.
+/// The topic of a load test, and which connection handles which of its partitions.
 struct Plan {
     topic: Arc<Topic>,
     partitions: usize,
     assignments: Vec<Assignment>,
 }
 
-/// Creates the topic if requested, and assigns its partitions to connections.
+/// Prepares a load test: creates its topic if requested, and assigns the partitions to connections.
 fn prepare(common: &Common, create: Option<&ProduceArgs>) -> Result<Plan> {
     common.tls_ca.iter().try_for_each(|ca_file| tls::configure(ca_file, &common.bootstrap))?;
     let address = common.bootstrap_address()?;
@@ -200,7 +200,7 @@ where
     Ok(result.lock().unwrap_or_else(PoisonError::into_inner).take())
 }
 
-/// Distributes the connections over the cores and runs them. The first core also takes the measurements.
+/// Runs the load test, with its connections distributed over the cores. The first core also takes the measurements.
 fn execute<F, Fut>(common: &Common, plan: &Plan, connect: F) -> Result<(Arc<Run>, Outcome)>
 where
     F: Fn(Io, Arc<Run>, usize, Assignment) -> Fut + Clone + Send + 'static,
@@ -241,7 +241,7 @@ fn cores(common: &Common) -> Vec<CoreSpec> {
     }
 }
 
-/// Stops the run on SIGINT or SIGTERM. The results so far are still reported.
+/// Spawns a task that stops the load test on SIGINT or SIGTERM. The results so far are still reported.
 fn stop_on_signal(io: &Io, run: Arc<Run>) {
     let waiting = io.clone();
     io.spawn(Class::Foreground, async move {

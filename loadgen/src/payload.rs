@@ -32,10 +32,12 @@ use serde::Serialize;
 
 use crate::schedule::Random;
 
-/// Size of the header at the start of each value, and therefore the minimum value size.
+/// Size in bytes of the header that loadgen writes at the start of each record value, so that consumers can verify the
+/// record. It is also the minimum value size.
 pub(crate) const STAMP_BYTES: usize = 32;
 const MAGIC: u32 = 0x434c_4731;
-/// Width of the sequence number. The partition occupies the higher bits of the same `u64`.
+/// Number of bits in the sequence number that loadgen writes into each record value. The sequence number takes the low
+/// bits of a `u64`, and the partition takes the high bits.
 const SEQUENCE_BITS: u32 = 40;
 /// Size of a record key in bytes.
 pub(crate) const KEY_BYTES: usize = 8;
@@ -63,13 +65,15 @@ pub(crate) fn clock_of(producer: u64) -> u16 {
     (producer >> 48) as u16
 }
 
-/// Builds the id that a producer connection writes into its records: 16 bits that identify the machine's monotonic
-/// clock, and 48 random bits.
+/// Builds the id that a loadgen producer connection writes into its record values.
+///
+/// The low 48 bits are random. The top 16 bits identify the machine's monotonic clock, so that a consumer can tell
+/// whether a record's send time is comparable with its own clock.
 pub(crate) fn producer_id(clock: u16, random: u64) -> u64 {
     u64::from(clock) << 48 | random >> 16
 }
 
-/// The data that fills a record value after its header.
+/// The kind of data with which loadgen pads each record value to the requested size, after the header at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Filler {
@@ -155,13 +159,16 @@ pub(crate) fn records_that_fit(bytes: usize, key_bytes: usize, value_bytes: usiz
     }
 }
 
-/// Feeds `bytes` into a raw CRC-32C `register`, without the initial and final inversion.
+/// Updates the intermediate CRC-32C state `register` with `bytes`. Unlike a complete CRC-32C computation, it does not
+/// invert the bits at the start and end.
 fn advance(register: u32, bytes: &[u8]) -> u32 {
     !crc32c::crc32c_append(!register, bytes)
 }
 
-/// Lookup tables for updating a CRC without rereading bytes that never change. They advance the CRC state over a fixed
-/// number of zero bytes, with one table per byte of the state.
+/// Lookup tables that advance a CRC state over a fixed number of zero bytes, with one table per byte of the state.
+///
+/// loadgen sends the same batch repeatedly with only a few fields changed. These tables let it recompute the batch's
+/// CRC without rereading the unchanged bytes.
 struct Shift(Box<[[u32; 256]; 4]>);
 
 impl Shift {
@@ -184,33 +191,38 @@ impl Shift {
     }
 }
 
-/// The record positions and CRC tables shared by all copies of a prebuilt record batch.
+/// The record positions and CRC lookup tables of a prebuilt batch. They let loadgen update the batch's records and CRC
+/// cheaply before each send. All copies of the batch share them.
 pub(crate) struct Layout {
     codec: Codec,
     /// Byte offset of each record value in the batch.
     values: Vec<usize>,
     /// Distance in bytes from the start of a record's key to its value; 0 without keys.
     key_distance: usize,
-    /// For each record, an index into `shifts`: the table that advances the batch CRC over the unchanging bytes after
-    /// the record's verification header.
+    /// For each record, the index of its CRC lookup table in `shifts`.
+    ///
+    /// loadgen reuses the batch and rewrites only the start of each record value. The table lets it recompute the batch
+    /// CRC without reading the unchanged bytes that follow.
     spans: Vec<usize>,
     shifts: Vec<Shift>,
 }
 
-/// The values written into a batch for one send.
+/// The values that loadgen writes into a reusable, prebuilt record batch each time it sends that batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stamp {
-    /// The id of the producing connection. Its top 16 bits identify the machine clock that the send time refers to.
+    /// The id of the loadgen connection that sends the batch. Its top 16 bits identify the sending machine's monotonic
+    /// clock, on which the send time is measured.
     pub(crate) producer: u64,
-    /// Index of the partition.
+    /// Index of the partition to which the batch is sent.
     pub(crate) partition: i32,
-    /// Sequence number of the first record.
+    /// The sequence number that loadgen writes into the value of the batch's first record. Consumers use it to detect
+    /// missing and duplicate records.
     pub(crate) sequence: u64,
-    /// The scheduled send time, in CLOCK_MONOTONIC nanoseconds.
+    /// The time at which the batch is scheduled to be sent, in CLOCK_MONOTONIC nanoseconds.
     pub(crate) due_ns: u64,
     /// The record timestamp, in milliseconds since the Unix epoch.
     pub(crate) wall_clock_ms: i64,
-    /// Producer id, epoch and first sequence number of an idempotent producer.
+    /// The producer id, epoch and base sequence for the batch header; `None` if the producer is not idempotent.
     pub(crate) idempotent: Option<(i64, i16, i32)>,
 }
 
@@ -224,17 +236,20 @@ pub(crate) struct Template {
     fixed: Rc<[FixedCrcs]>,
 }
 
-/// Precomputed CRCs of the constant parts of one record.
+/// Precomputed CRCs of the parts of a record that never change. loadgen sends the same batch repeatedly, and uses these
+/// to update its checksums without rereading those parts.
 struct FixedCrcs {
     filler_crc: u32,
-    /// The CRC of the unchanging bytes that follow this record's verification header, computed from zero and without
-    /// inversion.
+    /// The precomputed CRC of the bytes that follow the header in this record's value and stay the same each time
+    /// loadgen sends the batch.
+    ///
+    /// It is a raw CRC, for combining into the batch CRC: the initial state is zero and the result is not inverted.
     span_crc: u32,
 }
 
 impl Template {
-    /// Builds a batch of `records` records with values of `value_bytes` each. `keys` is the number of distinct keys, if
-    /// any.
+    /// Builds a reusable batch of `records` records, each with a value of `value_bytes` bytes. `keys` is the number of
+    /// distinct keys, or `None` for records without keys.
     pub(crate) fn new(
         records: usize,
         value_bytes: usize,
@@ -260,8 +275,10 @@ impl Template {
         Template { bytes: Bytes::from(batch), keys, layout: Rc::new(layout), fixed }
     }
 
-    /// Writes the producer, sequence numbers and times from `stamp` into the batch, and returns it for sending. Copies
-    /// the buffer only if the previously returned batch is still referenced.
+    /// Prepares this reusable batch for one send and returns its bytes. It fills in the producer, sequence numbers and
+    /// times from `stamp`.
+    ///
+    /// The buffer is updated in place. It is copied only if the bytes returned by the previous call are still in use.
     pub(crate) fn stamp(&mut self, stamp: &Stamp) -> Bytes {
         let bytes = std::mem::take(&mut self.bytes);
         let mut batch = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
@@ -285,8 +302,10 @@ impl Template {
         Template { bytes, keys: self.keys, layout: self.layout.clone(), fixed: self.fixed.clone() }
     }
 
-    /// Writes the verification header (producer, partition, sequence, send time, checksum) into each record value. With
-    /// `CHECKSUM`, the return value is the batch CRC.
+    /// Writes a header at the start of each record value in `batch`, so that consumers can verify the record. The
+    /// header holds the producer, partition, sequence number, send time and a checksum.
+    ///
+    /// Returns the batch's new CRC if `CHECKSUM` is true. Otherwise the result is meaningless.
     fn stamp_records<const CHECKSUM: bool>(&self, batch: &mut [u8], stamp: &Stamp) -> u32 {
         let key_distance = self.layout.key_distance;
         let mut register = match CHECKSUM {
@@ -316,7 +335,7 @@ impl Template {
     }
 }
 
-/// Hashes `number` to a key in `0..keys`.
+/// Picks a record key in `0..keys` by hashing `number`.
 fn key(number: u64, keys: u64) -> u64 {
     (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16) % keys
 }
@@ -356,8 +375,10 @@ impl Layout {
     }
 }
 
-/// Returns, for each record, the range of bytes that stay the same between sends: from the end of its verification
-/// header to the next record's key or value, or to the end of the batch.
+/// Returns the byte ranges of a reusable batch that stay the same each time it is sent, one range per record.
+///
+/// In each record, loadgen rewrites only the key and a header at the start of the value. A range runs from the end of
+/// that header to the next rewritten byte, or to the end of the batch.
 fn span_ranges(values: &[usize], key_distance: usize, end: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
     let next = values[1..].iter().map(move |next| next - key_distance).chain([end]);
     values.iter().zip(next).map(|(at, next)| at + STAMP_BYTES..next)
@@ -393,17 +414,19 @@ fn checksum(fields: &[u8], filler_crc: u32) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&fields[8..STAMP_BYTES]), &filler_crc.to_be_bytes())
 }
 
-/// The header fields decoded from a record value.
+/// The decoded form of the header that loadgen writes at the start of each record value. Consumers use it to verify the
+/// record and measure latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamped {
     pub(crate) producer: u64,
-    /// The partition that the record was produced to; `None` if an older loadgen wrote it.
+    /// The partition that the record was produced to. `None` if the record comes from an older loadgen version, which
+    /// did not store the partition in the value.
     pub(crate) partition: Option<i32>,
     pub(crate) sequence: u64,
     pub(crate) due_ns: u64,
 }
 
-/// The reason a record value fails verification.
+/// The reason why a consumed record value is not an intact value written by loadgen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unverifiable {
     /// The value is too short or has the wrong magic number, so loadgen did not write it.
@@ -412,7 +435,7 @@ pub(crate) enum Unverifiable {
     Corrupt,
 }
 
-/// Verifies a record value's magic number and checksum, and decodes its header.
+/// Decodes the header that loadgen wrote at the start of a record value, after verifying its magic number and checksum.
 pub(crate) fn read(value: &[u8]) -> Result<Stamped, Unverifiable> {
     let number =
         |at: usize| u64::from_be_bytes(*value[at..].first_chunk().expect("the value is at least STAMP_BYTES long"));

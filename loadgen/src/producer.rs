@@ -22,16 +22,18 @@ use crate::payload::{self, Stamp, Template};
 use crate::run::{Run, Sample};
 use crate::schedule::{Random, Schedule};
 
-/// Requests that are due together are combined into one write, up to this many buffers or `WRITE_BYTES`.
+/// Maximum number of buffers in one socket write. Requests that are ready at the same time are combined into one write
+/// until it reaches this limit or `WRITE_BYTES`.
 const WRITE_CHUNKS: usize = 60;
 const WRITE_BYTES: usize = 256 << 10;
-/// Maximum length of one sleep, so that a stopped run is noticed promptly.
+/// The longest that a producer sleeps at a time while waiting to send its next request. The limit lets it notice
+/// promptly that the load test was stopped.
 const MAX_SLEEP: Duration = Duration::from_millis(100);
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The `timeout_ms` field of each Produce request.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
 
-/// The parameters of one producer connection.
+/// The parameters of one producer connection of a load test.
 pub(crate) struct Job {
     pub(crate) run: Arc<Run>,
     pub(crate) args: Arc<ProduceArgs>,
@@ -43,7 +45,8 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Returns this connection's share of the requests needed for `--records`, or `u64::MAX` without that option.
+    /// Returns the maximum number of Produce requests that this connection sends. The total set by `--records` is
+    /// divided evenly among the connections. Without that option, returns `u64::MAX`.
     fn max_requests(&self) -> u64 {
         let Some(records) = self.args.common.records else { return u64::MAX };
         let requests = records.div_ceil(self.args.records_in_request() as u64);
@@ -57,12 +60,12 @@ struct InFlightRequest {
     correlation_id: i32,
     due_ns: u64,
     sent_ns: u64,
-    /// For each batch in the request, the index of its partition in `partitions`, and its buffer, which is reused after
-    /// the acknowledgement.
+    /// The batches in the request, each with the position of its partition in the connection's `partitions` list. They
+    /// are kept so that their buffers can be reused once the request is acknowledged.
     parts: Vec<(usize, Template)>,
 }
 
-/// The write state of one assigned partition.
+/// A producer connection's progress in writing to one partition.
 struct Partition {
     index: i32,
     /// Sequence number of the next record, starting at 0.
@@ -84,7 +87,8 @@ struct Producer {
     job: Job,
     stream: Stream,
     version: i16,
-    /// The id that identifies this connection in its record values.
+    /// The id that this connection writes into each record value, so that consumers can tell which connection produced
+    /// the record.
     producer: u64,
     /// Producer id and epoch, if idempotent.
     idempotent: Option<(i64, i16)>,
@@ -93,7 +97,7 @@ struct Producer {
     notify: Notify,
 }
 
-/// Runs one producer connection to completion. An error fails and stops the whole run.
+/// Runs one producer connection to completion. An error stops the whole load test and marks it as failed.
 pub(crate) async fn produce(io: Io, job: Job) {
     let (run, index) = (job.run.clone(), job.index);
     if let Err(error) = Producer::connect_and_run(io, job).await {
@@ -193,8 +197,10 @@ impl Producer {
         self.flush(&mut outgoing).await
     }
 
-    /// Flushes any buffered requests. If there are none, waits until `due`, or for a free in-flight slot if `due` is
-    /// `None`.
+    /// Writes the requests buffered in `outgoing` to the socket. If none are buffered, waits for a chance to send the
+    /// next request instead:
+    /// - If `due` is given, it sleeps until that time at the latest.
+    /// - Otherwise it waits until the number of in-flight requests is below the limit.
     async fn wait(&self, outgoing: &mut Outgoing, due: Option<Instant>) -> Result<()> {
         if !outgoing.chunks.is_empty() {
             return self.flush(outgoing).await;
@@ -210,8 +216,8 @@ impl Producer {
         Ok(())
     }
 
-    /// Builds one Produce request by filling in the sequence numbers and times of prebuilt batches, and adds it to
-    /// `outgoing`.
+    /// Builds one Produce request and adds it to the send buffer `outgoing`. The request reuses prebuilt record
+    /// batches, with new sequence numbers and times filled in.
     fn prepare(
         &self,
         correlation_id: i32,
@@ -353,7 +359,7 @@ impl Producer {
         });
     }
 
-    /// Records a fatal error, closes this connection and stops the run.
+    /// Records a fatal error, closes this connection and stops the load test.
     fn abort(&self, reason: &str) {
         self.job.run.fail(|| format!("connection {}: {reason}", self.job.index));
         self.job.run.stop();
@@ -362,7 +368,8 @@ impl Producer {
         self.notify.notify();
     }
 
-    /// Spawns a task that aborts the run if an acknowledgement takes longer than `--ack-timeout`.
+    /// Spawns a task that aborts the load test if the broker takes longer than `--ack-timeout` to acknowledge a Produce
+    /// request.
     fn spawn_watchdog(self: Rc<Self>) {
         let io = self.io.clone();
         io.spawn(Class::Foreground, async move {
@@ -382,8 +389,11 @@ impl Producer {
 }
 
 impl Partition {
-    /// Checks that an acknowledged batch does not overlap the previous one. With `is_exclusive`, also checks that there
-    /// is no gap.
+    /// Checks the base offset that the broker returned for a produced batch. The batch's offsets must not overlap those
+    /// of the previous batch.
+    ///
+    /// `is_exclusive` means that this connection is the partition's only writer. In that case there must be no gap
+    /// between the two batches either.
     fn check_offset(&mut self, base_offset: i64, is_exclusive: bool, records: usize) -> Result<()> {
         let index = self.index;
         ensure!(base_offset >= 0, "partition {index}: acknowledged at invalid offset {base_offset}");

@@ -30,7 +30,10 @@ impl ProcessTime {
     }
 }
 
-/// Sums utime and stime (fields 14 and 15). The command name in field 2 may contain spaces and parentheses.
+/// Parses a process's CPU time from the contents of `/proc/PID/stat`. Returns `None` if they are malformed.
+///
+/// The time is the sum of utime and stime, fields 14 and 15. Fields are counted from the last `)`, because the command
+/// name in field 2 may contain spaces and parentheses.
 fn parse_stat(stat: &str) -> Option<ProcessTime> {
     let (_, after_command) = stat.rsplit_once(')')?;
     let mut fields = after_command.split_whitespace().skip(11);
@@ -71,12 +74,12 @@ impl Machine {
     }
 }
 
-/// The settings and results of a finished run.
+/// The settings and results of a finished load test.
 pub(crate) struct Report<'a> {
     /// The subcommand: `produce` or `consume`.
     pub(crate) command: &'static str,
     pub(crate) common: &'a Common,
-    /// The settings, defaults included.
+    /// The options that the load test ran with, including those left at their defaults.
     pub(crate) settings: serde_json::Value,
     pub(crate) machine: Machine,
     pub(crate) partitions: usize,

@@ -1,7 +1,8 @@
-//! The state shared by a run's connections (start time, counters, failures), and the watcher task that prints progress
-//! and takes the measurement.
+//! The state that all connections of a load test share: the start time, counters and failures. Also contains the task
+//! that prints progress and measures the test.
 //!
-//! Invariant: the result is the difference between two snapshots of the same counters, clock and CPU times.
+//! Invariant: the result is the difference between two snapshots of the same counters, clock and CPU times. They are
+//! taken at the start and end of the measurement.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,56 +16,61 @@ use crate::report::ProcessTime;
 
 /// Number of failure messages that are kept. Further failures are only counted.
 const FAILURES_KEPT: usize = 20;
-/// Delay between the last connection becoming ready and the start, so that every core learns the start time in advance.
+/// How long after the last connection is ready the load test starts. The delay lets every core learn the start time in
+/// advance.
 const START_DELAY: Duration = Duration::from_millis(20);
 /// How often the measuring task checks the progress of the load test.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// The statistics of one core's connections.
+/// The load test's throughput and latency statistics for the connections on one core.
 struct Counters {
     totals: Totals,
     /// Latencies recorded since the last per-second progress report.
     second: Latencies,
-    /// Latencies of the requests that were due after the warm-up.
+    /// The latencies that count toward the load test's result: those of requests scheduled to be sent after the
+    /// warm-up.
     measured: Latencies,
 }
 
 /// Cumulative record, byte and request counts.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Totals {
-    /// Records acknowledged, or consumed and verified.
+    /// Number of records that the broker acknowledged in a produce test, or that were read and verified in a consume
+    /// test.
     pub(crate) records: u64,
     /// Total size of the record values, in bytes.
     pub(crate) bytes: u64,
     /// Number of completed requests.
     pub(crate) requests: u64,
-    /// Time of the last completed request that had records, in nanoseconds.
+    /// When the most recent request that produced or fetched any records completed, in nanoseconds.
     last_ns: u64,
 }
 
-/// The progress of one connection, shared with the task that reports progress every second.
+/// The next scheduled send time and in-flight request count of one load test connection. The task that reports progress
+/// reads them every second.
 struct Gauge {
-    /// When the next request is due; `u64::MAX` if none is or there is no schedule.
+    /// When the connection's next request is scheduled to be sent, in nanoseconds. `u64::MAX` if there is no next
+    /// request or the load test has no fixed request rate.
     next_due_ns: AtomicU64,
     in_flight: AtomicU64,
 }
 
-/// The durations of a run's warm-up and measurement phases.
+/// The durations of a load test's warm-up and measurement phases.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Phases {
     pub(crate) warmup: Duration,
     pub(crate) measured: Duration,
 }
 
-/// The state of one load run, shared by all cores.
+/// The state of one load test, shared by all cores.
 pub(crate) struct Run {
     phases: Phases,
     gauges: Vec<Gauge>,
     cores: Vec<Mutex<Counters>>,
     ready: AtomicUsize,
     done: AtomicUsize,
-    /// The common start time in nanoseconds; zero until all connections are ready.
+    /// The time at which all connections start the load test, in nanoseconds. Zero until all of them are ready.
     start_ns: AtomicU64,
     stop: AtomicBool,
     records: AtomicU64,
@@ -73,16 +79,16 @@ pub(crate) struct Run {
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Failures {
-    /// Total number of failures.
+    /// Total number of failures during the load test.
     pub(crate) count: u64,
-    /// The messages of the earliest failures.
+    /// The messages of the load test's first few failures. Later failures are only counted.
     pub(crate) first: Vec<String>,
 }
 
-/// The statistics of one second of the run.
+/// The statistics of one second of a load test.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Row {
-    /// End of this row's interval, in seconds since the start.
+    /// The end of the one-second interval that these statistics cover, in seconds since the load test started.
     pub(crate) second: f64,
     pub(crate) warmup: bool,
     pub(crate) records_per_s: f64,
@@ -91,22 +97,23 @@ pub(crate) struct Row {
     pub(crate) p99_ms: Option<f64>,
     pub(crate) max_ms: Option<f64>,
     pub(crate) in_flight: u64,
-    /// The largest delay of any connection relative to its schedule, in milliseconds.
+    /// How far the slowest connection is behind its schedule for sending requests, in milliseconds.
     pub(crate) lag_ms: f64,
 }
 
-/// The measured results of a run.
+/// The measured results of a load test.
 pub(crate) struct Outcome {
-    /// Totals of the measurement phase, excluding warm-up.
+    /// Record, byte and request counts of the load test, excluding its warm-up.
     pub(crate) totals: Totals,
     pub(crate) seconds: f64,
-    /// Whether the run lasted beyond its warm-up.
+    /// Whether the load test lasted beyond its warm-up. If not, nothing was measured.
     pub(crate) is_measured: bool,
-    /// Totals of the whole run, including warm-up.
+    /// Record, byte and request counts of the whole load test, including its warm-up.
     pub(crate) all: Totals,
     pub(crate) latencies: Latencies,
     pub(crate) rows: Vec<Row>,
-    /// The broker's CPU seconds during the measurement phase. `own_cpu_s` is the same for loadgen.
+    /// CPU seconds that the broker used during the load test, excluding warm-up; `None` if unknown. `own_cpu_s` is the
+    /// same measurement for loadgen itself.
     pub(crate) broker_cpu_s: Option<f64>,
     pub(crate) own_cpu_s: Option<f64>,
 }
@@ -117,7 +124,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Run {
-    /// Creates a run with `connections` connections on `cores` cores.
+    /// Creates the shared state of a load test with `connections` connections on `cores` cores.
     pub(crate) fn new(phases: Phases, connections: usize, cores: usize) -> Run {
         let gauge = |_| Gauge { next_due_ns: AtomicU64::new(u64::MAX), in_flight: AtomicU64::new(0) };
         let counters = |_| {
@@ -137,8 +144,9 @@ impl Run {
         }
     }
 
-    /// Marks a connection as ready, then waits for the common start time and returns it. Returns `None` if the run was
-    /// stopped first.
+    /// Marks the calling connection as ready and waits for the load test to start. All connections start together.
+    ///
+    /// Returns the start time, or `None` if the test was stopped before it started.
     pub(crate) async fn start(&self, io: &Io) -> Option<Instant> {
         self.ready.fetch_add(1, Relaxed);
         loop {
@@ -154,28 +162,28 @@ impl Run {
         }
     }
 
-    /// Returns the time at which a run that began at `start` stops sending requests.
+    /// Returns the time at which a load test that began at `start` stops sending requests.
     pub(crate) fn end(&self, start: Instant) -> Instant {
         start + self.phases.warmup + self.phases.measured
     }
 
-    /// Marks a connection as finished.
+    /// Records that a connection has finished its part of the load test.
     pub(crate) fn connection_done(&self, connection: usize) {
         self.set_next_due(connection, None);
         self.done.fetch_add(1, Relaxed);
     }
 
-    /// Signals all connections to stop.
+    /// Tells all connections to stop the load test.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Relaxed);
     }
 
-    /// Returns true once the run has been signalled to stop.
+    /// Returns true once the load test has been told to stop.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.load(Relaxed)
     }
 
-    /// Records a failure without stopping the run.
+    /// Records a failure without stopping the load test.
     pub(crate) fn fail(&self, failure: impl FnOnce() -> String) {
         let mut failures = lock(&self.failures);
         failures.count += 1;
@@ -184,22 +192,24 @@ impl Run {
         }
     }
 
-    /// Returns the failures recorded so far.
+    /// Returns the failures that the load test has recorded so far.
     pub(crate) fn failures(&self) -> Failures {
         lock(&self.failures).clone()
     }
 
-    /// Publishes when a connection's next request is due.
+    /// Records when a connection's next request is scheduled to be sent, or `None` if none is scheduled. The progress
+    /// report uses this to show how far sending is behind schedule.
     pub(crate) fn set_next_due(&self, connection: usize, due_ns: Option<u64>) {
         self.gauges[connection].next_due_ns.store(due_ns.unwrap_or(u64::MAX), Relaxed);
     }
 
-    /// Publishes a connection's number of in-flight requests.
+    /// Records a connection's number of in-flight requests, for the load test's progress report.
     pub(crate) fn set_in_flight(&self, connection: usize, requests: usize) {
         self.gauges[connection].in_flight.store(requests as u64, Relaxed);
     }
 
-    /// Records a completed request on `core`. Returns the total record count across all cores.
+    /// Adds a completed request to the load test statistics of `core`. Returns the number of records produced or
+    /// consumed so far on all cores.
     pub(crate) fn record_request(
         &self,
         core: usize,
@@ -223,7 +233,7 @@ impl Run {
         self.records.fetch_add(records, Relaxed) + records
     }
 
-    /// Records a latency sample without counting a request.
+    /// Adds a latency sample to the load test statistics of `core`, without increasing the request count.
     pub(crate) fn sample(&self, core: usize, sample: Sample) {
         let measured_from = self.start_ns.load(Relaxed).saturating_add(self.phases.warmup.as_nanos() as u64);
         lock(&self.cores[core]).add(sample, measured_from);
@@ -276,7 +286,8 @@ impl Counters {
     }
 }
 
-/// The counters and CPU times at one instant.
+/// A load test's record, byte and request counts at one instant, together with the CPU times of the broker and of
+/// loadgen.
 struct Snapshot {
     at: Instant,
     totals: Totals,
@@ -284,7 +295,7 @@ struct Snapshot {
     own: Option<ProcessTime>,
 }
 
-/// The task that starts and measures a run. Runs on the first core.
+/// The task that starts a load test and measures it. It runs on the first core.
 pub(crate) struct Watcher<'a> {
     pub(crate) io: &'a Io,
     pub(crate) run: &'a Run,
@@ -294,7 +305,7 @@ pub(crate) struct Watcher<'a> {
 }
 
 impl Watcher<'_> {
-    /// Starts the run once all connections are ready, and returns its results once all have finished.
+    /// Starts the load test once all connections are ready, and returns its results once all have finished.
     pub(crate) async fn watch(&self) -> Outcome {
         let connections = self.run.gauges.len();
         while self.run.ready.load(Relaxed) < connections && !self.run.is_stopped() {
@@ -392,11 +403,12 @@ fn print_row(row: &Row) {
     );
 }
 
-/// Returns true if the broker does not keep up with `--rate`: sending ends well behind schedule, and that lag has grown
-/// since the middle of the measurement.
+/// Returns true if the broker does not keep up with the load requested by `--rate`. Both of these must hold:
+/// - At the end of the load test, sending is well behind schedule.
+/// - That delay has grown since the middle of the measurement.
 ///
-/// Growth is measured in milliseconds, not as a ratio, because lag accumulated during warm-up would make the ratio look
-/// small.
+/// Growth is measured in milliseconds, not as a ratio, because delay accumulated during warm-up would make the ratio
+/// look small.
 pub(crate) fn backlog_grows(rows: &[Row]) -> bool {
     const LAG_TOLERANCE_MS: f64 = 250.0;
     let measured: Vec<&Row> = rows.iter().filter(|row| !row.warmup).collect();

@@ -1,8 +1,9 @@
-//! The open-loop schedule that determines when each request is due.
+//! Computes when the load generator should send each request. The schedule is open-loop: it does not wait for
+//! responses.
 //!
-//! Invariant: due times never decrease and depend only on the seed, the rate and the start, never on the broker.
-//! Requests delayed by a broker stall therefore keep their original due times. Times are nanoseconds on the caller's
-//! clock.
+//! Invariant: scheduled times never decrease. They depend only on the random seed, the request rate and the start time,
+//! never on the broker. Requests delayed by a broker stall therefore keep their original scheduled times. Times are
+//! nanoseconds on the caller's clock.
 
 use crate::config::Arrival;
 
@@ -33,24 +34,27 @@ impl Random {
     }
 }
 
-/// The due times of one connection's requests.
+/// Generates the times at which one load generator connection should send its requests.
 #[derive(Debug, Clone)]
 pub(crate) struct Schedule {
     arrival: Arrival,
     /// Mean time from one request to the next, in ns.
     interval: f64,
     start: f64,
-    /// Index of the next request.
+    /// Zero-based number of the next request to send.
     index: u64,
     burst: u64,
-    /// For [`Arrival::Poisson`], the due time of the next request in nanoseconds after the start.
+    /// When the next request should be sent, in nanoseconds after the schedule's start. Used only for the random
+    /// intervals of [`Arrival::Poisson`].
     elapsed: f64,
     random: Random,
 }
 
 impl Schedule {
-    /// Creates a schedule with a mean of `per_second` requests per second. `connection` is the connection's index and
-    /// the total count, used to stagger the connections so that they do not all send at once.
+    /// Creates one connection's send schedule, with a mean of `per_second` requests per second.
+    ///
+    /// `connection` is `(index of this connection, number of connections)`. It staggers the schedules, so that the
+    /// connections do not all send at once.
     pub(crate) fn new(
         arrival: Arrival,
         per_second: f64,
@@ -75,7 +79,7 @@ impl Schedule {
         Schedule { arrival, interval, start, index: 0, burst, elapsed, random }
     }
 
-    /// Returns the due time of the next request, in nanoseconds.
+    /// Returns the time at which the next request should be sent, in nanoseconds.
     pub(crate) fn due(&self) -> u64 {
         let after = match self.arrival {
             Arrival::Poisson => self.elapsed,
@@ -85,7 +89,7 @@ impl Schedule {
         (self.start + after) as u64
     }
 
-    /// Advances to the following request.
+    /// Advances the schedule by one request, so that `due` returns the following send time.
     pub(crate) fn advance(&mut self) {
         self.index += 1;
         if self.arrival == Arrival::Poisson {

@@ -1,4 +1,4 @@
-//! The TLS client configuration shared by all connections of a run.
+//! The TLS client configuration shared by all connections of a load test.
 
 use std::path::Path;
 use std::sync::{Arc, OnceLock};

@@ -11,8 +11,10 @@ use std::ptr::null_mut;
 
 use mimalloc::MiMalloc;
 
-/// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`. Buffer pools and ordinary requests stay
-/// below this size, because a new mapping costs one page fault per 4 KiB.
+/// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`.
+///
+/// A new mapping costs one page fault per 4 KiB, so the threshold is high enough that buffer pools and ordinary
+/// requests stay below it.
 const MMAP_THRESHOLD: usize = 2 << 20;
 /// Page size in bytes, which is the alignment that `mmap` guarantees.
 const PAGE: usize = 4096;
@@ -21,8 +23,8 @@ const PAGE: usize = 4096;
 pub struct Allocator;
 
 unsafe extern "C" {
-    /// mimalloc: returns the calling thread's free memory to the OS. Without `force`, only memory older than the purge
-    /// delay is returned.
+    /// Makes mimalloc return the calling thread's freed memory to the OS. Without `force`, it keeps memory that was
+    /// freed more recently than its configured purge delay.
     fn mi_collect(force: bool);
     /// mimalloc: sets a runtime option.
     fn mi_option_set(option: libc::c_int, value: libc::c_long);
@@ -31,9 +33,10 @@ unsafe extern "C" {
 /// Id of `mi_option_purge_delay`: how long mimalloc keeps freed memory, in milliseconds (default 1000).
 const PURGE_DELAY: libc::c_int = 15;
 
-/// If `--memory` is below this many bytes, mimalloc is told to return freed memory to the OS sooner. By default it
-/// keeps freed memory for a second. On so small a node that can amount to a tenth of all memory, which would exceed the
-/// limit.
+/// The `--memory` limit, in bytes, below which mimalloc is told to return freed memory to the OS sooner.
+///
+/// By default, mimalloc keeps freed memory for a second. On a small node, that can be a tenth of all memory and would
+/// push the process over its limit.
 const LOW_MEMORY_THRESHOLD: u64 = 1 << 30;
 
 /// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
@@ -45,8 +48,11 @@ pub fn tune_for_limit(memory_bytes: u64) {
     }
 }
 
-/// Returns to the OS the freed memory that mimalloc has cached for this thread for longer than its purge delay.
-/// mimalloc normally does this during allocations, so an idle thread would keep the memory indefinitely.
+/// Returns freed memory that mimalloc has cached for this thread to the OS. Memory freed more recently than mimalloc's
+/// purge delay stays cached.
+///
+/// mimalloc normally does this only during allocations. Without this call, an idle thread would keep the memory
+/// indefinitely.
 pub fn release_free_memory() {
     // SAFETY: `mi_collect` may be called from any thread at any time.
     unsafe { mi_collect(false) };

@@ -129,8 +129,8 @@ impl Api {
         )
     }
 
-    /// Returns true for admin APIs that keep the whole decoded request in memory while they wait for other cores or
-    /// nodes. Producers and consumers need none of them.
+    /// Returns true if this API's handler keeps the whole decoded request in memory while it waits for other cores or
+    /// nodes. All such APIs are admin APIs, which producers and consumers do not need.
     pub fn waits_while_decoded(self) -> bool {
         self.changes_metadata()
             || matches!(

@@ -47,7 +47,8 @@ pub struct BrokerConfig {
     pub shared: SharedState,
 }
 
-/// Node-wide state that cores access directly, through atomics and locks instead of messages.
+/// Node-wide state that all cores access directly, through atomics and locks. Otherwise, cores normally communicate by
+/// messages.
 #[derive(Debug, Default)]
 pub struct SharedState {
     /// Number of open client connections across all cores.
@@ -62,7 +63,7 @@ pub struct SharedState {
     pub stopping: AtomicBool,
     /// Whether shutdown has completed.
     pub stopped: AtomicBool,
-    /// Recent usage of the clients that have a quota.
+    /// How much of its quota each client has used recently. Clients without a quota are not tracked.
     pub quota_usage: Arc<Mutex<QuotaUsage>>,
     /// The statistics of each core, in the order the cores started.
     pub stats: Mutex<Vec<Arc<CoreStats>>>,
@@ -76,15 +77,15 @@ pub struct Broker {
     pub config: Arc<BrokerConfig>,
     /// The fetch sessions of this core's connections.
     pub fetch_sessions: RefCell<FetchSessions>,
-    /// The share sessions of this core's connections.
+    /// The sessions of the share consumers (KIP-932) that are connected to this core.
     pub share_sessions: RefCell<ShareSessions>,
-    /// The unused part of the producer id block allocated to this core.
+    /// The producer ids that this core can still hand out. Ids are allocated to a core one block at a time.
     pub producer_ids: RefCell<Range<i64>>,
-    /// Static configs that requests read frequently.
+    /// Broker configs that request handlers need often and that cannot change without a restart.
     pub limits: FixedLimits,
     /// The ACL authorizer; `None` if authorization is disabled.
     pub authorizer: Option<Arc<Authorizer>>,
-    /// Cache of recently allowed topic operations.
+    /// Cache of the topic operations that recently passed an ACL check.
     pub authorization_cache: RefCell<AuthorizationCache>,
     /// The audit log, which records denied requests and administrative changes.
     pub audit: Audit,
@@ -94,14 +95,16 @@ pub struct Broker {
     pub quotas: Rc<QuotaManager>,
     /// Notified when the node begins to shut down.
     pub stopping: Notify,
-    /// Notified when a request is waiting for memory for its response. Wakes the task that frees memory by closing slow
-    /// connections.
+    /// Wakes the task that frees memory by closing slow connections. It is notified when a request has to wait for
+    /// memory to hold its response.
     pub memory_pressure: Notify,
-    /// Memory for decoding large ListOffsets and DeleteRecords requests. These requests hold their memory while they
-    /// wait for partition logs, and a topic's owner can make that wait arbitrarily long. A separate pool keeps them
-    /// from blocking other large requests.
+    /// The memory pool for decoding large ListOffsets and DeleteRecords requests.
+    ///
+    /// These requests hold their memory while they wait for partition logs, and a user who controls a topic can make
+    /// that wait arbitrarily long. A separate pool keeps them from blocking other large requests.
     pub large_log_requests: LargeRequestPool,
-    /// Memory for decoding large requests other than ListOffsets and DeleteRecords.
+    /// The memory pool for decoding large requests. ListOffsets and DeleteRecords have a separate pool, because they
+    /// can hold their memory for a long time.
     pub large_requests: LargeRequestPool,
 }
 
@@ -258,8 +261,10 @@ pub fn connection_bytes(has_tls: bool) -> usize {
     if has_tls { TLS_CONNECTION_BYTES } else { CONNECTION_BYTES }
 }
 
-/// Returns how many of the process's file descriptors remain for client connections after those for the logs, the cores
-/// and inter-node connections. The result has a minimum, so a broker with a very low limit still serves some clients.
+/// Returns how many of the process's `all` file descriptors client connections may use.
+///
+/// Descriptors for log files, each core's runtime and inter-node connections are set aside first. The result never
+/// falls below a fixed minimum, so a broker with a very low limit still serves some clients.
 fn connection_descriptors(all: usize, cores: usize, inter_node: usize) -> usize {
     let others = log_descriptors(all) + RUNTIME_DESCRIPTORS * (1 + cores) + inter_node;
     all.saturating_sub(others).max(limits::MIN_CONNECTIONS)

@@ -46,8 +46,11 @@ pub struct Client {
     pub listener: Arc<Listener>,
     /// Identifies the connection within its core. Ids are never reused.
     pub connection_id: u64,
-    /// Checksum of the partitions and offsets for which the client was last redirected to a preferred read replica. If
-    /// the client requests the same offsets again, the redirect did not work and the leader serves them itself.
+    /// Checksum of the partitions and offsets in the client's last Fetch that was redirected to a preferred read
+    /// replica.
+    ///
+    /// It detects a redirect that did not work. If the client asks this leader for the same offsets again, the leader
+    /// serves them itself.
     pub last_redirect: Cell<u32>,
     /// Whether the client has ever fetched records on this connection.
     pub is_consumer: Cell<bool>,
@@ -79,7 +82,8 @@ impl Client {
         }
     }
 
-    /// Records the client's identity after authentication or re-authentication. The user must not change.
+    /// Records the client's identity after authentication or re-authentication. A client must re-authenticate as the
+    /// same user.
     pub fn set_identity(&self, identity: Identity) {
         self.principal.get_or_init(|| principal_of(&identity.user).into());
         assert_eq!(self.user(), identity.user, "a connection's user never changes");

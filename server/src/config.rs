@@ -168,7 +168,8 @@ pub struct Settings {
     pub is_broker: bool,
     /// CPUs for the threads that serve partitions and clients (`--cores`); `None` for the default.
     pub cores: Option<Vec<usize>>,
-    /// CPUs for the metadata thread (`--metadata-cores`); `None` for the default.
+    /// CPUs for the thread that runs the controller and takes part in the metadata quorum (`--metadata-cores`); `None`
+    /// for the default.
     pub metadata_cores: Option<Vec<usize>>,
     /// Memory limit in bytes (`--memory`); `None` for the default.
     pub memory_bytes: Option<u64>,
@@ -183,7 +184,8 @@ pub struct Settings {
     pub spin: std::time::Duration,
     /// Address of the metrics endpoint; `None` if it is disabled.
     pub metrics: Option<MetricsAddress>,
-    /// Whether partitions that lost acknowledged records to disk corruption accept writes again (`--accept-loss`).
+    /// Whether the operator has accepted data loss with `--accept-loss`. A partition that lost acknowledged records to
+    /// disk corruption rejects writes; this flag makes it writable again.
     pub accept_loss: bool,
     /// The broker configs, keyed by their Kafka names.
     pub broker_configs: BTreeMap<String, String>,
@@ -194,7 +196,8 @@ pub struct Settings {
 pub struct MetricsAddress {
     /// The address to bind; port 0 picks a free port.
     pub address: SocketAddr,
-    /// True if `--metrics` was not given. The broker then runs without metrics if the port is in use.
+    /// True if this is the default address, because `--metrics` was not given. If the default port is already in use,
+    /// the broker runs without a metrics endpoint.
     pub is_default: bool,
 }
 
@@ -334,8 +337,8 @@ impl Serve {
         })
     }
 
-    /// Collects the Kafka broker configs from the file and the flags. Entries that correspond to a flag are moved into
-    /// `self`.
+    /// Returns the Kafka broker configs set in the configuration file and on the command line. A setting that has its
+    /// own command-line flag is stored in that flag's field of `self` instead.
     fn collect_broker_configs(&mut self, file: &[u8]) -> Result<BTreeMap<String, String>, String> {
         let is_properties =
             self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties");
@@ -385,7 +388,8 @@ impl Serve {
         }
     }
 
-    /// Removes the flag entries from `file` and applies those that the command line does not set.
+    /// Applies the configuration file entries that are named after command-line flags, and removes them from `file`. A
+    /// flag given on the command line takes precedence.
     fn apply_file_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
         let number = |name: &str, text: String| {
             text.parse().map_err(|_| format!("{name} in the configuration file is {text}, which is not a number."))
@@ -430,8 +434,10 @@ impl Serve {
         Ok(())
     }
 
-    /// Handles Kafka configs that have an equivalent flag. The node id and the listeners may be set either way; the
-    /// others are rejected with a pointer to the flag.
+    /// Handles the Kafka broker configs that have an equivalent command-line flag.
+    ///
+    /// The node id, roles and listeners may be set by either the config or the flag. Other such configs, like
+    /// `log.dirs`, are rejected with an error that names the flag to use.
     fn apply_kafka_aliases(&mut self, configs: &mut BTreeMap<String, String>) -> Result<(), String> {
         for name in ["node.id", "broker.id"] {
             let Some(text) = configs.remove(name) else { continue };
@@ -567,12 +573,16 @@ pub(crate) fn host_and_port(address: &str) -> Option<(String, u16)> {
 
 /// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
 const MIN_UNITLESS_SIZE: u64 = 1 << 20;
-/// Smallest value of `--journal-bypass` (a batch size) that is accepted without a unit such as KiB. A smaller number
-/// was probably not meant as bytes.
+/// Smallest number that the size flag `--journal-bypass` accepts without a unit such as KiB. With a smaller number, the
+/// user probably forgot the unit.
+///
+/// The flag sets the batch size from which batches skip the write-ahead journal.
 const MIN_UNITLESS_BATCH_SIZE: u64 = 1 << 10;
 
-/// Parses the size given for `flag`. Rejects a number below `small` that has no unit, and suggests `units` in the
-/// error.
+/// Parses `text`, the value of the command-line flag `flag`, as a size in bytes.
+///
+/// A number below `small` that has no unit is rejected, because the user probably forgot the unit. The error message
+/// suggests the two `units`.
 fn parse_size_flag(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
     let bytes = parse_size(text).map_err(|reason| format!("{flag}: {reason}"))?;
     let number = text.trim();
@@ -658,9 +668,10 @@ pub fn check_address_space(memory_bytes: u64, max: u64) -> Result<(), String> {
     ))
 }
 
-/// Checks that the open file limit `max` is enough to run `shards` cores, each with its io_uring instance, eventfd and
-/// write-ahead journal, and to accept a connection. Just above this minimum the broker works, but connections and
-/// partitions compete for descriptors.
+/// Checks that the open file limit `max` is enough to run `shards` cores and accept a connection. Each core needs
+/// descriptors for its io_uring instance, eventfd and write-ahead journal.
+///
+/// Just above this minimum the broker works, but connections and partitions compete for descriptors.
 ///
 /// # Errors
 /// A message that states the required limit.

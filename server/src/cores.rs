@@ -11,7 +11,8 @@ pub struct CorePlan {
     /// The CPU core of each shard (a thread that serves partitions and clients), indexed by shard. Empty only on a
     /// dedicated controller.
     pub shards: Vec<usize>,
-    /// The CPU core of the metadata thread. It may be shared with a thread that serves partitions.
+    /// The CPU core of the thread that manages the cluster metadata. A thread that serves partitions may run on the
+    /// same core.
     pub metadata: usize,
 }
 
@@ -60,7 +61,8 @@ impl CorePlan {
         self.shards.contains(&self.metadata)
     }
 
-    /// Returns the core of every thread: the shards in order, then the metadata thread.
+    /// Returns the CPU core number of every thread: first the threads that serve partitions, in order, then the thread
+    /// that manages the cluster metadata.
     pub fn all(&self) -> Vec<usize> {
         self.shards.iter().copied().chain([self.metadata]).collect()
     }
@@ -121,7 +123,8 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
     Ok(cores)
 }
 
-/// Exclusive upper limit on core numbers, which keeps a parsed range small.
+/// CPU core numbers must be below this value. It keeps a range in a CPU list, such as `0-999999999`, from expanding to
+/// a huge list.
 const MAX_CORES: usize = 4096;
 
 #[cfg(test)]

@@ -35,8 +35,9 @@ pub enum PendingResponse {
 }
 
 impl PendingResponse {
-    /// Returns the throttle time known before the response is ready (Produce only), so that pipelined requests can be
-    /// delayed too.
+    /// Returns the quota throttle time of a Produce request that is still in progress, or zero for any other request.
+    ///
+    /// It lets the connection delay the client's pipelined requests before this response is ready.
     pub fn throttle(&self) -> Duration {
         match self {
             PendingResponse::Produce(in_flight) => in_flight.throttle_time(),
@@ -44,8 +45,9 @@ impl PendingResponse {
         }
     }
 
-    /// If the response is ready, copies its data into its own allocations so that it no longer keeps larger shared
-    /// buffers alive. Returns the number of bytes copied.
+    /// Copies the response's data out of shared buffers, if the response is ready. Returns the number of bytes copied.
+    ///
+    /// Without the copy, a response that holds a slice of a larger buffer keeps the whole buffer allocated.
     pub fn copy_out(&mut self) -> usize {
         let mut copied = 0;
         match self {
@@ -137,8 +139,11 @@ async fn reserve(
     wait_for_memory(broker, &context.client, broker.core.memory_budget().empty_reservation(class), bytes).await
 }
 
-/// Reserves memory for decoding a large request and for its response; returns `None` for a small request. The very
-/// largest requests take a whole memory pool, so they run one at a time.
+/// Reserves memory for decoding a large request and building its response. Returns `None` for a small request, which
+/// needs no such reservation.
+///
+/// The memory comes from a pool of limited size. A request that needs more than that size takes the whole pool, so such
+/// requests run one at a time.
 async fn reserve_for_large_request<'b>(
     broker: &'b Broker,
     context: &RequestContext,
@@ -226,8 +231,10 @@ fn is_repeatable(api_key: ApiKey) -> bool {
     )
 }
 
-/// Calls the handler of any API except Produce. Each future is boxed separately. A combined future would be as large as
-/// the largest, and every connection would pay for it even when idle.
+/// Calls the handler of any API except Produce, and returns its future.
+///
+/// Each handler's future is boxed separately. An `async fn` would be as large as the largest handler's future, and even
+/// idle connections would hold that memory.
 fn serve<'c>(
     broker: &'c Rc<Broker>,
     context: &'c RequestContext,
@@ -309,7 +316,7 @@ fn serve<'c>(
     }
 }
 
-/// Handles the request in its own task, because it may have to wait for other clients.
+/// Spawns a task to handle the request. Used for requests that may wait for other clients, such as Fetch or JoinGroup.
 fn spawn(broker: &Rc<Broker>, context: RequestContext) -> PendingResponse {
     let (sender, receiver) = local::oneshot();
     let task_broker = broker.clone();

@@ -132,8 +132,8 @@ fn metrics_page() -> String {
     page
 }
 
-/// Formats the label names in a metric's `samples` for the reference page. A label that occurs with several values is
-/// taken to be an enumeration, and its values are listed too.
+/// Formats the list of a metric's labels for the generated documentation. `samples` are the metric's lines of
+/// Prometheus output. If a label has several values in them, those values are listed too.
 fn labels(samples: &[&str]) -> String {
     let mut labels = std::collections::BTreeMap::<&str, Vec<&str>>::new();
     let pairs = samples.iter().filter_map(|sample| sample.split(['{', '}']).nth(1)).flat_map(|list| list.split(','));

@@ -1,8 +1,8 @@
-//! Limits how much memory large requests may hold while they are being handled. This memory comes from the core's
-//! budget for responses.
+//! Limits how much memory large requests may hold while they are being handled. Each kind of large request draws on a
+//! pool, whose memory comes from the core's budget for responses.
 //!
-//! Invariant: the requests of one pool hold at most half of that budget. Handling one can take a long time, and its
-//! memory cannot be reclaimed in the meantime.
+//! Invariant: one pool holds at most half of that budget. The reason is that a large request can take a long time, and
+//! its memory cannot be reclaimed in the meantime.
 
 use std::cell::Cell;
 
@@ -13,8 +13,8 @@ use futures_lite::future;
 
 use crate::client::Client;
 
-/// Limits the memory held by one kind of large request to half of the core's budget for responses. Requests that do not
-/// fit wait in FIFO order.
+/// A semaphore, counted in bytes, that limits the memory for handling one kind of large request. Its capacity is half
+/// of the core's memory budget for responses. Requests that do not fit wait in FIFO order.
 #[derive(Default)]
 pub struct LargeRequestPool {
     used: Cell<usize>,
@@ -22,15 +22,16 @@ pub struct LargeRequestPool {
     freed: Notify,
 }
 
-/// One request's share of a [`LargeRequestPool`], released on drop.
+/// The memory that one large request has reserved from a [`LargeRequestPool`]. Released on drop.
 pub struct PoolPermit<'a> {
     pool: &'a LargeRequestPool,
-    /// Bytes of the pool's memory that the request holds.
+    /// Bytes that this request has reserved from the memory pool for large requests.
     pub bytes: usize,
 }
 
 impl LargeRequestPool {
-    /// Waits for `bytes` of the pool, capped at the pool's size. Returns `None` if the client disconnects first.
+    /// Reserves `bytes` of memory for handling a large request, waiting until they are free. If `bytes` exceeds the
+    /// pool's size, reserves the whole pool. Returns `None` if the client disconnects first.
     pub async fn acquire(&self, core: &Core, client: &Client, bytes: usize) -> Option<PoolPermit<'_>> {
         let max = core.memory_budget().limit(Class::Responses) / 2;
         let bytes = bytes.min(max);

@@ -18,8 +18,9 @@ pub const MAX_FETCHES_IN_FLIGHT: usize = 4;
 /// a buffer of the minimum size.
 pub const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
-/// Maximum read size between requests, in bytes, unless the previous read filled its buffer. Limits the memory of a
-/// connection that goes idle after being busy.
+/// Maximum size in bytes of the socket read that waits for a connection's next request. Keeps a connection that goes
+/// idle from holding a large buffer. Does not apply if the previous read filled its buffer, since more data is then
+/// likely.
 pub const MAX_IDLE_READ_BYTES: usize = 32 << 10;
 
 /// Maximum bytes per socket write. [`WRITE_TIMEOUT`] applies to each write.
@@ -39,16 +40,18 @@ pub const SMALL_RESPONSE: usize = 64 << 10;
 /// requests or for small responses runs low.
 pub const RESPONSE_STALL: Duration = Duration::from_millis(500);
 
-/// How long a large response may stay unread, or queued behind a waiting fetch, before its connection may be closed
-/// when memory runs low. Consumers get longer to read theirs.
+/// How long a large response may be stuck before its connection may be closed to free scarce memory.
+///
+/// A response is stuck if the client is not reading it, or if it is queued behind a long-polling fetch. Consumers are
+/// allowed more time than this to read a response.
 pub const LARGE_RESPONSE_STALL: Duration = Duration::from_secs(2);
 
-/// Maximum time a fetch waits for new records when the memory budget for waiting requests is exhausted. It then
-/// completes early, and the client fetches again.
+/// Maximum time a fetch waits for new records when too many requests are already waiting. Waiting requests share a
+/// limited memory budget. A fetch that does not fit completes after this time, and the client fetches again.
 pub const WAIT_WITHOUT_MEMORY: Duration = Duration::from_millis(100);
 
-/// If a client leaves a response unread this long, the response is copied into its own allocations, so that it no
-/// longer keeps larger shared buffers alive. A normal client accepts a write within milliseconds.
+/// How long a client may leave a response unread before its data is copied out of shared buffers. Until then, the
+/// response's slices keep those larger buffers allocated. A normal client accepts a write within milliseconds.
 pub const SHARED_RESPONSE_STALL: Duration = Duration::from_millis(500);
 
 /// Ready responses are combined into one write until they reach this many bytes.
@@ -61,8 +64,8 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a client may pause in the middle of a request before its connection is closed.
 pub const PARTIAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A partially received request counts as slow if it arrives at fewer bytes per second than this and would need more
-/// than another second to finish. Its connection may be closed when memory runs low.
+/// Receive rate in bytes per second below which a partially received request counts as slow, unless it will finish
+/// within a second. The connection of a slow request may be closed when memory runs low.
 pub const SLOW_RATE: u64 = 1 << 20;
 
 /// A partial request counts as stalled after this long without data, regardless of its earlier rate.
@@ -76,20 +79,23 @@ pub const EVICTION_DELAY: Duration = Duration::from_millis(100);
 /// the client may never send the rest.
 pub const RESERVE_STEP: usize = 64 << 10;
 
-/// Memory for a slowly arriving request is reserved in increments of only this many bytes, so that it does not absorb
-/// all the memory that others free.
+/// Bytes of memory reserved at a time while receiving a request from a slow client. Kept small, so that slow clients do
+/// not take all the memory that other requests release.
 pub const RESERVE_STEP_SLOW: usize = 4 << 10;
 
-/// Memory for an incoming request is reserved in increments of this many bytes while more than half of the budget for
-/// requests of its size is free. One increment covers a batch of the default maximum size.
+/// Bytes of memory reserved at a time while receiving a request, when memory is plentiful. Enough for one record batch
+/// of the default maximum size.
+///
+/// Small, medium and large requests have separate memory budgets. Memory is plentiful if more than half of the
+/// request's budget is free.
 pub const RESERVE_STEP_LARGE: usize = 1 << 20;
 
 /// Requests up to this many bytes have their own share of the memory budget, so that heartbeats, commits and small
 /// batches never wait behind large uploads.
 pub const SMALL_REQUEST: usize = 64 << 10;
 
-/// Admin requests up to this many bytes are decoded without reserving memory. The value is low because all connections
-/// together could otherwise use a lot of unaccounted memory.
+/// Maximum size in bytes of an admin request that is decoded without charging the memory budget. Kept low, because this
+/// untracked memory adds up over all connections.
 pub const SMALL_ADMIN_REQUEST: usize = 512;
 
 /// Upper limit on the size of a fetch response without its records, as a multiple of the request size.
@@ -103,27 +109,29 @@ pub const DECODED_SIZE_FACTOR: usize = 50;
 /// larger than their requests, so their memory use is not known in advance.
 pub const RESPONSE_PERMITS: usize = 4;
 
-/// Number of array elements that a request may have without reserving decoding memory. Each takes a few hundred bytes
-/// when decoded.
+/// Maximum number of array elements in a request that is decoded without first reserving memory for the result. Each
+/// decoded element takes a few hundred bytes.
 pub const MAX_UNRESERVED_ELEMENTS: usize = 4_000;
 
 /// Returns the maximum total number of array elements in one request: one per 4 KiB of the node's memory, and at least
 /// 65,536.
 ///
-/// Processing an element takes up to 500 bytes, so at that ratio one request uses at most an eighth of the memory. The
-/// ratio still allows four elements for every partition that the node can hold. The minimum is for share
-/// acknowledgements, which can have one element per record.
+/// Processing an element takes up to 500 bytes, so one per 4 KiB limits a request to an eighth of the memory. That is
+/// still four elements for every partition that the node can hold. The minimum is for share consumers, whose
+/// acknowledgements can have one element per record.
 pub fn max_request_elements(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 4096).max(1 << 16)
 }
 
-/// A finished response of up to this many bytes may wait for its turn to be sent without a memory reservation. Larger
-/// ones are charged to the memory budget immediately.
+/// Maximum size in bytes of a response that is not charged to the memory budget while it is queued for sending. Larger
+/// responses are charged as soon as they are built.
 pub const TINY_RESPONSE: usize = 4 << 10;
 
-/// Requests above this many bytes have their own share of the memory budget, so that clients that start large requests
-/// and never finish them cannot block others. A request with one batch of the default maximum size stays below this
-/// threshold.
+/// Size in bytes above which a request counts as large. A request with one record batch of the default maximum size is
+/// below it.
+///
+/// Large requests have a separate memory budget, so that clients that never finish sending them cannot block smaller
+/// requests.
 pub const LARGE_REQUEST: usize = 2 << 20;
 
 /// Interval between checks for idle and stalled connections.
@@ -174,16 +182,18 @@ pub const FETCH_SESSION_EVICTION: Duration = Duration::from_secs(120);
 /// counts as idle anyway.
 pub const MAX_THROTTLE: Duration = Duration::from_secs(600);
 
-/// Number of quota usage entries above which idle ones are dropped. Clients choose their ids, so the count would
-/// otherwise be unlimited.
+/// Number of clients tracked for quotas above which the idle ones are forgotten. Clients can make up any number of
+/// client ids, so the table would otherwise grow without limit.
 pub const QUOTA_PRUNE_THRESHOLD: usize = 10_000;
 
-/// Estimated size of one quota usage entry in bytes, including its names and sample windows.
+/// Estimated bytes of memory needed to track one client's quota usage, including its user name, client id and rate
+/// samples.
 const QUOTA_ENTRY_BYTES: u64 = 1 << 10;
 
-/// Returns the maximum number of clients whose usage is tracked in one quota table. The entries may take 1/32 of
-/// `memory_bytes`. Their number is also capped, so that scanning the table for idle entries takes no longer than
-/// handling a request.
+/// Returns the maximum number of clients in a table that tracks quota usage.
+///
+/// The table may take 1/32 of `memory_bytes`. A fixed cap also applies, so that scanning the table for idle clients
+/// takes no longer than handling a request.
 pub fn max_quota_entries(memory_bytes: u64) -> usize {
     (memory_bytes / 32 / QUOTA_ENTRY_BYTES).clamp(1_000, 100_000) as usize
 }
@@ -191,9 +201,11 @@ pub fn max_quota_entries(memory_bytes: u64) -> usize {
 /// Maximum number of IP addresses whose connection rate is tracked. Each takes about 300 bytes.
 pub const MAX_TRACKED_ADDRESSES: usize = 20_000;
 
-/// Maximum number of connections held open for a throttle delay before being closed for exceeding their IP address's
-/// connection rate quota. Also capped at an eighth of the connection limit. Further such connections are closed
-/// immediately.
+/// Maximum number of throttled connections that are waiting to be closed. The effective limit is also at most an eighth
+/// of the broker's connection limit.
+///
+/// A connection that exceeds its IP address's connection rate quota is normally held open for the throttle time and
+/// then closed. Beyond this limit, it is closed immediately.
 pub const MAX_THROTTLED_CONNECTIONS: usize = 1_000;
 
 /// Upper limit on the time a DeleteRecords request waits for the deletion to become durable.
@@ -203,8 +215,9 @@ pub const MAX_DELETE_WAIT: Duration = Duration::from_secs(600);
 /// holds memory. Equal to the clients' default `request.timeout.ms`.
 pub const MAX_FLUSH_WAIT: Duration = Duration::from_secs(30);
 
-/// Lower limit on the timeout of Produce and DeleteRecords, to allow for the leader's flush. A flush normally takes
-/// milliseconds; a longer disk stall is reported to the client.
+/// Minimum timeout of Produce and DeleteRecords requests; shorter client timeouts are raised to it. These requests wait
+/// for the leader to flush to disk, which normally takes milliseconds. A disk stall that outlasts the timeout is
+/// reported to the client.
 pub const MIN_FLUSH_WAIT: Duration = Duration::from_secs(5);
 
 /// Maximum time a Metadata request is held while a leader failover is in progress, so that the response can name the
@@ -223,17 +236,20 @@ pub fn handshake_slots(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 16 / HANDSHAKE_SLOT_BYTES).clamp(HANDSHAKE_SLOT_MARGIN, 1024)
 }
 
-/// How long a connection may take to authenticate before it can be closed in favour of a waiting one, when the limit on
-/// concurrent handshakes is reached. Allows for several intercontinental round trips on a core that is busy with a
-/// thousand other handshakes.
+/// How long a TLS or SASL handshake may run before its connection can be closed to admit a waiting one. Applies only
+/// when the core is at its limit on concurrent handshakes.
+///
+/// The value allows for several intercontinental round trips on a core that is busy with a thousand other handshakes.
 pub const HANDSHAKE_SLOT_GRACE: Duration = Duration::from_secs(2);
 
-/// Fairness margin that applies at the limit on concurrent TLS and SASL handshakes. If one IP address has over this
-/// many more handshakes in progress than a waiting client's address, its oldest handshake is closed at once to admit
-/// that client.
+/// How many more TLS or SASL handshakes one IP address may have in progress than the address of a waiting client.
+///
+/// Clients wait when the core is at its limit on concurrent handshakes. An address that exceeds this margin then has
+/// its oldest handshake closed at once, to admit the waiting client.
 pub const HANDSHAKE_SLOT_MARGIN: usize = 8;
 
-/// Interval between checks of the unauthenticated connections, while there are any.
+/// How often to check whether unauthenticated connections have timed out or may start their handshake. The check runs
+/// only while there are such connections.
 pub const PREAUTH_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of certificates in a client's chain. Typical chains have two or three.
@@ -262,7 +278,8 @@ pub const JWKS_STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// Minimum interval between fetches of the OAuth signing keys (JWKS).
 pub const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum audit lines per core per second, counted separately for authentication failures and for denials.
+/// Maximum number of audit log lines that a core writes per second. Authentication failures and ACL denials are counted
+/// separately.
 pub const AUDIT_LINES_PER_SECOND: u32 = 100;
 
 /// Maximum number of audit lines queued for output.
@@ -271,13 +288,13 @@ pub const AUDIT_QUEUE_LINES: usize = 1024;
 /// Maximum length of a name or reason in an audit line, in bytes.
 pub const AUDIT_TEXT_BYTES: usize = 512;
 
-/// Maximum length of a list of items in an audit line, in bytes.
+/// Maximum length in bytes of a list in one audit log line, such as the list of changes made by an admin request.
 pub const AUDIT_LIST_BYTES: usize = 8 << 10;
 
 /// Maximum number of audit lines for the changes of one request.
 pub const AUDIT_LINES_PER_REQUEST: usize = 512;
 
-/// Maximum number of items listed in the audit line of a rejected change.
+/// Maximum number of requested changes that the audit log lists for a rejected admin request.
 pub const AUDIT_REJECTED_ITEMS: usize = 3;
 
 /// Number of entries in a core's authorization cache. Each covers one connection, topic and operation.

@@ -1,7 +1,10 @@
-//! Accepts connections on core 0 and distributes them round-robin to the serving cores, without reading from them.
+//! Accepts connections on core 0 and distributes them round-robin to the cores that serve clients. Never reads from a
+//! connection.
 //!
-//! Invariant: a connection is counted from accept until close. The count exceeds `max.connections` by at most one per
-//! additional listener; further clients wait in the kernel's backlog.
+//! A connection counts towards `max.connections` from accept until close. At the limit, further clients wait in the
+//! kernel's backlog.
+//!
+//! Invariant: with N listeners accepting concurrently, the limit is exceeded by at most N - 1 connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -100,8 +103,11 @@ impl ConnectionLimiter {
         ConnectionLimiter { rates: ConnectionRates::default(), windows }
     }
 
-    /// Returns the stream if its IP address is within its limits. A connection over the count limit is closed
-    /// immediately. One over the rate quota is closed after the throttle time, capped at one quota window.
+    /// Applies the per-IP limits to a new connection. Returns the stream if it is allowed, or `None` in either of these
+    /// cases:
+    /// - The address has too many connections. The new one is closed immediately.
+    /// - The address exceeds its connection rate quota. The connection is closed after the throttle time, which is
+    ///   capped at one quota window.
     fn admit(&mut self, broker: &Rc<Broker>, stream: Stream, peer: SocketAddr) -> Option<Stream> {
         let ip = peer.ip().to_canonical();
         if addresses(broker).get(&ip).copied().unwrap_or(0)
@@ -146,7 +152,7 @@ impl ConnectionLimiter {
     }
 }
 
-/// Limits warnings about delayed connections to one per minute.
+/// Rate limiter for the warnings that a listener cannot accept new connections. Allows one per minute.
 #[derive(Default)]
 struct WarningThrottle {
     last_logged: Option<Instant>,

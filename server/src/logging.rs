@@ -97,8 +97,8 @@ fn is_at(file: &File, path: &Path) -> bool {
     own == there
 }
 
-/// Logs `exit_message` even if the queue is full, then flushes the audit log and the log. Waits at most
-/// [`LOG_FLUSH_TIMEOUT`] for each.
+/// Flushes the audit log and the broker log before the process exits, waiting at most [`LOG_FLUSH_TIMEOUT`] for each.
+/// First logs `exit_message`, even if the queue of log lines is full.
 pub fn finish(exit_message: Option<&str>) {
     if let Some(message) = exit_message {
         enqueue(format!("corelog: {message}\n").into_bytes());

@@ -142,8 +142,8 @@ fn warn_if_world_writable(dir: &Path) {
     }
 }
 
-/// Returns the thread specifications of the shards and the metadata thread. The metadata thread does not busy-poll if
-/// it shares a CPU with a shard.
+/// Returns the name, CPU and busy-poll time of each thread to start: those that serve partitions, then the one that
+/// manages the cluster metadata. The latter does not busy-poll if it shares its CPU with one of the others.
 fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
     let shard = |(index, cpu): (usize, &usize)| CoreSpec::new(format!("shard-{index}"), Some(*cpu), spin);
     let metadata_spin = if plan.metadata_shares_core() { Duration::ZERO } else { spin };
@@ -179,7 +179,8 @@ impl Node {
     }
 }
 
-/// Exits the process as soon as the first core finishes.
+/// Flushes the log output and exits the process, with status 1 if `outcome` is an error. The first core to finish
+/// running calls this, without waiting for the other cores.
 fn exit_process(outcome: Result<(), run::FatalError>) {
     match outcome {
         // All data is durable, so the other cores have nothing left to do.

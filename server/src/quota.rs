@@ -45,10 +45,10 @@ impl QuotaType {
     }
 }
 
-/// The sample windows over which usage is measured.
+/// The number and length of the time windows over which a client's quota usage is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SampleWindows {
-    /// Number of windows; at least 1.
+    /// Number of time windows over which quota usage is measured; at least 1.
     pub count: usize,
     /// Duration of each window.
     pub length: Duration,
@@ -68,7 +68,8 @@ impl SampleWindows {
         self.length.saturating_mul(u32::try_from(self.count).unwrap_or(u32::MAX))
     }
 
-    /// Returns the minimum time over which usage is averaged: all windows except the current one, and at least one.
+    /// Returns the minimum time over which quota usage is averaged to get a rate. This is the length of `count - 1`
+    /// sample windows, but at least of one.
     fn min_span(self) -> Duration {
         self.total().saturating_sub(self.length).max(self.length)
     }
@@ -77,7 +78,7 @@ impl SampleWindows {
 /// A rate measured over sample windows (Kafka's `Rate` over `SampledStat`).
 #[derive(Debug, Default)]
 pub struct Rate {
-    /// The start time and usage of each window, oldest first.
+    /// The start time of each quota sample window and the amount recorded in it, oldest first.
     samples: VecDeque<(Instant, f64)>,
 }
 
@@ -88,7 +89,7 @@ impl Rate {
         }
     }
 
-    /// Adds `amount` to the current window, starting a new window if needed.
+    /// Records `amount` of quota usage in the current sample window. Starts a new window if the last one has ended.
     pub fn record(&mut self, now: Instant, windows: SampleWindows, amount: f64) {
         self.drop_expired(now, windows);
         match self.samples.back_mut() {
@@ -143,11 +144,12 @@ impl TokenBucket {
 /// save memory.
 const LONG_CLIENT_ID: usize = 200;
 
-/// The key under which usage is tracked: the quota type, plus the user and the client id if the quota distinguishes
-/// them.
+/// The key under which quota usage is tracked: `(quota type, user, client id)`. The user is `None` if the quota is not
+/// per user, and likewise for the client id.
 type UsageKey = (QuotaType, Option<String>, Option<String>);
 
-/// Returns the form of `client_id` used in keys. An id can be 32 kB, so a long one is reduced to a prefix and a hash.
+/// Returns the key under which the quota usage of `client_id` is tracked. This is normally the id itself. An id can be
+/// 32 kB, so a long one is reduced to a prefix and a hash.
 fn client_key(client_id: &str) -> String {
     if client_id.len() <= LONG_CLIENT_ID {
         return client_id.to_owned();
@@ -162,21 +164,21 @@ fn client_key(client_id: &str) -> String {
 #[derive(Debug, Clone, Copy)]
 struct Eviction {
     now: Instant,
-    /// An entry unused for this long no longer affects throttling and can be dropped.
+    /// Idle time after which a client's recorded quota usage no longer affects throttling and can be dropped.
     idle_after: Duration,
-    /// Hard limit on the number of entries.
+    /// Hard limit on the number of clients in the table that tracks quota usage.
     max_entries: usize,
 }
 
-/// A map of usage entries, each with the time of its last use.
+/// A size-limited map from each client to its quota usage and the time it was last active.
 ///
-/// Idle entries are pruned whenever the map has doubled since the last pruning, so the amortized cost per request is
-/// constant. Clients choose their own ids, so if the map is full of active entries, the least recently used half is
-/// evicted.
+/// Idle clients are removed whenever the map has doubled since the last cleanup, so the amortized cost per request is
+/// constant. The map can still fill up, because clients can make up any number of ids. The least recently used half is
+/// then evicted.
 #[derive(Debug)]
 struct UsageMap<K, A> {
     entries: BTreeMap<K, (Instant, A)>,
-    /// The number of entries that triggers the next pruning.
+    /// The map size at which the quota usage entries of idle clients are next removed.
     prune_at: usize,
 }
 
@@ -187,7 +189,8 @@ impl<K, A> Default for UsageMap<K, A> {
 }
 
 impl<K: Ord, A> UsageMap<K, A> {
-    /// Returns the entry for `key`, creating it with `open` if needed. May evict other entries.
+    /// Returns the quota usage of the client `key`, calling `open` to create it if it is missing. May evict other
+    /// clients to limit the map's size.
     fn entry(&mut self, key: K, eviction: Eviction, open: impl FnOnce() -> A) -> &mut A {
         if self.entries.len() >= self.prune_at.min(eviction.max_entries) && !self.entries.contains_key(&key) {
             self.prune(eviction);
@@ -224,7 +227,7 @@ pub struct QuotaManager {
     usage: Arc<Mutex<QuotaUsage>>,
     windows: SampleWindows,
     mutation_windows: SampleWindows,
-    /// Maximum number of entries in each usage map.
+    /// Maximum number of clients in each table that tracks quota usage.
     max_entries: usize,
 }
 
@@ -235,7 +238,8 @@ struct EffectiveQuota {
 }
 
 impl QuotaManager {
-    /// Creates the quota manager of `core`. The broker's total `memory_bytes` limits the number of usage entries.
+    /// Creates the quota manager of `core`. `memory_bytes` is the broker's total memory, which determines how many
+    /// clients can be tracked.
     pub fn new(
         core: Core,
         usage: Arc<Mutex<QuotaUsage>>,
@@ -258,7 +262,8 @@ impl QuotaManager {
         self.core.io().now()
     }
 
-    /// Returns true if any quota is configured. Otherwise requests need not be timed.
+    /// Returns true if any client quota is configured. If none is, callers can skip measuring the processing time of
+    /// requests.
     pub fn has_quotas(&self) -> bool {
         !self.core.image().quotas.is_empty()
     }
@@ -290,7 +295,8 @@ impl QuotaManager {
         rate.throttle(eviction.now, self.windows, limit)
     }
 
-    /// Refunds usage that was recorded but did not happen.
+    /// Subtracts a previously recorded `amount` from the client's quota usage, such as for fetched records that were
+    /// not sent after all.
     pub fn unrecord(&self, client: &Client, client_id: &str, kind: QuotaType, amount: f64) {
         if let Some(EffectiveQuota { key, .. }) = self.effective_quota(client, client_id, kind)
             && let Some((_, rate)) = self.usage().rates.entries.get_mut(&key)
@@ -383,7 +389,8 @@ impl ConnectionRates {
         Err(throttle)
     }
 
-    /// Records a connection in the overall rate and returns how long to pause before the next accept.
+    /// Counts a new connection towards the connection rate of all IP addresses together. Returns how long to pause
+    /// accepting, to stay within `limit` connections per second.
     pub fn pause(&mut self, now: Instant, windows: SampleWindows, limit: f64) -> Duration {
         self.all.record(now, windows, 1.0);
         self.all.throttle(now, windows, limit)

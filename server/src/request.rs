@@ -113,7 +113,8 @@ pub struct RequestContext {
     throttle: Cell<Duration>,
     /// Processing time that has not yet been charged to the request quota.
     processing_time: Cell<Duration>,
-    /// Start of the current stretch of processing; `None` while the request is not being timed.
+    /// When the core last started or resumed working on this request. Used to measure processing time for the request
+    /// quota. `None` while no measurement is running.
     processing_since: Cell<Option<Instant>>,
     /// When the request header was decoded.
     started_at: Instant,
@@ -283,9 +284,10 @@ impl RequestContext {
         }
     }
 
-    /// Returns how long a fetch of `partitions` partitions may wait for new records. The result is `Ok(deadline)` if
-    /// the fetch fits in the memory budget for waiting requests. Otherwise it is `Err` with a deadline in the near
-    /// future, so that the fetch completes early and the client retries.
+    /// Returns the time until which a fetch of `partitions` partitions may wait for new records.
+    ///
+    /// Waiting requests share a limited memory budget. If the fetch fits in it, returns `Ok(deadline)`. Otherwise
+    /// returns `Err` with a time in the near future, so that the fetch completes early and the client retries.
     pub fn wait_deadline(
         &self,
         memory_budget: &MemoryBudget,
@@ -301,8 +303,8 @@ impl RequestContext {
     /// Moves the request's memory charge from the budget for incoming requests to the budget for waiting requests (the
     /// purgatory). Returns false if it does not fit. `partitions` is the number of partitions that it will wait on.
     ///
-    /// Otherwise waiting requests, such as Fetch or JoinGroup, could use up the memory needed to receive the very
-    /// requests that they are waiting for.
+    /// The budgets are separate because requests such as Fetch and JoinGroup wait for other requests. They must not use
+    /// up the memory needed to receive those.
     pub fn try_enter_purgatory(&self, memory_budget: &MemoryBudget, partitions: usize) -> bool {
         if self.reservation.borrow().class() == Memory::Purgatory {
             return true;
@@ -362,19 +364,20 @@ impl RequestContext {
 pub struct Response {
     /// The buffers to send; empty if the client expects no response.
     pub chunks: Vec<Bytes>,
-    /// Memory used by `chunks`, in bytes. May be less than their total length, because a buffer can appear more than
-    /// once.
+    /// Bytes of memory used by the response's buffers, `chunks`. A buffer that appears several times counts once, so
+    /// this may be less than the bytes sent.
     pub memory: usize,
     /// Memory reserved for the response.
     pub reservation: Option<Reservation>,
-    /// Memory reserved temporarily while the finished response waits for its turn to be sent. Covers the bytes that
-    /// `reservation` does not, and is released once `reservation` has grown to the full size.
+    /// A temporary memory reservation, held while the response is queued for sending. It covers the part of the
+    /// response that the main `reservation` does not cover yet. Released once `reservation` covers the whole response.
     pub interim_reservation: Option<Reservation>,
     /// Whether to close the connection after sending the response.
     pub close: bool,
     /// How long to stop reading from the connection after this response.
     pub throttle: Duration,
-    /// True if the response's data has its own allocations, and so keeps no larger shared buffer alive.
+    /// True if the response's data is in buffers of its own. Otherwise it may hold slices of larger shared buffers,
+    /// which keep those buffers allocated.
     pub has_own_memory: bool,
 }
 
@@ -390,7 +393,8 @@ fn distinct_bytes(chunks: &[Bytes]) -> usize {
     }
 }
 
-/// Replaces each chunk with a private copy, copying a repeated buffer only once. Returns the number of bytes copied.
+/// Replaces each chunk with a copy, so that it no longer keeps a larger shared buffer allocated. A chunk that appears
+/// several times is copied once. Returns the number of bytes copied.
 pub fn copy_out<'a>(chunks: impl IntoIterator<Item = &'a mut Bytes>) -> usize {
     // Keep the originals alive until the end, so that no copy reuses the address of an original.
     let mut copies: BTreeMap<(usize, usize), (Bytes, Bytes)> = BTreeMap::new();

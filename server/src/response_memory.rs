@@ -12,11 +12,11 @@ use crate::client::{Client, ClientState};
 use crate::limits;
 use crate::request::{ConnectionError, Response, try_reserve_response};
 
-/// Grows `reservation` by `more` bytes and returns it. While waiting, triggers the eviction of clients that do not read
-/// their responses.
+/// Waits until `more` bytes of memory can be added to `reservation`, and returns it. To free memory during the wait,
+/// clients that do not read their responses may be disconnected.
 ///
 /// # Errors
-/// If the client disconnects first.
+/// If `client` disconnects first.
 pub async fn wait_for_memory(
     broker: &Broker,
     client: &Client,
@@ -65,10 +65,10 @@ pub async fn with_memory(broker: &Broker, client: &Client, response: Response) -
     }
 }
 
-/// Accounts for the memory of a finished response while it waits for its turn to be sent. The memory could not be
-/// reserved earlier, because the response's size was unknown.
+/// Reserves memory for a response that has just been built, for the time that it is queued for sending. This cannot be
+/// done earlier, because the size is unknown.
 ///
-/// Never waits: if no memory is free, drops the response and closes the connection. Otherwise a client could exhaust
+/// If no memory is free, drops the response and closes the connection. Waiting instead would let a client exhaust
 /// memory with tiny requests that each queue a large response, such as a megabyte of group assignment.
 pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
     let missing = response.memory.saturating_sub(response.reservation.as_ref().map_or(0, Reservation::bytes));
@@ -89,12 +89,11 @@ pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
     }
 }
 
-/// Returns true if memory for responses is so low in the budget category `class` that slow clients should be
-/// disconnected to free some.
+/// Returns true if slow clients should be disconnected to free response memory in the budget category `class`.
 ///
-/// Normally that is when a request is waiting for memory. The category used by [`reserve_interim`] never has waiters,
-/// because that function fails instead of waiting. It counts as scarce once more than half is used, so that memory is
-/// freed before reservations start to fail.
+/// Most categories are scarce when a request is waiting for their memory. The exception is the category for queued
+/// responses, where [`reserve_interim`] fails instead of waiting. That category is scarce once more than half is used,
+/// so that memory is freed before reservations fail.
 pub fn is_scarce(memory_budget: &MemoryBudget, class: Class) -> bool {
     match class {
         Class::ResponsesWaiting => memory_budget.used(class) > memory_budget.limit(class) / 2,

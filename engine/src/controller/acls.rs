@@ -26,8 +26,8 @@ pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -
     results
 }
 
-/// How many ACL comparisons count as one unit of work when deciding whether to yield to other tasks (see
-/// [`crate::io::YieldBudget`]).
+/// The number of ACL comparisons that count as one unit of CPU work. A long request counts its work so that it yields
+/// to other tasks regularly; see [`crate::io::YieldBudget`].
 const ACLS_PER_COST: usize = 10;
 
 /// Deletes ACLs. Returns the ACLs that each filter matched.

@@ -19,8 +19,8 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The units of work counted for validating one resource's configs, when deciding whether to yield to other tasks (see
-/// [`crate::io::YieldBudget`]).
+/// The estimated CPU cost of validating one resource's configs. A long request adds up such costs so that it yields to
+/// other tasks regularly; see [`crate::io::YieldBudget`].
 const RESOURCE_COST: usize = 10;
 
 type Results = Vec<(ConfigResource, Result<(), ApiError>)>;
@@ -55,7 +55,10 @@ pub(super) async fn replace(
     alter_each(context, resources, validate_only, replacement).await
 }
 
-/// Computes each resource's full new configs with `new_configs`, validates them, and emits records for the differences.
+/// Alters the configs of each resource, and returns one result per resource.
+///
+/// `new_configs` computes the complete set of configs that a resource should have. That set is validated, and a
+/// metadata record is emitted for each value that changes.
 async fn alter_each<C>(
     context: &mut Context<'_>,
     resources: &[(ConfigResource, Vec<C>)],
@@ -100,7 +103,8 @@ fn records(
     Ok(records)
 }
 
-/// Checks the length of a changed value. Longer values stored before the limit existed may stay.
+/// Rejects a new config value that exceeds the maximum length. Only changed values are checked, so a longer value
+/// stored before the limit existed may stay.
 fn check_length(value: &str) -> Result<(), ApiError> {
     if value.len() <= MAX_VALUE_BYTES {
         return Ok(());
@@ -120,7 +124,8 @@ struct ConfigTarget<'a> {
     /// The configs currently set on the resource.
     current: Configs,
     broker: BrokerValues<'a>,
-    /// Whether `eligible.leader.replicas.version` is above 0.
+    /// Whether the cluster has eligible leader replicas (ELR) enabled, that is, `eligible.leader.replicas.version` is
+    /// above 0.
     has_eligible_leaders: bool,
 }
 
@@ -184,8 +189,10 @@ impl<'a> ConfigTarget<'a> {
         })
     }
 
-    /// For a broker resource, checks that the configs can be changed at runtime. Each item of `changed` is (whether a
-    /// value is set rather than deleted, config name).
+    /// Checks that the broker configs in `changed` may be altered at runtime. Always succeeds for other resource types.
+    ///
+    /// Each item of `changed` is a flag and a config name. The flag is true if the config is being set, and false if it
+    /// is being deleted.
     fn check_dynamic<'n>(&self, changed: impl Iterator<Item = (bool, &'n str)>) -> Result<(), ApiError> {
         let TargetKind::Broker(broker) = self.kind else {
             return Ok(());
@@ -242,8 +249,8 @@ impl<'a> ConfigTarget<'a> {
         }
     }
 
-    /// Returns a config's type and the value it has if this resource does not set it, or `None` if the config is
-    /// unknown.
+    /// Returns the type and the fallback value of the config `name`, or `None` if the config is unknown. The fallback
+    /// value applies when this resource does not set the config itself.
     fn inherited(&self, name: &str) -> Option<(ConfigType, String)> {
         match &self.kind {
             TargetKind::Resource(kind, _) => {

@@ -1,10 +1,10 @@
 //! Registers, fences, unfences and unregisters brokers, and computes the resulting partition changes.
 //!
 //! [`super::sessions`] decides when to do so. Every partition change is written as an explicit record, so readers of
-//! the log never derive one.
+//! the metadata log never have to compute one themselves.
 //!
-//! A fenced broker is *pending* while it is still in an ISR that also has an unfenced member. A *witness* is a broker
-//! proven to have outlived it, which allows its removal from that ISR.
+//! A fenced broker leaves an ISR only after another member of that ISR has proven that it is still alive. That member
+//! is called a *witness*. A fenced broker is called *pending* while it is still in an ISR that has an unfenced member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
-/// How many visited partitions count as one unit of work when deciding whether to yield to other tasks (see
-/// [`crate::io::YieldBudget`]).
+/// The number of scanned partitions that count as one unit of CPU work. A long request counts its work so that it
+/// yields to other tasks regularly; see [`crate::io::YieldBudget`].
 const PARTITIONS_PER_COST: usize = 16;
 
 /// A broker process's request to register with the controller.
@@ -27,35 +27,47 @@ const PARTITIONS_PER_COST: usize = 16;
 pub struct Registration {
     /// The broker to register. The controller sets its epoch, directories and status.
     pub broker: Broker,
-    /// For each data directory id, the broker processes (incarnation ids) that have used it: the last registered one
-    /// and all later ones. Lets the controller check that the broker still has the same disks.
+    /// Maps the id of each data directory to the incarnation ids of the broker processes that have used it. Each list
+    /// starts with the last process that registered.
+    ///
+    /// The controller uses this to check that a restarted broker still has the same disks.
     pub directories: BTreeMap<Uuid, Vec<Uuid>>,
     /// The possible data loss that the broker detected at startup.
     pub suspect_logs: SuspectLogs,
-    /// Whether the operator confirmed that the old disk is lost (`--accept-loss`). Otherwise it might just be
-    /// unmounted.
+    /// Whether the operator confirmed with `--accept-loss` that the broker's previous disk is permanently lost.
+    /// Confirmation is needed because a missing disk might just be unmounted.
     pub is_disk_replaced: bool,
 }
 
-/// The logs of a broker that may have lost data, as detected at startup.
+/// A broker's report of which of its partition logs may have lost data. The broker detects this at startup and includes
+/// it in its registration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SuspectLogs {
     /// Partitions that may have lost records at the end of their log.
     pub unverified_ends: BTreeSet<PartitionId>,
-    /// Set if whole partitions may have vanished. Lists the only partitions that the broker is known to have.
+    /// The partitions that the broker is known to still have, if entire partition logs may have vanished from its disk.
+    /// `None` if no such loss is suspected.
     pub only_known: Option<BTreeSet<PartitionId>>,
-    /// Partitions that lost some records, and their leader epochs, from the write-ahead journal. The broker leaves the
-    /// ISR and ELR to replicate them again, unless it is the only member left.
+    /// Partitions whose logs have gaps because part of the broker's write-ahead journal was lost. The leader epochs of
+    /// the missing records are lost too.
+    ///
+    /// The broker leaves the ISR and ELR of these partitions in order to replicate them again, unless it is the only
+    /// member left.
     pub with_gaps: BTreeSet<PartitionId>,
-    /// A counter read from the broker's disk, or `None` if unreadable. A lower value than in the metadata reveals a
-    /// disk restored from an older copy; see
-    /// [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation).
+    /// The value of a counter on the broker's disk, used to detect a disk restored from an older copy. `None` if the
+    /// counter could not be read.
+    ///
+    /// A running broker keeps increasing the counter and reports it to the controller. A restored disk therefore holds
+    /// a lower value than [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation) in the
+    /// cluster metadata.
     pub disk_generation: Option<u64>,
 }
 
 impl SuspectLogs {
-    /// Returns true if the disk's generation is lower than the one recorded for broker `id`, which means that the disk
-    /// was restored from an older copy.
+    /// Returns true if the disk of broker `id` was restored from an older copy.
+    ///
+    /// A running broker keeps increasing a counter on its disk and reports it to the controller. A restored disk
+    /// therefore holds a lower value than `image` does.
     pub fn is_older_copy(&self, image: &MetadataImage, id: i32) -> bool {
         self.disk_generation
             .zip(image.node_infos.get(&id))
@@ -69,8 +81,10 @@ impl SuspectLogs {
 }
 
 impl Registration {
-    /// Returns true if the registering process has all data directories that the previously `registered` process used.
-    /// All are required, because the controller does not know which partition was in which directory.
+    /// Returns true if the registering broker still has every data directory that it used in its previous registration,
+    /// `registered`.
+    ///
+    /// None may be missing, because the controller does not know which partition was in which directory.
     pub fn is_successor_of(&self, registered: &Broker) -> bool {
         // force-standalone resets the registered incarnations to zero.
         let has_incarnation = |incarnations: &Vec<Uuid>| {
@@ -82,20 +96,26 @@ impl Registration {
     }
 }
 
-/// A request to fence brokers, with evidence of which other brokers are still alive. A fenced broker leaves an ISR only
-/// if another member is proven alive. If all members fail together, all thus stay in the ISR and the first to return
-/// can lead (rules R20 and R23 of the replication model).
+/// A request to fence brokers, with evidence of which other brokers are still alive.
+///
+/// The evidence is needed because a fenced broker leaves an ISR only if another member is proven alive. If all members
+/// fail together, they all stay in the ISR, so the first to return can lead. See rules R20 and R23 in
+/// `engine/docs/replication.md`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Fencing {
     /// The brokers to fence, each with the reason.
     pub brokers: BTreeMap<i32, FenceReason>,
-    /// For each newly or already fenced broker, the brokers proven alive after the decision to fence it. The fenced
-    /// broker leaves an ISR only if one of them is a member.
+    /// Maps each fenced broker to the other brokers that proved to be alive after the decision to fence it. Covers both
+    /// newly and previously fenced brokers.
+    ///
+    /// A fenced broker is removed from an ISR only if that ISR contains one of these live brokers.
     pub witnesses: BTreeMap<i32, BTreeSet<i32>>,
 }
 
-/// Registers a newly started broker as fenced and returns its broker epoch. If its disk is empty or an older copy, the
-/// broker leaves every ISR and ELR (rule R14 of the replication model).
+/// Registers a newly started broker as fenced and returns its broker epoch.
+///
+/// If the broker's disk is empty or was restored from an older copy, committed records may be missing from it. The
+/// broker is then removed from every ISR and ELR. See rule R14 in `engine/docs/replication.md`.
 pub(super) async fn register(context: &mut Context<'_>, registration: &Registration) -> Result<i64, ApiError> {
     let (image, id) = (context.image, registration.broker.id);
     let registered = image.brokers.get(&id);
@@ -188,8 +208,10 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     Ok(())
 }
 
-/// Fences brokers, and removes them from every ISR in which another member has since proven to be alive and can
-/// therefore lead. Returns the fenced brokers whose removal from some ISR still waits for such proof.
+/// Fences brokers and removes them from ISRs where possible.
+///
+/// A fenced broker leaves an ISR only after another member has proven that it is still alive and can therefore lead.
+/// Returns the fenced brokers that remain in some ISR while that proof is awaited.
 pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTreeSet<i32> {
     let fences = fencing.brokers.iter().filter(|(id, _)| !context.image.is_fenced(**id));
     let fences: Vec<_> = fences.map(|(id, reason)| (*id, Some(*reason))).collect();
@@ -220,8 +242,10 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
     pending
 }
 
-/// Unfences brokers, and elects them in leaderless partitions where they are in the ISR or ELR. Returns the brokers
-/// that stay fenced because their removal from an ISR must complete first (rule R23 of the replication model).
+/// Unfences brokers, and elects them in leaderless partitions where they are in the ISR or ELR.
+///
+/// A fenced broker that still shares an ISR with an unfenced broker must be removed from that ISR before it can be
+/// unfenced. Returns all brokers that stay fenced for this reason. See rule R23 in `engine/docs/replication.md`.
 pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) -> BTreeSet<i32> {
     let pending = pending(context, context.image).await;
     let is_due = |id: &&i32| context.image.brokers.contains_key(id) && context.image.is_fenced(**id);
@@ -238,7 +262,8 @@ pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) 
     pending
 }
 
-/// Emits a status record for each broker in `fences`, and returns the image with those records applied.
+/// Emits a metadata record that fences or unfences each broker in `fences`. A reason of `None` unfences the broker.
+/// Returns the metadata image with those records applied.
 fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<FenceReason>)]) -> MetadataImage {
     let mut image = context.image.clone();
     for &(id, fence) in fences {
@@ -258,7 +283,8 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<FenceReason>)]) 
     image
 }
 
-/// Returns the fenced brokers that are still in an ISR together with an unfenced member.
+/// Returns the fenced brokers that are waiting to be removed from some ISR. These are the ones that still share an ISR
+/// with an unfenced broker.
 async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> {
     let mut pending = BTreeSet::new();
     for topic in image.topics.values() {
@@ -270,8 +296,10 @@ async fn pending(context: &Context<'_>, image: &MetadataImage) -> BTreeSet<i32> 
     pending
 }
 
-/// Calls `decide` for each partition of `topics` and returns metadata records for those that changed. The third
-/// argument of `decide` creates a builder for the partition's next state.
+/// Lets `decide` change each partition of `topics`, and returns a metadata record for each partition that changed.
+///
+/// `decide` receives the partition's id, its current state, and a function that creates a builder for its next state.
+/// It returns the builder, or `None` to leave the partition as it is.
 pub(super) async fn change_partitions<'i>(
     context: &Context<'_>,
     image: &'i MetadataImage,

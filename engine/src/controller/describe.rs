@@ -31,18 +31,20 @@ pub struct ConfigEntry {
     pub is_sensitive: bool,
     /// The data type of the value.
     pub kind: ConfigType,
-    /// All values set for the config, in order of precedence.
+    /// The config's values from all sources, such as a topic override or a broker default. The value with the highest
+    /// precedence comes first.
     pub synonyms: Vec<ConfigSynonym>,
 }
 
-/// A value set for a config at one level, possibly under another name.
+/// A synonym in a DescribeConfigs response: the value that one source, such as the topic or the broker, gives a config.
+/// The config's name may differ between sources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigSynonym {
     /// The config name under which the value is set.
     pub name: Cow<'static, str>,
     /// The value as set. `None` if it is sensitive or too long for a response.
     pub value: Option<String>,
-    /// The level at which the value is set.
+    /// Where the value is set, for example on the topic or in the broker's static configuration.
     pub source: ConfigSource,
 }
 
@@ -113,7 +115,8 @@ fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry>
     entries.collect()
 }
 
-/// Returns a single read-only `root` logger, with the most verbose level enabled at startup.
+/// Returns the DescribeConfigs entries for a broker's log levels. There is only one, the read-only `root` logger. Its
+/// value is the most verbose log level that was enabled at startup.
 fn logger_entries() -> Vec<ConfigEntry> {
     let def = ConfigDef::new("root", ConfigType::String, None, Constraint::Any);
     let level = tracing::level_filters::LevelFilter::current().to_string().to_ascii_uppercase();
@@ -157,8 +160,8 @@ fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> V
     TOPIC_CONFIGS.iter().map(|def| topic_entry(def, own, broker)).collect()
 }
 
-/// The entries of a new topic that can differ from [`topic_defaults`]: its overrides, and a minimum ISR size that
-/// depends on its replication factor.
+/// Returns those config entries of a new topic that can differ from [`topic_defaults`]. These are the topic's overrides
+/// and `min.insync.replicas`, whose default depends on the replication factor.
 pub(super) fn new_topic_entries(
     image: &MetadataImage,
     settings: &Settings,
@@ -174,8 +177,11 @@ pub(super) fn new_topic_entries(
     with_min_isr(entries, image.inherited_min_isr(topic), default_min)
 }
 
-/// Makes the `min.insync.replicas` entry report the enforced value, which can come from another node's configuration
-/// (`inherited`) or from the replication factor (`default`).
+/// Corrects the `min.insync.replicas` entry in a topic's `entries`, so that it shows the value that is actually
+/// enforced.
+///
+/// `inherited` is the broker-level value, if any, which may come from another node's configuration. `default` is the
+/// fallback derived from the topic's replication factor.
 fn with_min_isr(
     mut entries: Vec<ConfigEntry>,
     inherited: Option<(usize, ConfigSource)>,
@@ -207,7 +213,10 @@ fn topic_entry(def: &TopicConfigDef, own: &BTreeMap<String, String>, broker: &Br
     entry(&def.config, Some(effective::resolve(def, own, broker)), synonyms, UpdateMode::Dynamic)
 }
 
-/// Appends each value set under one of `names`, in order of precedence, followed by the default of the first name.
+/// Appends a config's broker-level values to its DescribeConfigs `synonyms`, in order of precedence.
+///
+/// `names` lists the alternative names under which a broker can set the config. The built-in default of the first name
+/// is appended last.
 fn push_broker_synonyms(synonyms: &mut Vec<ConfigSynonym>, names: &[&'static str], broker: &BrokerValues<'_>) {
     for level in broker.levels() {
         for &name in names {
@@ -239,7 +248,8 @@ fn broker_entries(broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     entries.chain(others.map(|name| other_entry(name, broker.levels()))).collect()
 }
 
-/// Returns only the cluster-wide dynamic defaults, as Kafka does.
+/// Returns the DescribeConfigs entries for the cluster-wide broker defaults. As in Kafka, only configs that were set
+/// dynamically are listed.
 fn cluster_entries(image: &MetadataImage) -> Vec<ConfigEntry> {
     let level = Level { source: ConfigSource::DynamicDefaultBroker, values: &image.cluster_configs };
     let entries = level.values.iter().map(|(name, value)| {
@@ -252,8 +262,8 @@ fn cluster_entries(image: &MetadataImage) -> Vec<ConfigEntry> {
     entries.collect()
 }
 
-/// Builds the entry for a config that is set but not in the config table: a per-listener config, or an unknown one,
-/// which is treated as sensitive.
+/// Builds the DescribeConfigs entry for a broker config whose name is not among the built-in config names. It is either
+/// a config with a listener prefix or an unknown config. An unknown config is treated as sensitive.
 fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> ConfigEntry {
     let unknown = ConfigDef::new("", ConfigType::Password, None, Constraint::Any);
     let def = broker_configs::find_ignoring_listener(name).map_or(unknown, |def| def.config);

@@ -5,7 +5,8 @@
 
 use crate::metadata::configs::broker_configs::{self, BrokerValues, UpdateMode};
 
-/// The first components of Kafka 4.1's broker config names, sorted.
+/// The words with which Kafka 4.1's broker config names start, such as `log` in `log.retention.ms`. Sorted for binary
+/// search.
 const KAFKA_CONFIG_PREFIXES: &[&str] = &[
     "add",
     "advertised",
@@ -69,7 +70,8 @@ const KAFKA_CONFIG_PREFIXES: &[&str] = &[
     "unstable",
 ];
 
-/// Configs that may be set for one listener on all brokers (`ClusterLevelListenerConfigs`).
+/// The per-listener configs that may also be set cluster-wide, not just for one broker. Matches Kafka's
+/// `ClusterLevelListenerConfigs`.
 const CLUSTER_LEVEL_LISTENER_CONFIGS: &[&str] =
     &["max.connection.creation.rate", "max.connections", "num.network.threads"];
 
@@ -104,8 +106,11 @@ pub(super) fn update_mode(name: &str) -> UpdateMode {
     }
 }
 
-/// Returns true if a name missing from the config table is accepted as a custom config. A name with one of Kafka's
-/// prefixes is not: it is an unsupported config or a typo. Nor is a SASL mechanism config, which may hold a password.
+/// Returns true if the unknown broker config `name` may be stored as a user-defined config.
+///
+/// Returns false in either of these cases:
+/// - The name starts like one of Kafka's own, for example with `log.`. It is then an unsupported config or a typo.
+/// - The name is that of a SASL mechanism config, which may hold a password.
 fn is_custom(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
     KAFKA_CONFIG_PREFIXES.binary_search(&first).is_err() && !name.contains(".sasl.")

@@ -48,8 +48,10 @@ impl ElectionType {
     }
 }
 
-/// Calls `decide` for each request item, collects the records and returns one result per item. A second change to the
-/// same partition is rejected.
+/// Processes the partitions of an election or reassignment request, and returns one result per item.
+///
+/// `decide` returns the metadata record for an item, if one is needed, and that record is added to `context`. A second
+/// change to the same partition is rejected.
 pub(super) async fn change_each<T>(
     context: &mut Context<'_>,
     items: &[T],
@@ -87,9 +89,10 @@ pub(super) async fn rebalance(context: &mut Context<'_>) {
     context.records.extend(changes);
 }
 
-/// Runs unclean elections for leaderless partitions of topics that allow them. In such a partition, every ISR and ELR
-/// member is fenced (rule R22 of the replication model). Also adds replicas to internal topics that were created with
-/// too few brokers.
+/// Performs two automatic repairs on partitions:
+/// - Runs an unclean election for each leaderless partition whose topic allows it. A partition is leaderless when all
+///   its ISR and ELR members are fenced. See rule R22 in `engine/docs/replication.md`.
+/// - Adds replicas to internal topics that were created while the cluster had too few brokers.
 pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
     let unfenced: Vec<i32> = context.brokers.iter().copied().filter(|id| !image.is_fenced(*id)).collect();
@@ -116,8 +119,10 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     }
 }
 
-/// Returns the record that elects a new leader (replication R16: a clean election picks an unfenced ISR member; R22: an
-/// unclean one picks any unfenced replica).
+/// Elects a new leader for a partition, and returns the metadata record for that change.
+///
+/// A preferred election requires the preferred replica to be unfenced and in the ISR. An unclean election picks any
+/// unfenced replica. See rules R16 and R22 in `engine/docs/replication.md`.
 ///
 /// # Errors
 /// ELECTION_NOT_NEEDED if the partition already has a suitable leader. Also fails if the partition is unknown or no

@@ -73,12 +73,15 @@ pub(super) fn enable_min_isr_version() -> MetadataRecord {
     MetadataRecord::Feature { name: MIN_ISR_VERSION.to_owned(), level: 1 }
 }
 
-/// Returns the records that switch an older cluster to the current rules for resolving `min.insync.replicas`
-/// ([`MIN_ISR_VERSION`]), once every node supports them. No topic's minimum decreases.
+/// Returns the metadata records that upgrade an older cluster to the current way of determining `min.insync.replicas`.
+/// Returns no records until every node supports that feature, [`MIN_ISR_VERSION`]. The upgrade never lowers a topic's
+/// effective value.
 ///
-/// A cluster-level value of 1 is removed: older versions wrote it when creating a cluster, and it would override static
-/// values and the default. Topic overrides stay, because those written automatically at topic creation cannot be told
-/// from an operator's.
+/// Older versions stored a cluster-wide value of 1 when they created a cluster. That value is removed, because it would
+/// override static broker configs and the default.
+///
+/// Older versions also stored topic overrides automatically when they created topics. Those stay, because they look the
+/// same as overrides set by an operator.
 pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
     let supports = |id: &i32| image.node_infos.get(id).is_some_and(|node_info| node_info.supports(MIN_ISR_VERSION, 1));
     let all_support = || image.voters.is_empty() || image.brokers.keys().chain(image.voters.keys()).all(supports);
@@ -149,7 +152,8 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), ApiEr
     Ok(())
 }
 
-/// Checks that every node supports the level. Stopped nodes count too, because they could not rejoin otherwise.
+/// Checks that every node of the cluster supports the requested feature level. Stopped nodes are checked too, because a
+/// node cannot rejoin a cluster whose feature level it does not support.
 fn check_nodes(FeatureUpdate { name, level, .. }: &FeatureUpdate, image: &MetadataImage) -> Result<(), ApiError> {
     let Some((id, node_info)) = image.node_infos.iter().find(|(_, node_info)| !node_info.supports(name, *level)) else {
         return Ok(());

@@ -1,7 +1,11 @@
-//! ISR changes requested by leaders (AlterPartition), and ELR changes caused by a new `min.insync.replicas`.
+//! Handles the ISR changes that partition leaders request with AlterPartition. Also updates the eligible leader
+//! replicas (ELR) when `min.insync.replicas` changes.
 //!
-//! Implements replication R9 (an ISR change needs current epochs and incarnations) and R15 (the ELR changes together
-//! with the ISR and its minimum size). Error codes match Kafka's `ReplicationControlManager`.
+//! Enforces two rules from `engine/docs/replication.md`:
+//! - An ISR change is accepted only if its epochs and broker incarnation ids are current (R9).
+//! - The ELR is updated atomically with any change to the ISR or to its minimum size (R15).
+//!
+//! Error codes match Kafka's `ReplicationControlManager`.
 
 use std::collections::BTreeSet;
 
@@ -73,10 +77,12 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
     Ok(next.build().expect("an accepted ISR change bumps the partition epoch"))
 }
 
-/// Returns the partition records that update the eligible leader replicas (ELR) when the records in `context` change
-/// `min.insync.replicas`. `after` is the image with that change applied. Both must be committed in one log entry: a
-/// lower minimum lets the leader commit records that ELR members do not have, so they must lose eligibility at the same
-/// moment.
+/// Returns the partition records that update the eligible leader replicas (ELR) after a change of
+/// `min.insync.replicas`. `context` holds the records of that config change, and `after` is the metadata image with
+/// them applied.
+///
+/// The config change and the returned records must be committed in one metadata log entry. A lower minimum lets a
+/// leader commit data that ELR members do not have, so they must leave the ELR at the same moment.
 pub(super) async fn update_elr_for_min_isr(context: &Context<'_>, after: &MetadataImage) -> Vec<MetadataRecord> {
     let mut topics = BTreeSet::new();
     for record in &context.records {

@@ -1,8 +1,8 @@
 //! The controller's decision logic, which turns requests into metadata records.
 //!
-//! Given the current image, the broker's settings and a random source, the controller returns records and a reply. The
-//! driver must make the records durable and apply them before it sends the reply. This module does no I/O and reads no
-//! clock.
+//! Given the current metadata image, the broker's settings and a random source, the controller returns records and a
+//! reply. The caller must make the records durable and apply them before it sends the reply. This module does no I/O
+//! and reads no clock.
 
 pub(crate) mod acls;
 mod alter;
@@ -46,7 +46,8 @@ pub(crate) struct Context<'a> {
     limits: MetadataLimits,
     random: &'a mut dyn FnMut() -> u64,
     records: Vec<MetadataRecord>,
-    /// Lets very large requests yield to the other tasks on the core.
+    /// Tracks the CPU work done for this request, so that a very large request regularly yields to other tasks on the
+    /// same thread.
     yield_budget: &'a YieldBudget,
 }
 
@@ -65,7 +66,8 @@ pub struct Decision {
     pub records: Vec<MetadataRecord>,
     /// The reply to send once the records are durable.
     pub reply: ControllerReply,
-    /// The controller with `records` applied, to be adopted once they are durable.
+    /// A copy of the controller with `records` applied. The caller replaces its controller with this copy once the
+    /// records are durable.
     pub after: Controller,
 }
 
@@ -226,9 +228,11 @@ impl Controller {
         }
     }
 
-    /// Returns true if configs, ACLs, quotas and credentials stay within their shared memory limit, or at least do not
-    /// grow. Only ACLs, quotas and credentials may use the last quarter. If a client fills the rest with topic configs,
-    /// an operator can thus still add an ACL to block it.
+    /// Returns true if the metadata that results from `request`, given in `after`, fits the memory limit for configs,
+    /// ACLs, quotas and credentials. A request that does not increase their memory use always passes.
+    ///
+    /// A quarter of the limit is reserved for ACLs, quotas and credentials. If a client fills the rest with topic
+    /// configs, an operator can still add an ACL to block that client.
     fn has_memory_for(&self, request: &ControllerRequest, after: &Controller) -> bool {
         use ControllerRequest as R;
         let reserved = match request {
@@ -238,7 +242,8 @@ impl Controller {
         after.image.setting_bytes <= (self.limits.setting_bytes - reserved).max(self.image.setting_bytes)
     }
 
-    /// Returns a copy with `records` applied. The image offset stays, because the records are not in the log yet.
+    /// Returns a copy of the controller with `records` applied to its metadata image. The image keeps its metadata log
+    /// offset, because the records have not been appended yet.
     pub(crate) fn with_records(&self, records: &[MetadataRecord]) -> Controller {
         let mut after = self.clone();
         if !records.is_empty() {
@@ -276,8 +281,8 @@ impl Controller {
     }
 }
 
-/// Returns true if the records create an internal topic. These are exempt from the memory limit, because groups and
-/// transactions depend on them.
+/// Returns true if the records create an internal topic, such as `__consumer_offsets`. Internal topics are exempt from
+/// the memory limit on cluster metadata, because groups and transactions depend on them.
 fn creates_internal_topic(records: &[MetadataRecord]) -> bool {
     records.iter().any(|record| matches!(record, MetadataRecord::Topic { name, .. } if is_internal(name)))
 }

@@ -10,17 +10,19 @@ use crate::protocol::Uuid;
 pub struct NodeAnnouncement {
     /// The node id.
     pub id: i32,
-    /// The id of the directory that holds the node's metadata log. A report with an unregistered directory is ignored.
+    /// The id of the directory that holds the node's metadata log. The controller ignores the announcement unless this
+    /// directory is registered for the node.
     pub directory_id: Uuid,
     /// The address at which other nodes reach this node, as `HOST:PORT`.
     pub address: String,
-    /// The node's supported features, its endpoint, and the counter that reveals a disk restored from an older copy.
+    /// The node's supported features, its controller endpoint and its disk generation. The disk generation is an
+    /// ever-increasing counter stored on the node's disk, used to detect a disk restored from an older copy.
     pub node_info: NodeInfo,
 }
 
 impl NodeAnnouncement {
-    /// Returns the records that bring `image` up to date with this report. Returns none if the node is neither a voter
-    /// nor a registered broker.
+    /// Returns the metadata records that store the node's announced address and capabilities, where they differ from
+    /// `image`. The result is empty if the node is neither a quorum voter nor a registered broker.
     pub fn records_to_update(&self, image: &MetadataImage) -> Vec<MetadataRecord> {
         let NodeAnnouncement { id, directory_id, address, node_info } = self.clone();
         let voter = image.voters.get(&id).filter(|voter| voter.directory_id == directory_id);

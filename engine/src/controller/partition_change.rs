@@ -1,40 +1,44 @@
-//! Computes a partition's next ISR, ELR, leader and epochs.
+//! Computes a partition's next ISR, eligible leader replicas (ELR), leader and epochs.
 //!
-//! A replica is *electable* if it is in the ISR or the ELR (eligible leader replicas). Every partition update goes
-//! through a [`PartitionChange`], so that the ELR, leader and epochs are derived from the ISR in the same record. This
-//! implements replication R13 to R16 (fencing, registration, ELR, election), R22 (unclean election) and R23 (pending
-//! removal).
+//! Every partition update goes through a [`PartitionChange`]. It derives the ELR, leader and epochs from the new ISR,
+//! so that they all change in one metadata record.
 //!
-//! Invariant: except in an unclean election, a replica is electable only if it was electable before or the leader added
-//! it to the ISR.
+//! A replica is *electable* if it is in the ISR or the ELR. Invariant: a replica becomes electable only when the leader
+//! adds it to the ISR, or through an unclean election.
+//!
+//! `engine/docs/replication.md` specifies this behavior. Its rules R13 to R16 cover fencing, registration, the ELR and
+//! elections. R22 covers unclean elections, and R23 the delayed removal of fenced brokers from an ISR.
 
 use crate::metadata::MetadataImage;
 use crate::metadata::partitions::{NO_LEADER, PartitionState};
 
-/// Returns true if the ISR has both fenced and unfenced members. The fenced ones are removed only once an unfenced one
-/// proves to be alive. If all turn out to be down, all thus stay in the ISR and the first to return can lead (rule R23
-/// of the replication model).
+/// Returns true if the ISR has both fenced and unfenced members, which means that the fenced ones are waiting to be
+/// removed.
+///
+/// They are removed only after an unfenced member proves that it is alive. If every member turns out to be down, they
+/// all stay in the ISR, so the first to return can lead. See rule R23 in `engine/docs/replication.md`.
 pub(super) fn has_pending_removal(image: &MetadataImage, state: &PartitionState) -> bool {
     let fenced = state.isr.iter().filter(|member| image.is_fenced(**member)).count();
     0 < fenced && fenced < state.isr.len()
 }
 
-/// A builder for a partition's next state.
+/// A builder for a partition's next state: its replicas, ISR, eligible leader replicas, leader and epochs.
 pub(super) struct PartitionChange<'a> {
-    /// The image, including the broker status changes that accompany this change.
+    /// The cluster metadata. It already reflects any fencing or unfencing of brokers that is committed together with
+    /// this partition change.
     image: &'a MetadataImage,
     min_insync_replicas: Option<usize>,
     before: &'a PartitionState,
     after: PartitionState,
     /// The replicas that have all committed records.
     complete: Vec<i32>,
-    /// The replica to elect if the current leader cannot continue.
+    /// The replica to elect if the partition needs a new leader. With `None`, the first eligible replica is elected.
     successor: Option<i32>,
     is_new_epoch_due: bool,
 }
 
 impl<'a> PartitionChange<'a> {
-    /// Starts a change from the state `before`.
+    /// Creates a builder for a partition's next state, starting from its current state `before`.
     pub(super) fn new(
         image: &'a MetadataImage,
         before: &'a PartitionState,
@@ -52,8 +56,10 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Removes the fenced members from the ISR. `witness` is a member proven alive after they failed, and becomes
-    /// leader if a new one is needed (rules R13 and R23 of the replication model).
+    /// Removes the fenced brokers from the ISR.
+    ///
+    /// `witness` must be an ISR member that proved to be alive after those brokers failed. It becomes the leader if a
+    /// new one is needed. See rules R13 and R23 in `engine/docs/replication.md`.
     pub(super) fn remove_fenced(mut self, witness: i32) -> PartitionChange<'a> {
         assert!(
             self.after.isr.contains(&witness) && !self.image.is_fenced(witness),
@@ -64,8 +70,8 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Removes `broker` from the ISR and ELR, even if it is the last member. A replica that may have lost data must not
-    /// win a clean election (rule R14 of the replication model).
+    /// Removes `broker` from the ISR and ELR, even if it is the last member. This keeps a replica that may have lost
+    /// data from winning a clean election. See rule R14 in `engine/docs/replication.md`.
     pub(super) fn revoke_eligibility(mut self, broker: i32) -> PartitionChange<'a> {
         self.complete.retain(|member| *member != broker);
         if planted!(EmptyLastIsrStays) && self.after.isr == [broker] {
@@ -81,7 +87,7 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Sets the ISR that the leader requested through AlterPartition (rule R9 of the replication model).
+    /// Sets the ISR that the leader requested through AlterPartition. See rule R9 in `engine/docs/replication.md`.
     pub(super) fn with_isr(mut self, isr: Vec<i32>) -> PartitionChange<'a> {
         self.after.isr = isr;
         self.with_new_partition_epoch()
@@ -93,15 +99,16 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Makes `member`, which must be an unfenced ISR member, the leader (rule R16 of the replication model).
+    /// Makes `member` the partition's leader. It must be unfenced and in the ISR. See rule R16 in
+    /// `engine/docs/replication.md`.
     pub(super) fn with_leader(mut self, member: i32) -> PartitionChange<'a> {
         assert!(self.after.isr.contains(&member) && !self.image.is_fenced(member), "R16");
         self.after.leader = member;
         self
     }
 
-    /// Elects `replica` uncleanly: it becomes the only ISR member and the ELR is cleared (rule R22 of the replication
-    /// model).
+    /// Makes `replica` the leader by unclean election. It becomes the only ISR member, and the ELR is cleared. See rule
+    /// R22 in `engine/docs/replication.md`.
     pub(super) fn with_unclean_leader(mut self, replica: i32) -> PartitionChange<'a> {
         (self.after.isr, self.after.leader) = (vec![replica], replica);
         self.complete.clear();
@@ -138,9 +145,11 @@ impl<'a> PartitionChange<'a> {
         self.successor.take_if(|successor| leaving.contains(successor));
     }
 
-    /// Returns true if the reassignment can complete: all added replicas are in the ISR and no ISR member is fenced. A
-    /// failed replica that stays in the assignment does not block this, unless the replication factor shrinks, in which
-    /// case all remaining replicas must be in sync.
+    /// Returns true if the partition's reassignment can complete. All of these must hold:
+    /// - Every replica being added is in the ISR.
+    /// - No ISR member is fenced.
+    /// - If the replication factor shrinks, every replica that is kept is in the ISR. In other reassignments, a kept
+    ///   replica may be down.
     fn is_reassignment_done(&self) -> bool {
         let PartitionState { replicas, isr, adding, removing, .. } = &self.after;
         let in_isr = |list: &[i32]| list.iter().filter(|replica| isr.contains(replica)).count();
@@ -184,9 +193,11 @@ impl<'a> PartitionChange<'a> {
             .then(|| PartitionState { partition_epoch: before.partition_epoch + 1, ..after })
     }
 
-    /// Computes the eligible leader replicas (ELR): those outside the ISR that still have every committed record. They
-    /// exist only while the ISR is below its minimum size, because nothing new is committed then (rule R15 of the
-    /// replication model).
+    /// Computes the eligible leader replicas (ELR): the replicas outside the ISR that still have every committed
+    /// record.
+    ///
+    /// The result is empty unless the ISR is smaller than `min.insync.replicas`. Only then does the leader stop
+    /// committing records, so that replicas outside the ISR miss none. See rule R15 in `engine/docs/replication.md`.
     fn elr(&self) -> Vec<i32> {
         let is_out = |member: &i32| !self.after.isr.contains(member) && self.complete.contains(member);
         let is_under_min_isr = self.after.isr.len() < self.after.effective_min_isr(self.min_insync_replicas);
@@ -199,8 +210,8 @@ impl<'a> PartitionChange<'a> {
         }
     }
 
-    /// Elects a leader: an unfenced ISR member if possible, otherwise an unfenced ELR member (rule R16 of the
-    /// replication model).
+    /// Elects a leader: an unfenced ISR member if possible, otherwise an unfenced member of the eligible leader
+    /// replicas (ELR). See rule R16 in `engine/docs/replication.md`.
     fn elect(&mut self) {
         let first_unfenced = |candidates: &[i32]| {
             let mut replicas = self.after.replicas.iter().copied();

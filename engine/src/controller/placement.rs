@@ -82,8 +82,10 @@ fn interleave_racks(image: &MetadataImage, brokers: &[i32]) -> Vec<i32> {
     keys.into_iter().map(|(.., id)| id).collect()
 }
 
-/// Picks up to `count` replicas for the partition at `position`. Both the leader and its followers rotate, so that a
-/// failed broker's load spreads over all others.
+/// Picks up to `count` of `brokers` as the replicas of one new partition, leader first.
+///
+/// `position` is the partition's index in a round-robin over `brokers`, and selects the leader. Partitions with the
+/// same leader get different followers in turn, so that a failed broker's load spreads over all others.
 fn stripe(image: &MetadataImage, brokers: &[i32], position: usize, count: usize) -> Vec<i32> {
     let mut others: Vec<i32> = rotated(brokers, position).collect();
     let mut replicas = vec![others.remove(0)];

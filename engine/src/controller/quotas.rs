@@ -112,7 +112,8 @@ fn check_value(entity: &Entity, key: &str, value: Option<f64>) -> Result<(), Api
     }
 }
 
-/// The fractional part tolerated in an integer quota, because tools compute with doubles.
+/// How far the value of an integer quota may be from a whole number and still be accepted. Tools compute quota values
+/// as doubles, which can cause rounding errors.
 const INTEGER_TOLERANCE: f64 = 1e-6;
 
 #[cfg(test)]

@@ -59,14 +59,16 @@ pub enum ControllerRequest {
     },
     /// Reserves a block of unique producer ids.
     AllocateProducerIds {
-        /// The number of ids, clamped to between 1 and `super::producer_ids::MAX_BLOCK`.
+        /// The number of producer ids to reserve. It is clamped to between 1 and `super::producer_ids::MAX_BLOCK`.
         count: i32,
     },
-    /// Registers the broker of a single-node cluster, which is never fenced.
+    /// Registers the only broker of a single-node cluster. That broker is never fenced.
     RegisterBroker(Broker),
-    /// Registers a broker in cluster mode, after [`super::sessions`] has admitted it.
+    /// Registers a broker in a multi-node cluster. [`super::sessions`] must first have checked that the registration is
+    /// neither stale nor a duplicate of a running broker.
     JoinCluster(Registration),
-    /// Fences brokers, and removes fenced brokers from the ISRs in which another member is proven alive.
+    /// Fences brokers and removes them from ISRs where possible. A fenced broker leaves an ISR only if another member
+    /// has proven that it is still alive.
     FenceBrokers(Fencing),
     /// Unfences the brokers with these ids.
     UnfenceBrokers(BTreeSet<i32>),
@@ -114,12 +116,14 @@ pub enum ControllerRequest {
     },
     /// Sets or deletes SCRAM credentials.
     AlterUserScramCredentials(Vec<ScramAlteration>),
-    /// Stores the cluster's SCRAM secret and initial credentials, each only if missing.
+    /// Initializes SCRAM authentication by storing the first user credentials and a cluster-wide secret. Each is stored
+    /// only if the cluster has none yet. The secret is used to derive fake salts for unknown users.
     InitScram {
-        /// The cluster-wide SCRAM secret to store if there is none; see
-        /// [`crate::metadata::image::MetadataImage::scram_secret`].
+        /// The secret from which fake SCRAM salts for unknown users are derived, so that a login attempt does not
+        /// reveal whether a user exists. It is stored as [`crate::metadata::image::MetadataImage::scram_secret`] unless
+        /// the cluster already has one.
         secret: Secret,
-        /// The credentials to create if the cluster has none.
+        /// The initial SCRAM user credentials. They are created only if the cluster has none.
         first: Vec<ScramAlteration>,
     },
     /// Creates a delegation token with this id.
@@ -261,14 +265,14 @@ pub enum ControllerReply {
     AlterConfigs(Vec<(ConfigResource, Result<(), ApiError>)>),
     /// The block of ids, permanently reserved for the caller.
     AllocateProducerIds(Result<ProducerIds, ApiError>),
-    /// The result of a single-node registration.
+    /// The result of registering the only broker of a single-node cluster.
     RegisterBroker(Result<(), ApiError>),
     /// The broker epoch assigned by the registration.
     JoinCluster(Result<i64, ApiError>),
-    /// The reply to fencing or unfencing: the fenced brokers that stay in some ISR until another of its members proves
-    /// to be alive.
+    /// The reply to a request that fences or unfences brokers. Lists the fenced brokers that are still waiting to be
+    /// removed from some ISR. Such a removal waits until another ISR member proves that it is alive.
     Pending(Result<BTreeSet<i32>, ApiError>),
-    /// One result for each partition.
+    /// The result of each requested ISR change.
     AlterPartitions(Vec<Result<(), ErrorCode>>),
     /// One result for each partition of an election or a reassignment.
     Partitions(Vec<Result<(), ApiError>>),
@@ -306,7 +310,8 @@ pub struct NewTopicState {
     pub partitions: i32,
     /// The number of replicas per partition.
     pub replication_factor: i16,
-    /// The configs specific to this topic, sorted by name. For the others, see [`super::topic_defaults`].
+    /// The config entries that can differ from the defaults for all topics, sorted by name. The topic's remaining
+    /// configs come from [`super::topic_defaults`].
     pub configs: Vec<ConfigEntry>,
 }
 
@@ -324,7 +329,7 @@ pub struct DeletedTopic {
 /// A block of producer ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerIds {
-    /// The first id of the block.
+    /// The first producer id in this block of consecutive ids.
     pub first: i64,
     /// The number of ids in the block.
     pub count: i32,

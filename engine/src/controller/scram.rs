@@ -47,8 +47,8 @@ pub struct SaltedPassword {
     pub salted_password: Vec<u8>,
 }
 
-/// The units of work counted for deriving one credential's keys, when deciding whether to yield to other tasks (see
-/// [`crate::io::YieldBudget`]).
+/// The estimated CPU cost of deriving the keys of one SCRAM credential. A long request adds up such costs so that it
+/// yields to other tasks regularly; see [`crate::io::YieldBudget`].
 const HASHES_COST: usize = 5;
 
 /// Alters credentials and returns one result per user. Each user's changes are atomic.
@@ -69,8 +69,8 @@ pub(super) async fn alter(
     results
 }
 
-/// Stores the SCRAM secret and the initial credentials if they are missing; see
-/// [`super::ControllerRequest::InitScram`].
+/// Handles [`super::ControllerRequest::InitScram`]: stores the initial SCRAM user credentials, and the secret used to
+/// derive fake salts for unknown users. Each is stored only if the cluster has none yet.
 pub(super) async fn init(
     context: &mut Context<'_>,
     secret: &Secret,

@@ -1,16 +1,18 @@
 //! Tracks which brokers are alive, and decides when to fence and unfence them.
 //!
-//! Every voter receives the heartbeats of all brokers, so that a new controller already knows which are alive. Only the
-//! active controller acts on them.
+//! Every voter of the metadata quorum receives the heartbeats of all brokers, so that a new controller already knows
+//! which are alive. Only the active controller acts on them.
 //!
-//! A failed broker leaves an ISR only once another member is proven to be alive (rules R20 and R23 of the replication
-//! model). Otherwise, when all replicas lose power together, the ISR could shrink to one dead broker, and the partition
-//! could have to wait for that particular broker to return.
+//! A failed broker leaves an ISR only once another member is proven to be alive. Otherwise, when all replicas lose
+//! power together, the ISR could shrink to one dead broker. The partition could then have to wait for that particular
+//! broker to return. See rules R20 and R23 in `engine/docs/replication.md`.
 //!
-//! An ordinary heartbeat is no proof, because it may have been sent before the failure. The controller therefore sends
-//! all brokers a new number (the nonce) when it detects a failure, and waits for heartbeats that repeat (echo) it.
+//! An ordinary heartbeat is no proof, because it may have been sent before the failure. When the controller detects a
+//! failure, it therefore sends all brokers a new number, the *nonce*. It then waits for heartbeats that echo this
+//! number.
 //!
-//! This state is not durable and produces no records. It yields requests, which [`super::brokers`] handles.
+//! This module keeps its state in memory only and writes no metadata records. It produces fence and unfence requests,
+//! which [`super::brokers`] handles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,16 +24,19 @@ use crate::metadata::brokers::FenceReason;
 use crate::metadata::{MetadataImage, Settings};
 use crate::protocol::Uuid;
 
-/// Before fencing a broker, the controller asks the others to confirm that they are alive. This is how long it waits
-/// for more confirmations after the first, so that one log entry can update all partitions.
+/// How long the controller waits for more brokers to confirm that they are alive, once the first has done so.
+///
+/// The controller asks for these confirmations before it fences a failed broker, to learn which replicas can take over.
+/// Collecting several lets it update all affected partitions in one metadata log entry.
 const ECHO_BATCH_DELAY: Duration = Duration::from_millis(10);
 
-/// The broker heartbeat interval and lease duration of a cluster.
+/// The heartbeat interval and session timeout of a cluster's brokers.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionTiming {
     /// The interval between heartbeats (`broker.heartbeat.interval.ms`).
     pub heartbeat: Duration,
-    /// A broker is fenced after this long without a heartbeat (`broker.session.timeout.ms`).
+    /// The session timeout: how long a broker may go without a heartbeat before it is fenced
+    /// (`broker.session.timeout.ms`).
     pub lease: Duration,
 }
 
@@ -42,7 +47,7 @@ impl Default for SessionTiming {
 }
 
 impl SessionTiming {
-    /// Reads the values from a node's startup settings.
+    /// Reads the broker heartbeat interval and session timeout from a node's startup settings.
     pub fn from_settings(settings: &Settings) -> SessionTiming {
         let image = MetadataImage::default();
         let time = |name| Duration::from_millis(image.broker_values(settings).number(name) as u64);
@@ -50,18 +55,21 @@ impl SessionTiming {
     }
 }
 
-/// The heartbeat that a broker sends to every voter: periodically, and immediately when the controller asks for proof
-/// of liveness by sending a new nonce.
+/// The heartbeat that a broker periodically sends to every voter of the metadata quorum. The broker also sends one
+/// immediately when the controller asks it to prove that it is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The sender's broker id.
     pub broker: i32,
     /// The incarnation id of the sending process.
     pub incarnation: Uuid,
-    /// The latest nonce that the broker received from this voter. It proves that the broker was alive after that nonce
-    /// was issued.
+    /// The latest nonce that the broker received from the recipient of this heartbeat.
+    ///
+    /// The controller checks that brokers are alive by sending them a new number, the nonce. Echoing it proves that the
+    /// broker was alive after it was issued.
     pub echo: u64,
-    /// Whether the broker has applied its own registration and opened its logs.
+    /// Whether the broker is ready to be unfenced: it has replayed the metadata log up to its own registration and has
+    /// opened its partition logs.
     pub is_ready: bool,
     /// Whether the broker is shutting down and wants to hand off its partitions.
     pub is_stopping: bool,
@@ -70,23 +78,28 @@ pub struct Heartbeat {
 /// Whether a broker registration may proceed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// Pass the registration to the controller.
+    /// The broker's registration may proceed. The caller passes it on to the controller.
     Accept,
-    /// The request may be stale, or the broker's previous process is still being fenced. The broker must resend it with
-    /// the controller's latest nonce.
+    /// The broker must send its registration again. Either the request may be stale, or the broker's previous process
+    /// is still being fenced.
+    ///
+    /// To show that it is recent, the new request must echo the latest nonce, a number that the controller sends to
+    /// brokers.
     Retry,
     /// Another process with this broker id is alive (DUPLICATE_BROKER_REGISTRATION).
     Duplicate,
 }
 
-/// A voter's view of broker liveness. On the active controller, it decides when to fence, unfence and admit brokers.
+/// Tracks which brokers are alive, based on their heartbeats. Every voter of the metadata quorum has one instance. On
+/// the active controller, it also decides when brokers are fenced, unfenced and allowed to register.
 #[derive(Debug)]
 pub struct Sessions {
     timing: SessionTiming,
     /// The heartbeat session of each registered broker process, by broker id.
     sessions: BTreeMap<i32, Session>,
     last_poll: Instant,
-    /// `None` while another voter is the controller.
+    /// The state that only the active controller needs, such as which brokers to fence. `None` while this node is not
+    /// the active controller.
     term: Option<ControllerTerm>,
 }
 
@@ -95,45 +108,60 @@ struct Session {
     incarnation: Uuid,
     lease_end: Instant,
     last: Option<Heartbeat>,
-    /// Since when the controller has been waiting for this broker to repeat its nonce as proof of liveness. A broker
-    /// that can send but not receive never does so. It must be fenced, because removing failed brokers from its ISRs
-    /// would wait for that proof forever.
+    /// When the controller started waiting for this broker to answer a liveness check. `None` if no answer is
+    /// outstanding. A broker answers by echoing a number from the controller in a heartbeat.
+    ///
+    /// This detects a broker that can send heartbeats but cannot receive. Such a broker must be fenced. Otherwise
+    /// failed brokers could stay in its ISRs forever, because their removal waits for its answer.
     echo_overdue_since: Option<Instant>,
-    /// True if this process was still alive after another one tried to register as the same broker with a copy of its
-    /// disk. Later attempts are then treated as duplicates, not as restarts.
+    /// True if a second process is known to be using this broker's id and a copy of its disk.
+    ///
+    /// A registration with the same disk normally means that the broker restarted. This flag is set if the original
+    /// process then turns out to be alive. Later registrations are rejected as duplicates.
     has_duplicate: bool,
 }
 
-/// The state that only the active controller keeps: the brokers to fence, and the nonces that brokers must repeat to
-/// prove that they are alive.
+/// The state that a node keeps only while it is the active controller. It tracks the brokers to fence, and the checks
+/// of which other brokers are still alive.
 #[derive(Debug)]
 struct ControllerTerm {
     first_nonce: u64,
-    /// The number that brokers must repeat in their heartbeats to prove that they are alive. Incremented whenever a new
-    /// proof is needed.
+    /// The number that identifies the controller's latest liveness check. The controller sends it to all brokers, which
+    /// echo it in their heartbeats to prove that they are alive. It is incremented to start a new check.
     nonce: u64,
-    /// Brokers that are to be fenced.
+    /// The brokers that the controller has decided to fence but has not fenced yet, each with the reason.
     due: BTreeMap<i32, FenceReason>,
-    /// For each broker, the first nonce issued after the decision to fence it. A heartbeat with this nonce or a later
-    /// one proves that its sender was alive after that decision. Defaults to `first_nonce`.
+    /// Maps a broker id to the nonce issued when the controller decided to fence that broker. A missing entry means
+    /// `first_nonce`.
+    ///
+    /// A nonce is an increasing number that the controller sends to all brokers, and that they echo in heartbeats. Any
+    /// broker that echoes this nonce or a later one was therefore alive after the decision.
     due_nonce: BTreeMap<i32, u64>,
-    /// For each broker, the process last allowed to register and the first nonce issued afterwards. A registration that
-    /// carries an older nonce may be stale and must be resent.
+    /// The last accepted registration of each broker, used to detect delayed registration requests. Each value holds
+    /// the broker's incarnation id and the first nonce issued after that registration.
+    ///
+    /// A nonce is an increasing number that the controller sends to brokers. A registration that echoes an older nonce
+    /// than the one stored here may be stale, and must be resent.
     admitted: BTreeMap<i32, (Uuid, u64)>,
     first_echo_at: Option<Instant>,
-    /// Fenced brokers whose removal from some ISR may still be waiting for another member to prove that it is alive.
+    /// Fenced brokers that may still have to be removed from some ISR. Such a removal waits until another member of the
+    /// ISR proves that it is alive.
     pending: BTreeSet<i32>,
-    /// True if a broker has given new proof of liveness since the last poll, so that ISR removals waiting for such
-    /// proof should be retried.
+    /// True if some broker has answered the controller's liveness check since the last poll.
+    ///
+    /// A fenced broker leaves an ISR only after another member has answered. A new answer therefore means that
+    /// unfinished removals should be retried.
     has_echoes: bool,
-    /// If most brokers time out together, fencing is delayed until this time, because the fault is more likely with the
-    /// controller.
+    /// The time until which fencing is postponed because most brokers timed out at once. The fault is then more likely
+    /// with the controller than with the brokers. `None` in normal operation.
     grace_until: Option<Instant>,
 }
 
 impl ControllerTerm {
-    /// Returns true if `heartbeat` echoes `nonce` or a later one, which proves that it was sent after `nonce` was
-    /// issued.
+    /// Returns true if `heartbeat` was provably sent after the controller issued `nonce`.
+    ///
+    /// A nonce is an increasing number that the controller sends to brokers, and each heartbeat echoes the latest one
+    /// received. The heartbeat must therefore carry `nonce` or a later one.
     fn echoes(&self, heartbeat: Option<Heartbeat>, nonce: u64) -> bool {
         heartbeat.is_some_and(|heartbeat| (nonce..=self.nonce).contains(&heartbeat.echo))
     }
@@ -152,14 +180,17 @@ impl ControllerTerm {
 }
 
 impl Sessions {
-    /// Creates the empty session table of a voter that has just started.
+    /// Creates an empty table of broker heartbeat sessions, for a metadata quorum voter that has just started.
     pub fn new(now: Instant, timing: SessionTiming) -> Sessions {
         Sessions { timing, sessions: BTreeMap::new(), last_poll: now, term: None }
     }
 
-    /// Starts a term as the active controller. `image` must contain all committed records. `random` seeds the nonces
-    /// that brokers repeat to prove that they are alive, so proofs from other terms do not count and unfinished ISR
-    /// removals wait for new ones.
+    /// Starts making fencing decisions, because this node has become the active controller. `image` must contain all
+    /// committed metadata records.
+    ///
+    /// `random` selects the first nonce, the number that brokers echo in heartbeats to prove that they are alive.
+    /// Proofs given to earlier controllers thus do not count. Fenced brokers that are still in an ISR stay there until
+    /// another member gives a new proof.
     pub fn activate(&mut self, now: Instant, image: &MetadataImage, random: u64) {
         self.sync_with_image(now, image);
         for session in self.sessions.values_mut() {
@@ -180,23 +211,26 @@ impl Sessions {
         });
     }
 
-    /// Returns the heartbeat interval and lease duration in use.
+    /// Returns the broker heartbeat interval and session timeout in use.
     pub fn timing(&self) -> SessionTiming {
         self.timing
     }
 
-    /// Ends this voter's term as the active controller.
+    /// Stops making fencing decisions, because this node is no longer the active controller.
     pub fn resign(&mut self) {
         self.term = None;
     }
 
-    /// Returns the number that brokers must repeat in heartbeats to prove that they are alive, or `None` if this voter
-    /// is not the controller. The caller sends it to all brokers whenever it changes.
+    /// Returns the current nonce: the number that brokers must echo in their heartbeats to prove that they are alive.
+    /// Returns `None` if this node is not the active controller.
+    ///
+    /// The caller sends the nonce to all brokers whenever it changes.
     pub fn nonce(&self) -> Option<u64> {
         self.term.as_ref().map(|term| term.nonce)
     }
 
-    /// Adds and removes sessions to match the broker processes registered in `image`.
+    /// Starts a heartbeat session for each broker process newly registered in `image`, and drops the sessions of
+    /// processes that are no longer registered.
     fn sync_with_image(&mut self, now: Instant, image: &MetadataImage) {
         self.sessions.retain(|id, session| image.incarnation(*id) == Some(session.incarnation));
         for broker in image.brokers.values() {
@@ -207,7 +241,8 @@ impl Sessions {
         }
     }
 
-    /// Handles a broker heartbeat and extends the sender's lease. Heartbeats from unregistered processes are ignored.
+    /// Handles a broker heartbeat and restarts the sender's session timeout. Heartbeats from unregistered broker
+    /// processes are ignored.
     pub fn on_heartbeat(&mut self, now: Instant, image: &MetadataImage, heartbeat: Heartbeat) {
         self.sync_with_image(now, image);
         let id = heartbeat.broker;
@@ -228,8 +263,11 @@ impl Sessions {
         }
     }
 
-    /// Schedules a broker for fencing because all its addresses refused connections twice, which suggests that its
-    /// process has exited. Does nothing if the same process has proven alive after such a report before.
+    /// Schedules a broker for fencing because its process seems to have exited. Call this when all the broker's
+    /// addresses have refused connections twice.
+    ///
+    /// Does nothing if refused connections were a false alarm for the same process before, for example because of a
+    /// firewall.
     pub fn on_connection_refused(&mut self, image: &MetadataImage, broker: i32, incarnation: Uuid) {
         let known = image.brokers.get(&broker).filter(|known| known.incarnation == incarnation);
         let is_proof =
@@ -241,9 +279,12 @@ impl Sessions {
 
     /// Decides whether a broker registration may proceed.
     ///
-    /// To show that the request is recent, `echo` must be a nonce that the controller issued after it last admitted
-    /// this broker. Otherwise a delayed request from an earlier process could arrive after a newer one. It would look
-    /// like a restart from an older disk, and remove the broker from every ISR and ELR.
+    /// The request must prove that it is recent. The controller sends brokers an increasing number, the nonce, and
+    /// `echo` is the one that the request carries. It must have been issued after this broker's last accepted
+    /// registration.
+    ///
+    /// Without this check, a delayed request from an earlier process could arrive after a newer one. It would look like
+    /// a restart from an older copy of the disk, and remove the broker from every ISR and ELR.
     pub fn admit(&mut self, now: Instant, image: &MetadataImage, registration: &Registration, echo: u64) -> Admission {
         self.sync_with_image(now, image);
         let id = registration.broker.id;
@@ -291,8 +332,10 @@ impl Sessions {
         Admission::Accept
     }
 
-    /// Returns the next fence or unfence request for the controller, whose reply goes to [`Sessions::on_pending`]. Call
-    /// this after handling all received messages, and several times per heartbeat interval.
+    /// Checks the broker sessions, and returns a request to fence or unfence brokers if one is due. The caller submits
+    /// it to the controller and passes the reply to [`Sessions::on_pending`].
+    ///
+    /// Call this after handling all received messages, and several times per heartbeat interval.
     pub fn poll(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         self.compensate_for_pause(now);
         self.sync_with_image(now, image);
@@ -300,16 +343,21 @@ impl Sessions {
         self.next_fencing(now, image).or_else(|| self.next_unfencing(now, image))
     }
 
-    /// Records the fenced brokers that could not be removed from all ISRs yet. Their removal is retried when other
-    /// brokers prove to be alive.
+    /// Records which fenced brokers the controller could not yet remove from all their ISRs.
+    ///
+    /// A fenced broker leaves an ISR only after another member proves that it is alive. The removal is retried when
+    /// such a proof arrives.
     pub fn on_pending(&mut self, pending: BTreeSet<i32>) {
         if let Some(term) = &mut self.term {
             term.pending = pending;
         }
     }
 
-    /// Extends the leases after this voter was paused, because it could not receive heartbeats then. Call this instead
-    /// of [`Sessions::poll`] while the voter runs but cannot make decisions.
+    /// Extends the brokers' session deadlines if this node was stalled, because it could not receive their heartbeats
+    /// during that time.
+    ///
+    /// A gap of more than one heartbeat interval between calls counts as a stall. [`Sessions::poll`] normally makes the
+    /// call. Call this directly instead while the node is running but cannot make fencing decisions.
     pub fn compensate_for_pause(&mut self, now: Instant) {
         let gap = now.since(std::mem::replace(&mut self.last_poll, now));
         if gap > self.timing.heartbeat {
@@ -341,8 +389,11 @@ impl Sessions {
         }
     }
 
-    /// Returns a request that fences failed or stopping brokers, once other brokers have confirmed that they are alive
-    /// and can take over. Later confirmations yield a request that retries unfinished ISR removals.
+    /// Returns a request that fences failed or stopping brokers, or `None` if none is due. Fencing waits until other
+    /// brokers have confirmed that they are alive and can take over.
+    ///
+    /// A fenced broker stays in any ISR in which no other member has confirmed yet. When more confirmations arrive,
+    /// this returns another request to remove it.
     fn next_fencing(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_mut()?;
         term.due.retain(|id, _| !image.is_fenced(*id));
@@ -368,9 +419,11 @@ impl Sessions {
         Some(ControllerRequest::FenceBrokers(Fencing { brokers, witnesses }))
     }
 
-    /// Returns a request that unfences the brokers that are ready. Unfencing a broker removes the still fenced members
-    /// from its ISRs and leaves those partitions dependent on it. The broker must therefore have proven to be alive
-    /// since the latest decision to fence a broker.
+    /// Returns a request that unfences the brokers that are ready to serve, or `None` if there are none.
+    ///
+    /// A broker qualifies only if it has proven to be alive since the controller last decided to fence any broker. This
+    /// matters because unfencing it also removes all fenced members from its ISRs. Those partitions then depend on this
+    /// broker.
     fn next_unfencing(&self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_ref()?;
         let last_due_nonce = term.due_nonce.values().copied().max().unwrap_or(term.first_nonce);

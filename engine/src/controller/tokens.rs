@@ -7,13 +7,17 @@ use crate::metadata::records::MetadataRecord;
 use crate::metadata::tokens::{DelegationToken, Tokens};
 use crate::protocol::{ApiError, ErrorCode};
 
-/// Limits all delegation tokens together to half of the memory for configs, ACLs, quotas and credentials. Any
-/// authenticated user can request tokens, and could otherwise leave no memory for ACLs.
+/// The divisor that limits delegation tokens to half of the memory budget that they share with configs, ACLs, quotas
+/// and credentials.
+///
+/// Any authenticated user can request tokens. Without this limit, tokens could leave no memory for ACLs.
 const TOKEN_MEMORY_DIVISOR: usize = 2;
-/// The tokens of one requester may use an eighth of the memory for tokens.
+/// The divisor that limits the delegation tokens requested by one user to an eighth of the memory allowed for all
+/// tokens.
 const REQUESTER_MEMORY_DIVISOR: usize = 8;
 
-/// Creates a token and deletes all expired ones. Cleaning up here is enough, because only creation adds tokens.
+/// Creates a delegation token and deletes all expired ones. No periodic cleanup is needed, because the number of stored
+/// tokens grows only here.
 pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &DelegationToken) -> Result<(), ApiError> {
     let (mut requester_bytes, mut bytes) = (token.bytes(), token.bytes());
     for (id, old) in &context.image.tokens {

@@ -24,8 +24,8 @@ pub const MAX_NAME_BYTES: usize = 249;
 /// Maximum number of partitions that one request may create (Kafka's
 /// `ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
 pub(crate) const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
-/// The units of work counted for describing one topic's configs, when deciding whether to yield to other tasks (see
-/// [`crate::io::YieldBudget`]).
+/// The estimated CPU cost of describing one topic's configs. A long request adds up such costs so that it yields to
+/// other tasks regularly; see [`crate::io::YieldBudget`].
 const DESCRIBE_COST: usize = 50;
 /// The name of Kafka's metadata log, which clients cannot use as a topic name.
 const CLUSTER_METADATA: &str = "__cluster_metadata";
@@ -50,11 +50,13 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::InvalidTopicException, format!("Topic name is invalid: {reason}")))
 }
 
-/// The number of partitions that a request may still create, under the per-request limit and the memory limit.
+/// Counts how many more partitions the current request may create. Two limits apply: a fixed maximum per request, and a
+/// cluster-wide maximum derived from the controller's memory.
 struct PartitionBudget {
     in_request: usize,
     in_memory: usize,
-    /// The node whose memory sets the limit, as named in the error message.
+    /// How to refer to this node, such as "The broker", in the error message that says it has too little memory for
+    /// more partitions.
     node: String,
 }
 
@@ -68,7 +70,8 @@ impl PartitionBudget {
         PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, node }
     }
 
-    /// Reserves `partitions` partitions for `topic`, or fails with POLICY_VIOLATION.
+    /// Deducts the new `partitions` of `topic` from the number that the request may still create. Fails with
+    /// POLICY_VIOLATION if too few remain.
     fn reserve(&mut self, topic: &str, partitions: usize) -> Result<(), ApiError> {
         let rejected = |reason: String| Err(ApiError::new(ErrorCode::PolicyViolation, reason));
         if partitions > self.in_request {

@@ -38,7 +38,8 @@ pub const TRANSACTION_TOPIC: &str = "__transaction_state";
 /// The internal topic that stores the state of share partitions.
 pub(crate) const SHARE_TOPIC: &str = "__share_group_state";
 
-/// Maximum bytes of a client's name used as the prefix of a member id. Protocol strings are limited to 32,767 bytes.
+/// Maximum length in bytes of the prefix of a generated member id. The prefix is the client id or group instance id. It
+/// is truncated so that the whole member id fits the protocol's string limit of 32,767 bytes.
 const MAX_MEMBER_ID_PREFIX_BYTES: usize = 32_000;
 
 /// A number that matches a coordinator's reply to its request. The caller gives each request a unique number, and
@@ -87,7 +88,8 @@ pub(crate) struct Context<'a> {
     pub now_ms: u64,
     /// Milliseconds since the Unix epoch, used for timestamps in records.
     pub wall_clock_ms: i64,
-    /// True if the wall clock jumped recently. Age-based expiration is suspended while this is set.
+    /// True if the wall clock jumped recently and may be wrong. While this is set, nothing is deleted because of its
+    /// age, such as old committed offsets.
     pub clock_is_suspect: bool,
     /// The topics that currently exist.
     pub topics: &'a Topics,
@@ -106,7 +108,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Lowers `memory_left` so that a request from a new client cannot use the memory set aside for existing clients.
+    /// Subtracts the memory reserved for existing clients from `memory_left`. Called before handling a request from a
+    /// new client, so that new clients cannot starve existing ones.
     fn exclude_reserved_memory(&mut self) {
         self.memory_left = self.memory_left.saturating_sub(self.reserved_memory);
     }
@@ -145,7 +148,7 @@ pub(crate) struct TopicInfo {
 }
 
 impl Topics {
-    /// Creates a view that contains the given topics.
+    /// Creates topic metadata for tests that contains the given topics.
     #[cfg(test)]
     pub(crate) fn new(topics: impl IntoIterator<Item = (String, TopicInfo)>) -> Topics {
         let by_name: BTreeMap<_, _> = topics.into_iter().collect();
@@ -251,16 +254,19 @@ pub(crate) struct Markers {
     pub producer: Producer,
     /// True for a commit, false for an abort.
     pub committed: bool,
-    /// Whether the producer epoch was bumped for these markers.
+    /// Whether the producer's epoch was incremented when the transaction ended. Transaction version 2 does this for
+    /// every transaction.
     pub bumped: bool,
     /// The partitions that need a marker, by topic name.
     pub partitions: BTreeMap<String, BTreeSet<i32>>,
 }
 
-/// The output of a coordinator after it handles a request, a timeout or a topic change.
+/// The I/O that a coordinator asks its caller to perform, such as records to append and replies to send. It is returned
+/// after handling a request, a timeout or a topic change.
 #[derive(Debug, Default)]
 pub(crate) struct Step {
-    /// Records to append now, in order. They are already applied to the in-memory state.
+    /// The records that the caller must now append to the coordinator's log, in order. The coordinator has already
+    /// applied them to its in-memory state.
     pub records: Vec<Record>,
     /// The producer whose transaction the records belong to. `None` for non-transactional records.
     pub producer: Option<Producer>,
@@ -301,7 +307,8 @@ pub enum Request {
 }
 
 impl Request {
-    /// Returns true if the request normally writes no records, and so need not wait until the log accepts appends.
+    /// Returns true if the request may be handled immediately even while writes to the coordinator's log are backed up.
+    /// This holds for requests that normally write no records, such as heartbeats.
     pub(crate) fn bypasses_backpressure(&self) -> bool {
         match self {
             Request::Group(request) => request.bypasses_backpressure(),
@@ -334,7 +341,8 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Returns the bytes of member subscriptions and assignments in the reply. Each can be as large as a megabyte.
+    /// Returns the total size in bytes of the member subscriptions in a JoinGroup reply, or of the assignment in a
+    /// SyncGroup reply. Returns 0 for other replies. A single subscription or assignment can be as large as a megabyte.
     pub(crate) fn member_data_bytes(&self) -> usize {
         match self {
             Reply::Group(GroupReply::Join(joined)) => joined.members.iter().map(|member| member.metadata.len()).sum(),
@@ -359,8 +367,8 @@ impl From<ErrorCode> for Reply {
 /// The configuration of all coordinators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Config {
-    /// Bytes appended to a group or transaction coordinator's log after which the coordinator rewrites its whole state
-    /// (a snapshot), so that older records can be deleted.
+    /// By how many bytes the log of a group or transaction coordinator may grow before a snapshot is written. A
+    /// snapshot appends the coordinator's whole state to the log again, so that older records can be deleted.
     pub snapshot_after_bytes: u64,
     /// Group coordinator settings.
     pub group: GroupConfig,
@@ -423,7 +431,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies a commit or abort marker of `producer_id`. Called both during replay and for markers appended later.
+    /// Handles a transaction marker in the coordinator's log, by committing or discarding the consumer offsets that
+    /// `producer_id` wrote in that transaction. Called both during log replay and for markers appended later.
     pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, committed: bool) {
         match self {
             StateMachine::Group(groups) => groups.on_transaction_ended(producer_id, committed),
@@ -432,7 +441,8 @@ impl StateMachine {
         }
     }
 
-    /// Reports that records are missing from the log at the current replay position.
+    /// Tells the coordinator, while it replays its log, that records were lost at the current position. Only the
+    /// transaction coordinator acts on this.
     pub(crate) fn replay_loss(&mut self) {
         match self {
             StateMachine::Transaction(transactions) => transactions.replay_loss(),
@@ -458,9 +468,12 @@ impl StateMachine {
         }
     }
 
-    /// Returns a lookup of the topics that match a consumer's subscription regex, if the request needs one. The caller
-    /// either runs the lookup first and [attaches the result to the request](Request::attach_resolved_regex), or runs
-    /// it in the background and [stores the result later](StateMachine::store_resolved_regex).
+    /// Prepares a search for the topics that match the subscription regex of a consumer's heartbeat. Returns `None` if
+    /// `request` needs no search.
+    ///
+    /// The caller runs the search in one of two ways, as the returned mode says:
+    /// - Before handling the request. It then [attaches the result to the request](Request::attach_resolved_regex).
+    /// - In the background. It then [stores the result later](StateMachine::store_resolved_regex).
     pub(crate) fn regex_lookup(&mut self, now_ms: u64, request: &Request) -> Option<(RegexLookup, LookupMode)> {
         match (self, request) {
             (StateMachine::Group(groups), Request::Group(request)) => groups.regex_lookup(now_ms, request),
@@ -491,8 +504,8 @@ impl StateMachine {
         }
     }
 
-    /// Handles a change to `context.topics`. `removed` lists the deleted topics by name and id; `None` means that any
-    /// topic may have been deleted.
+    /// Notifies the coordinator that the cluster's topics, given in `context.topics`, have changed. `removed` lists the
+    /// deleted topics by name and id. `None` means that the caller does not know which were deleted.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, removed: Option<&[(String, Uuid)]>) -> Step {
         match self {
             StateMachine::Group(groups) => groups.topics_changed(context, removed),
@@ -501,7 +514,8 @@ impl StateMachine {
         }
     }
 
-    /// Returns true if exactly these transaction markers still have to be written.
+    /// Returns true if the transaction coordinator is still waiting for exactly these commit or abort markers to be
+    /// written. Always false for other coordinators.
     pub(crate) fn needs_markers(&self, markers: &Markers) -> bool {
         match self {
             StateMachine::Transaction(transactions) => transactions.needs_markers(markers),

@@ -60,7 +60,8 @@ impl CommittedOffset {
 /// Estimated size of an offset record in bytes, excluding its strings.
 const RECORD_BYTES: u64 = 62;
 
-/// A committed offset, with a sequence number that reflects the order of records in the log.
+/// A committed consumer offset and a sequence number. Offset commits are numbered in the order of their log records, so
+/// the number shows which of two commits is newer.
 #[derive(Debug, Clone)]
 struct StoredOffset {
     committed: CommittedOffset,
@@ -68,7 +69,8 @@ struct StoredOffset {
 }
 
 impl StoredOffset {
-    /// Returns the offset's estimated memory use while its transaction is open, in bytes.
+    /// Returns the estimated bytes of memory that this offset uses if it was written by a transaction that is still
+    /// open.
     fn pending_bytes(&self, group: &str, topic: &str) -> u64 {
         2 * self.committed.size_bytes(group, topic) + GROUP_TOPIC_BYTES as u64
     }
@@ -108,25 +110,33 @@ pub(crate) struct Offsets {
     snapshot: Option<OffsetSnapshot>,
 }
 
-/// The progress of a snapshot, which appends every committed offset to the log again so that older records can be
-/// deleted (see [`super::snapshots`]).
+/// The progress of a snapshot of the committed consumer offsets. A snapshot appends every committed offset to the log
+/// again, so that older records can be deleted. See [`super::snapshots`].
 ///
-/// An offset that an open transaction is updating is skipped until the transaction ends. Otherwise the old value would
-/// follow the transaction's record in the log, and would override it even if the transaction commits.
+/// Open transactions need special handling:
+/// - If a transaction is updating an offset, the snapshot skips that offset until the transaction ends. Otherwise the
+///   old value would be appended after the new one, and would win during replay even if the transaction commits.
+/// - If a transaction wrote an offset before the snapshot started, that record is among those to be deleted. The offset
+///   is therefore appended again once the transaction commits.
 ///
-/// An offset that a transaction wrote before the snapshot started is appended again once that transaction commits. The
-/// snapshot is complete when no committed or pending offset depends on a record from before its start.
+/// The snapshot is complete when no record from before its start is needed any more, even by an open transaction.
 #[derive(Debug)]
 struct OffsetSnapshot {
-    /// The sequence number of the last offset commit before the snapshot started. The snapshot skips later commits,
-    /// because their records are already in the part of the log that is kept.
+    /// The sequence number of the last offset commit before the snapshot started. Commits are numbered in log order.
+    ///
+    /// The snapshot copies commits up to this one to the end of the log, so that their old records can be deleted.
+    /// Later commits need no copy, because their records are kept.
     start_sequence: u64,
-    /// The last key scanned.
+    /// The group, topic and partition of the last committed offset that the snapshot visited. The snapshot resumes
+    /// after it. `None` at the start.
     cursor: Option<OffsetKey>,
-    /// Whether the scan has reached the last offset.
+    /// Whether the snapshot has visited every committed offset once. Offsets postponed because of open transactions may
+    /// still have to be written.
     is_scan_done: bool,
-    /// Offsets that the snapshot must still write after it has visited all offsets: those skipped because of an open
-    /// transaction, and those committed by a transaction that wrote them before the snapshot started.
+    /// The committed offsets that the snapshot must still write after its main pass over all offsets. An offset is
+    /// added in either of these cases:
+    /// - The pass skipped it because an open transaction was updating it.
+    /// - A transaction wrote it before the snapshot started, and committed afterwards.
     deferred: BTreeSet<OffsetKey>,
 }
 
@@ -134,8 +144,8 @@ struct OffsetSnapshot {
 type OffsetKey = (String, String, i32);
 
 impl Offsets {
-    /// Stores an offset and queues its log record in `step`. With a `producer`, the offset is pending until the
-    /// transaction ends.
+    /// Commits a consumer offset: stores it in memory and adds its log record to the output in `step`. If `producer` is
+    /// set, the offset belongs to that producer's transaction and takes effect only when the transaction commits.
     pub(crate) fn commit(
         &mut self,
         group: &str,
@@ -192,11 +202,12 @@ impl Offsets {
         (2 * self.bytes + self.pending_bytes) as usize + GROUP_TOPIC_BYTES * self.pairs
     }
 
-    /// Estimates the extra bytes of memory needed to commit an offset with `metadata` bytes of metadata.
+    /// Estimates the extra bytes of memory needed to commit an offset whose metadata string is `metadata` bytes long.
     ///
-    /// Overwriting an existing offset counts only the increase in metadata length. A transactional commit keeps both
-    /// the old and the new offset until the transaction ends. It still counts as an overwrite, unless offsets in open
-    /// transactions already use more memory than all committed offsets.
+    /// A new offset counts in full. Overwriting an existing offset counts only the increase in metadata length.
+    ///
+    /// An overwrite within a transaction needs a second copy until the transaction ends. That copy is normally ignored.
+    /// It counts in full only if offsets in open transactions already use more memory than all committed offsets.
     pub(crate) fn growth(
         &self,
         group: &str,
@@ -234,7 +245,7 @@ impl Offsets {
         is_pending(&self.open, &self.pending, group, topic, partition)
     }
 
-    /// Returns true if the group has committed offsets or is part of an open transaction.
+    /// Returns true if the group has any offsets, either committed or pending in an open transaction.
     pub(crate) fn has_any(&self, group: &str) -> bool {
         self.groups.contains_key(group) || self.open.contains_key(group)
     }
@@ -263,7 +274,10 @@ impl Offsets {
         self.by_topic.keys().chain(pending).cloned().collect()
     }
 
-    /// Deletes the offsets stored under the name `topic` whose topic id satisfies `is_removed`.
+    /// Deletes all groups' offsets for a deleted topic.
+    ///
+    /// A new topic may have reused the name, so an offset is deleted only if `is_removed` returns true for the topic id
+    /// stored with it. That id is `None` if unknown.
     pub(crate) fn remove_topic(&mut self, topic: &str, is_removed: impl Fn(Option<Uuid>) -> bool, step: &mut Step) {
         let mut to_delete = BTreeSet::new();
         let mut collect_removed = |group: &String, topics: &ByTopic| {
@@ -337,7 +351,8 @@ impl Offsets {
         }
     }
 
-    /// Applies an offset of a committed transaction, unless a later commit has superseded it.
+    /// Makes a consumer offset that was written in a transaction take effect, now that the transaction has committed.
+    /// Does nothing if the group has committed a newer offset for the partition in the meantime.
     fn apply_transactional(&mut self, group: &str, topic: &str, partition: i32, stored: StoredOffset) {
         let present = self.groups.get(group).and_then(|topics| topics.get(topic)?.get(&partition));
         if present.is_some_and(|present| present.sequence > stored.sequence) {
@@ -349,7 +364,7 @@ impl Offsets {
         self.store(group, topic, partition, stored);
     }
 
-    /// Starts a snapshot of the committed offsets.
+    /// Starts a snapshot, which appends all committed offsets to the log again so that older records can be deleted.
     pub(super) fn begin_snapshot(&mut self) {
         self.snapshot = Some(OffsetSnapshot {
             start_sequence: self.sequence,
@@ -359,8 +374,8 @@ impl Offsets {
         });
     }
 
-    /// Continues the snapshot: appends offsets committed before it started to the log again, up to the size limit in
-    /// `chunk`.
+    /// Writes the next part of the current snapshot, up to the size limit in `chunk`. A snapshot appends all previously
+    /// committed offsets to the log again, so that older records can be deleted.
     pub(super) fn continue_snapshot(&mut self, chunk: &mut SnapshotChunk, step: &mut Step) -> SnapshotProgress {
         let mut snapshot = self.snapshot.take().expect("a snapshot is in progress");
         if !snapshot.is_scan_done {
@@ -481,7 +496,7 @@ fn key(group: &str, topic: &str, partition: i32) -> bytes::Bytes {
     encode_key(&key).expect("group and topic names came from a request, so they fit in a record key")
 }
 
-/// Adds the keys of the group's offsets in `topics` to `to_delete`.
+/// Adds a (group, topic, partition) key to `to_delete` for each of the committed offsets in `topics`.
 fn collect_keys<'o>(
     to_delete: &mut BTreeSet<OffsetKey>,
     group: &str,

@@ -53,11 +53,13 @@ const MAX_REPEAT_COUNT: u32 = 1000;
 /// Maximum bytes to search for the closing brace of a `{n,m}` repetition in a regex. Longer than any valid repetition.
 const MAX_COUNT_BYTES: usize = 24;
 
-/// Maximum length of a POSIX class name, including its brackets.
+/// Maximum length of a POSIX character class in a regex, such as `[:alpha:]`, including its brackets.
 const MAX_CLASS_NAME_BYTES: usize = 12;
 
-/// Limit on the estimated time to build a regex's character classes, in units of about 100 µs. The regex library's own
-/// size limit does not cap this time, because it is checked only after the classes are built.
+/// The maximum estimated time to compile all character classes of a regex, in units of about 100 µs. A regex that
+/// exceeds it is rejected.
+///
+/// The regex library's own size limit does not cap this time, because it is checked only after the classes are built.
 const MAX_CLASS_COST: usize = 512;
 
 /// Estimated time to build one Unicode character class of a regex, in units of about 100 µs.
@@ -67,8 +69,8 @@ const UNICODE_CLASS_COST: usize = 1;
 /// visit every character in the class.
 const CASE_FOLDING_COST: usize = 50;
 
-/// A regex character class that contains a range of more characters than this counts as expensive to make
-/// case-insensitive.
+/// The most characters that a range in a regex, such as `[a-z]`, may span and still count as cheap to compile in
+/// case-insensitive mode. The regex library has to case-fold every character in the range.
 const NARROW_RANGE: u32 = 256;
 
 type Parsed<T> = Result<T, &'static str>;
@@ -89,19 +91,23 @@ struct Count {
 struct Translator<'p> {
     /// The unparsed remainder of the pattern.
     rest: &'p str,
-    /// Bytes from the last `:]` to the end of the pattern, or `usize::MAX` if there is none. Shows without a search
-    /// whether a `[:` can still start a POSIX class such as `[:alpha:]`.
+    /// The position of the last `:]` in the regex, in bytes from the end. `usize::MAX` if there is none.
+    ///
+    /// A `[:` starts a POSIX class such as `[:alpha:]` only if a `:]` follows. Storing this position avoids searching
+    /// for one at every `[:`.
     last_class_end: usize,
     translated: String,
     flags: Flags,
-    /// For each unclosed parenthesis in the regex, the flags to restore when it closes.
+    /// A stack with one entry per open parenthesis in the regex. Each entry holds the regex flags, such as
+    /// case-insensitivity, to restore at the closing parenthesis.
     open: Vec<Flags>,
     names: Vec<&'p str>,
-    /// Whether the previous element can be the operand of a repetition.
+    /// Whether a repetition operator such as `*` may follow the part of the regex that was just parsed.
     is_repeatable: bool,
-    /// Whether the previous element was a repetition operator.
+    /// Whether the part of the regex that was just parsed is a repetition operator, such as `*` or `{2,3}`.
     is_repeated: bool,
-    /// Estimated time to build the character classes parsed so far, limited by [`MAX_CLASS_COST`].
+    /// The estimated time to compile the regex's character classes that were parsed so far. The regex is rejected if
+    /// this exceeds [`MAX_CLASS_COST`].
     cost: usize,
 }
 
@@ -135,7 +141,8 @@ impl<'p> Translator<'p> {
         Ok(self.translated)
     }
 
-    /// Translates the element that starts with `next`. Returns true if it is a repetition operator.
+    /// Translates the next element of the regex, such as a literal or an operator, from RE2/J syntax to Rust regex
+    /// syntax. `next` is its first character. Returns true if the element is a repetition operator such as `*`.
     fn element(&mut self, next: char) -> Parsed<bool> {
         match next {
             '*' | '+' | '?' => {
@@ -193,8 +200,8 @@ impl<'p> Translator<'p> {
         }
     }
 
-    /// Consumes `bytes` of the pattern and emits `translated` as an element that a repetition operator such as `*` may
-    /// follow.
+    /// Translates one simple regex element, such as `.`: skips `bytes` bytes of the input pattern and appends
+    /// `translated` to the output pattern. A repetition operator such as `*` may follow the element.
     fn atom(&mut self, bytes: usize, translated: &str) {
         self.skip(bytes);
         self.translated.push_str(translated);
@@ -228,7 +235,8 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// Parses a `{n,m}` count. Returns `None` if the brace is a literal.
+    /// Parses a `{n,m}` repetition in the regex. Returns `None` if the `{` does not start a repetition and is therefore
+    /// an ordinary character.
     fn count(&mut self) -> Parsed<Option<Count>> {
         let Some(end) = self.rest.bytes().take(MAX_COUNT_BYTES).position(|byte| byte == b'}') else { return Ok(None) };
         let inside = &self.rest[1..end];
@@ -327,7 +335,8 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// Emits a character class whose contents, `inside`, are already translated.
+    /// Appends a character class to the translated regex. `inside` is the already translated text between the brackets,
+    /// and `sign` is `^` for a negated class.
     fn bracketed(&mut self, sign: &str, inside: &str) {
         if inside.contains(ANY) || inside.contains("\\p") {
             self.charge_folding();
@@ -384,7 +393,8 @@ impl<'p> Translator<'p> {
         Ok(())
     }
 
-    /// Parses a POSIX class such as `[:alpha:]` inside a character class.
+    /// Parses a POSIX class such as `[:alpha:]` inside a regex character class. Returns `None` if the remaining pattern
+    /// does not start with one.
     fn named_class(&mut self) -> Parsed<Option<&'p str>> {
         if !self.rest.starts_with("[:") || self.rest.len() < self.last_class_end {
             return Ok(None);
@@ -407,7 +417,8 @@ impl<'p> Translator<'p> {
         }
     }
 
-    /// Parses a class escape such as `\d` or `\p`, and returns its translation for use inside brackets.
+    /// Parses a regex escape that stands for a set of characters, such as `\d` or `\p`. Returns that set in a form that
+    /// can go inside `[...]`, or `None` if no such escape comes next.
     fn class_escape(&mut self) -> Parsed<Option<String>> {
         let mut following = self.rest.chars().skip(1);
         let kind = following.next().filter(|_| self.rest.starts_with('\\'));
@@ -431,7 +442,8 @@ impl<'p> Translator<'p> {
         Ok(Some(class))
     }
 
-    /// Parses the argument of `\p`: one letter, or a name in braces.
+    /// Parses the Unicode class name that follows `\p` in a regex, and returns the translated class. The name is one
+    /// letter, as in `\pL`, or is in braces, as in `\p{Greek}`.
     fn unicode_class(&mut self, is_negated: bool) -> Parsed<String> {
         let name = match self.eat("{") {
             true => {
@@ -505,7 +517,7 @@ impl<'p> Translator<'p> {
     }
 }
 
-/// The range of all characters, for use inside brackets.
+/// The regex range that covers every Unicode character, for use inside `[...]`.
 const ANY: &str = "\\x{0}-\\x{10FFFF}";
 
 const POSIX_CLASSES: &[&str] = &[
@@ -513,13 +525,13 @@ const POSIX_CLASSES: &[&str] = &[
     "xdigit",
 ];
 
-/// The Unicode general categories that RE2/J supports.
+/// The Unicode general categories that a regex may name with `\p`. They are those of RE2/J, Kafka's regex library.
 const CATEGORIES: &[&str] = &[
     "Cc", "Cf", "Co", "L", "Ll", "Lm", "Lo", "Lt", "Lu", "M", "Mc", "Me", "Mn", "N", "Nd", "Nl", "No", "P", "Pc", "Pd",
     "Pe", "Pf", "Pi", "Po", "Ps", "S", "Sc", "Sk", "Sm", "So", "Z", "Zl", "Zp", "Zs",
 ];
 
-/// The Unicode scripts that RE2/J supports.
+/// The Unicode scripts that a regex may name with `\p`. They are those of RE2/J, Kafka's regex library.
 const SCRIPTS: &[&str] = &[
     "Arabic",
     "Armenian",

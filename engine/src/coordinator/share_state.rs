@@ -72,35 +72,40 @@ pub struct ShareRequest {
 /// An operation on a share partition's durable state.
 #[derive(Debug)]
 pub enum ShareAction {
-    /// Creates or resets the state (InitializeShareGroupState).
+    /// Creates or resets the share partition's state (InitializeShareGroupState).
     Initialize {
-        /// The epoch of the new state.
+        /// The state epoch to give the share partition. Later requests with an older epoch are rejected.
         state_epoch: i32,
-        /// The start offset. −1 lets the partition leader choose, and leaves any existing state unchanged.
+        /// The offset at which the share group starts consuming the partition, or −1 to let the partition leader
+        /// choose.
+        ///
+        /// With −1, a share partition that is already initialized is left unchanged.
         start_offset: i64,
     },
-    /// Reads the state for the partition leader (ReadShareGroupState).
+    /// Reads the share partition's state on behalf of the partition leader (ReadShareGroupState).
     Read {
         /// The leader epoch of the requesting broker.
         leader_epoch: i32,
     },
-    /// Updates the state (WriteShareGroupState).
+    /// Updates the share partition's state (WriteShareGroupState).
     Write {
-        /// The state epoch known to the writer.
+        /// The share partition's state epoch as known to the requesting broker. The write is rejected if the share
+        /// partition has since been reinitialized with a higher epoch.
         state_epoch: i32,
-        /// The leader epoch of the writer.
+        /// The leader epoch of the partition leader that requests the write.
         leader_epoch: i32,
-        /// The new start offset, or −1 if unchanged.
+        /// The share partition's new start offset, or −1 to leave it unchanged.
         start_offset: i64,
         /// The offset ranges whose delivery state changed.
         batches: Vec<write_share_group_state::StateBatch>,
     },
-    /// Deletes the state (DeleteShareGroupState).
+    /// Deletes the share partition's state (DeleteShareGroupState).
     Delete {
-        /// The highest state epoch to delete. A state that was reinitialized with a higher epoch is kept.
+        /// The highest state epoch that the deletion applies to. If the share partition has since been reinitialized
+        /// with a higher epoch, its state is kept.
         newest_epoch: i32,
     },
-    /// Reads only the start offset and epochs (ReadShareGroupStateSummary).
+    /// Reads only the share partition's start offset, state epoch and leader epoch (ReadShareGroupStateSummary).
     Summarize,
 }
 
@@ -115,41 +120,45 @@ pub enum ShareReply {
     Done(Result<(), ShareStateError>),
     /// The result of `Read`.
     Read(Result<ShareRead, ShareStateError>),
-    /// The result of `Summarize`.
+    /// The reply to a `Summarize` request: the share partition's start offset and epochs.
     Summary(Result<ShareSummary, ShareStateError>),
 }
 
 /// A share partition's durable state, as returned to the partition leader.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ShareRead {
-    /// The current state epoch.
+    /// The epoch that the share partition was given when it was last initialized or reset.
     pub state_epoch: i32,
-    /// The start offset, or −1 if the leader must choose it.
+    /// The share partition's start offset. It is −1 if not yet set, in which case the partition leader chooses it.
     pub start_offset: i64,
-    /// The recorded delivery state from the start offset on.
+    /// The share partition's offset ranges from its start offset on, each with its delivery state and delivery count.
     pub batches: Vec<read_share_group_state::StateBatch>,
 }
 
 /// A share partition's start offset and epochs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareSummary {
-    /// The current state epoch.
+    /// The epoch that the share partition was given when it was last initialized or reset.
     pub state_epoch: i32,
-    /// The latest recorded leader epoch.
+    /// The latest partition leader epoch that the share coordinator has stored for this share partition.
     pub leader_epoch: i32,
-    /// The start offset, or −1 if unknown.
+    /// The share partition's start offset, or −1 if unknown.
     pub start_offset: i64,
 }
 
 /// The settings of the share coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ShareConfig {
-    /// Number of update records between snapshots (`share.coordinator.snapshot.update.records.per.snapshot`).
+    /// How many incremental update records are written for a share partition before its full state is written again as
+    /// a snapshot record (`share.coordinator.snapshot.update.records.per.snapshot`).
     pub updates_per_snapshot: u32,
-    /// Age at which a share partition's snapshot record is appended again, so that the old one does not prevent
-    /// deleting the start of the log (`share.coordinator.cold.partition.snapshot.interval.ms`).
+    /// How old a share partition's latest snapshot record may get before a new one is written
+    /// (`share.coordinator.cold.partition.snapshot.interval.ms`).
+    ///
+    /// The coordinator's log must be kept from that record on, so an old one prevents freeing space.
     pub cold_snapshot_ms: u64,
-    /// Interval between deletions of the unneeded log prefix (`share.coordinator.state.topic.prune.interval.ms`).
+    /// How often obsolete records are deleted from the start of the share coordinator's log
+    /// (`share.coordinator.state.topic.prune.interval.ms`).
     pub prune_ms: u64,
 }
 
@@ -386,7 +395,11 @@ impl ShareCoordinator {
         })
     }
 
-    /// Applies a change to an existing state and writes an update record, or a snapshot if one is due.
+    /// Applies `change` to an initialized share partition, and adds a log record for it to `step`, the coordinator's
+    /// output.
+    ///
+    /// The record normally holds only the change. It is a full snapshot instead if enough updates have accumulated or
+    /// the state epoch increases.
     fn change(&mut self, context: &Context<'_>, step: &mut Step, key: &SharePartitionKey, change: StateUpdate) {
         let existing = self.states.get(key).expect("the share partition is initialized");
         if existing.updates >= self.config.updates_per_snapshot || change.state_epoch > existing.state_epoch {
@@ -433,18 +446,20 @@ impl ShareCoordinator {
         step
     }
 
-    /// After log replay, starts the timers that rewrite old snapshots and delete obsolete log records.
+    /// Starts the timers for periodic log cleanup, once the coordinator has loaded its log. One timer renews old share
+    /// partition snapshots, and the other deletes obsolete records.
     pub(crate) fn on_loaded(&mut self, context: &Context<'_>) {
         self.pruner.start_timers(&self.config, context.now_ms);
     }
 
-    /// Returns when [`ShareCoordinator::tick`] should next be called.
+    /// Returns the monotonic time in milliseconds at which [`ShareCoordinator::tick`] should next be called, or `None`
+    /// if nothing is scheduled.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.pruner.next_deadline()
     }
 
-    /// Notes that `records` were appended from `first_offset` on, in order to track which older log records can be
-    /// deleted.
+    /// Tells the coordinator that `records` were appended to its log, starting at `first_offset`. It uses their offsets
+    /// to work out which older records can be deleted.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.pruner.track_record(offset, &record.key, record.value.is_some());

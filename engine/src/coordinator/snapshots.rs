@@ -1,9 +1,11 @@
-//! Schedules coordinator snapshots, which limit how much log must be replayed on load.
+//! Schedules the snapshots of the group and transaction coordinators, which limit how much log must be replayed on
+//! load.
 //!
-//! The state of the group and transaction coordinators is the latest record of each key. A snapshot appends again every
-//! such record that predates the snapshot. It does so in chunks, with requests handled in between; a key changed
-//! meanwhile already has a newer record. Once the whole snapshot is durable, the log before its start can be deleted.
-//! The coordinators supply the records.
+//! A coordinator's state is the latest record of each key in its log. A snapshot copies those records to the end of the
+//! same log. Once the whole snapshot is durable, the log before it can be deleted.
+//!
+//! The coordinator supplies the records in chunks and handles requests in between. A key that changes meanwhile needs
+//! no copy, because it already has a newer record.
 //!
 //! Invariants:
 //! - Each snapshot record matches the state at the time it is written, so a snapshot interrupted by a crash is
@@ -13,53 +15,64 @@
 use super::{Record, Step};
 use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
 
-/// Pause in milliseconds after each portion of a snapshot is written, so that the coordinator can handle requests in
-/// between.
+/// Pause between two chunks of a coordinator snapshot, in milliseconds. Snapshots are written in chunks so that the
+/// coordinator can handle requests in between.
 const CHUNK_PAUSE_MS: u64 = 1;
-/// Retry interval of a snapshot that is waiting for open transactions, in milliseconds.
+/// Delay in milliseconds before the group coordinator tries again to finish a snapshot of its state. A snapshot may
+/// have to wait for open transactions that contain offset commits.
 const TRANSACTION_WAIT_MS: u64 = 1_000;
-/// Limits how much of a snapshot is written at once: at most the log growth that triggers a snapshot, divided by this
-/// number. Small snapshots are thus also written in several portions, and exercise the same code as large ones.
+/// The divisor that limits the size of the chunks in which a coordinator snapshot is written.
+///
+/// If a snapshot is triggered by N bytes of new log records, each chunk is limited to N / `MIN_CHUNKS` bytes. Small
+/// snapshots then also take several chunks, and exercise the same code as large ones.
 const MIN_CHUNKS: u64 = 4;
 
-/// Decides when to snapshot one coordinator log, and tracks the snapshot in progress.
+/// Decides when a coordinator writes a snapshot, and tracks the snapshot in progress. A snapshot appends the
+/// coordinator's whole state to its log, so that older records can be deleted.
 #[derive(Debug)]
 pub(super) struct SnapshotScheduler {
-    /// Minimum log growth before a snapshot starts, in bytes.
+    /// Minimum number of bytes that must be appended to the coordinator's log before the next snapshot starts.
     after_bytes: u64,
-    /// The log end offset.
+    /// The end offset of the coordinator's log.
     end: i64,
-    /// Bytes of records appended since the last completed snapshot started.
+    /// The size of the coordinator's log in bytes, counted from the start of the last complete snapshot. It determines
+    /// when the next snapshot is due.
     bytes: u64,
-    /// The log growth in bytes at which to check again whether a snapshot would free enough of the log to be worth
-    /// writing.
+    /// The size in bytes that the coordinator's log must reach before a snapshot is considered again. A snapshot is
+    /// worth writing only if it allows enough old records to be deleted.
     check_at_bytes: u64,
-    /// Monotonic time in milliseconds at which snapshot work is next due.
+    /// When the coordinator should next try to start or continue a snapshot, in monotonic milliseconds. `None` until
+    /// the log has grown enough.
     due_at: Option<u64>,
     running: Option<RunningSnapshot>,
 }
 
 #[derive(Debug)]
 struct RunningSnapshot {
-    /// The first offset needed for replay once the snapshot is durable.
+    /// The offset in the coordinator's log at which this snapshot starts. Earlier records can be deleted once the
+    /// snapshot is durable.
     first_needed: i64,
-    /// Bytes of records in the log before the snapshot started.
+    /// The size of the coordinator's log when this snapshot started, in bytes.
     bytes_before: u64,
 }
 
-/// The status of a snapshot after one portion of it was written.
+/// Whether a coordinator has finished writing a snapshot of its state. Snapshots are written in chunks, and this is the
+/// result of each chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SnapshotProgress {
     /// More of the snapshot remains to be written.
     More,
-    /// The rest of the snapshot cannot be written until open transactions end.
+    /// The snapshot cannot be finished yet. It must wait for open transactions to end, because their outcome decides
+    /// which consumer offsets are committed.
     Blocked,
-    /// The whole state has been written.
+    /// The snapshot is finished: the coordinator's whole state has been written.
     Complete,
 }
 
-/// Limits how much of a snapshot is written before the coordinator handles requests again: the bytes left to write and
-/// the entries left to examine.
+/// The remaining work budget for one chunk of a coordinator snapshot.
+///
+/// A coordinator writes its state to its log in chunks, and handles requests in between. Each chunk may write a limited
+/// number of bytes and scan a limited number of state entries, such as groups or committed offsets.
 #[derive(Debug)]
 pub(super) struct SnapshotChunk {
     bytes_left: u64,
@@ -71,8 +84,8 @@ impl SnapshotChunk {
         self.bytes_left == 0 || self.visits_left == 0
     }
 
-    /// Counts one examined entry, such as a group or an offset, against the work limit for this portion of the
-    /// snapshot.
+    /// Counts one scanned entry of the coordinator's state, such as a group or a committed offset. Each chunk of a
+    /// snapshot may scan only a limited number, so that requests do not wait long.
     pub(super) fn count_visit(&mut self) {
         self.visits_left = self.visits_left.saturating_sub(1);
     }
@@ -84,14 +97,15 @@ impl SnapshotChunk {
 }
 
 impl SnapshotScheduler {
-    /// Creates a scheduler for an empty log. A snapshot starts after the log has grown by `after_bytes` or by twice the
-    /// state size, whichever is larger.
+    /// Creates a snapshot scheduler for an empty coordinator log. A snapshot starts once the log has grown by
+    /// `after_bytes` or by twice the size of the coordinator's state, whichever is larger.
     pub(super) fn new(after_bytes: u64) -> SnapshotScheduler {
         let after_bytes = after_bytes.max(1);
         SnapshotScheduler { after_bytes, end: 0, bytes: 0, check_at_bytes: after_bytes, due_at: None, running: None }
     }
 
-    /// Counts a record of `size_bytes` that was appended or replayed at `offset`.
+    /// Adds the record at `offset` to the tracked size of the coordinator's log, which determines when the next
+    /// snapshot is due. Called for both appended and replayed records.
     pub(super) fn track_record(&mut self, offset: i64, size_bytes: usize) {
         self.end = offset + 1;
         self.bytes += size_bytes as u64;
@@ -100,7 +114,8 @@ impl SnapshotScheduler {
         }
     }
 
-    /// Returns when snapshot work is next due.
+    /// Returns when the coordinator should next try to start or continue a snapshot, in monotonic milliseconds. Returns
+    /// `None` until the log has grown enough.
     pub(super) fn next_deadline(&self) -> Option<u64> {
         self.due_at
     }
@@ -113,7 +128,8 @@ impl SnapshotScheduler {
         self.running.is_some()
     }
 
-    /// Starts a snapshot of `state_bytes` of state if the log has grown enough. Returns true if it started.
+    /// Starts a snapshot if the coordinator's log has grown enough to justify one, and returns true if it did.
+    /// `state_bytes` is the size of the state that the snapshot would write.
     pub(super) fn begin(&mut self, state_bytes: u64) -> bool {
         assert!(self.running.is_none(), "only one snapshot runs at a time");
         let threshold = self.after_bytes.max(state_bytes.saturating_mul(2));
@@ -125,14 +141,17 @@ impl SnapshotScheduler {
         true
     }
 
-    /// Returns the limits on bytes written and entries examined for the next portion of the snapshot.
+    /// Returns the work budget for the next chunk of the snapshot: how many bytes the coordinator may write, and how
+    /// many of its state entries it may scan, before it handles requests again.
     pub(super) fn next_chunk(&self) -> SnapshotChunk {
         let bytes_left = (self.after_bytes / MIN_CHUNKS).clamp(1, SNAPSHOT_STEP_BYTES as u64);
         SnapshotChunk { bytes_left, visits_left: SNAPSHOT_STEP_ITEMS }
     }
 
-    /// Schedules the next portion of the snapshot. If the snapshot is complete, instead stores in `step` the offset
-    /// before which the log can be deleted.
+    /// Schedules the next chunk of a snapshot after one has been written.
+    ///
+    /// If that was the last chunk, ends the snapshot instead. It then adds to `step`, the coordinator's output, a
+    /// request to delete the log records that precede the snapshot.
     pub(super) fn finish_chunk(&mut self, now_ms: u64, progress: SnapshotProgress, step: &mut Step) {
         let running = self.running.as_ref().expect("a snapshot is in progress");
         if planted!(PruneBeforeSnapshotIsWhole) {

@@ -25,9 +25,9 @@ use crate::protocol::{ErrorCode, Uuid};
 
 /// The session id that means "no session". It tells the client to keep sending full requests.
 pub(crate) const NO_SESSION: i32 = 0;
-/// The epoch of a request that opens a session.
+/// The session epoch with which a Fetch request asks for a new fetch session.
 pub(crate) const FIRST_EPOCH: i32 = 0;
-/// The epoch of a request that uses no session or closes one.
+/// The session epoch with which a Fetch request closes its fetch session or asks not to use one.
 pub const LAST_EPOCH: i32 = -1;
 
 /// Identifies a topic by name (up to Fetch v12) or by id (from v13). A session never mixes the two.
@@ -49,8 +49,10 @@ pub struct PartitionKey {
 }
 
 impl PartitionKey {
-    /// Returns the bytes of memory counted for this partition in a fetch session. Partitions of a topic share one copy
-    /// of its name, but each counts it in full, because any one of them can keep it allocated.
+    /// Returns the memory that a fetch session is charged for this partition, in bytes.
+    ///
+    /// The topic name is counted in full for every partition, although they share one copy. Any one of them can keep
+    /// that copy allocated.
     fn bytes(&self) -> usize {
         let name = match &self.topic {
             TopicKey::Name(name) => name.len(),
@@ -76,8 +78,8 @@ pub struct FetchParams {
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchSessionRequest {
-    /// The client's principal. A session is visible only to the principal that created it, because it would reveal
-    /// topic names.
+    /// The client's principal. Only the principal that created a fetch session may use it, because others could learn
+    /// topic names from it.
     pub principal: Rc<str>,
     /// The session id, or `NO_SESSION`.
     pub session_id: i32,
@@ -85,13 +87,15 @@ pub struct FetchSessionRequest {
     pub epoch: i32,
     /// Whether topics are named by id (v13 and later).
     pub by_id: bool,
-    /// All partitions for a full request; only added or changed ones for an incremental request.
+    /// The partitions listed in the Fetch request. A full request lists all partitions to fetch; an incremental one
+    /// lists only those that were added or changed.
     pub requested: Vec<(PartitionKey, FetchParams)>,
     /// The partitions to remove from the session.
     pub forgotten: Vec<PartitionKey>,
 }
 
-/// A Fetch in progress, after its session has been resolved.
+/// A Fetch request in progress, with the full list of partitions to read. For an incremental request, that list comes
+/// from its fetch session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fetch {
     /// All partitions to read, in the order in which they fill the response.
@@ -115,10 +119,10 @@ pub struct FetchResultSummary {
     pub high_watermark: i64,
     /// The partition's log start offset.
     pub log_start_offset: i64,
-    /// The bytes of records returned.
+    /// The size of the records returned for the partition, in bytes.
     pub bytes: usize,
-    /// Whether the partition must be included even if unchanged: the client's log diverges, or another read replica is
-    /// preferred.
+    /// Whether an incremental Fetch response must include the partition even if it has no new records or offsets. True
+    /// when there is a diverging epoch or a preferred read replica to report.
     pub must_include: bool,
 }
 
@@ -135,8 +139,10 @@ pub struct FetchSessionResponse {
 pub struct FetchSessions {
     slots: usize,
     memory: MemoryBudget,
-    /// The time after which a session may be evicted from a full cache. Any new session can evict one that has been
-    /// idle this long. A session created this long ago can also be evicted by a new one with more partitions.
+    /// How long a fetch session is protected from eviction. When the cache is full, a new session may evict an existing
+    /// one in either of these cases:
+    /// - The existing session has been idle for longer than this.
+    /// - The existing session is older than this and has fewer partitions than the new one.
     eviction: Duration,
     sessions: BTreeMap<i32, Session>,
 }
@@ -163,8 +169,8 @@ struct CachedPartition {
 }
 
 impl FetchSessions {
-    /// Creates a cache of up to `slots` sessions (`max.incremental.fetch.session.cache.slots`), also limited by the
-    /// core's memory budget.
+    /// Creates a cache of up to `slots` fetch sessions (`max.incremental.fetch.session.cache.slots`). The sessions must
+    /// also fit in `memory`, the core's memory budget. `eviction` is how long a session is protected from eviction.
     pub fn new(slots: usize, eviction: Duration, memory: MemoryBudget) -> FetchSessions {
         FetchSessions { slots, memory, eviction, sessions: BTreeMap::new() }
     }
@@ -175,8 +181,10 @@ impl FetchSessions {
         self.sessions.len()
     }
 
-    /// Returns the bytes of memory reserved by a session, or 0 if it does not exist. This is also an upper limit on the
-    /// size of the session's partition entries in a response, without their records.
+    /// Returns the bytes of memory reserved by fetch session `id`, or 0 if it does not exist.
+    ///
+    /// The value is also an upper bound on the bytes needed to list the session's partitions in a Fetch response, not
+    /// counting records.
     pub fn bytes_of(&self, id: i32) -> usize {
         self.sessions.get(&id).map_or(0, |session| session.reservation.bytes())
     }
@@ -225,8 +233,8 @@ impl FetchSessions {
         Ok(Fetch { requested, kind: Kind::Incremental { session_id: id } })
     }
 
-    /// Creates or updates the session from `results`, one per partition of `fetch`, and selects the partitions for the
-    /// response. `random` generates session ids.
+    /// Creates or updates the fetch session after the partitions have been read, and decides which of them the response
+    /// includes. `results` has one entry per partition of `fetch`. `random` generates session ids.
     ///
     /// # Panics
     /// If `results` does not have one entry per partition.
@@ -277,7 +285,8 @@ impl FetchSessions {
         id
     }
 
-    /// Reserves memory for a new session, evicting idle sessions if necessary.
+    /// Reserves memory for a new fetch session, evicting idle sessions if necessary. Returns `None` if there is still
+    /// not enough.
     fn reserve(&mut self, now: Instant, bytes: usize) -> Option<Reservation> {
         if self.memory.available(Class::FetchSessions) < bytes {
             self.sessions.retain(|_, session| now.since(session.last_used) <= self.eviction);
@@ -300,8 +309,11 @@ impl FetchSessions {
         }
     }
 
-    /// Returns true if the cache can take a new session of `size` partitions. A full cache evicts at most one session:
-    /// an idle one, or else the smallest one older than `eviction` if it has fewer partitions than the new session.
+    /// Returns true if the cache can take a new fetch session of `size` partitions.
+    ///
+    /// A full cache first tries to evict one session, in this order of preference:
+    /// - A session that has been idle for longer than the `eviction` period.
+    /// - The smallest session older than that period, if it has fewer than `size` partitions.
     fn ensure_slot(&mut self, now: Instant, size: usize) -> bool {
         if self.sessions.len() < self.slots {
             return true;
@@ -376,8 +388,10 @@ impl Session {
         }
     }
 
-    /// Returns, per partition, whether the response must include it. Partitions that returned records are read last in
-    /// the next fetch, so that they cannot starve the others.
+    /// Returns, for each partition, whether the incremental Fetch response must include it.
+    ///
+    /// Also moves partitions that returned records to the end of the session's read order, so that they cannot starve
+    /// the others.
     fn select_changed(
         &mut self,
         requested: &[(PartitionKey, FetchParams)],

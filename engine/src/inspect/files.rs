@@ -21,11 +21,11 @@ use crate::record::{Scratch, TimestampType};
 
 /// Bytes read from a segment at a time, unless a batch is larger.
 const READ_CHUNK_BYTES: usize = 4 << 20;
-/// Maximum size of a batch that can be dumped, both as stored and after decompression.
+/// Maximum size of a record batch that the segment dump tool accepts. It applies both before and after decompression.
 const MAX_BATCH_BYTES: usize = 1 << 30;
 
-/// Reports the contents of a segment, offset index, transaction index, producer snapshot, journal file or metadata log.
-/// For a segment, `with_records` adds each batch's records.
+/// Dumps the contents of a data file to `emit`. The file may be a segment, offset index, transaction index, producer
+/// snapshot, journal (write-ahead log) file or metadata log. For a segment, `with_records` adds each batch's records.
 ///
 /// # Errors
 /// If the file cannot be read or is none of these types.
@@ -103,7 +103,8 @@ async fn dump_batches(io: &Io, path: &Path, with_records: bool, emit: LineSink<'
     }
 }
 
-/// Reads `wanted` bytes from `position`, extended to a block boundary, or fewer at the end of the file.
+/// Reads at least `wanted` bytes from `position`, unless the file ends first. It may return more, because direct I/O
+/// reads whole blocks.
 async fn read_chunk(file: &File, position: u64, wanted: usize) -> io::Result<Bytes> {
     let start = position - position % BLOCK as u64;
     let before = (position - start) as usize;

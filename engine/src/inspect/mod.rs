@@ -1,7 +1,9 @@
-//! Read-only inspection of data directories, for the `corelog log` commands.
+//! Read-only inspection of data directories, for the `corelog log` commands. Results are reported as [`ReportLine`]s of
+//! ordered names and values, which the caller formats.
 //!
-//! Invariant: nothing here writes, locks or flushes. On a running broker's directories it sees the last checkpointed
-//! state. Results are reported as [`ReportLine`]s of ordered names and values, which the caller formats.
+//! If the broker is running, the results show the state that it last saved in its checkpoint files.
+//!
+//! Invariant: nothing here writes, locks or flushes.
 
 mod files;
 mod verify;
@@ -122,8 +124,8 @@ fn invalid(reason: impl fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason.to_string())
 }
 
-/// Builds the cluster metadata from the metadata log, which is stored in two copies. Also returns the paths of copies
-/// that need repair.
+/// Builds the cluster metadata by replaying the metadata log. The broker keeps two copies of that log on disk; the
+/// second result lists the paths of any that need repair.
 async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec<PathBuf>)> {
     let mut directory = None;
     for data_dir in data_dirs {
@@ -145,7 +147,8 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     Ok((image, corrupt_mirrors.into_iter().map(|name| directory.join(name)).collect()))
 }
 
-/// Lists all journals as pairs of their parent directory and their number.
+/// Lists the journals (per-core write-ahead logs) in `data_dirs`. Each journal is a numbered directory, and is returned
+/// as its parent directory and its number.
 async fn journals(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(PathBuf, usize)>> {
     let mut found = Vec::new();
     for data_dir in data_dirs {
@@ -167,7 +170,10 @@ fn name_of(image: &MetadataImage, id: PartitionId) -> String {
     }
 }
 
-/// Returns each partition's newest checkpointed state across all journals.
+/// Returns the most recently saved state of each partition's log, such as its segments and offsets.
+///
+/// That state is read from checkpoint files. Each core's write-ahead log has its own, and a partition may appear in
+/// several.
 async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<PartitionId, LogCheckpoint>> {
     let mut found: BTreeMap<PartitionId, LogCheckpoint> = BTreeMap::new();
     for (root, number) in journals(io, data_dirs).await? {
@@ -181,7 +187,8 @@ async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Partitio
     Ok(found)
 }
 
-/// Reports the state of each partition in a broker's data directories, as of the newest checkpoints.
+/// Reports the state of each partition in a broker's data directories, such as its offsets and size. The values are
+/// those that the broker last saved in its checkpoint files.
 ///
 /// # Errors
 /// If the directories hold no broker data or cannot be read.
@@ -209,7 +216,8 @@ pub async fn partitions(io: &Io, data_dirs: &[PathBuf], emit: LineSink<'_>) -> i
     Ok(())
 }
 
-/// Reports the checkpoints in a broker's data directories, including where each journal's replay starts.
+/// Reports the checkpoints in a broker's data directories. A checkpoint records what the segments hold, and where
+/// recovery starts replaying a journal (write-ahead log).
 ///
 /// # Errors
 /// If a journal directory or its checkpoint cannot be read.

@@ -21,8 +21,10 @@ use crate::protocol::Uuid;
 /// A progress callback that receives the bytes verified so far and the total bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// Verifies all data in a broker's data directories, reports each problem, and returns the number of problems. If
-/// `is_in_use`, the journals are skipped because the running broker is writing to them.
+/// Verifies all data in a broker's data directories, reports each problem, and returns the number of problems.
+///
+/// `is_in_use` means that the broker is running. Its journals (write-ahead logs) are then skipped, because it is
+/// writing to them.
 ///
 /// # Errors
 /// If the directories hold no broker data, or on resource exhaustion.
@@ -96,7 +98,8 @@ pub async fn verify(
     Ok(found)
 }
 
-/// Lists the partition directories by topic id, each with its name and its `partition.metadata`.
+/// Lists the partition directories, grouped by topic id. Each entry holds the directory's name and the contents of its
+/// `partition.metadata` file.
 async fn labelled_directories(
     io: &Io,
     data_dirs: &[PathBuf],
@@ -113,7 +116,8 @@ async fn labelled_directories(
     Ok(all)
 }
 
-/// Reads the checkpoints and journals as recovery would, and reports the problems that the next startup would find.
+/// Reports the problems that the broker's next startup would find. It reads the journals (write-ahead logs) and their
+/// checkpoint files as crash recovery would, but changes nothing.
 async fn verify_startup(io: &Io, data_dirs: &[PathBuf], image: &MetadataImage, report: LineSink<'_>) -> io::Result<()> {
     let mut scans = Vec::new();
     for (root, number) in journals(io, data_dirs).await? {
@@ -152,7 +156,8 @@ fn offsets_finding(partition: &str, from: i64, to: i64, finding: &str) -> Report
         .with("finding", finding)
 }
 
-/// Returns a partition's current directory. A move interrupted by a crash may have left an older one as well.
+/// Returns the directory that holds a partition's log. If there are several, picks the newest: a crash while the
+/// partition was moving between data directories can leave the old copy behind.
 async fn directory_of(io: &Io, data_dirs: &[PathBuf], id: PartitionId, name: &str) -> PathBuf {
     let mut newest = None;
     for (is_fallback, name) in [(true, fallback_name(id)), (false, name.to_owned())] {

@@ -23,17 +23,18 @@ pub const BLOCK: usize = 4096;
 /// Base-2 logarithm of the largest pooled buffer size (2 MiB).
 const LARGEST_POOLED_CLASS: usize = 21;
 const SMALLEST_CLASS: usize = BLOCK.trailing_zeros() as usize;
-/// Maximum bytes of free buffers that a core keeps for reuse, unless lowered by [`set_pool_limit`]. 64 MiB holds the
-/// buffers that are freed together when cached batches are evicted or segment writes finish. Excess memory is returned
-/// to the OS and incurs page faults when reused.
+/// Maximum bytes of free buffers that a core keeps for reuse, unless lowered by [`set_pool_limit`].
+///
+/// Many buffers are freed at once when cached batches are evicted or segment writes finish, and 64 MiB is enough for
+/// such a burst. Memory beyond the limit is returned to the OS, so using it again costs page faults.
 const POOL_BYTES: usize = 64 << 20;
 
-/// `len` rounded up to whole blocks.
+/// Rounds `len` up to a multiple of the direct I/O block size.
 pub(crate) const fn round_up(len: usize) -> usize {
     len.next_multiple_of(BLOCK)
 }
 
-/// `len` rounded down to whole blocks.
+/// Rounds `len` down to a multiple of the direct I/O block size.
 pub(crate) const fn round_down(len: usize) -> usize {
     len - len % BLOCK
 }
@@ -51,8 +52,8 @@ unsafe impl Send for Buffer {}
 unsafe impl Sync for Buffer {}
 
 impl Buffer {
-    /// Creates an empty buffer with `capacity` rounded up to a size class. Pooled memory keeps its old contents; only
-    /// [`Buffer::zeroed`] guarantees zeros.
+    /// Creates an empty buffer that can hold at least `capacity` bytes. Its memory may be reused from an earlier buffer
+    /// and still contain old data; only [`Buffer::zeroed`] guarantees zeros.
     pub fn with_capacity(capacity: usize) -> Buffer {
         let capacity = class_capacity(capacity.max(1));
         take_pooled(capacity).unwrap_or_else(|| Buffer::allocate(capacity))
@@ -120,7 +121,8 @@ impl Buffer {
         self.memory.as_ptr()
     }
 
-    /// Makes the buffer immutable and shareable. The memory returns to a pool when the last clone is dropped.
+    /// Converts the buffer into immutable, shareable `Bytes`. When the last clone is dropped, the memory returns to a
+    /// buffer pool for reuse.
     pub fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }
@@ -185,7 +187,8 @@ struct Pool {
     free: [Vec<NonNull<u8>>; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
     bytes: usize,
     max_bytes: usize,
-    /// The minimum size of the pool since the last [`trim_pool`], in bytes.
+    /// The fewest bytes that the buffer pool has held since the last [`trim_pool`] call. That much memory went unused
+    /// the whole time, so the next call releases it.
     min_bytes: usize,
 }
 
@@ -205,7 +208,7 @@ impl Pool {
     }
 }
 
-/// Limits this core's pool to `bytes`, releasing any excess.
+/// Limits this core's pool of free buffers to `bytes`, and returns any excess to the OS.
 pub(crate) fn set_pool_limit(bytes: usize) {
     POOL.with_borrow_mut(|pool| {
         pool.max_bytes = bytes.min(POOL_BYTES);
@@ -213,7 +216,8 @@ pub(crate) fn set_pool_limit(bytes: usize) {
     });
 }
 
-/// Releases the memory in this core's pool that has gone unused since the previous call.
+/// Shrinks this core's pool of free buffers, returning to the OS the memory that has gone unused since the previous
+/// call.
 pub(crate) fn trim_pool() {
     POOL.with_borrow_mut(|pool| {
         pool.shrink_to(pool.bytes - pool.min_bytes);
@@ -221,7 +225,7 @@ pub(crate) fn trim_pool() {
     });
 }
 
-/// Bytes that this core's pool holds.
+/// Returns the total size in bytes of the free buffers that this core keeps for reuse.
 #[cfg(test)]
 pub(crate) fn pooled_bytes() -> usize {
     POOL.with_borrow(|pool| pool.bytes)
@@ -252,7 +256,8 @@ fn take_pooled(capacity: usize) -> Option<Buffer> {
     })
 }
 
-/// Returns the buffer's memory to the pool. Returns false if the pool is full or already destroyed.
+/// Puts the buffer's memory into this core's buffer pool for reuse. Returns false if it does not fit, or if the thread
+/// is exiting and has already destroyed its pool.
 fn return_to_pool(buffer: &mut Buffer) -> bool {
     let Some(class) = class_of(buffer.capacity) else { return false };
     let kept = POOL.try_with(|pool| {

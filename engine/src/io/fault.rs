@@ -24,7 +24,7 @@ pub(crate) enum DiskFault {
     Exhausted(Exhausted),
     /// A flush failed, so the preceding writes must be considered lost.
     Flush,
-    /// The file is missing, shorter than it was, or cannot be read or written.
+    /// An error that affects only one file: it is missing, has unexpectedly shrunk, or cannot be read or written.
     File,
 }
 
@@ -54,13 +54,16 @@ impl fmt::Display for Exhausted {
 #[error("a flush failed: {0}")]
 struct FlushFailed(io::Error);
 
-/// Marks `error` as a flush failure, regardless of its error code (even ENOSPC).
+/// Wraps `error` so that it is classified as a failed flush, which means that the preceding writes must be considered
+/// lost. This applies to every error code, even one such as ENOSPC that is otherwise retried.
 pub(crate) fn flush_error(error: io::Error) -> io::Error {
     io::Error::new(error.kind(), FlushFailed(error))
 }
 
-/// Marks the error of an RWF_DSYNC write as a flush failure. Resource exhaustion is exempt, because it occurs before
-/// anything is written.
+/// Wraps the error of a combined write and flush (RWF_DSYNC) so that it is classified as a failed flush.
+///
+/// Resource exhaustion errors, such as ENOSPC, are returned unchanged. They occur before anything is written, so the
+/// write can be retried.
 pub(super) fn durable_write_error(error: io::Error) -> io::Error {
     match DiskFault::classify(&error) {
         DiskFault::Exhausted(_) => error,

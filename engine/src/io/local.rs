@@ -1,7 +1,7 @@
 //! Synchronisation between tasks on the same core: a one-shot channel, a FIFO lock and a notification.
 //!
 //! Use [`super::mailbox`] to communicate between cores. These primitives use neither clocks nor randomness, so they
-//! behave the same on both backends.
+//! behave the same in production and in simulation.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -77,8 +77,10 @@ impl<T> Future for Receiver<T> {
 pub struct FifoLock(RefCell<Option<Receiver<()>>>);
 
 impl FifoLock {
-    /// Waits for the previous holder and returns a guard that releases the lock when dropped. Cancelling the wait
-    /// admits the next task early, so use this lock only to limit concurrency, never to protect state.
+    /// Acquires the lock and returns a guard that releases it when dropped.
+    ///
+    /// If this future is dropped while waiting, the next waiter proceeds even though the lock is still held. Use this
+    /// lock only to limit concurrency, never to protect state.
     pub async fn lock(&self) -> Sender<()> {
         let (lock, released) = oneshot();
         if let Some(previous) = self.0.replace(Some(released)) {
@@ -96,8 +98,10 @@ struct NotifyState {
     next_waiter_id: u64,
 }
 
-/// A notification that any number of tasks on one core can wait for. To avoid missing a notification, read
-/// [`Notify::generation`] before checking the associated state.
+/// A notification that any number of tasks on one core can wait for, like a condition variable.
+///
+/// To avoid a lost wake-up, first read the notification count with [`Notify::generation`], then check the awaited
+/// condition, and then wait for the count to increase.
 #[derive(Clone, Default)]
 pub struct Notify(Rc<RefCell<NotifyState>>);
 

@@ -1,11 +1,12 @@
 //! Message passing between cores.
 //!
-//! A [`Mailbox`] belongs to one core and can send to every core in its set. Messages between any two cores arrive in
-//! order. The mailbox itself is unbounded, but each request in it counts against its connection's in-flight limit, and
-//! each response belongs to such a request.
+//! Each core has a [`Mailbox`] through which it can send to every core. Messages between any two cores arrive in order.
+//! A mailbox has no size limit of its own. The requests and responses in it are bounded by each connection's limit on
+//! requests in flight.
 //!
-//! The sender appends a message to the receiver's `staged` queue, and the backend then moves it to the `ready` queue.
-//! This happens immediately in production, and with a seeded delay and order in simulation.
+//! Sending has two stages. The sender appends the message to the receiver's `staged` queue, and the I/O backend then
+//! moves it to the `ready` queue. Production does so immediately; the simulator picks the delay and order from its
+//! seed.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,8 +17,8 @@ use super::Io;
 /// A core's queue of incoming messages, with the message type erased. It lets the I/O backend decide when a sent
 /// message becomes visible to the receiver.
 pub(crate) trait AnyInbox: Send + Sync {
-    /// Makes the oldest undelivered message from core `from` available to the receiver. Returns the receiver's waker if
-    /// it is waiting. Must be called once per message.
+    /// Makes the oldest message queued by core `from` visible to the receiving task, and returns that task's waker if
+    /// it is waiting. A sent message stays hidden until this is called, so it must be called once per message.
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 

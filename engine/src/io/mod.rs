@@ -40,8 +40,8 @@ pub use yield_budget::{BYTES_COPIED_PER_COST, BYTES_PER_COST, CpuBudget, TIME_SL
 
 /// A boxed future that stays on the core that created it.
 ///
-/// The body of an `async fn` is compiled in every crate that polls it, together with everything that it awaits or
-/// spawns. Entry points to large parts of the broker return this type instead, so that those parts are compiled once.
+/// Entry points to large parts of the broker return this type so that those parts are compiled only once. An `async fn`
+/// would be compiled again in every crate that polls it, together with everything that it awaits or spawns.
 pub type LocalFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// Converts a Unix time in milliseconds to seconds, rounding up. The result is at least 1.
@@ -65,8 +65,8 @@ impl Instant {
         self.0 / 1_000_000
     }
 
-    /// Returns the time in milliseconds, rounded up. Use this for the start of an interval, so that timeouts never fire
-    /// early.
+    /// Returns the time in milliseconds, rounded up. Use this for the start time of a timeout, so that rounding never
+    /// makes it fire early.
     pub(crate) fn ceil_ms(self) -> u64 {
         self.0.div_ceil(1_000_000)
     }
@@ -82,16 +82,18 @@ impl std::ops::Add<Duration> for Instant {
 /// The scheduling class of a task. Each class gets its own share of the core's CPU time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// Client connections, the core's event loop and writes to the journal (write-ahead log).
+    /// The CPU scheduling class for client connections, the core's event loop and writes to the journal (write-ahead
+    /// log).
     Foreground,
-    /// Sending records as a leader and appending them as a follower.
+    /// The CPU scheduling class for replication: sending records as a leader and appending them as a follower.
     Replication,
-    /// Reads for followers that lag far behind the leader.
+    /// The CPU scheduling class for reading records for followers that lag far behind the leader.
     CatchUp,
-    /// Copying records from the journal (write-ahead log) to segments, checkpoints and retention. Producers are blocked
-    /// if this work falls behind.
+    /// The CPU scheduling class for background storage work: enforcing retention, writing recovery checkpoints, and
+    /// copying records from the write-ahead log to segments. Producers are blocked if this work falls behind.
     Background,
-    /// Log compaction and background verification of stored records. No request waits for this work.
+    /// The CPU scheduling class for log compaction and for checking stored records for corruption. No request waits for
+    /// this work.
     Maintenance,
 }
 
@@ -142,7 +144,7 @@ enum Backend {
     Sim(sim::SimIo),
 }
 
-/// Dispatches a call to the active backend.
+/// Forwards a call to the I/O backend in use: io_uring or the simulator.
 macro_rules! backend {
     ($self:ident, $enum:ident, $io:ident => $call:expr) => {
         match &$self.0 {
@@ -334,8 +336,8 @@ impl Io {
         Stream { socket, tls: stream.1.map(|parts| Rc::new(tls::Session::from_parts(*parts))) }
     }
 
-    /// Runs the blocking function `work` on a new thread (inline in simulation) and returns its result. Intended for
-    /// rare operations that do not involve the log.
+    /// Runs the blocking function `work` on a new thread and returns its result. The simulator calls it directly
+    /// instead. Intended for rare operations, not for reading or writing partition logs.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
@@ -347,8 +349,8 @@ impl Io {
         }
     }
 
-    /// Completes the sending of an inter-core message: makes the message that this core has queued in `inbox` visible
-    /// to core `to`, and wakes the receiving task.
+    /// Delivers an inter-core message to core `to` and wakes the receiving task. The caller has already queued the
+    /// message in `inbox`, where it stays hidden from the receiver until it is delivered.
     fn deliver(&self, to: usize, inbox: std::sync::Arc<dyn mailbox::AnyInbox>) {
         backend!(self, Backend, io => io.deliver(to, inbox))
     }
@@ -384,9 +386,10 @@ async fn retry_transient<T>(work: impl AsyncFn() -> io::Result<T>) -> io::Result
     }
 }
 
-/// The largest read for which a buffer is allocated without checking the file's length. Larger reads are first clamped
-/// to that length, because the requested size may come from corrupt data in another file and could otherwise exhaust
-/// memory.
+/// The largest read whose buffer is allocated without first checking the file's length.
+///
+/// Larger reads are clamped to the file's length. The requested size may have been taken from corrupt data in another
+/// file, and allocating that much could exhaust memory.
 const MAX_UNCHECKED_READ_BYTES: usize = 8 << 20;
 
 impl File {

@@ -37,12 +37,14 @@ impl RateLimiter {
         self.total_bytes
     }
 
-    /// The earliest time at which the average rate is at most `bytes_per_second`. A rate below 1 counts as 1.
+    /// Returns when the caller may transfer more data: the time at which its average rate since the limiter started
+    /// falls to `bytes_per_second`. A `bytes_per_second` below 1 is treated as 1.
     pub(crate) fn ready_at(&self, bytes_per_second: f64) -> Instant {
         self.ready_at_capped(bytes_per_second, MAX_DELAY)
     }
 
-    /// Like [`RateLimiter::ready_at`], but at most `max_delay` after the start time.
+    /// Returns when the caller may transfer more data, like [`RateLimiter::ready_at`], but no later than `max_delay`
+    /// after the limiter started.
     pub(crate) fn ready_at_capped(&self, bytes_per_second: f64, max_delay: Duration) -> Instant {
         let delay = Duration::try_from_secs_f64(self.total_bytes as f64 / bytes_per_second.max(1.0));
         self.start + delay.unwrap_or(MAX_DELAY).min(max_delay)

@@ -1,8 +1,8 @@
-//! A core's io_uring: submission, completion, and ownership of the memory that the kernel accesses in between.
+//! A core's io_uring: submits operations, reaps their completions, and keeps their buffers alive in between.
 //!
 //! Invariants:
-//! - An operation's slot owns all memory that the operation points to, from queueing until its completion is reaped,
-//!   even if its future is dropped.
+//! - The ring owns all memory that an operation points to, from queueing until its completion is reaped, even if the
+//!   operation's future is dropped.
 //! - The number of operations in the kernel never exceeds the size of the completion queue. The excess waits in a
 //!   backlog.
 //! - Network operations, which may wait for a peer indefinitely, always leave capacity for other operations.
@@ -33,10 +33,11 @@ use op::{Kind, Op};
 
 /// The `user_data` of completions that are ignored: cancellations and timer updates.
 const IGNORED: u64 = u64::MAX;
-/// The `user_data` of the ring's single timer.
+/// The io_uring `user_data` value that identifies the timeout operation. Each ring has only one, which serves as its
+/// timer.
 const TIMER: u64 = u64::MAX - 1;
-/// Completion queue entries reserved for cancellations and the timer, so that pending network operations cannot block
-/// their own cancellation.
+/// Number of io_uring completion queue entries reserved for cancellation and timer requests. Without them, pending
+/// network operations could use up all entries, leaving no way to cancel them.
 const RESERVED_CONTROL_ENTRIES: usize = 64;
 /// Maximum number of kernel worker threads per io_uring: first for work that takes bounded time (file I/O), then for
 /// work that may wait indefinitely (sockets).
@@ -49,7 +50,8 @@ enum Slot {
         op: Op,
         waker: Option<Waker>,
     },
-    /// The operation is queued or in flight, but its future was dropped. The slot is freed on completion.
+    /// An operation that is still queued or in flight, but whose future was dropped. It is kept until it completes,
+    /// because the kernel may still use its buffers.
     Abandoned(Op),
     Done {
         op: Op,
@@ -62,32 +64,35 @@ struct Inner {
     supports_truncate: bool,
     slots: Vec<Slot>,
     free: Vec<usize>,
-    /// Backlog and in-flight count for each [`Kind`] of operation.
+    /// For each [`Kind`] of operation, how many are in flight and which are still waiting to be submitted.
     kinds: [KindQueue; 3],
     control: VecDeque<squeue::Entry>,
-    /// Submissions handed to the queue and not yet completed.
+    /// Number of operations that have been pushed to the io_uring submission queue and have not yet completed.
     in_flight: usize,
     timespec: Box<Timespec>,
-    /// The monotonic time in nanoseconds at which the timer fires.
+    /// When the pending io_uring timeout fires, in monotonic nanoseconds, or `None` if there is none.
     armed: Option<u64>,
-    /// Wakers of completed operations. Stored here to reuse the allocation.
+    /// Scratch list of the wakers of tasks whose operations have just completed. It is a field so that its allocation
+    /// is reused.
     woken: Vec<Waker>,
     #[cfg(feature = "faults")]
     faults: faults::Faults,
-    /// Completions delayed by fault injection, as (due time, slot, result).
+    /// io_uring completions that fault injection is holding back. Each entry has the time at which to deliver it, the
+    /// operation's index and its result.
     #[cfg(feature = "faults")]
     delayed: Vec<(u64, usize, i32)>,
 }
 
-/// The backlog and in-flight limit for one kind of operation.
+/// Limits how many io_uring operations of one kind, such as socket receives, are in flight, and queues the excess.
 struct KindQueue {
-    /// Submissions that are waiting for ring capacity, oldest first.
+    /// Operations that cannot be submitted to io_uring yet because too many are queued or in flight, oldest first.
     backlog: VecDeque<squeue::Entry>,
     in_flight: usize,
     limit: usize,
 }
 
-/// Returns the in-flight limit for `kind`, given a completion queue with `completions` entries.
+/// Returns how many io_uring operations of `kind` may be in flight at once, given a completion queue with `completions`
+/// entries.
 fn max_in_flight(kind: Kind, completions: usize) -> usize {
     let entries = completions.saturating_sub(RESERVED_CONTROL_ENTRIES);
     match kind {
@@ -108,7 +113,7 @@ pub(super) struct DriveOutcome {
     pub(super) unsubmitted: bool,
 }
 
-/// A handle to the ring of this thread; clones share it.
+/// A handle to this thread's io_uring instance. Clones refer to the same instance.
 #[derive(Clone)]
 pub(super) struct Ring(Rc<RefCell<Option<Inner>>>);
 
@@ -163,8 +168,8 @@ impl Ring {
         self.0.borrow().as_ref().is_some_and(|inner| inner.supports_truncate)
     }
 
-    /// Queues `op` for submission by the next `drive` call. The returned future yields the kernel's result together
-    /// with `op`.
+    /// Queues `op`, which the next `drive` call submits to the kernel. The returned future resolves to the kernel's
+    /// result and hands back `op` with its buffers.
     pub(super) fn start(&self, op: Op) -> Operation {
         let mut inner = self.0.borrow_mut();
         let state = match inner.as_mut() {
@@ -174,8 +179,8 @@ impl Ring {
         Operation { ring: self.clone(), state }
     }
 
-    /// Submits queued operations, reaps completions and wakes the waiting tasks. Enters the kernel only if there is
-    /// work to do or `enter` is set.
+    /// Submits queued operations, reaps completions and wakes the waiting tasks. The `io_uring_enter` system call is
+    /// skipped if there is nothing to do, unless `enter` is true.
     pub(super) fn drive(&self, enter: bool) -> DriveOutcome {
         let (drive, mut woken) = {
             let mut inner = self.0.borrow_mut();
@@ -198,7 +203,8 @@ impl Ring {
         }
     }
 
-    /// Arms the timer so that a completion arrives no later than monotonic time `deadline_ns`.
+    /// Sets an io_uring timeout, so that a thread waiting for completions wakes up no later than monotonic time
+    /// `deadline_ns`.
     pub(super) fn arm_timer(&self, deadline_ns: u64) {
         if let Some(inner) = self.0.borrow_mut().as_mut() {
             inner.arm_timer(deadline_ns);
@@ -303,14 +309,15 @@ impl Inner {
         index
     }
 
-    /// Removes and returns the state of the operation at `index` in the operation table. The caller must then store a
-    /// new state there or add `index` to the free list.
+    /// Takes the entry at `index` out of the table that tracks the ring's operations. The caller must then either store
+    /// a new entry there or add `index` to the list of free indexes.
     fn take(&mut self, index: usize) -> Slot {
         std::mem::replace(&mut self.slots[index], Slot::Free)
     }
 
-    /// Pushes `entry` to the submission queue. Returns false if that queue is full, or if no more than `spare`
-    /// completion queue entries are free.
+    /// Pushes `entry` to the io_uring submission queue. Returns false, without pushing, in either of these cases:
+    /// - The submission queue is full.
+    /// - Fewer than `spare` completion queue entries would remain free. Each operation in flight counts as using one.
     fn push(&mut self, entry: &squeue::Entry, spare: usize) -> bool {
         if self.in_flight + spare >= self.ring.params().cq_entries() as usize {
             return false;
@@ -322,7 +329,8 @@ impl Inner {
         pushed
     }
 
-    /// Like [`Inner::push`], but also enforces the in-flight limit of `kind`.
+    /// Pushes `entry` to the submission queue like [`Inner::push`]. Also returns false if the maximum number of
+    /// operations of this `kind` is already in flight.
     fn push_limited(&mut self, kind: usize, entry: &squeue::Entry) -> bool {
         let pushed = self.kinds[kind].in_flight < self.kinds[kind].limit && self.push(entry, RESERVED_CONTROL_ENTRIES);
         self.kinds[kind].in_flight += usize::from(pushed);
@@ -372,7 +380,7 @@ impl Inner {
         drive
     }
 
-    /// Returns true if the ring now has capacity for a backlogged submission.
+    /// Returns true if an operation that had to wait because the io_uring was at capacity can now be submitted.
     fn can_submit_backlog(&mut self) -> bool {
         let entries = self.ring.params().cq_entries() as usize;
         let control = !self.control.is_empty() && self.in_flight < entries;
@@ -385,8 +393,10 @@ impl Inner {
         submission.taskrun() || submission.cq_overflow()
     }
 
-    /// Enters the kernel if there are submissions or deferred completions. Returns the number of entries submitted, and
-    /// whether the kernel temporarily rejected any.
+    /// Calls `io_uring_enter` to submit queued entries and collect completions. Skips the call if there are neither,
+    /// unless `force` is true.
+    ///
+    /// Returns the number of entries submitted, and whether the kernel temporarily rejected any.
     fn enter(&mut self, force: bool) -> (usize, bool) {
         let queued = self.ring.submission().len();
         if queued == 0 && !force && !self.kernel_has_completions() {
@@ -489,7 +499,8 @@ impl Inner {
         }
     }
 
-    /// Reports the delayed completions that are due, and arms the timer for the rest.
+    /// Delivers the completions that fault injection held back and whose delay has now passed. Sets a timer for the
+    /// next one.
     #[cfg(feature = "faults")]
     fn release_delayed(&mut self) {
         let now = system::monotonic_ns();
@@ -503,9 +514,10 @@ impl Inner {
         }
     }
 
-    /// Cleans up after the future of the operation at `index` was dropped. If the kernel may already be running the
-    /// operation, its buffers are kept until it completes. If the operation is still waiting for ring capacity, it is
-    /// returned for the caller to drop.
+    /// Cleans up after the future of the io_uring operation at `index` was dropped.
+    ///
+    /// If the operation has not reached the submission queue yet, returns it for the caller to drop. Otherwise returns
+    /// `None`; its buffers are kept until it completes, because the kernel may be using them.
     fn abandon(&mut self, index: usize) -> Option<Op> {
         match self.take(index) {
             Slot::Done { op, result } => {
@@ -549,7 +561,8 @@ impl Inner {
         self.push_control(entry);
     }
 
-    /// Cancels the timer and all operations that might never complete. File operations run to completion.
+    /// Cancels the ring's timer and all operations that could wait forever, such as socket receives. File operations
+    /// are left to complete.
     fn cancel_waiting(&mut self) {
         for index in 0..self.slots.len() {
             let (Slot::Waiting { op, .. } | Slot::Abandoned(op)) = &self.slots[index] else { continue };

@@ -25,11 +25,13 @@ const RECORD_OVERHEAD: usize = 29;
 const READ_BYTES: std::ops::RangeInclusive<usize> = 2 << 10..=256 << 10;
 /// Maximum number of bytes encrypted and written between two yields.
 const MAX_ENCRYPT_BYTES: usize = 256 << 10;
-/// Maximum ciphertext accepted after the handshake without yielding any plaintext: enough for one record plus session
-/// tickets. rustls itself would buffer up to 64 KiB of a message.
+/// Maximum bytes that a TLS peer may send in a row, after the handshake, that decrypt to no application data.
+///
+/// This is enough for one TLS record plus session tickets. Without the limit, rustls would buffer up to 64 KiB of an
+/// incomplete message.
 const MAX_BYTES_WITHOUT_PLAINTEXT: usize = RECORD_BYTES + (8 << 10);
-/// Maximum number of buffers passed to rustls in one call. A fetch response can have many, because each partition adds
-/// two.
+/// Maximum number of buffers passed to rustls in one vectored write. A Fetch response can consist of many buffers: two
+/// for each partition.
 const MAX_SLICES: usize = 1024;
 
 /// The TLS state of one end of a connection.
@@ -61,7 +63,8 @@ impl Session {
         Session { tls: tls.into(), ciphertext, bytes_without_plaintext, is_writing, written }
     }
 
-    /// Splits an idle session into its rustls state and buffered ciphertext, for moving to another core.
+    /// Takes an idle TLS session apart so that the connection can move to another core. Returns the rustls state and
+    /// the received ciphertext that rustls has not yet seen.
     pub(super) fn into_parts(self) -> (Connection, BytesMut) {
         (self.tls.into_inner(), self.ciphertext.into_inner())
     }
@@ -74,8 +77,8 @@ impl Session {
         inspect(&self.tls.borrow())
     }
 
-    /// Returns an upper bound on the unread bytes in the session. It allows for one decrypted and one partial record
-    /// inside rustls.
+    /// Returns an upper bound on the bytes that the TLS session has received but the caller has not read. It assumes
+    /// that rustls holds two TLS records internally: one decrypted and one partly received.
     pub(super) fn unread_bytes(&self) -> usize {
         self.ciphertext.borrow().len() + 2 * RECORD_BYTES
     }
@@ -156,7 +159,8 @@ impl Session {
         socket.write(vec![self.take_records()?]).await
     }
 
-    /// Reads ciphertext from the socket, into a buffer sized for `capacity` bytes of plaintext.
+    /// Reads ciphertext from the socket into the session's buffer, and returns the byte count. The read is sized to
+    /// yield about `capacity` bytes after decryption.
     async fn receive(&self, socket: &Socket, capacity: usize) -> io::Result<usize> {
         assert!(self.ciphertext.take().is_empty(), "buffered ciphertext must be consumed before more is read");
         let size = ciphertext_size(capacity).clamp(*READ_BYTES.start(), *READ_BYTES.end());

@@ -110,7 +110,8 @@ impl RandomNumbers {
 /// locks.
 #[derive(Default)]
 struct Tasks {
-    /// Task handles by slot. A slot is `None` while its task is being spawned and after the task has finished.
+    /// The handles of the core's unfinished tasks. An entry is `None` while its task is being spawned and after the
+    /// task has finished.
     slots: RefCell<Vec<Option<Task<()>>>>,
     free: RefCell<Vec<usize>>,
     /// Number of task futures that have not been dropped yet.
@@ -132,7 +133,8 @@ impl Tasks {
     }
 }
 
-/// Keeps a task in the core's table of unfinished tasks, and removes it when dropped.
+/// A guard that unregisters a task from its core when dropped. The core tracks its unfinished tasks so that it can drop
+/// them at shutdown.
 struct TaskGuard {
     core: Rc<Core>,
     slot: usize,
@@ -151,14 +153,17 @@ impl Drop for TaskGuard {
     }
 }
 
-/// Wraps a task's future to count its polls. The future is boxed because each enclosing async block would double its
-/// size.
+/// Wraps a task's future to count how often it is polled. The core uses the count to tell whether it is idle.
+///
+/// The future is boxed to save memory: stored inline, its size would double with each async block that wraps it.
 struct CountedTask {
     core: Rc<Core>,
     /// The wrapped future, or `None` once it has completed.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    /// Keeps the task in the core's table of unfinished tasks. Must be dropped after the future and during the final
-    /// poll; otherwise glommio does not free the task.
+    /// The guard that keeps this task registered with its core as unfinished. `None` once the task has completed.
+    ///
+    /// It must be dropped in the task's final poll, after the future. Otherwise the glommio executor does not free the
+    /// task.
     alive: Option<TaskGuard>,
 }
 
@@ -184,7 +189,8 @@ impl Future for CountedTask {
 }
 
 impl Core {
-    /// Queues `op` for submission in the reactor's next iteration.
+    /// Queues `op` on this core's io_uring and returns a future for its result. The next iteration of the I/O event
+    /// loop submits it to the kernel.
     fn start(&self, op: Op) -> Operation {
         self.ring.start(op)
     }
@@ -325,7 +331,8 @@ impl UringIo {
         net::adopt(&self.0, stream)
     }
 
-    /// Makes the message that this core has queued in `inbox` visible to core `to`, and wakes the receiving task.
+    /// Delivers an inter-core message to core `to` and wakes the receiving task. The caller has already queued the
+    /// message in `inbox`, where it stays hidden from the receiver until this call.
     pub(super) fn deliver(&self, to: usize, inbox: Arc<dyn AnyInbox>) {
         let Some(waker) = inbox.deliver_from(self.0.index) else { return };
         if to == self.0.index {

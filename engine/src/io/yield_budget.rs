@@ -11,9 +11,11 @@ use std::time::Duration;
 use super::local::FifoLock;
 use super::{Instant, Io};
 
-/// How much work a task may do before it yields, in cost units. One unit is about a microsecond: handling one item, or
-/// [`BYTES_PER_COST`] bytes. Other tasks therefore wait about a millisecond, which is short compared to a disk flush,
-/// while the overhead of yielding stays negligible.
+/// How much work a task may do before it yields, in estimated microseconds. Handling one item of a request, or
+/// [`BYTES_PER_COST`] bytes, counts as one microsecond.
+///
+/// Other tasks therefore wait about a millisecond. That is short compared to a disk flush, yet long enough to make the
+/// overhead of yielding negligible.
 pub const TIME_SLICE: usize = 1000;
 
 /// Bytes of records that can be validated or decompressed per cost unit (about a microsecond).
@@ -22,8 +24,9 @@ pub const BYTES_PER_COST: usize = 512;
 /// Bytes that can be copied per cost unit (about a microsecond).
 pub const BYTES_COPIED_PER_COST: usize = 4096;
 
-/// After running for more than a time slice (about 1 ms) without yielding, a task sleeps this many times as long as it
-/// ran. This leaves CPU time for other tasks even if several clients request such work at once.
+/// The ratio of sleep time to run time for a task that ran for more than about 1 ms without yielding. For example, a
+/// task that ran for 2 ms then sleeps for 8 ms. This leaves CPU time for other tasks even if several clients send
+/// expensive requests at once.
 const LONG_STEP_SLEEP_FACTOR: u32 = 4;
 
 /// Tracks how much of its time slice a task has used, and yields when the slice is exhausted. The default value never
@@ -41,13 +44,16 @@ impl YieldBudget {
         YieldBudget { io: Some(io.clone()), time_slice: TIME_SLICE, spent: Cell::new(0) }
     }
 
-    /// Creates a budget that yields ten times as often as usual, for work that runs for minutes. Each time a request's
-    /// task wakes up, it has to wait for that work to yield, so frequent yields keep request latency low.
+    /// Creates a budget that yields after about every 0.1 ms of work, instead of the usual 1 ms.
+    ///
+    /// Use it for work that runs for minutes. Requests on the same core can proceed only when that work yields, so
+    /// frequent yields keep their latency low.
     pub(crate) fn short(io: &Io) -> YieldBudget {
         YieldBudget { time_slice: TIME_SLICE / 10, ..YieldBudget::new(io) }
     }
 
-    /// Maps `items` to a vector, spending one cost unit per item.
+    /// Applies `make` to each item and collects the results, periodically yielding to other tasks. Each item counts as
+    /// about a microsecond of work.
     pub async fn map<T, U>(&self, items: impl IntoIterator<Item = T>, mut make: impl FnMut(T) -> U) -> Vec<U> {
         let items = items.into_iter();
         let mut results = Vec::with_capacity(items.size_hint().0);
@@ -77,8 +83,10 @@ impl YieldBudget {
     }
 }
 
-/// A [`YieldBudget`] for work whose duration depends on client input. It measures the time of each piece of work
-/// instead of estimating it, and limits the total time.
+/// Makes a long-running loop yield to other tasks regularly, and limits its total running time.
+///
+/// Unlike [`YieldBudget`], it measures the time of each iteration instead of estimating it. Use it when that time
+/// depends on client input.
 pub struct TimedYieldBudget {
     io: Io,
     yield_budget: YieldBudget,
@@ -87,22 +95,22 @@ pub struct TimedYieldBudget {
 }
 
 impl TimedYieldBudget {
-    /// Creates a budget that allows `max` time in total, and starts timing the first piece of work.
+    /// Creates a budget that lets a task work for `max` in total, and starts measuring its running time.
     pub fn new(io: &Io, max: Duration) -> TimedYieldBudget {
         TimedYieldBudget { io: io.clone(), yield_budget: YieldBudget::new(io), started: io.now(), remaining: max }
     }
 
-    /// Restarts the timing of the current piece of work, so that time spent waiting for something else does not count
-    /// against the budget.
+    /// Restarts the measurement of the task's running time from now. Call this after waiting for something, so that the
+    /// wait does not count against the time budget.
     pub fn restart_timer(&mut self) {
         self.started = self.io.now();
     }
 
-    /// Accounts for the piece of work done since the previous call, yielding if the time slice (about 1 ms) is used up.
-    /// Returns false once the total time limit is reached.
+    /// Charges the time since the previous call to the budget, and yields to other tasks after about every 1 ms of
+    /// work. Returns false once the total time limit is reached.
     ///
-    /// Sleeps instead of yielding if that piece alone exceeded a time slice. Most other requests need many polls to
-    /// finish, and with a plain yield each of those polls would wait behind another long piece.
+    /// If more than 1 ms has passed since the previous call, sleeps instead of yielding. A yield would give other
+    /// requests only one poll before the next long stretch of work, and most need many polls to finish.
     pub async fn next(&mut self) -> bool {
         let elapsed = self.io.now().since(self.started);
         self.remaining = self.remaining.saturating_sub(elapsed);
@@ -115,10 +123,11 @@ impl TimedYieldBudget {
     }
 }
 
-/// Limits uninterruptible work for unauthenticated peers (TLS handshakes) to a third of a core's time.
+/// Limits the CPU time spent on TLS handshakes with unauthenticated peers to a third of a core.
 ///
-/// Jobs run one at a time in arrival order, with a pause after each. During a burst of handshakes, other requests
-/// therefore wait only occasionally for one job, instead of waiting for all queued jobs before every poll.
+/// A handshake's computation cannot yield, so it blocks the core. These computations run one at a time in arrival
+/// order, with a pause after each. During a burst of handshakes, other requests thus wait occasionally for one of them,
+/// rather than repeatedly for all of them.
 pub struct CpuBudget {
     io: Io,
     queue: FifoLock,
@@ -131,7 +140,8 @@ impl CpuBudget {
         CpuBudget { io: io.clone(), queue: FifoLock::default(), available_at: Cell::default() }
     }
 
-    /// Runs `job` as soon as the budget allows, and returns its result.
+    /// Runs the CPU-intensive `job` and returns its result. First waits as long as needed to keep such jobs within a
+    /// third of the core's time.
     pub(super) async fn spend<T>(&self, job: impl FnOnce() -> T) -> T {
         let _guard = self.queue.lock().await;
         self.io.sleep_until(self.available_at.get()).await;

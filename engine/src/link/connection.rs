@@ -56,13 +56,13 @@ variants!(Channel { 1 => Metadata, 2 => Shards(route) });
 /// Identifies the shard (a core that serves partitions) at each end of an inter-node connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
-    /// Index of the shard that opened the connection.
+    /// Index of the shard (a core that serves partitions) that opened the connection.
     pub from: u32,
-    /// Number of shards on the initiating node.
+    /// Number of shards (cores that serve partitions) on the node that opened the connection.
     pub from_shards: u32,
-    /// Index of the destination shard.
+    /// Index of the shard (a core that serves partitions) that should receive the connection.
     pub to: u32,
-    /// Number of shards that the initiator expects the destination node to have.
+    /// Number of shards (cores that serve partitions) that the connecting node expects the destination node to have.
     pub to_shards: u32,
 }
 fields!(Route { from, from_shards, to, to_shards });

@@ -1,7 +1,8 @@
 //! The inter-node transport. Nodes exchange [`frame`]s over [`connection`]s, and a frame's body is a sequence of
-//! [`field`]s. [`peers`] manages the connections of the metadata core; shards manage their own.
+//! [`field`]s.
 //!
-//! The message types are defined by the replication and quorum modules.
+//! [`peers`] manages the connections for controller and metadata quorum traffic. The cores that serve partitions manage
+//! their own connections. The message types are defined by the replication and quorum modules.
 
 pub mod connection;
 pub mod eviction;

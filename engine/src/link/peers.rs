@@ -1,8 +1,8 @@
-//! The connections of the metadata core: one outbound connection to each node in its address book, plus inbound
-//! connections.
+//! A node's connections for controller and metadata quorum traffic: one outbound connection to each known node, plus
+//! inbound connections.
 //!
 //! Delivery is best-effort: messages may be lost and are not resent here. When a connection closes, the peer is probed
-//! by reconnecting, which detects a dead process long before its lease expires.
+//! by reconnecting. This detects a dead process long before its heartbeats time out.
 //!
 //! Invariant: regardless of the peer's behaviour, a connection buffers at most one inbound frame, and
 //! `MAX_QUEUED_BYTES` plus one frame outbound.
@@ -32,7 +32,8 @@ const MAX_CONNECTIONS_PER_PEER: usize = 2;
 /// Delay before retrying a refused connection. If the retry is refused too, the peer's process is considered dead.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Interval at which the accept loop checks whether evicted connections have closed.
+/// Polling interval of the accept loop while there are too many connections from unidentified peers. The loop evicts
+/// the excess, and waits for them to close before it accepts more.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 /// Minimum interval between warnings about peers that belong to another cluster or fail authentication.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -41,8 +42,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 pub enum Event<M> {
     /// A message, with its frame size in bytes, from a node that is in this cluster or not yet in any.
     Message(Sender, M, usize),
-    /// Every address of this node refused two consecutive connections, so its process is not running. Repeated while
-    /// the condition lasts.
+    /// The node with this id is not running: each of its addresses refused two connections in a row. The event repeats
+    /// while that lasts.
     Refused(i32),
     /// A connection that a shard on another node opened to a local shard.
     Stream(Sender, Route, Stream),
@@ -61,7 +62,8 @@ pub struct Peers<M> {
     accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
     deliver: Box<dyn Fn(Event<M>)>,
     next_warning: Cell<Instant>,
-    /// The last member of any cluster that connected to this node; see [`Peers::last_inbound_peer`].
+    /// The last peer that connected to this node, ignoring peers that have not joined any cluster. See
+    /// [`Peers::last_inbound_peer`].
     last_inbound_peer: Cell<Option<Sender>>,
 }
 
@@ -117,8 +119,11 @@ impl<M: Field + 'static> Peers<M> {
         self.identity.set(identity);
     }
 
-    /// Returns the last member of any cluster that opened a metadata connection addressed to this node's id. A node
-    /// with an empty disk uses this to detect that it already belongs to a cluster.
+    /// Returns the last peer that opened a metadata connection to this node, if any. Peers that have not joined any
+    /// cluster are ignored.
+    ///
+    /// Such a connection is addressed to this node's id. It therefore tells a node with an empty disk that it already
+    /// belongs to a cluster.
     pub fn last_inbound_peer(&self) -> Option<Sender> {
         self.last_inbound_peer.get()
     }
@@ -269,8 +274,11 @@ impl<M: Field + 'static> Peers<M> {
         }
     }
 
-    /// Authenticates an inbound connection and serves its metadata traffic until it fails. A connection for partition
-    /// traffic returns `Ok` instead, so that the caller can hand it to the right core.
+    /// Authenticates an inbound connection, then handles it according to its kind:
+    ///
+    /// - Metadata traffic is served here until the connection fails.
+    /// - For partition traffic, returns the sender and route at once, so that the caller can hand the connection to the
+    ///   right core.
     async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<(Sender, Route)> {
         let (io, stream) = (&self.io, &accepted.stream);
         connection::with_timeout(io, LINK_TIMEOUT, trust::authenticate(stream))

@@ -1,39 +1,42 @@
-//! The wait queue of one memory class.
+//! The queue of tasks that are waiting to reserve memory in one category of the memory budget.
 //!
-//! Waiters that already hold memory come first, because others are waiting for that memory. Empty reservations follow.
-//! Each of the two groups is in arrival order.
+//! Tasks that already hold some memory are served first, because others are waiting for them to release it. Tasks that
+//! hold none come next. Each of the two groups is in arrival order.
 //!
-//! Invariant: exactly those waiters whose requests fit have been woken. Releasing memory therefore costs one pass over
-//! the queue instead of waking every waiter, and woken waiters do not race each other.
+//! Invariant: a task is woken if and only if its request fits. Releasing memory therefore costs one pass over the queue
+//! instead of waking every task, and woken tasks do not compete for the same memory.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::task::Waker;
 
-/// A waiter's request for memory.
+/// A waiting task's request to grow its memory reservation.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MemoryRequest {
-    /// Bytes that the waiter's reservation already holds.
+    /// The bytes that the waiting task has already reserved.
     pub(super) held: usize,
-    /// Additional bytes requested.
+    /// The bytes that the waiting task wants to add to its reservation.
     pub(super) more: usize,
-    /// True if the waiter may also proceed by exceeding the memory limit, which one reservation at a time is allowed to
-    /// do.
+    /// True if the request may be granted even though it exceeds the memory limit. One reservation at a time may exceed
+    /// it, so that tasks waiting for each other's memory cannot deadlock.
     pub(super) may_overdraw: bool,
 }
 
-/// A working copy of one memory category's limit and usage, used to decide which waiters can be given memory.
+/// A temporary copy of one memory category's limit and usage. The wait queue adds requests to it one by one, to decide
+/// which waiting tasks can be given memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Capacity {
     pub(super) limit: usize,
     pub(super) used: usize,
-    /// True if at most one reservation holds memory in the class.
+    /// True if at most one reservation holds memory in this category. A sole reservation may grow beyond the category's
+    /// limit.
     pub(super) has_single_holder: bool,
     pub(super) overdraft_is_free: bool,
 }
 
 impl Capacity {
-    /// If `need` can be granted, counts its bytes as used and returns true.
+    /// Tries to grant the memory request `need` from this capacity. On success, counts its bytes as used and returns
+    /// true.
     fn take(&mut self, need: MemoryRequest) -> bool {
         let has_capacity =
             self.used.saturating_add(need.more) <= self.limit || self.has_single_holder && self.used == need.held;
@@ -51,7 +54,7 @@ impl Capacity {
     }
 }
 
-/// A waiter's sort key in the queue. Smaller keys are served first.
+/// Identifies a task in the queue of tasks waiting for memory, and determines its order. Smaller keys are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WaiterKey {
     is_newcomer: bool,
@@ -60,12 +63,12 @@ pub(super) struct WaiterKey {
 
 struct Waiter {
     need: MemoryRequest,
-    /// True if memory has been offered to this waiter and not claimed yet.
+    /// True if the task has been woken because its memory request fits, but has not reserved the memory yet.
     is_granted: bool,
     waker: Option<Waker>,
 }
 
-/// The reservations waiting for memory in one class, in priority order.
+/// The tasks waiting to reserve memory in one category of the memory budget, in priority order.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     waiting: RefCell<BTreeMap<WaiterKey, Waiter>>,
@@ -77,7 +80,7 @@ impl WaitQueue {
         self.waiting.borrow().is_empty()
     }
 
-    /// Adds a waiter and returns its key.
+    /// Queues a task's request for memory. Returns the key that identifies it in the queue.
     pub(super) fn push(&self, need: MemoryRequest) -> WaiterKey {
         let key = WaiterKey { is_newcomer: need.held == 0, number: self.next_number.get() };
         self.next_number.set(key.number + 1);
@@ -85,13 +88,15 @@ impl WaitQueue {
         key
     }
 
-    /// Returns true if memory has been offered to the waiter at `key`.
+    /// Returns true if the waiting task `key` has been selected to receive memory and may now try to reserve it.
     pub(super) fn is_granted(&self, key: WaiterKey) -> bool {
         self.waiting.borrow().get(&key).is_some_and(|waiting| waiting.is_granted)
     }
 
-    /// Puts a waiter back to sleep with `waker`. Returns true if it had been offered memory that it could not claim;
-    /// that offer is withdrawn.
+    /// Registers `waker` to be woken when memory is available for the waiting task `key`.
+    ///
+    /// Returns true if the task had already been selected to receive memory but failed to reserve it. That selection is
+    /// cancelled.
     pub(super) fn wait(&self, key: WaiterKey, waker: &Waker) -> bool {
         let mut waiting = self.waiting.borrow_mut();
         let waiting = waiting.get_mut(&key).expect("a task waiting for memory is missing from the wait queue");
@@ -99,13 +104,13 @@ impl WaitQueue {
         std::mem::take(&mut waiting.is_granted)
     }
 
-    /// Removes a waiter. Returns true if memory had been offered to it.
+    /// Removes the task `key` from the queue. Returns true if it had already been selected to receive memory.
     pub(super) fn remove(&self, key: WaiterKey) -> bool {
         self.waiting.borrow_mut().remove(&key).is_some_and(|waiting| waiting.is_granted)
     }
 
-    /// Offers memory to the waiters whose requests fit in `capacity`, and wakes them. An earlier offer to a waiter that
-    /// has not run yet stays valid.
+    /// Selects the waiting tasks whose memory requests fit in `capacity`, and wakes them so that they can reserve it. A
+    /// task that was selected earlier but has not run yet stays selected.
     pub(super) fn wake(&self, mut capacity: Capacity) {
         let mut woken = Vec::new();
         for waiting in self.waiting.borrow_mut().values_mut() {

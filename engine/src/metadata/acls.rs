@@ -16,7 +16,7 @@ pub(crate) const WILDCARD: &str = "*";
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// The wildcard principal, which matches every user.
 pub(crate) const ANY_USER: &str = "User:*";
-/// Up to this many rules, a linear scan is faster than a lookup by principal.
+/// The largest set of ACL rules that is searched linearly. Up to this size, that is faster than a lookup by principal.
 const MAX_LINEAR_SCAN_RULES: usize = 8;
 
 /// Declares an enum whose discriminants are Kafka's wire codes, with conversions in both directions.
@@ -193,7 +193,8 @@ static EVERY_ACL: AclFilter = AclFilter {
 };
 
 impl AclFilter {
-    /// Returns the filter's name if only patterns with exactly that name can match.
+    /// Returns the resource name that an ACL must have to match this filter. Returns `None` if the filter has no name,
+    /// or if it also matches wildcards and prefixes of its name.
     pub(crate) fn exact_name(&self) -> Option<&String> {
         self.name.as_ref().filter(|_| self.pattern != PatternFilter::Match)
     }
@@ -401,7 +402,7 @@ fn evaluate(rules: &BTreeSet<AclRule>, subject: Subject<'_>, operation: Operatio
     of_subject.filter(applies).map(|rule| rule.permission).min()
 }
 
-/// Returns one principal's rules by range lookup. They are adjacent in sort order.
+/// Returns the ACL rules for `principal`. `rules` is sorted by principal, so a range lookup finds them.
 fn rules_of<'r>(rules: &'r BTreeSet<AclRule>, principal: &'r str) -> impl Iterator<Item = &'r AclRule> {
     let first = AclRule {
         principal: principal.to_owned(),

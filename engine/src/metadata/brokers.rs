@@ -27,8 +27,9 @@ pub struct NodeInfo {
     pub features: BTreeMap<String, RangeInclusive<i16>>,
     /// The node's controller endpoint for clients, if it has one.
     pub controller_endpoint: Option<Endpoint>,
-    /// Detects a disk that was restored from an older copy. A running broker keeps increasing a counter on its disk and
-    /// reports it here, so a disk that holds a lower value than this one is out of date.
+    /// A counter used to detect that the broker's disk was restored from an older copy. A running broker periodically
+    /// increments the counter on its disk and reports it here. A disk with a lower value than this is therefore out of
+    /// date.
     pub disk_generation: u64,
     /// The minimum ISR sizes in the node's static configuration, by setting name.
     pub static_min_isr: BTreeMap<String, i16>,
@@ -108,9 +109,11 @@ impl Broker {
 pub struct BrokerStatus {
     /// The reason why the broker is fenced, or `None`. A fenced broker cannot be elected or join an ISR.
     pub fence: Option<FenceReason>,
-    /// Whether the broker turned out to be alive although its ports refused connections, for example because of a
-    /// firewall. If so, the controller ignores refused connections until the broker restarts, and detects its failure
-    /// only by missed heartbeats.
+    /// True if the broker turned out to be alive although its ports refused connections, for example because of a
+    /// firewall.
+    ///
+    /// The controller normally takes refused connections as a sign that a broker has failed. For this broker it relies
+    /// only on missed heartbeats, until the broker restarts.
     pub survived_connection_refused: bool,
 }
 
@@ -123,7 +126,7 @@ pub enum FenceReason {
     Unresponsive = 2,
     /// The broker's ports refuse connections.
     ConnectionRefused = 3,
-    /// A new process has taken over the broker's data directory.
+    /// The broker has restarted: a new process now uses its data directory.
     Restarted = 4,
     /// The broker is in controlled shutdown.
     Stopping = 5,

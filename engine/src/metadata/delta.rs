@@ -15,7 +15,8 @@ pub struct MetadataDelta {
     pub topics: BTreeSet<Uuid>,
     /// Whether broker configs changed, which may change the effective configs of topics.
     pub has_broker_configs: bool,
-    /// Whether a broker's registration or fencing changed. Leaders need to know even if no partition changed.
+    /// Whether any broker's registration or fenced status changed. Partition leaders must be told of this even if no
+    /// partition changed.
     pub has_brokers: bool,
     /// The ids of the groups whose configs changed.
     pub groups: BTreeSet<String>,

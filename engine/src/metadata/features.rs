@@ -1,7 +1,7 @@
-//! Cluster features (KIP-584): the levels that this build supports and the finalized levels.
+//! Cluster features (KIP-584): the levels that this build supports, and the levels finalized for the cluster.
 //!
-//! A feature is added to the table only when all its APIs are implemented, because clients choose their protocol by it.
-//! A new cluster starts at the table's initial levels, and UpdateFeatures changes them.
+//! A feature is listed here only when all its APIs are implemented, because clients choose their protocol by the
+//! advertised features. Each feature has an initial level for new clusters, which UpdateFeatures can change.
 
 use super::brokers::{Endpoint, NodeInfo};
 use super::image::MetadataImage;
@@ -27,7 +27,7 @@ pub const GROUP_VERSION: &str = "group.version";
 /// The feature that enables share groups (KIP-932) at level 1.
 pub(crate) const SHARE_VERSION: &str = "share.version";
 
-/// A feature and its levels.
+/// A versioned cluster feature (KIP-584), with the levels that this build supports and the level of a new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Feature {
     /// The feature's name in Kafka.

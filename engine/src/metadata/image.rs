@@ -23,12 +23,14 @@ use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
 use crate::protocol::Uuid;
 
-/// How many ids of recently deleted topics are remembered. A broker uses them to recognize directories that it did not
-/// finish removing before a crash, so the limit is larger than the number of topics deleted at once.
+/// The maximum number of recently deleted topic ids kept in the metadata. After a crash, a broker uses them to
+/// recognize directories that it had not finished removing. The limit must therefore exceed the number of topics
+/// deleted at one time.
 const MAX_DELETED_TOPIC_IDS: usize = 10_000;
 
 /// Estimated memory overhead of one stored config, ACL, quota or credential, in bytes, excluding its names and value.
-/// It is an average, because a resource's first entry allocates a map that later entries share.
+/// This is an average. For example, a topic's first config costs more than later ones, because it allocates the map
+/// that holds them.
 const SETTING_BYTES: usize = 500;
 
 /// The cluster's metadata at one offset of the metadata log.
@@ -47,8 +49,8 @@ pub struct MetadataImage {
     pub deleted: Arc<VecDeque<Uuid>>,
     /// Topic ids by topic name.
     pub names: Map<String, Uuid>,
-    /// An index for detecting name collisions: (name with '.' replaced by '_', actual name) for each topic name that
-    /// contains either character.
+    /// An index for finding topic names that collide in metrics, where '.' and '_' are equivalent. It lists each topic
+    /// whose name contains either character. The key is the name with '.' replaced by '_', followed by the actual name.
     metric_names: Map<(String, String), ()>,
     /// The brokers by id.
     pub brokers: BTreeMap<i32, Arc<Broker>>,
@@ -191,8 +193,8 @@ pub enum ApplyError {
         /// The partition index in the record.
         partition: i32,
     },
-    /// The record has an invalid retention or cleanup config. Falling back to the default, as for other invalid
-    /// configs, could delete data that should be kept.
+    /// The metadata record sets a retention or cleanup config to an invalid value. Other invalid configs fall back to
+    /// their default, but here the default could delete data that should be kept.
     #[error("metadata record has an invalid config: {0}")]
     InvalidConfig(String),
 }
@@ -209,7 +211,8 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// Returns the current memory use, in bytes, of the settings that `record` sets or removes.
+    /// Returns the estimated bytes that this image currently uses for the configs, ACL, quota or credential that
+    /// `record` modifies.
     fn bytes_of(&self, record: &MetadataRecord) -> usize {
         let bytes =
             |name: &str, value: Option<&String>| value.map_or(0, |value| SETTING_BYTES + name.len() + value.len());
@@ -335,7 +338,8 @@ impl MetadataImage {
         }
     }
 
-    /// Returns true if [`MetadataImage::deleted`] is below its size limit, and so lists every topic ever deleted.
+    /// Returns true if [`MetadataImage::deleted`] is certain to list every topic ever deleted. That holds until the
+    /// list reaches its size limit, after which old ids are dropped.
     pub(crate) fn knows_all_deletions(&self) -> bool {
         self.deleted.len() < MAX_DELETED_TOPIC_IDS
     }
@@ -542,8 +546,10 @@ fn broker_records(broker: Option<i32>, values: &BTreeMap<String, String>) -> imp
     })
 }
 
-/// Validates a config value from the log. An invalid value, such as one from another version, is treated as unset. For
-/// retention and cleanup configs it is an error instead, because the default could delete data.
+/// Validates a config value from the metadata log with `check`, and returns the value to apply.
+///
+/// An invalid value, such as one written by another Corelog version, yields `None`, so the default applies. For
+/// retention and cleanup configs it yields an error instead, because the default could delete data.
 fn validated<'v>(
     name: &str,
     value: Option<&'v str>,

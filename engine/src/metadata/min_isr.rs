@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use super::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS, Settings};
 use super::image::{MetadataImage, Topic};
 
-/// An internal feature, hidden from clients, that versions how `min.insync.replicas` is resolved. At level 1, every
-/// node also takes per-broker and static values into account.
+/// The name of an internal cluster feature that selects how `min.insync.replicas` is resolved. It is hidden from
+/// clients. At level 1, per-broker and static values apply in addition to topic and cluster-wide values.
 ///
-/// Builds without this feature stored a cluster-wide `min.insync.replicas=1` when they created a cluster. At level 1,
-/// such a value is known to be an operator's choice.
+/// Builds that predate the feature automatically stored a cluster-wide `min.insync.replicas=1` in each new cluster. At
+/// level 1, a stored value of 1 is known to have been set by an operator.
 pub(crate) const MIN_ISR_VERSION: &str = "corelog.min.isr.version";
 
 /// Internal topics, each with the static broker config that sets its minimum ISR size. That config takes precedence
@@ -54,19 +54,21 @@ impl MetadataImage {
         number(&topic.configs, MIN_INSYNC_REPLICAS).or_else(|| Some(self.inherited_min_isr(&topic.name)?.0))
     }
 
-    /// Returns the minimum ISR size that `topic` inherits from broker configs if it has no override, and where that
-    /// value is set.
+    /// Returns the minimum ISR size that `topic` inherits from broker configs, and the source of that value. Ignores
+    /// the topic's own override. Returns `None` if no broker config applies.
     pub(crate) fn inherited_min_isr(&self, topic: &str) -> Option<(usize, ConfigSource)> {
         let specific = INTERNAL_TOPIC_SETTINGS.iter().find(|(name, _)| *name == topic);
         specific.and_then(|(_, name)| self.broker_min_isr(name)).or_else(|| self.broker_min_isr(MIN_INSYNC_REPLICAS))
     }
 
-    /// Returns the value that the whole cluster uses for the minimum ISR config `name`, one of [`setting_names`]. Each
-    /// node's value follows Kafka's precedence (per-broker, cluster-level, static), and the highest across nodes wins.
-    /// Stopped nodes are included, so a node failure never lowers the minimum.
+    /// Returns the value that the whole cluster uses for the minimum ISR config `name`, and its source. `name` is one
+    /// of [`setting_names`]. Returns `None` if no configured value applies.
     ///
-    /// A value that lowers the minimum applies only once all brokers or all voters set the config. Otherwise a single
-    /// joining broker could weaken the durability of every topic.
+    /// Each node's value is resolved as in Kafka: per-broker, then cluster-wide, then static. The highest value across
+    /// nodes wins. Stopped nodes are included, so a node failure never lowers the minimum.
+    ///
+    /// A value below the default applies only once all brokers, or all quorum voters, set the config. Otherwise a
+    /// single joining broker could weaken the durability of every topic.
     pub(crate) fn broker_min_isr(&self, name: &str) -> Option<(usize, ConfigSource)> {
         let cluster = number(&self.cluster_configs, name).map(|value| (value, ConfigSource::DynamicDefaultBroker));
         if self.has_legacy_min_isr() {
@@ -88,9 +90,11 @@ impl MetadataImage {
         (is_unanimous || highest.0 >= if_unset).then_some(highest)
     }
 
-    /// Returns true if the cluster was created by a build without the [`MIN_ISR_VERSION`] feature and has not been
-    /// upgraded yet. Only topic and cluster-level values of `min.insync.replicas` then apply, because all nodes must
-    /// agree on the minimum and older builds ignore per-broker and static values.
+    /// Returns true if the cluster still uses the old rules for `min.insync.replicas`, which ignore per-broker and
+    /// static values.
+    ///
+    /// That is the case if it was created by a build without the [`MIN_ISR_VERSION`] feature and has not been upgraded
+    /// yet. Newer builds then follow the old rules too, because all nodes must agree on the minimum.
     pub(crate) fn has_legacy_min_isr(&self) -> bool {
         !self.cluster_id.is_empty() && !self.features.contains_key(MIN_ISR_VERSION)
     }

@@ -1,7 +1,8 @@
 //! A partition's replica and leader state, and the ISR changes that its leader can request.
 //!
-//! A replica is *electable* if it is in the ISR or the ELR. Invariant (replication S4): every electable replica has all
-//! committed records on stable storage.
+//! A replica is *electable* if it is in the ISR or among the eligible leader replicas (ELR, KIP-966). Invariant: every
+//! electable replica has all committed records on stable storage. The formal replication model checks this as property
+//! S4.
 
 use super::min_isr::default_min_isr;
 use crate::protocol::Uuid;
@@ -23,7 +24,8 @@ pub struct PartitionState {
     pub partition_epoch: i32,
     /// The ids of the brokers that host the partition, preferred leader first.
     pub replicas: Vec<i32>,
-    /// The in-sync replicas, all of which must have a record for it to commit. If all are fenced, they stay in the ISR.
+    /// The broker ids of the in-sync replicas. A record is committed only when all of them have it. If all these
+    /// brokers are fenced, they remain listed instead of leaving the ISR empty.
     pub isr: Vec<i32>,
     /// The eligible leader replicas (KIP-966): replicas outside the ISR that can still be elected safely. Since they
     /// left, the ISR has been too small to commit new records, so they have every committed record.
@@ -32,8 +34,10 @@ pub struct PartitionState {
     pub adding: Vec<i32>,
     /// The replicas to remove when the reassignment completes.
     pub removing: Vec<i32>,
-    /// The leader epoch of the last unclean election, or [`NO_EPOCH`]. Such an election can lose committed records, so
-    /// high watermarks from earlier epochs are invalid (rule R22 of the replication model).
+    /// The leader epoch of the last unclean election, or [`NO_EPOCH`] if there was none. Such an election can lose
+    /// committed records, so high watermarks from earlier epochs are invalid.
+    ///
+    /// The formal replication model states this as rule R22.
     pub unclean_epoch: i32,
     /// The previous leader while the partition has none, otherwise [`NO_LEADER`]. Informational only.
     pub last_known_leader: i32,
@@ -55,7 +59,8 @@ impl PartitionState {
         }
     }
 
-    /// A state without leader, epochs or replicas. Supplies the defaults of unset fields.
+    /// An empty partition state, with no leader, epochs or replicas. Used with struct update syntax to fill in the
+    /// remaining fields.
     pub(super) const UNASSIGNED: PartitionState = PartitionState {
         leader: NO_LEADER,
         leader_epoch: NO_EPOCH,
@@ -79,11 +84,12 @@ impl PartitionState {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 
-    /// Returns the smallest ISR size that can commit records, given the topic's configured `min.insync.replicas`.
+    /// Returns the smallest ISR size at which records can be committed, given the topic's configured
+    /// `min.insync.replicas`.
     ///
-    /// If that config is unset, the minimum is 2 for three or more replicas and 1 otherwise, not counting replicas that
-    /// a reassignment is still adding. Counting them would block writes to a partition growing from one replica to
-    /// three until a new replica had caught up.
+    /// If that config is unset, the minimum is 2 for a partition with three or more replicas, and 1 otherwise. Replicas
+    /// that a reassignment is still adding do not count. If they did, growing from one replica to three would block
+    /// writes until a new replica had caught up.
     pub fn effective_min_isr(&self, min_insync_replicas: Option<usize>) -> usize {
         let default = || default_min_isr(self.replicas.len().saturating_sub(self.adding.len()));
         min_insync_replicas.unwrap_or_else(default).min(self.replicas.len())
@@ -95,9 +101,13 @@ impl PartitionState {
 /// any of those.
 pub(crate) const UNSAFE_RECOVERY_EPOCH_BUMP: i32 = 1 << 20;
 
-/// A leader's request for a new ISR, like Kafka's AlterPartition. The controller accepts it only if its epochs are
-/// current (rule R9 of the replication model). A leader can therefore cancel all its earlier requests by requesting the
-/// current ISR, which advances the partition epoch.
+/// A leader's request for a new ISR, like Kafka's AlterPartition.
+///
+/// The controller accepts the request only if its leader epoch and partition epoch are current. The formal replication
+/// model states this as rule R9.
+///
+/// A leader can cancel its pending requests by requesting the unchanged ISR. That advances the partition epoch, which
+/// makes the other requests stale.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IsrChange {
     /// The broker id of the requesting leader.
@@ -106,15 +116,16 @@ pub struct IsrChange {
     pub leader_epoch: i32,
     /// The partition epoch that the request is based on.
     pub partition_epoch: i32,
-    /// The proposed members, as (broker id, id of the broker process that the leader saw in sync). The process id lets
-    /// the controller reject a broker that has restarted since (KIP-903).
+    /// The proposed ISR, as pairs of broker id and incarnation id. The incarnation id identifies the broker process
+    /// that the leader saw in sync. It lets the controller reject a broker that has restarted since (KIP-903).
     pub isr: Vec<(i32, Uuid)>,
 }
 
 impl IsrChange {
-    /// Returns the proposed new leader if this request is a leadership handover, which a leader signals by omitting
-    /// itself from `isr`. A leader that cannot write uses this to hand over to another ISR member, and the ISR stays
-    /// unchanged (rule R24 of the replication model).
+    /// Returns the broker that the leader wants to hand leadership to, or `None` if this is an ordinary ISR change.
+    ///
+    /// A leader that cannot write asks for a handover by omitting itself from `isr`. The first broker listed is the
+    /// proposed leader, and the actual ISR stays unchanged. The formal replication model states this as rule R24.
     pub fn successor(&self) -> Option<i32> {
         self.isr
             .first()

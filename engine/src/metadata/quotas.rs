@@ -120,7 +120,7 @@ pub fn matches(filter: &BTreeMap<EntityType, NameFilter>, strict: bool, entity: 
     (!strict || entity.len() == filter.len()) && filter.iter().all(is_wanted)
 }
 
-/// The quota that applies to a client: its limit, and how usage is grouped.
+/// The quota that applies to a client: its limit, and whether usage is tracked per user, per client id or both.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EffectiveQuota {
     /// The limit, in the unit of the quota key.
@@ -131,8 +131,10 @@ pub struct EffectiveQuota {
     pub per_client: bool,
 }
 
-/// Returns the quota `key` for a user and client id, with the precedence of Kafka's `ClientQuotaManager`. A named user
-/// beats the default user, which beats no user; ties are broken the same way by client id.
+/// Returns the quota of type `key` that applies to a user and client id, or `None` if there is none.
+///
+/// The most specific quota wins, as in Kafka's `ClientQuotaManager`. Quotas for this user come first, then those for
+/// the default user, then those that name no user. Within each group, the same order applies to the client id.
 pub fn effective_quota(quotas: &Quotas, user: &str, client_id: &str, key: &str) -> Option<EffectiveQuota> {
     if quotas.is_empty() {
         return None;

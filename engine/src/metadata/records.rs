@@ -142,8 +142,9 @@ pub enum MetadataRecord {
     NodeInfo {
         /// The node id.
         id: i32,
-        /// The node's supported features, controller endpoint, static minimum ISR sizes, and the counter that detects a
-        /// disk restored from a backup.
+        /// The information that the node reports about itself. It consists of its supported features, its controller
+        /// endpoint, the minimum ISR settings in its startup configuration, and a counter used to detect a disk
+        /// restored from a backup.
         node_info: NodeInfo,
     },
     /// Sets or removes a config of a group or a client metrics subscription.
@@ -419,7 +420,8 @@ impl MetadataRecord {
         }
     }
 
-    /// Decodes the fields written by [`MetadataRecord::encode_version_1`].
+    /// Completes this record by decoding from `body` the fields that format version 1 added. Returns `None` if they are
+    /// malformed. The inverse of [`MetadataRecord::encode_version_1`].
     fn with_version_1(mut self, body: &mut Bytes) -> Option<MetadataRecord> {
         match &mut self {
             MetadataRecord::Partition { state, .. } => {

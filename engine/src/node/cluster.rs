@@ -38,30 +38,34 @@ use crate::shard::Shard;
 
 /// Maximum time that a controlled shutdown waits for partition leadership to move to other brokers.
 const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of at-risk partitions listed in the shutdown warning.
+/// The maximum number of partitions named in the warning that stopping this broker will leave partitions under min ISR.
 const MAX_LISTED_PARTITIONS: usize = 10;
 
-/// Interval between checks that the cluster metadata has this node's current features, endpoint and static minimum ISR
-/// sizes.
+/// How often a node checks that the information about it in the cluster metadata is up to date. That covers its
+/// supported features, its endpoint and the minimum ISR settings in its startup configuration.
 const NODE_INFO_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a starting broker checks whether its static minimum ISR sizes have reached the metadata.
+/// The poll interval while a starting broker waits for its statically configured minimum ISR settings to appear in the
+/// cluster metadata.
 const MIN_ISR_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Time for the other nodes to start and publish their minimum ISR settings before this node compares them to its own.
+/// How long a broker waits after startup before warning that its minimum ISR settings are overridden. The effective
+/// values depend on all nodes, so the others need time to start and publish their settings.
 const MIN_ISR_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Interval between increments of the disk generation, a counter kept both on disk and in the cluster metadata to
 /// detect a disk restored from an older copy.
 const DISK_GENERATION_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Interval between updates of the cluster metrics. An update scans all partitions, counting every
-/// `PARTITIONS_PER_COST` of them as one unit of work in its [`YieldBudget`].
+/// Interval between updates of the cluster metrics.
+///
+/// An update scans all partitions, so it uses a [`YieldBudget`] to yield to other tasks periodically. Scanning
+/// `PARTITIONS_PER_COST` partitions uses one unit of that budget.
 const STATS_INTERVAL: Duration = Duration::from_millis(500);
 const PARTITIONS_PER_COST: usize = 16;
 
 /// A node's cluster membership and network settings.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// The initial controllers, as `HOST:PORT` by node id. They bootstrap the cluster; afterwards the list is only an
-    /// address hint.
+    /// The `HOST:PORT` addresses of the initial controllers, by node id. These nodes form the cluster's first quorum.
+    /// After that, the list serves only as a hint for where to reach the controllers.
     pub controllers: BTreeMap<i32, String>,
     /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
@@ -105,9 +109,11 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
     Ok((locks, directory))
 }
 
-/// Lists the logs that may have lost data according to startup recovery, for reporting to the controller. A replica
-/// that may be missing records at the end of its log loses its eligibility to become leader (replication model rule
-/// R14). A corrupt range inside the log does not by itself have that effect (R21).
+/// Lists the logs that may have lost data according to startup recovery, for reporting to the controller.
+///
+/// A replica that may be missing records at the end of its log loses its eligibility to become leader. Corruption in
+/// the middle of the log does not by itself have that effect. The formal replication model states these as rules R14
+/// and R21.
 fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64>) -> SuspectLogs {
     let logs_where = |predicate: fn(&RecoveredLog) -> bool| {
         recovered.logs.iter().filter(|(_, log)| predicate(log)).map(|(id, _)| *id).collect()
@@ -126,7 +132,8 @@ fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64
     }
 }
 
-/// Logs a warning if this node's static minimum ISR setting `name=value` does not apply to all topics.
+/// Logs a warning if the minimum ISR setting `name=value` from this node's startup configuration is not in effect for
+/// all topics. For example, a dynamic config, another node's value or a lower topic config can override it.
 fn warn_if_overridden(image: &MetadataImage, name: &str, value: i16) {
     let reason = match image.broker_min_isr(name) {
         Some((effective, _)) if usize::try_from(value) == Ok(effective) => None,
@@ -193,8 +200,10 @@ impl Core {
         Ok((member, joined.sender))
     }
 
-    /// Registers the broker with the controller, reporting the logs that may have lost data and those whose directories
-    /// are missing. Returns a metadata image at least as new as any that this disk has seen.
+    /// Registers the broker with the controller. The registration lists the logs that may have lost data, and those
+    /// whose directories are missing.
+    ///
+    /// Returns the cluster metadata. It is at least as new as any that an earlier run of the broker saw with this disk.
     pub(super) async fn register_broker(
         &self,
         member: &Member,
@@ -281,9 +290,12 @@ impl Core {
         .await
     }
 
-    /// Keeps this node's features, endpoint and static minimum ISR sizes up to date in the cluster metadata, once the
-    /// metadata lists the node. On a broker, also periodically increments the counter that detects a disk restored from
-    /// an older copy.
+    /// Task that keeps the information about this node up to date in the cluster metadata, once the node is listed
+    /// there. That covers its supported features, its endpoint and the minimum ISR settings in its startup
+    /// configuration.
+    ///
+    /// On a broker, the task also periodically increments a counter stored both on disk and in the metadata. A lower
+    /// value on disk reveals that the disk was restored from an older copy.
     async fn maintain_node_info(&self, member: &Member, disk: DiskGeneration) {
         let (config, id) = (self.config(), self.config().node_id);
         let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
@@ -373,8 +385,9 @@ impl Core {
         }
     }
 
-    /// Waits until the minimum ISR settings from this broker's static configuration are in the cluster metadata, so
-    /// that they apply from its first write. Warns about each setting that another value overrides.
+    /// Waits until the minimum ISR settings from this broker's startup configuration appear in the cluster metadata.
+    /// They take effect only then, and must apply from the broker's first write. Also schedules a warning for each
+    /// setting that another value overrides.
     async fn wait_for_static_min_isr(&self, member: &Member) {
         let (id, own) = (self.config().node_id, min_isr::static_values(&self.config().settings));
         if own.is_empty() || !self.config().is_broker() {
@@ -390,8 +403,8 @@ impl Core {
         });
     }
 
-    /// Reports to the controller that this broker is ready or stopping, and replies once that has taken effect (or,
-    /// when stopping, timed out).
+    /// Tells the controller that this broker is ready or is stopping. Once the change has taken effect, replies to
+    /// request `token` of core `from`. When stopping, it also replies if the controlled shutdown times out.
     pub(super) async fn change_broker_state(self, from: usize, token: u64, state: BrokerState) {
         let member = self.0.member.borrow().clone().expect("startup must have created the quorum member");
         match state {

@@ -25,7 +25,8 @@ fn partition_if_leader(core: &Core, topic: &Topic, partition: i32) -> Option<Par
     (state.leader == core.config().node_id).then_some(PartitionId { topic_id: topic.id, partition })
 }
 
-/// Creates the internal topic for `kind` if it does not exist. The inner error is the code to return to the client.
+/// Creates the internal topic for coordinators of this `kind`, such as `__consumer_offsets`, if it does not exist. The
+/// inner error is the code to return to the client. The outer error means that the node is shutting down.
 pub async fn ensure_topic(core: &Core, kind: CoordinatorKind) -> Result<Result<(), ErrorCode>, Stopping> {
     let image = core.image();
     if image.topic(kind.topic()).is_some() {
@@ -83,8 +84,8 @@ pub async fn ensure_topic(core: &Core, kind: CoordinatorKind) -> Result<Result<(
     })
 }
 
-/// Returns the internal topic partition that `key` hashes to, whichever broker leads it. `None` if the topic does not
-/// exist.
+/// Returns the partition of the coordinator's internal topic that `key`, such as a group id, hashes to. This broker
+/// need not be its leader. Returns `None` if the topic does not exist.
 pub fn partition_for_key(image: &MetadataImage, kind: CoordinatorKind, key: &str) -> Option<PartitionId> {
     let topic = image.topic(kind.topic())?;
     Some(PartitionId { topic_id: topic.id, partition: partition_of(key, topic.partitions.len()) })
@@ -97,10 +98,10 @@ pub fn leader(image: &MetadataImage, kind: CoordinatorKind, key: &str) -> Option
     (state.leader >= 0).then_some(state.leader)
 }
 
-/// Returns the internal topic partition for `key`, provided that this broker leads it.
+/// Returns the partition of the coordinator's internal topic that `key`, such as a group id, hashes to.
 ///
 /// # Errors
-/// `NOT_COORDINATOR` otherwise.
+/// `NOT_COORDINATOR` if this broker does not lead that partition.
 pub fn partition(core: &Core, kind: CoordinatorKind, key: &str) -> Result<PartitionId, ErrorCode> {
     let image = core.image();
     let topic = image.topic(kind.topic()).ok_or(ErrorCode::NotCoordinator)?;
@@ -108,7 +109,8 @@ pub fn partition(core: &Core, kind: CoordinatorKind, key: &str) -> Result<Partit
     partition_if_leader(core, topic, index).ok_or(ErrorCode::NotCoordinator)
 }
 
-/// Returns all partitions of the internal topic that this broker leads.
+/// Returns the partitions that this broker leads in the internal topic for coordinators of this `kind`, such as
+/// `__consumer_offsets`.
 pub fn partitions(core: &Core, kind: CoordinatorKind) -> Vec<PartitionId> {
     let image = core.image();
     let Some(topic) = image.topic(kind.topic()) else { return Vec::new() };
@@ -116,11 +118,12 @@ pub fn partitions(core: &Core, kind: CoordinatorKind) -> Vec<PartitionId> {
     all.filter_map(|index| partition_if_leader(core, topic, index)).collect()
 }
 
-/// Keys grouped by coordinator partition, each with its index in the request.
+/// A request's coordinator keys, such as group ids, grouped by the internal topic partition that they hash to. Each key
+/// is paired with its index in the request.
 type KeysByPartition = BTreeMap<PartitionId, Vec<(usize, String)>>;
 
-/// Groups `keys` by coordinator partition. Also returns the index and error of each key whose coordinator is not this
-/// broker.
+/// Groups coordinator `keys`, such as group ids, by the internal topic partition that they hash to. Keys for which this
+/// broker is not the coordinator are returned separately, as their index in `keys` and an error code.
 pub fn by_partition<'k>(
     core: &Core,
     kind: CoordinatorKind,
@@ -152,7 +155,8 @@ impl PendingReply {
     }
 }
 
-/// Sends a request to this broker's coordinator for partition `id`. The request is sent before this function returns.
+/// Sends a request to the local coordinator that owns the internal topic partition `id`. The request is sent
+/// immediately, not when the reply is awaited.
 pub fn send_to_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
     PendingReply(core.request(owner(id, core.shards()), Request::Coordinate(id, request)))
 }

@@ -1,8 +1,8 @@
-//! A core's handle to the node, through which it sends requests to any shard or to the controller and receives the
-//! replies.
+//! The handle through which code on one core sends requests to the rest of the node and receives the replies. A request
+//! goes to the controller or to a shard, a core that owns some of the partitions.
 //!
-//! Invariants: every request gets exactly one reply, in any order. When a requester stops waiting for new records, the
-//! wait is cancelled on the shard too.
+//! Invariants: every request gets exactly one reply, but replies can arrive in any order. If the sender abandons a
+//! request that is waiting for new records, the shard cancels that wait too.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -40,21 +40,25 @@ const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A message between the cores of a node.
 pub enum Message {
-    /// Startup: asks a shard to read these journals, each given as (data directory index, journal number).
+    /// Asks a shard to read these journals (write-ahead logs) at startup. Each is given as
+    /// `(data directory index, journal number)`.
     ReadJournals(Vec<(usize, usize)>),
     /// Startup: the contents of the journals that a shard read, or the error.
     JournalsRead(Result<Vec<JournalScan>, StartError>),
     /// Startup: hands a shard its recovered logs.
     Start(Box<ShardRecovery>),
-    /// Startup: the shard has made its recovered logs durable, or failed to.
+    /// A shard reports at startup that it has made its recovered partition logs durable, or why it could not.
     Adopted(Result<(), StartError>),
-    /// Startup: allows a shard to release its old journal files.
+    /// Tells a shard at startup that the previous run's journal files are no longer needed, so it may reuse or delete
+    /// them.
     Release,
-    /// Startup: the shard has released its old journal files, or failed to.
+    /// A shard reports at startup that it has recycled or deleted the previous run's journal files, or why it could
+    /// not.
     Released(Result<(), StartError>),
     /// Startup has completed on all cores, or has failed.
     Ready(Result<(), StartError>),
-    /// A shard request, with the sending core's index and a token that the reply echoes.
+    /// A request for the shard on the receiving core: `(sending core's index, request id, request)`. The reply repeats
+    /// the id.
     Request(usize, u64, Request),
     /// The reply to the shard request with this token.
     Reply(u64, Reply),
@@ -67,7 +71,8 @@ pub enum Message {
     ControlReply(u64, ControllerReply),
     /// A client connection for the receiving core to serve.
     Connection(DetachedStream, Accepted),
-    /// Asks the metadata core to report a broker state change to the cluster. The reply is a `ControlReply`.
+    /// Asks the core that handles cluster metadata to report that this broker is ready or is stopping. The reply is a
+    /// `ControlReply`.
     BrokerState(usize, u64, BrokerState),
     /// The controller has responded to a heartbeat, which extends the time during which this broker counts as alive.
     Lease(Lease),
@@ -95,7 +100,8 @@ pub enum BrokerState {
     Stopping,
 }
 
-/// The recovered state that the metadata core hands to a shard at startup.
+/// Everything that a shard needs to start: its recovered partition logs and journal, and the cluster metadata. Sent by
+/// the core that coordinates startup.
 pub struct ShardRecovery {
     pub(super) image: Arc<MetadataImage>,
     pub(super) journal: Option<RecoveredJournal>,
@@ -149,7 +155,8 @@ pub(crate) struct CoreState {
     pub(super) next_token: Cell<u64>,
     pub(super) replies: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     pub(super) control_replies: RefCell<BTreeMap<u64, local::Sender<ControllerReply>>>,
-    /// Queued controller requests. Used only on the metadata core.
+    /// Queued controller requests, as `(sending core's index, request id, request)`. Used only on the core that handles
+    /// cluster metadata.
     pub(super) controls: RefCell<VecDeque<(usize, u64, ControllerRequest)>>,
     pub(super) control_notify: Notify,
     pub(super) connections: RefCell<VecDeque<(DetachedStream, Accepted)>>,
@@ -252,21 +259,22 @@ impl Core {
         }
     }
 
-    /// Returns true if this broker has lost contact with the controller, and this core with every broker it replicates
-    /// with. Always false in single-node mode.
+    /// Returns true if this broker is cut off from the cluster. That means it has lost contact with the controller, and
+    /// this core has also lost contact with every broker that it replicates with. Always false in single-node mode.
     pub fn is_isolated(&self) -> bool {
         self.config().cluster.is_some() && self.shard().is_isolated()
     }
 
-    /// Returns true if other nodes have revealed this core's metadata to be stale and no update is arriving, because
-    /// the disk hangs or the controller is unreachable.
+    /// Returns true if this core is stuck with outdated cluster metadata. Other nodes are known to have newer metadata,
+    /// but no update arrives because the local disk hangs or the controller is unreachable.
     pub fn has_stale_metadata(&self) -> bool {
         self.config().cluster.is_some() && self.shard().has_stale_metadata()
     }
 
-    /// Waits, for at most `timeout`, until an imminent failover shows in the metadata. If another broker has just
-    /// disconnected or its session is about to expire, waits until it is fenced. If this broker has lost contact with
-    /// the controller, waits until contact is restored.
+    /// Waits up to `timeout` for an expected leader failover to appear in the metadata. It waits in these cases:
+    ///
+    /// - Another broker has just disconnected, or its session is about to expire: until that broker is fenced.
+    /// - This broker has lost contact with the controller: until contact is restored.
     pub async fn wait_for_failover(&self, timeout: Duration) {
         let until = self.io().now() + timeout;
         while self.config().cluster.is_some()

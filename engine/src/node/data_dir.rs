@@ -82,8 +82,10 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
     journals_dir(data_dir).join(number.to_string())
 }
 
-/// Frees the disk space set aside for startup, if needed. The metadata log is stored as two copies, and startup must be
-/// able to rewrite one that differs even on a full disk.
+/// Frees enough disk space for startup to repair the metadata log, by releasing space that was reserved for startup.
+/// Does nothing if enough is free already.
+///
+/// The metadata log is stored as two copies. If they differ, startup must rewrite one, even on a full disk.
 pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Result<()> {
     let journals = match recovery::journals(io, &journals_dir(data_dir)).await {
         // There are no journals at the first startup.
@@ -156,8 +158,8 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
     }
 }
 
-/// Fails if the directory that holds the metadata log is being evacuated. Only partitions and journals are moved
-/// automatically.
+/// Fails if the operator has asked to empty `data_dir`, the data directory that holds the metadata log. The broker can
+/// move partitions and journals to other directories, but not the metadata log.
 pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) -> Result<(), StartError> {
     let active = &config.data_dirs[..config.active_dirs()];
     if active.iter().any(|active| active == data_dir) {

@@ -1,9 +1,11 @@
 //! The disk generation: a counter that detects a broker disk restored from an older copy.
 //!
-//! A broker in a cluster increments the counter every minute, first on its disk and then in the cluster metadata.
-//! Incarnation ids already detect a copy made before the last startup (replication R14: an older disk loses
-//! eligibility). The generation also detects a copy made while the broker was running, provided that it ran for two
-//! more minutes. An unreadable counter is not taken as evidence either way.
+//! A broker in a cluster increments the counter every minute, first on its disk and then in the cluster metadata. A
+//! disk whose counter is behind the metadata is therefore an older copy, and its replicas must not be elected leader
+//! (rule R14 of the replication model). An unreadable counter proves nothing either way.
+//!
+//! The counter is needed for copies made while the broker was running. It detects them if the broker ran for two more
+//! minutes. A copy made before the last startup is already detected, because it is missing that run's incarnation id.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -16,9 +16,11 @@ use crate::io::{File, Io, OpenMode};
 pub(super) const NAME: &str = "@lock";
 /// Magic number of the block in the lock file that stores the directory's node id and format version.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
-/// Format version of the whole data directory. The magic number, CRC and version are at the same position in every
-/// version. Version 2 added truncations to journals and compaction state to checkpoints. Older directories are upgraded
-/// at startup.
+/// The current format version of a whole data directory. Older directories are upgraded at startup. Version 2 added log
+/// truncations to journals and compaction state to checkpoints.
+///
+/// The version is stored in the directory's lock file with a magic number and a CRC. Those three fields have the same
+/// position in every version.
 const VERSION: u16 = 2;
 /// The oldest format version that can still be read.
 const OLDEST_VERSION: u16 = 1;

@@ -20,14 +20,15 @@ use crate::quorum::METADATA_DIRECTORY;
 
 /// The result of the startup checks for missing data.
 pub(super) struct Losses {
-    /// True if a journal may be missing.
+    /// True if one of the shards' journals (write-ahead logs) may be missing from the data directories.
     pub journals_missing: bool,
-    /// The error with which startup fails unless `--accept-loss` is given.
+    /// The outcome of the checks for missing data. An error stops startup unless `--accept-loss` is given.
     pub startup_check: Result<(), StartError>,
 }
 
 impl Losses {
-    /// Runs the checks for the node whose metadata log is in `data_dir`.
+    /// Checks at startup for missing journals, checkpoints or data directories, and for an outdated metadata log.
+    /// `data_dir` is the data directory that holds the metadata log.
     pub(super) fn detect(data_dir: &Path, node_id: i32, directories: &Directories, survey: &DirScan<'_>) -> Losses {
         let (recovered, image) = (survey.recovered, survey.image);
         // Expect one journal per shard of the broker's last registration. Older builds did not maintain the count in
@@ -83,8 +84,8 @@ pub(crate) async fn dry_run_startup_checks(
     Ok(found)
 }
 
-/// Fails if topics exist but no journal has a checkpoint. That means the journals were lost, and with them any records
-/// not yet written to segments.
+/// Fails if all journals (write-ahead logs) were lost, and with them any records not yet written to segments. The
+/// evidence is that topics exist but no journal checkpoint was found.
 fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.has_no_checkpoints() && has_had_topics {
         let problem = "holds no checkpoint although topics exist; restore its latest state, or restore the whole data \
@@ -95,8 +96,8 @@ fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool
     Ok(())
 }
 
-/// Fails if a journal (which holds the records not yet in segments) or its checkpoint (which lists the segments) is
-/// missing.
+/// Fails startup if `lost` holds the number of a journal that is missing or has no checkpoint. Recovery needs both: the
+/// journal holds the records not yet in segments, and its checkpoint lists the segments.
 fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
     Err(StartError(format!(
@@ -106,8 +107,8 @@ fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     )))
 }
 
-/// Fails if the journals have records of topics unknown to the metadata log, which must then be an older copy. Starting
-/// would discard those records.
+/// Fails if the metadata log is an outdated copy. The evidence is that the journals hold records of topics that the
+/// metadata log does not know. Starting would discard those records.
 fn check_stale_metadata(data_dir: &Path, recovered: &Recovered, image: &MetadataImage) -> Result<(), StartError> {
     let is_unknown = |(id, log): &(&PartitionId, &RecoveredLog)| {
         let holds_records = !log.steps.is_empty() || !log.record.segments.is_empty();

@@ -22,19 +22,21 @@ use crate::protocol::Uuid;
 const NAME: &str = "meta.properties";
 /// Key prefix for each of the broker's data directories. The directory id completes the key, and the value is the path.
 const DIRECTORY: &str = "corelog.directory.";
-/// Key for the number of journals.
+/// The `meta.properties` key for the number of journals (per-shard write-ahead logs) that the broker has.
 const JOURNALS: &str = "corelog.journals";
 /// Property key for the sequence number of the last broker startup that used this directory, which reveals a directory
 /// that missed a startup. Startups are counted once a broker has several data directories.
 const STARTS: &str = "corelog.starts";
-/// Property key for the sequence number of the last broker startup that was recorded in every data directory. A
-/// directory whose own last startup is older holds stale data.
+/// The `meta.properties` key for the last broker startup that was recorded in all data directories.
+///
+/// Startups are numbered, and each directory also stores the last one that used it. A directory whose own number is
+/// lower has missed a startup, so its data is stale.
 const COMPLETE_STARTS: &str = "corelog.starts.whole";
-/// Property key that marks an unfinished startup. With several data directories, it is present until all journals have
-/// been recovered.
+/// The `meta.properties` key that marks a broker startup as unfinished. It is written only if there are several data
+/// directories, and removed once all journals have been recovered.
 const IS_STARTING: &str = "corelog.starting";
-/// Prefix of the last line, which holds the CRC-32C of the preceding text. It keeps a flipped bit from being mistaken
-/// for another cluster's id.
+/// Prefix of the last line of `meta.properties`, which holds the CRC-32C of the preceding text. Without the checksum, a
+/// corrupt cluster id would look like the id of another cluster.
 const SUM: &str = "corelog.crc32c=";
 
 /// The contents of one `meta.properties` file.
@@ -45,11 +47,13 @@ struct MetaProperties {
     directory_id: Uuid,
     /// The paths of all of the broker's data directories, by directory id.
     directories: BTreeMap<Uuid, String>,
-    /// Journals `0..journals` are guaranteed to exist, even after an interrupted startup.
+    /// The number of journals (per-shard write-ahead logs). Those numbered `0..journals` are guaranteed to exist, even
+    /// after an interrupted startup.
     journals: usize,
-    /// Number of the last startup that included this directory; see [`STARTS`].
+    /// Sequence number of the last broker startup that used this data directory; see [`STARTS`].
     starts: u64,
-    /// Number of the last startup recorded in every directory; see [`COMPLETE_STARTS`].
+    /// Sequence number of the last broker startup that was recorded in all data directories. Used to detect a directory
+    /// that missed a startup; see [`COMPLETE_STARTS`].
     complete_starts: u64,
     /// True while a startup is in progress; see [`IS_STARTING`].
     is_starting: bool,
@@ -99,7 +103,8 @@ impl MetaProperties {
     }
 }
 
-/// The stored and the intended `meta.properties` of all of a broker's data directories.
+/// The `meta.properties` files of all of a broker's data directories: what each holds now, and what should be written
+/// to it.
 pub(super) struct Directories {
     stored: Vec<Option<MetaProperties>>,
     desired: Vec<MetaProperties>,
@@ -108,7 +113,7 @@ pub(super) struct Directories {
     /// Configured directories with outdated contents: they were absent during an earlier startup, or were restored from
     /// an older copy.
     pub stale: Vec<PathBuf>,
-    /// The number of journals that must exist, numbered from 0.
+    /// The number of journals (per-shard write-ahead logs) that startup expects to find. They are numbered from 0.
     pub journals: usize,
 }
 
@@ -174,8 +179,11 @@ impl Directories {
         Ok(Directories { desired: desired.collect(), stored, missing, stale, journals })
     }
 
-    /// Returns true if the previous startup was interrupted and a directory that it used is no longer configured.
-    /// Startup moves logs between journals, so that directory's journal may hold the only copy of a log's state.
+    /// Returns true if the previous startup was interrupted, and a data directory that it used is no longer configured.
+    ///
+    /// This can mean data loss. Startup moves partition state between journals (write-ahead logs), so the only copy may
+    /// be in the omitted directory's journal.
+    ///
     /// Directories are matched by id or by path, because the interrupted startup may not have written their ids yet.
     pub(super) fn is_omitted_during_recovery(&self) -> bool {
         let configured = &self.desired[0].directories;
@@ -189,8 +197,11 @@ impl Directories {
         data_dirs.iter().zip(&self.stored).filter(|(_, stored)| stored.is_none()).map(|(dir, _)| dir.join(NAME))
     }
 
-    /// Writes this startup's sequence number to every data directory. If that succeeds, a second write notes that all
-    /// directories have it, so that one found later with a lower number is known to be stale.
+    /// Writes this startup's sequence number to every data directory, so that a later startup can detect a stale
+    /// directory.
+    ///
+    /// If all writes succeed, a second pass records that fact. From then on, a directory with a lower number is known
+    /// to be stale.
     pub(super) async fn record_startup(&mut self, io: &Io, data_dirs: &[PathBuf]) {
         if self.write(io, data_dirs).await {
             self.desired.iter_mut().for_each(|desired| desired.complete_starts = desired.starts);
@@ -214,8 +225,10 @@ impl Directories {
         self.stored.iter().flatten().eq(&self.desired)
     }
 
-    /// Records that the first `journals` journals now hold all recovered state. Returns true if every directory was
-    /// updated, so that the other journals may be deleted.
+    /// Writes the new number of journals to each `meta.properties`, and marks startup as finished. Journals
+    /// `0..journals` must hold all recovered state by now.
+    ///
+    /// Returns true if every data directory was updated. Only then may journals with higher numbers be deleted.
     pub(super) async fn set_journal_count(&mut self, io: &Io, data_dirs: &[PathBuf], journals: usize) -> bool {
         self.desired.iter_mut().for_each(|desired| (desired.journals, desired.is_starting) = (journals, false));
         self.write(io, data_dirs).await

@@ -1,4 +1,5 @@
-//! The metadata core after startup: serves controller requests and publishes metadata images to all cores.
+//! The main loop of the metadata core, the thread dedicated to cluster metadata. After startup, it serves controller
+//! requests and publishes metadata images to all cores.
 
 use crate::metadata::NewImage;
 use crate::quorum::SingleNodeController;
@@ -8,8 +9,8 @@ use crate::shard::storage::housekeeping::FILE_CHECK_INTERVAL;
 use super::core::{Core, Message};
 
 impl Core {
-    /// Serves controller requests in order, in single-node mode, until the metadata log fails. Requests that are queued
-    /// together share one commit and one image.
+    /// Runs the controller of a single-node broker: serves its requests in order, until the metadata log fails.
+    /// Requests that are queued together are committed together and produce one new metadata image.
     pub(super) async fn serve_controller(&self, mut controller: SingleNodeController) {
         loop {
             let queued = async {

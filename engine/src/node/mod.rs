@@ -88,8 +88,8 @@ impl NodeConfig {
         self.shards > 0
     }
 
-    /// Returns how many cores, starting at core 0, serve client connections: all shards, or the metadata core on a
-    /// controller-only node.
+    /// Returns how many cores serve client connections, starting at core 0. On a broker, these are all the cores that
+    /// own partitions. A controller-only node uses its single core.
     pub fn serving_cores(&self) -> usize {
         self.shards.max(1)
     }
@@ -125,7 +125,8 @@ impl NodeConfig {
         shard % self.active_dirs()
     }
 
-    /// Returns the number of leading data directories that are not being evacuated.
+    /// Returns how many data directories may receive new data. They come first in `data_dirs`; the remaining ones are
+    /// being emptied.
     pub(super) fn active_dirs(&self) -> usize {
         let active = self.data_dirs.len().checked_sub(self.retired_dirs).filter(|active| *active > 0);
         active.expect("at least one data directory must not be retired")

@@ -95,8 +95,8 @@ impl Core {
         Ok(readings)
     }
 
-    /// Releases the previous run's journal files, now that every core has copied the records it needs into its new
-    /// journal.
+    /// Recycles or deletes the previous run's journal files. Called at startup, once every core has copied the records
+    /// that it needs from them into its new journal.
     async fn release(&self, old: Option<&RecoveredJournal>) -> Result<(), StartError> {
         let Some(shard) = self.0.shard.borrow().clone() else { return Ok(()) };
         match old {
@@ -109,8 +109,10 @@ impl Core {
         Ok(())
     }
 
-    /// Opens the journal, durably copies into it all recovered records that are not in segments yet, and writes a
-    /// checkpoint. If the disk is full, the error tells the operator what to do.
+    /// Makes this shard's recovered partition logs durable at startup. Opens the journal (write-ahead log), copies into
+    /// it all recovered records that are not in segments yet, and writes a checkpoint.
+    ///
+    /// If the disk is full, the error tells the operator what to do.
     async fn adopt(&self, start: ShardRecovery) -> Result<(), StartError> {
         let config = &self.0.config;
         let dir = config.own_journal_dir(self.0.io.core());
@@ -260,8 +262,8 @@ impl Core {
     }
 }
 
-/// Opens and locks up to `max_files` of the named files that are `file_bytes` long, for the journal to reuse. Deletes
-/// the rest.
+/// Opens and locks old journal files so that they can be reused for new writes. Keeps up to `max_files` of the files in
+/// `names` whose size is `file_bytes`, and deletes the rest.
 async fn open_reusable(
     io: &Io,
     dir: &Path,

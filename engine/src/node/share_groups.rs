@@ -58,7 +58,8 @@ pub async fn initialize(core: &Core, group: &str, initialization: &Initializatio
     finish_initialization(core, group, &outcomes).await
 }
 
-/// Reports initialization results to the group coordinator, which retries the failed partitions.
+/// Tells the group coordinator which of a share group's new partitions had their state created successfully. The
+/// coordinator retries the others.
 pub async fn finish_initialization(
     core: &Core,
     group: &str,
@@ -99,8 +100,11 @@ pub async fn reload(core: &Core, group: &str, partitions: impl Iterator<Item = (
     }
 }
 
-/// Sends `action(i)` to the share coordinator of each `keys[i]`, many concurrently, and returns the results in order.
-/// With `forward_and_retry`, the coordinators may be on other brokers and retriable errors are retried until a timeout.
+/// Sends one request per share partition to its share coordinator, many at a time, and returns the results in order.
+/// `action(i)` gives the request for `keys[i]`.
+///
+/// If `forward_and_retry` is true, requests also go to coordinators on other brokers, and retriable errors are retried
+/// until a timeout.
 pub async fn call_share_coordinators(
     core: &Core,
     keys: &[SharePartitionKey],

@@ -1,4 +1,4 @@
-//! Node startup, as driven by the metadata core.
+//! Node startup, coordinated by the metadata core (the thread that handles cluster metadata).
 //!
 //! The shards read all checkpoints and journals in parallel, even if the core count has changed. The metadata core
 //! reads the metadata log, merges what the journals contain for each partition, and hands each shard its logs.
@@ -31,11 +31,12 @@ use crate::metadata::MetadataImage;
 /// The source of a node's metadata: its own single-node controller, or the controller quorum.
 enum MetadataSource {
     SingleNode(Box<SingleNodeController>),
-    /// The quorum member, this node's identity, and the data directory that holds the metadata log.
+    /// Metadata comes from the controller quorum. Holds this node's quorum member, the node's identity, and the data
+    /// directory that contains the metadata log.
     Cluster(Rc<Member>, Sender, PathBuf),
 }
 
-/// The metadata core's side of startup.
+/// The part of startup that runs on the core that handles cluster metadata. That core coordinates the others.
 impl Core {
     pub(super) async fn start_metadata(&self) -> Result<(), StartError> {
         let result = if self.config().is_broker() { self.start_broker().await } else { self.start_controller().await };
@@ -164,7 +165,8 @@ impl Core {
         Ok(MetadataSource::SingleNode(Box::new(controller)))
     }
 
-    /// Has the shards read all journals (journal `n` on shard `n % shards`), and merges the results.
+    /// Recovers the partitions' state from all journals (write-ahead logs) at startup. Journal `n` is read by shard
+    /// `n % shards`, and this core merges the results.
     async fn recover(&self) -> Result<Recovered, StartError> {
         let mut parts = vec![Vec::new(); self.shards()];
         for (at, data_dir) in self.0.config.data_dirs.iter().enumerate() {
@@ -187,8 +189,8 @@ impl Core {
         result.map(|()| recovery::combine(readings))
     }
 
-    /// Sends each shard its recovered logs, waits until all have made them durable, and then releases the old journal
-    /// files.
+    /// Sends each shard its recovered partition logs at startup, and waits until all shards have made them durable. The
+    /// previous run's journal files are then recycled or deleted.
     async fn distribute_logs(
         &self,
         recovered: Recovered,

@@ -29,41 +29,46 @@ use crate::shard::storage::removal::{PENDING_DELETE_PREFIX, delete_renamed, remo
 enum Owner {
     /// A partition that exists in the metadata.
     Known(PartitionId),
-    /// A topic, given by id, for which the metadata has no such partition.
+    /// The directory names this topic id, but its partition does not exist in the cluster metadata.
     UnknownTopic(Uuid),
     /// Neither the directory's name nor its contents identify a topic.
     Unidentified,
 }
 
-/// What startup does with a directory that no checkpoint or journal refers to.
+/// What startup does with a subdirectory of a data directory that none of the recovered partition logs refers to.
 enum Disposition {
     Keep,
     /// Keep the directory and log this reason.
     KeepAndWarn(String),
     Delete(String),
-    /// Finish deleting a directory that has already been renamed.
+    /// Delete the directory. An earlier run renamed it for deletion but did not finish.
     FinishDelete,
-    /// Use the directory for this partition.
+    /// Keep the directory and use it as the log directory of the given partition.
     Partition(PartitionId),
-    /// The directory is the partial copy of this partition from an interrupted move.
+    /// The directory is a partial copy of the given partition, left by an interrupted move between data directories.
     MoveCopy(PartitionId),
-    /// The directory has records of this partition, but the journal or checkpoint that should list them does not.
+    /// The directory holds records of the given partition that recovery does not know about. The journal (write-ahead
+    /// log) or its checkpoint should list them, but neither does.
     NotInJournal(PartitionId),
 }
 
-/// Whether journals or their checkpoints may be missing, and if so whether that loss is accepted.
+/// Whether startup found that journals (write-ahead logs) or their checkpoints may be missing, and if so, whether the
+/// operator accepts the data loss.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum LostJournals {
     None,
     ToBeRestored,
-    /// The operator has accepted the loss with `--accept-loss`.
+    /// Journals may be missing, and the operator has chosen to start anyway with `--accept-loss`.
     Accepted,
 }
 
-/// One of two directories found for the same partition, as after a crash during a log directory move. The one with more
-/// of the partition's segments counts as newer; on a tie, the one that records more moves.
+/// One of two directories found for the same partition, for example after a crash during a move between disks.
+///
+/// The fields decide which of the two is newer: the one with more of the partition's segments or, on a tie, the one
+/// with the higher `moves` counter.
 struct DuplicateDir {
-    /// The expected segments that are present. Both directories have all of them unless files were changed externally.
+    /// The partition's known segments that exist in this directory. This is all of them, unless files were changed
+    /// outside the broker.
     segments: BTreeSet<SegmentName>,
     moves: u32,
 }
@@ -71,17 +76,19 @@ struct DuplicateDir {
 /// The partition locations found by the startup scan.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PartitionLocations {
-    /// Each partition's directory. With a single data directory, those that have the default name are omitted.
+    /// Where each partition's directory was found. A partition has no entry if its location is implied: there is only
+    /// one data directory, and the name is the usual `<topic>-<partition>`.
     pub found: BTreeMap<PartitionId, FoundDir>,
     /// Partitions that are recreated empty in a new directory, because their existing directory holds records that no
     /// journal or checkpoint accounts for.
     pub recreated: BTreeSet<PartitionId>,
-    /// Interrupted moves, each with the index of its destination data directory.
+    /// Partitions whose move to another data directory was interrupted, each with the index of the destination
+    /// directory.
     pub moves: Vec<(PartitionId, usize)>,
 }
 
 impl PartitionLocations {
-    /// Returns the subset for the partitions that `shard` owns.
+    /// Returns the directory locations of only those partitions that `shard` owns.
     pub(super) fn for_shard(&self, shard: usize, shards: usize) -> PartitionLocations {
         let is_own = |id: &PartitionId| owner(*id, shards) == shard;
         PartitionLocations {
@@ -102,7 +109,8 @@ pub(super) struct DirScan<'a> {
     pub image: &'a MetadataImage,
     /// The subdirectory names of each data directory.
     entries: Vec<Vec<String>>,
-    /// The directories that a checkpoint or journal expects to contain files, sorted by name.
+    /// The names of the partition directories that should exist, because the recovered logs have segment files in them.
+    /// Sorted by name.
     known: Vec<(String, PartitionId)>,
 }
 
@@ -132,25 +140,28 @@ impl<'a> DirScan<'a> {
         at.ok().map(|at| self.known[at].1)
     }
 
-    /// Returns the number of partitions whose expected directory is in none of the data directories.
+    /// Returns the number of partitions that should have a directory on disk, but for which none was found.
     pub(super) fn lost(&self) -> usize {
         self.lost_ids().len()
     }
 
-    /// Returns the partitions whose expected directory is in none of the data directories.
+    /// Returns the partitions that should have a directory on disk, but for which none was found.
     pub(super) fn lost_ids(&self) -> BTreeSet<PartitionId> {
         let present: BTreeSet<_> =
             self.entries.iter().flatten().filter_map(|directory| self.known(directory)).collect();
         self.known.iter().map(|(_, id)| *id).filter(|id| !present.contains(id)).collect()
     }
 
-    /// Removes the directories of deleted topics and the leftovers of interrupted deletions and moves, and returns the
-    /// partition locations. If a corrupt journal has lost all trace of a partition, its directory is kept untouched and
-    /// the log is recreated in another one.
+    /// Cleans up the data directories at startup and returns where each partition is stored. Removes the directories of
+    /// deleted topics, and what remains of interrupted deletions and moves.
+    ///
+    /// If journal corruption has left recovery with no knowledge of a partition, its directory is kept untouched. The
+    /// log is then recreated in another directory.
     ///
     /// # Errors
-    /// If no journal lists a directory's records and the lost `journals` are to be restored, or if it is ambiguous
-    /// which of two directories belongs to a partition.
+    /// - A directory holds records that no journal lists, and `journals` says that missing journals must be restored
+    ///   first.
+    /// - A partition has two directories, and it is unclear which one to use.
     pub(super) async fn remove_strays(&self, journals: LostJournals) -> io::Result<PartitionLocations> {
         let (mut locations, lost) = (PartitionLocations::default(), self.lost());
         if lost > 0 {
@@ -232,7 +243,8 @@ impl<'a> DirScan<'a> {
         Ok(())
     }
 
-    /// Inspects one of two directories found for a partition. Returns `None` if it belongs to another partition.
+    /// Reads what is needed to choose between two directories found for partition `id`: the segments in `dir`, and how
+    /// often it was moved. Returns `None` if `dir` turns out to belong to another partition.
     async fn inspect_duplicate(&self, id: PartitionId, dir: &Path) -> io::Result<Option<DuplicateDir>> {
         let inspect = async || Ok((self.io.read_dir(dir).await?, PartitionMetadataFile::read(self.io, dir).await?));
         let (entries, label) =
@@ -251,9 +263,11 @@ impl<'a> DirScan<'a> {
         Ok((!label.belongs_to_other(id)).then_some(DuplicateDir { segments, moves: label.moves }))
     }
 
-    /// Records a partition's directory. If a crash during a move left two, keeps the newer and deletes the older. A
-    /// directory with the fallback name `@<topic id>-<partition>` takes precedence over `<topic>-<partition>`, which is
-    /// left untouched.
+    /// Adds a partition's directory to `locations`. If the partition already has one there, chooses between them:
+    ///
+    /// - If a crash during a move between disks left two copies, the newer is kept and the older is deleted.
+    /// - If one has the fallback name `@<topic id>-<partition>`, it is used, and `<topic>-<partition>` is left
+    ///   untouched.
     async fn record_location(
         &self,
         locations: &mut PartitionLocations,
@@ -380,8 +394,8 @@ async fn classify(
     })
 }
 
-/// Returns the directories that a checkpoint or journal expects to contain files, with their partitions, sorted by
-/// name.
+/// Returns the names of the partition directories that should exist, because the recovered logs have segment files in
+/// them. Each name comes with its partition, and the list is sorted by name.
 fn names_with_files(
     recovered: &Recovered,
     image: &MetadataImage,

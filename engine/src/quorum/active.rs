@@ -30,7 +30,8 @@ const REBALANCE_STEP: Duration = Duration::from_secs(1);
 /// Identifies a controller request by its sending node and request number.
 pub(super) type Requester = (Sender, u64);
 
-/// The next log entry while it is being built, with the controller state that results from it.
+/// A Raft entry that the controller is still filling with metadata records, and the controller state after applying
+/// them.
 struct Draft {
     controller: Controller,
     data: Vec<u8>,
@@ -58,9 +59,10 @@ pub(super) struct QuorumController {
     queued: VecDeque<(Requester, ControllerRequest)>,
     /// The index of the Raft entry that is proposed but not yet applied, and when it was proposed.
     proposed: Option<(u64, Instant)>,
-    /// Replies to send once the entry in flight is applied.
+    /// Controller replies that are held until the currently proposed Raft entry is committed and applied.
     waiting: Vec<(Requester, ControllerReply)>,
-    /// When the next [`ControllerRequest::MaintainPartitions`] (partition maintenance) is due. `rebalance_at` is the same for
+    /// When to next run [`ControllerRequest::MaintainPartitions`], which holds unclean elections and adds missing
+    /// replicas to internal topics. `None` if it is not scheduled. Likewise, `rebalance_at` schedules
     /// [`ControllerRequest::RebalanceLeaders`].
     maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
@@ -154,14 +156,15 @@ impl QuorumController {
         self.receiving.as_ref().map(|(index, parts, _)| (*index, *parts))
     }
 
-    /// Queues a request. It is dropped if the current term ends first.
+    /// Queues a request for the active controller to handle. The request is dropped if the current Raft term ends
+    /// before then.
     pub(super) fn enqueue(&mut self, from: Requester, request: ControllerRequest) {
         assert!(self.term.is_some(), "only the active controller may queue requests");
         self.queued.push_back((from, request));
     }
 
-    /// Sets the term in which this node is the active controller (`None` if inactive). Returns the replies whose entry
-    /// has been applied.
+    /// Sets the Raft term in which this node is the active controller, or `None` if it is not. Also returns the
+    /// controller replies that can now be sent, because their changes have been committed and applied.
     pub(super) fn set_term(&mut self, term: Option<u64>) -> Vec<(Requester, ControllerReply)> {
         if let Some((old, new)) = self.term.zip(term) {
             assert!(new >= old, "the active controller's term decreased from {old} to {new}");
@@ -194,8 +197,11 @@ impl QuorumController {
         values.boolean("auto.leader.rebalance.enable").then(|| self.io.now() + Duration::from_secs(seconds as u64))
     }
 
-    /// Builds and proposes the next entry from due periodic work and queued requests, unless one is in flight. The
-    /// entry starts with the records from `first`. `propose` appends it and returns its index.
+    /// Builds the next Raft entry from queued requests and due periodic work, and proposes it. Proposes nothing while
+    /// the previous entry has not been applied.
+    ///
+    /// `first` supplies the records with which the entry starts. `propose` appends the entry to the Raft log and
+    /// returns its index.
     pub(super) async fn propose_next(
         &mut self,
         first: impl FnOnce(&Controller) -> Vec<MetadataRecord>,

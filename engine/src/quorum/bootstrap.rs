@@ -53,13 +53,14 @@ pub struct Hello {
     /// The cluster id and initial voters that the sender has stored and invites the receiver to accept. `None` if the
     /// sender has no cluster yet.
     pub bootstrap: Option<BootstrapRecord>,
-    /// A random number that guards against delayed messages: the sender accepts a bootstrap record only from a message
-    /// that repeats this number.
+    /// A random number that the receiver must repeat in its own messages to prove that they are recent. The sender
+    /// accepts a proposed cluster id and voter set only from such a message.
     pub nonce: u64,
-    /// The latest `nonce` that the receiver sent, returned to it as proof that this message is recent.
+    /// A copy of the latest `nonce` received from the destination node, which proves that this message is recent.
+    /// `None` if none was received.
     pub echo: Option<u64>,
-    /// Identifies the round in which all nodes confirm that they have no cluster yet. The node with the lowest id
-    /// chooses the value, and the others confirm by repeating it.
+    /// The id of the current confirmation round, if any. Before creating a cluster, the node with the lowest id sends a
+    /// random round id. Each other node repeats it to confirm that it has no cluster yet.
     pub round: Option<u64>,
 }
 fields!(Hello { identity, bootstrap, nonce, echo, round });
@@ -72,8 +73,8 @@ pub enum BootstrapWait {
     MissingNodes(Vec<i32>),
     /// The node with the given id was started with the given `--controllers` list, which differs from the local one.
     ListMismatch(i32, BTreeSet<i32>),
-    /// The cluster was formed while this node had a different data directory. Votes are tied to directories, so the
-    /// node joins as a non-voter (rule F5 of the bootstrap model).
+    /// The cluster was formed with an earlier data directory of this node. A voter is identified by its directory id,
+    /// so the node now joins as a non-voter (rule F5 of the bootstrap model).
     BootstrappedWithout(BootstrapRecord),
     /// All listed nodes are reachable and bootstrap is in progress.
     InProgress,
@@ -115,8 +116,8 @@ pub struct Bootstrapper {
     nonce: u64,
     /// The last bootstrap message from each other node in `--controllers`. It may be arbitrarily old.
     hellos: BTreeMap<i32, Hello>,
-    /// The id of the latest round in which nodes confirm that they have no cluster yet. This node either started that
-    /// round or responded to it.
+    /// The id of the latest confirmation round that this node started or responded to, if any. Before a cluster is
+    /// created, all nodes must confirm in one round that they have no cluster yet.
     round: Option<u64>,
     /// The nodes that have confirmed in the current round that they have no cluster yet. Used only on the node with the
     /// lowest id, which creates the cluster.
@@ -124,7 +125,8 @@ pub struct Bootstrapper {
 }
 
 impl Bootstrapper {
-    /// Creates the state machine at startup, from the stored identity and bootstrap record, if any.
+    /// Creates the state machine for forming a cluster, from what the node has on disk at startup. `record` holds the
+    /// cluster id and initial voters, or is `None` if the node has no cluster yet.
     pub fn new(identity: Identity, record: Option<BootstrapRecord>, random: &mut dyn FnMut() -> u64) -> Bootstrapper {
         assert!(
             identity.controllers.contains(&identity.node_id),
@@ -210,9 +212,13 @@ impl Bootstrapper {
         }
     }
 
-    /// Creates a new cluster's bootstrap record if this node has the lowest id in `--controllers`, and there was a
-    /// moment when no listed node had a cluster (rule F2 of the bootstrap model). Call it at startup too, since a sole
-    /// controller receives no message that would trigger it.
+    /// Tries to create a new cluster, and returns its id and initial voters on success. Both of these must hold (rule
+    /// F2 of the bootstrap model):
+    ///
+    /// - This node has the lowest id in `--controllers`.
+    /// - All listed nodes are confirmed to have been without a cluster at the same moment.
+    ///
+    /// Call it at startup too, since a sole controller receives no message that would trigger it.
     pub fn try_bootstrap(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&BootstrapRecord> {
         let is_empty = |hello: &&Hello| hello.bootstrap.is_none() && self.has_same_list(hello);
         let mut others = self.identity.controllers.len() - 1;
@@ -238,9 +244,12 @@ impl Bootstrapper {
         Some(self.store(BootstrapRecord { cluster_id: random_id(random), voters }, random))
     }
 
-    /// Accepts another node's bootstrap record if it names this data directory as a voter and no peer has a different
-    /// record. To rule out a delayed message, `echo` must equal this node's current nonce (rule F3 of the bootstrap
-    /// model).
+    /// Accepts the cluster id and initial voters that another node offers, and returns them. Returns `None` unless all
+    /// of these hold (rule F3 of the bootstrap model):
+    ///
+    /// - The offer names this node's data directory as a voter.
+    /// - No peer has reported a different cluster.
+    /// - `echo` equals this node's current nonce, which rules out a delayed message.
     fn accept(
         &mut self,
         offered: BootstrapRecord,
@@ -256,8 +265,8 @@ impl Bootstrapper {
         (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.store(offered, random))
     }
 
-    /// Stores the bootstrap record and picks a new nonce. Peers repeat the nonce in their messages, which lets this
-    /// node recognize those sent after it stored the record.
+    /// Adopts the cluster id and initial voters in `bootstrap`, and picks a new nonce. Peers repeat the nonce in their
+    /// messages, so this node can tell which messages were sent after this call.
     fn store(&mut self, bootstrap: BootstrapRecord, random: &mut dyn FnMut() -> u64) -> &BootstrapRecord {
         self.nonce = random();
         self.record.insert(bootstrap)
@@ -283,7 +292,7 @@ impl Bootstrapper {
         self.identity.controllers.iter().copied().filter(is_missing).collect()
     }
 
-    /// Returns the reason why bootstrap is incomplete, or `None` if this node has a bootstrap record.
+    /// Returns what this node is waiting for in order to form a cluster, or `None` if it already has one.
     pub fn wait_reason(&self) -> Option<BootstrapWait> {
         let records = self.hellos.values().filter(|hello| self.has_same_list(hello)).flat_map(|hello| &hello.bootstrap);
         let without = records.into_iter().find(|bootstrap| !self.is_named_in(bootstrap));

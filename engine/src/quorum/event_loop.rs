@@ -57,7 +57,8 @@ pub(super) struct EventLoop<'a> {
     rejected_at: Option<Instant>,
 }
 
-/// The components that exist once the node belongs to a cluster.
+/// The parts of the quorum event loop, such as Raft and the controller, that are created only once the node has formed
+/// or joined a cluster.
 struct Components {
     bootstrap: BootstrapRecord,
     voter: Voter,
@@ -95,7 +96,8 @@ impl<'a> EventLoop<'a> {
         event_loop
     }
 
-    /// Runs the bootstrap protocol until a bootstrap record is stored, either a new one or that of an existing cluster.
+    /// Forms a new cluster or joins an existing one. Returns once the cluster id and initial voters are stored in
+    /// `log`.
     pub(super) async fn bootstrap(&mut self, log: &mut RaftLog) -> io::Result<()> {
         if log.persistent().bootstrap.is_none() && self.config.is_sole_controller() {
             self.check_no_existing_cluster(log).await?;
@@ -148,9 +150,10 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Keeps a sole controller with an empty disk from creating a second cluster: waits briefly, and fails if a node of
-    /// an existing cluster connects. That happens if this node lost its disk after other nodes had joined it (rule F8
-    /// of the bootstrap model).
+    /// Checks that no cluster exists yet, before a sole controller with an empty disk creates one. Waits briefly, and
+    /// fails if a node of an existing cluster connects.
+    ///
+    /// Otherwise a controller that has lost its disk would create a second cluster (rule F8 of the bootstrap model).
     async fn check_no_existing_cluster(&self, log: &mut RaftLog) -> io::Result<()> {
         self.io.sleep(SOLE_BOOTSTRAP_DELAY).await;
         let Some(Sender { node_id, cluster_id, .. }) = self.peers.last_inbound_peer() else { return Ok(()) };
@@ -302,8 +305,8 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Returns the records with which a cluster's first entry begins, including the initial voters. Empty once they
-    /// have been applied.
+    /// Returns the metadata records that initialize a new cluster, including its initial voters. They go at the start
+    /// of the first Raft entry. Returns no records once they have been applied.
     fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
         let mut records = controller.bootstrap_records(|| bootstrap.cluster_id);
         if controller.image().voters.is_empty() {
@@ -477,8 +480,10 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Broadcasts the controller's nonce as soon as it changes. Brokers prove that they are alive by repeating it, and
-    /// failover waits for that proof.
+    /// Sends a controller heartbeat to all nodes at once if its nonce has changed.
+    ///
+    /// Brokers repeat the nonce in their own heartbeats to prove that they are still alive. When a broker fails, the
+    /// controller waits for that proof from the survivors, so a delay would slow the failover.
     fn announce(&self, Components { active, publisher, announced, .. }: &mut Components) {
         let nonce = active.sessions.nonce();
         if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
@@ -536,8 +541,11 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Sends the periodic bootstrap message to the nodes in `--controllers` when due. An initial voter continues after
-    /// bootstrap, so that the others can learn the cluster id and voters from it.
+    /// Sends the periodic message for forming or joining a cluster to the nodes in `--controllers`, if it is due.
+    /// `is_empty` means that this node has no cluster yet.
+    ///
+    /// An initial voter keeps sending after the cluster is formed, so that the others can learn the cluster id and
+    /// voters from it.
     fn send_hellos(&mut self, is_empty: bool) {
         if self.io.now() < self.next_hello || (!is_empty && self.bootstrapper.is_none()) {
             return;

@@ -16,7 +16,8 @@ use crate::protocol::{ApiError, ErrorCode};
 
 /// Interval at which an unanswered request is resent to the same controller.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
-/// A request fails after this long without any contact with a controller, and after `REQUEST_TIMEOUT` in any case.
+/// How long a forwarded controller request waits while no controller is heard from, before it fails. `REQUEST_TIMEOUT`
+/// limits its total wait.
 const NO_CONTROLLER_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,7 +40,7 @@ struct PendingRequest {
     request: ControllerRequest,
     reply_to: local::Sender<ControllerReply>,
     submitted_at: Instant,
-    /// The controller term and time of the last send.
+    /// The controller's Raft term and the time when this request was last sent. `None` if it has not been sent.
     sent: Option<(u64, Instant)>,
     reply: Option<(i64, ControllerReply)>,
 }
@@ -63,8 +64,11 @@ impl Forwarder {
         self.pending.is_empty()
     }
 
-    /// Delivers the replies whose changes are visible to this node's clients (up to metadata offset `published`), and
-    /// fails requests that have timed out. Returns the requests to send or resend to `controller`.
+    /// Completes the controller requests that have finished or timed out, and returns those to send or resend to
+    /// `controller`.
+    ///
+    /// A reply is held until this node's clients can see its change. `published` is the metadata offset that they
+    /// currently see.
     pub(super) fn poll(
         &mut self,
         now: Instant,

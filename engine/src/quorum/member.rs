@@ -40,8 +40,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Incoming messages are dropped while this many bytes are queued for the event loop. Senders retransmit them.
 const MAX_UNREAD_BYTES: usize = 32 << 20;
 const MAX_UNREAD_EVENTS: usize = 10_000;
-/// Maximum number of broker lease extensions held back until this node has caught up with the controller's metadata.
-/// Further ones are dropped, since the next heartbeat yields another.
+/// Maximum number of queued extensions of the broker's lease, the time for which the controller considers it alive.
+///
+/// An extension is queued until this node has caught up with the controller's metadata. Dropping excess ones is
+/// harmless, since the next heartbeat yields another.
 const MAX_PENDING_LEASES: usize = 16;
 
 /// Configuration of a quorum member.
@@ -88,10 +90,10 @@ pub struct Joined {
 
 /// An event that the metadata quorum code passes to the node's shards (the cores that serve partitions).
 pub enum MemberEvent {
-    /// The controller has extended the broker's lease.
+    /// The controller has accepted a heartbeat, which extends the time during which this broker counts as alive.
     Lease(Lease),
-    /// This node cannot write its metadata log, and the other voters have committed newer entries. Repeated while that
-    /// lasts.
+    /// This node's metadata is out of date: it cannot write its metadata log, and the other voters have committed newer
+    /// entries. The event repeats while that lasts.
     StaleMetadata,
     /// An incoming connection from a shard of another node.
     Stream(Sender, Route, Stream),
@@ -107,7 +109,8 @@ pub struct Member {
     image: RefCell<Arc<MetadataImage>>,
     /// The metadata changes not yet handed out by `next_image`. `None` until `start_publishing` is called.
     delta: RefCell<Option<MetadataDelta>>,
-    /// Offset of the image visible to clients. `None` until publishing begins.
+    /// Offset of the metadata image that this node's clients see. `None` until `start_publishing` is called during
+    /// startup.
     published: Cell<Option<i64>>,
     pub(super) is_active: Cell<bool>,
     /// Index of the last committed entry in the local log; see [`NodeHeartbeat::stored`].
@@ -126,18 +129,19 @@ pub struct Member {
     is_ready: Cell<bool>,
     is_stopping: Cell<bool>,
     has_had_lease: Cell<bool>,
-    /// Broker lease extensions that take effect only once all cores have applied the metadata up to the given offset.
+    /// Queued extensions of the broker's lease, the time for which the controller considers it alive. Each takes effect
+    /// once all cores have applied the metadata up to the offset stored with it.
     leases: RefCell<VecDeque<(i64, Lease)>>,
     /// Progress of the snapshot being received; see [`NodeHeartbeat::receiving`].
     receiving: Cell<Option<(u64, u32)>>,
-    /// The last nonce received from each voter. Heartbeats repeat it to prove that this broker was alive after it was
-    /// issued.
+    /// The last nonce received from each voter, by node id. This broker repeats the nonce in its heartbeats, to prove
+    /// that it was still alive after the nonce was issued.
     nonces: RefCell<BTreeMap<i32, u64>>,
     /// Notified to send a heartbeat immediately.
     heartbeat_notify: Notify,
 
     controller: Cell<Option<ControllerContact>>,
-    /// The active controller's metadata offset, as of its last heartbeat.
+    /// The committed metadata offset that the active controller reported in its last heartbeat.
     committed: Cell<i64>,
     /// The highest commit index in any received Raft message, even one that the event loop has not processed.
     committed_by_raft: Cell<u64>,
@@ -240,9 +244,10 @@ impl Member {
         self.changed.wait_until(|| self.is_registered().then(|| self.image())).await
     }
 
-    /// Returns the current metadata image and starts tracking which image clients can see. From now on
-    /// [`Member::next_image`] reports changes, and a controller reply is held until [`Member::on_published`] reports
-    /// its change as visible.
+    /// Returns the current metadata image, as the first that clients will see. After this call:
+    ///
+    /// - [`Member::next_image`] returns newer images.
+    /// - A controller reply is held until [`Member::on_published`] reports that clients can see its change.
     pub(crate) fn start_publishing(&self) -> Arc<MetadataImage> {
         assert!(self.published.get().is_none(), "metadata publishing must start only once");
         self.delta.replace(Some(MetadataDelta::default()));
@@ -277,12 +282,13 @@ impl Member {
         self.notify_all();
     }
 
-    /// Installs the callback that receives events for the shards.
+    /// Sets the callback through which the metadata quorum passes events to the cores that serve partitions.
     pub(crate) fn set_listener(&self, listener: impl Fn(MemberEvent) + 'static) {
         self.listener.replace(Some(Box::new(listener)));
     }
 
-    /// Reports that the broker has opened its logs, and waits until the published metadata shows it as unfenced.
+    /// Tells the controller that the broker has opened its logs. Waits until the metadata that clients see shows the
+    /// broker as unfenced.
     pub async fn mark_ready(&self) {
         self.is_ready.set(true);
         self.heartbeat_notify.notify();
@@ -397,9 +403,11 @@ impl Member {
         self.emit_leases();
     }
 
-    /// Passes each broker lease extension to the cores once they have applied the metadata that the controller had when
-    /// granting it. Otherwise a broker that was fenced just before could use the new lease to serve partitions that it
-    /// no longer leads.
+    /// Passes queued lease extensions to the cores. The lease is the time for which the controller considers this
+    /// broker alive.
+    ///
+    /// An extension stays queued until the cores have applied the metadata that the controller had when granting it.
+    /// Otherwise a recently fenced broker could use it to serve partitions that it no longer leads.
     fn emit_leases(&self) {
         let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.published());
         while let Some((_, lease)) = next() {

@@ -19,9 +19,10 @@ pub(super) enum Message {
     /// A message for forming or joining a cluster. The nodes in `--controllers` receive it from each other and from
     /// nodes that have no cluster yet.
     Hello(Hello),
-    /// Tells a node which running cluster to join: its id and initial voters, and one epoch id for each
-    /// `force-standalone` in its history. Sent to a new node that is not an initial voter, and to a node that missed a
-    /// `force-standalone`.
+    /// Tells a node which running cluster to join. Holds the cluster's id and initial voters, and one id for each past
+    /// run of the `force-standalone` disaster recovery command.
+    ///
+    /// Sent to a new node that is not an initial voter, and to a node that missed such a recovery.
     Welcome(BootstrapRecord, Vec<u32>),
     /// A Raft message between voters, with the highest log index that the receiver has reported as durable
     /// ([`NodeHeartbeat::stored`]). A receiver with a shorter log thereby learns that its disk is an older copy.
@@ -32,8 +33,8 @@ pub(super) enum Message {
     ControllerHeartbeat(ControllerHeartbeat),
     /// A broker's registration request, with the latest nonce from the controller as proof that the request is recent.
     Register(Box<Registration>, u64),
-    /// The reason why a broker is not registered. Sent by the active controller, or by another voter if the broker has
-    /// the same node id as the controller.
+    /// Rejects a broker's registration, with the reason. Normally sent by the active controller. Another voter sends it
+    /// if the broker wrongly uses the controller's own node id.
     NotRegistered(String),
     /// Committed entries for a non-voter: the index of the first, then each entry's term and data.
     Entries(u64, Vec<(u64, Bytes)>),
@@ -41,7 +42,8 @@ pub(super) enum Message {
     Snapshot(SnapshotPart),
     /// A request forwarded to the active controller.
     Request(ForwardedRequest),
-    /// The controller's reply, with the request number and the metadata offset that it is based on.
+    /// The controller's reply to a forwarded request: `(request number, metadata offset that the reply reflects,
+    /// reply)`.
     Reply(u64, i64, ControllerReply),
     /// The voters' addresses as of the given metadata offset, for a node that is behind.
     Voters(i64, BTreeMap<i32, String>),
@@ -93,18 +95,20 @@ pub(super) struct ControllerHeartbeat {
     pub committed: i64,
     /// A value that brokers echo in heartbeats, proving that they were alive after it was issued.
     pub nonce: u64,
-    /// A lease extension. Present only in a response to an unfenced broker.
+    /// Extends the time during which the receiving broker counts as alive. `None` unless this message responds to a
+    /// heartbeat of an unfenced broker.
     pub lease: Option<Lease>,
 }
 fields!(ControllerHeartbeat { term, committed, nonce, lease });
 
-/// The values from which a broker computes when its lease expires.
+/// The controller's extension of a broker's lease: the time after a heartbeat during which the broker counts as alive.
+/// The broker computes the expiry time from these fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// When the broker sent the acknowledged heartbeat, on its own clock.
+    /// When the broker sent the heartbeat that the controller is responding to, on the broker's clock.
     pub sent: Instant,
-    /// How long the controller had gone without hearing from a majority of voters. The lease is shortened by this,
-    /// because another controller may have taken over in that time.
+    /// How long the controller had gone without hearing from a majority of voters. The broker subtracts this from the
+    /// time for which it may assume that it is not fenced, because another controller may have taken over meanwhile.
     pub unconfirmed: Duration,
 }
 fields!(Lease { sent, unconfirmed });

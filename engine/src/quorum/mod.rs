@@ -1,4 +1,5 @@
-//! Runs the controller on the metadata core: turns controller requests into durable metadata records and new images.
+//! Runs the controller: turns controller requests into durable metadata records and new metadata images. This happens
+//! on a dedicated thread, the metadata core.
 //!
 //! In single-node mode this is `SingleNodeController`, where a record is committed as soon as it is durable. In a
 //! cluster, [`member`] does the same with Raft. The caller must publish a new image to all cores before sending the
@@ -60,7 +61,7 @@ pub(crate) enum QuorumError {
     /// A batch's record count does not match its header.
     #[error("the metadata log batch at index {index} declares {count} records but contains {found}")]
     Count {
-        /// The batch's first index.
+        /// The metadata log index of the invalid batch's first record.
         index: i64,
         /// The record count in the batch header.
         count: u32,
@@ -80,12 +81,13 @@ pub(crate) enum QuorumError {
     },
 }
 
-/// The controller and metadata log of a single-node broker. Owned by one task on the metadata core.
+/// The controller and metadata log of a single-node broker. Owned by one task on the core that handles cluster
+/// metadata.
 pub(crate) struct SingleNodeController {
     io: Io,
     controller: Controller,
     log: MetadataLog,
-    /// The metadata changes that have not yet been returned to the caller with a new image.
+    /// The metadata changes made since the controller last returned a new metadata image.
     delta: MetadataDelta,
 }
 
@@ -173,7 +175,8 @@ impl SingleNodeController {
         (replies, is_new.then(|| (after, Arc::new(std::mem::take(&mut self.delta)))))
     }
 
-    /// Handles as many requests as fit into one append, and commits their records.
+    /// Handles as many controller requests as fit into one append to the metadata log, commits their records, and
+    /// returns their replies.
     async fn commit_batch(
         &mut self,
         requests: &mut std::iter::Peekable<std::vec::IntoIter<ControllerRequest>>,
@@ -282,7 +285,8 @@ fn snapshot_batches(image: &MetadataImage) -> Vec<(u32, Bytes)> {
     batches
 }
 
-/// Uncommitted records, and the controller state that results from them.
+/// The metadata records collected for the next append to the metadata log, and the controller state after applying
+/// them.
 struct Draft {
     controller: Controller,
     payload: BytesMut,

@@ -27,9 +27,9 @@ const MAX_PEERS: usize = 4096;
 /// Maximum time that a controller reply is delayed so that all brokers can first make the change visible to their
 /// clients.
 const MAX_REPLY_HOLD: Duration = Duration::from_millis(500);
-/// Maximum size of the entries in one message, in bytes.
+/// Maximum bytes of metadata log entries that the controller sends to a non-voter in one message.
 const WINDOW_BYTES: u64 = 4 << 20;
-/// The cached snapshot is dropped after being unused for this long.
+/// How long the controller caches an encoded metadata snapshot after last sending part of it to a lagging node.
 const SNAPSHOT_CACHE_TTL: Duration = Duration::from_secs(10);
 /// A voter counts as alive if its last heartbeat is more recent than this.
 const VOTER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -52,11 +52,14 @@ struct PeerState {
     last_seen: Instant,
     last_seen_ms: i64,
     caught_up_ms: i64,
-    /// True if no metadata has been sent to the peer since its last heartbeat.
+    /// True if the peer may be sent more metadata. For flow control, it gets at most one metadata message for each
+    /// heartbeat that it sends.
     is_ready_for_metadata: bool,
-    /// The lowest request number that the peer still waits for; see [`ForwardedRequest::oldest`].
+    /// The sequence number of the oldest controller request for which the peer still awaits a reply; see
+    /// [`ForwardedRequest::oldest`].
     oldest: u64,
-    /// The peer's requests in this term by number, each with its reply once sent. Used for deduplication.
+    /// The controller requests received from the peer in this Raft term, by sequence number, for detecting retries. The
+    /// value is the reply, or `None` until that is sent.
     requests: BTreeMap<u64, Option<Message>>,
 }
 
@@ -120,8 +123,8 @@ impl Publisher {
         self.peers.values().filter(|it| it.sender.node_id == node_id).max_by_key(|it| it.last_seen)
     }
 
-    /// Forgets requests that have no reply yet, since a term change may have dropped them. Their retries are then
-    /// handled as new.
+    /// Removes unanswered controller requests from the deduplication table when the Raft term changes. The controller
+    /// may have dropped them, so their retries must be handled as new requests.
     pub(super) fn on_new_term(&mut self) {
         self.peers.values_mut().for_each(|it| it.requests.retain(|_, reply| reply.is_some()));
     }
@@ -215,8 +218,10 @@ impl Publisher {
         VecDeque::into_iter(due).map(cache_reply).collect()
     }
 
-    /// Returns the log entries or snapshot chunks to send to lagging nodes. A new Raft leader calls this even before it
-    /// is the active controller: it must first commit an entry, which may require a lagging voter to catch up.
+    /// Returns the metadata log entries or snapshot chunks to send to lagging nodes.
+    ///
+    /// A new Raft leader calls this even before it becomes the active controller. To become active it must commit an
+    /// entry, which may require a lagging voter to catch up first.
     pub(super) fn metadata_to_send(&mut self, active: &QuorumController, log: &RaftLog) -> Vec<(Sender, Message)> {
         let (now, image, mut messages) = (self.io.now(), active.image(), Vec::new());
         self.snapshot.take_if(|it| it.index < log.base_index() || now.since(it.used) > SNAPSHOT_CACHE_TTL);

@@ -12,7 +12,9 @@ use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPO
 use crate::metadata::{MetadataImage, MetadataRecord, random_id};
 use crate::protocol::Uuid;
 
-/// How many producer ids `force-standalone` skips, so that ids allocated in lost metadata entries are not reused.
+/// How many producer ids the `force-standalone` disaster recovery command skips. The recovery may lose the latest
+/// metadata entries, and ids allocated in them must not be reused.
+///
 /// [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the Raft term and the metadata offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
@@ -44,14 +46,14 @@ impl Survivor {
         self.identity.node_id
     }
 
-    /// Returns the image built from all local entries, including those not known to be committed: any of them may have
-    /// reached a majority.
+    /// Returns the metadata image built from all entries in this node's Raft log. Entries not known to be committed are
+    /// included, because they may have been committed without this node learning of it.
     pub fn image(&self) -> &MetadataImage {
         &self.image
     }
 
-    /// Atomically makes this node the only voter, in a new cluster epoch. Nodes that learn of that epoch discard their
-    /// own metadata.
+    /// Atomically makes this node the only voter of the metadata quorum. Also generates a new cluster epoch, a random
+    /// id for this recovery. Other nodes discard their own metadata when they see that id.
     ///
     /// # Errors
     /// If the log cannot be written.
@@ -151,7 +153,8 @@ pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
     log.replace_directory_id(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)
 }
 
-/// Takes the node's image if it is a voter, or else the image saved when it was marked as restored.
+/// Takes from `log` the metadata image from which disaster recovery can start. For a voter, this is its latest
+/// metadata. For any other node, it is the backup saved by the `mark-restored` command, or `None` if there is none.
 fn take_voter_image(log: &mut RaftLog, identity: &Identity) -> io::Result<Option<MetadataImage>> {
     let has_vote = |image: &MetadataImage| {
         image.voters.get(&identity.node_id).is_some_and(|voter| voter.directory_id == identity.directory_id)

@@ -55,7 +55,8 @@ const TYPES: [MessageType; 9] = [
     MessageType::MsgSnapshot,
 ];
 
-/// A hand-written encoding, so that no protobuf is parsed from the network.
+/// The wire encoding of Raft messages. It replaces the `raft` crate's protobuf encoding, so that no protobuf is parsed
+/// from the network.
 impl Field for Message {
     fn put(&self, out: &mut Encoder) {
         let number = TYPES.iter().position(|known| *known == self.get_msg_type());
@@ -92,24 +93,29 @@ pub(super) struct Voter {
     nodes: BTreeMap<u64, i32>,
     /// When each voter last responded to this node as the leader.
     last_response: BTreeMap<u64, Instant>,
-    /// The last committed index that each other voter has reported as durable (see [`RaftLogRecord::PeerProgress`]).
+    /// The last committed log index that each other voter has reported as durable, by Raft id. Used to detect a disk
+    /// restored from an older copy; see [`RaftLogRecord::PeerProgress`].
+    ///
     /// `peer_progress_due` is the earliest time to persist this map again.
     peer_progress: BTreeMap<u64, u64>,
     peer_progress_due: Instant,
-    /// The local image that is being installed as a Raft snapshot.
+    /// The metadata image to store as the contents of the snapshot that Raft is installing, if any. Raft's snapshot
+    /// messages carry no data; the node receives the image separately beforehand.
     restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
     pause_detector: Rc<PauseDetector>,
-    /// The current election timeout. Randomized through `Io`, because the crate's own generator would make simulations
-    /// nondeterministic.
+    /// The current election timeout, in ticks. It is randomized through `Io`, because the `raft` crate's own random
+    /// generator would make simulation tests nondeterministic.
     election_ticks: usize,
-    /// Times at which to campaign without waiting for the election timeout, earliest last.
+    /// Times at which to start a Raft election without waiting for the election timeout, because the leader is known to
+    /// be dead. Sorted with the earliest last.
     campaigns: Vec<Instant>,
 }
 
-/// Detects that this thread did not run for longer than the maximum election timeout, after which a Raft leader must
-/// assume that it was replaced. Waiting for the disk does not count: sockets are still read then, and the other voters'
-/// disks may be just as slow.
+/// Detects that this thread was paused for longer than the maximum election timeout. After such a pause, a Raft leader
+/// must assume that it was replaced.
+///
+/// Waiting for the disk is not a pause: sockets are still read then, and the other voters' disks may be just as slow.
 struct PauseDetector {
     last: Cell<Instant>,
     was_paused: Cell<bool>,
@@ -180,7 +186,8 @@ impl Voter {
         }
     }
 
-    /// Sets Raft's voters to those in `image`, or to those in the bootstrap record before the first entry.
+    /// Sets Raft's voters to those in the metadata `image`. If the image has none yet, as in a new cluster, uses the
+    /// initial voters from `bootstrap`.
     pub(super) fn sync_voters(&mut self, image: &MetadataImage, bootstrap: &BootstrapRecord) {
         let from_image = image.voters.iter().map(|(node, voter)| (*node, voter.directory_id));
         let from_bootstrap =
@@ -208,7 +215,8 @@ impl Voter {
         self.voters.contains(&self.node.raft.id)
     }
 
-    /// Returns true if this node is the Raft leader and its log has committed everything in `image`.
+    /// Returns true if this node is the Raft leader and its commit index has reached the offset of the metadata
+    /// `image`.
     pub(super) fn leads_with(&self, image: &MetadataImage) -> bool {
         let Some(last) = self.node.store().last_index().ok() else { return false };
         self.node.raft.state == StateRole::Leader && image.offset <= self.node.raft.raft_log.committed.min(last) as i64
@@ -232,7 +240,8 @@ impl Voter {
         if is_due { self.log().compact(active.image(), active.applied_term(), bytes).await } else { Ok(()) }
     }
 
-    /// Returns the log, for writing records that Raft does not manage.
+    /// Returns the on-disk log, so that the caller can append the node's own state, which is stored alongside the Raft
+    /// entries.
     pub(super) fn log(&mut self) -> &mut RaftLog {
         self.node.mut_store()
     }
@@ -277,7 +286,8 @@ impl Voter {
         self.node.raft.raft_log.committed.min(self.node.store().persistent().last_index())
     }
 
-    /// Records the last committed index that the node with `directory_id` reports as durable (its [`Voter::stored`]).
+    /// Records how far the node with `directory_id` has durably stored the committed Raft log, as reported by its
+    /// [`Voter::stored`]. Used to detect if its disk is later restored from an older copy.
     pub(super) fn on_stored(&mut self, directory_id: Uuid, stored: u64) {
         let id = raft_id(directory_id);
         if id != self.node.raft.id && stored > self.peer_progress.get(&id).copied().unwrap_or(0) {
@@ -302,9 +312,13 @@ impl Voter {
         self.log().append(vec![record]).await
     }
 
-    /// Detects that the local log was restored from an older copy: returns the index of an entry that this node once
-    /// acknowledged but no longer has. The evidence is the commit index in a leader's heartbeat, or `stored`, the index
-    /// that the sender remembers this node reporting as durable.
+    /// Checks whether this node's disk was restored from an older copy. Returns the index of an entry that the node
+    /// once acknowledged but no longer has, or `None` if there is no sign of one.
+    ///
+    /// The end of the local log is compared with:
+    ///
+    /// - `stored`, the index that this node earlier reported as durable to the sender of `message`;
+    /// - the commit index in `message`, if it is a leader's heartbeat.
     pub(super) fn lost_entry(&self, message: &Message, mut stored: u64) -> Option<u64> {
         if planted!(OlderDiskVotes) {
             stored = 0;
@@ -315,8 +329,10 @@ impl Voter {
         (message.to == raft.id && acknowledged > raft.raft_log.last_index()).then_some(acknowledged)
     }
 
-    /// Passes a message from node `from` to Raft. The caller must first rule out a restored disk with `lost_entry`.
-    /// Raft ids are tied to data directories, so messages meant for another disk of this node are ignored.
+    /// Passes a message from node `from` to Raft. The caller must first check with `lost_entry` that the local disk was
+    /// not restored from an older copy.
+    ///
+    /// A node gets a new Raft id when its disk is replaced. Messages addressed to another id of this node are ignored.
     pub(super) fn step(&mut self, from: i32, mut message: Message, active: &QuorumController) {
         let raft = &self.node.raft;
         // Accept an unknown Raft id: the sender may have become a voter in an entry that this node does not have yet.
@@ -362,8 +378,8 @@ impl Voter {
         }
     }
 
-    /// Proposes an entry and returns its index. If that index is applied while this term is still active, the proposal
-    /// was committed.
+    /// Proposes a Raft entry and returns its log index. The proposal has succeeded if that index is applied while this
+    /// node still leads in the same term.
     pub(super) fn propose(&mut self, data: Vec<u8>) -> u64 {
         assert!(self.active_term().is_some(), "only the active controller may propose entries");
         self.node.propose(Vec::new(), data).expect("a Raft leader must accept proposals");

@@ -11,21 +11,25 @@ pub enum Step {
     /// Truncate the log at this offset. The truncation must be durable no later than the records appended after it
     /// (rule R2 of the replication model).
     Truncate(i64),
-    /// Durably empty the log and restart replication at this offset. The follower cannot catch up otherwise, because
-    /// the leader has deleted the next records or compacted away tombstones that the follower has not seen (model
-    /// rules: replication R19, compaction K4 and K5).
+    /// Durably empty the log and restart replication at this offset. The follower cannot catch up otherwise in these
+    /// cases:
+    ///
+    /// - The leader has deleted the next records (rule R19 of the replication model).
+    /// - The leader has compacted away tombstones that the follower has not seen (rules K4 and K5 of the compaction
+    ///   model).
     Empty(i64),
     /// Persist these offsets, which record how far the leader has compacted its log, before appending its compacted
     /// batches (rules K5 and K7 of the compaction model).
     Inherit(CompactionBounds),
-    /// Append the batches from this offset, which is the log end offset.
+    /// Append the leader's batches to the local log, starting at this offset, which is the local log end offset.
     Append(i64),
-    /// Following the leader would truncate committed records from this offset, which must never happen (invariant S2 of
-    /// the replication model). The leader has lost records without the controller knowing.
+    /// The leader's log conflicts with this follower's committed records, starting at this offset. The leader must have
+    /// lost records without the controller knowing. Committed records must never be truncated (invariant S2 of the
+    /// replication model).
     Contradicts(i64),
-    /// The log already contains the whole append.
+    /// Nothing is left to do: the local log contains all the batches that the leader sent.
     Done,
-    /// Do not apply the append; send this response to its sender.
+    /// Do not append the leader's batches, and send it this response instead.
     Respond(AppendResponse),
 }
 
@@ -36,11 +40,11 @@ pub(super) struct Follower {
     pub leader: i32,
     /// The log is known to match the leader's up to this offset. `None` until an append has matched.
     matched: Option<i64>,
-    /// The (start, end) offsets last acknowledged to the leader. Cleared when the leader restarts sending, so that the
-    /// acknowledgement is repeated.
+    /// The start and end of the offset range last reported to the leader as durable. Reset to `None` when the leader
+    /// restarts replication to this follower, so that the report is sent again.
     acknowledged: Option<(i64, i64)>,
     round: u32,
-    /// True once an append from this leader has been evaluated.
+    /// True once the follower has compared an append request from the current leader with its own log.
     has_begun: bool,
 }
 
@@ -49,9 +53,10 @@ impl Follower {
         Follower { leader, matched: None, acknowledged: None, round: 0, has_begun: false }
     }
 
-    /// Returns true if compaction and an unclean election may have made this log differ from the leader's even where
-    /// their leader epochs match. One replica may have compacted a record away in favour of a newer one that the
-    /// election then discarded.
+    /// Returns true if this log may differ from the leader's in a way that comparing leader epochs cannot detect.
+    ///
+    /// That can happen to a compacted log after an unclean election. One replica may have compacted a record away in
+    /// favour of a newer one, which the election then discarded.
     pub(super) fn may_differ_in_holes(&self, append: &Append, log: LogView<'_>) -> bool {
         let (own, leader) = (log.bounds.holes, append.bounds.holes);
         let has_holes = if log.start == log.end { own > leader } else { own.max(leader) > log.start };
@@ -141,8 +146,8 @@ impl Follower {
         (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Respond(append.mismatch(log)) })
     }
 
-    /// Returns true if the log has not yet been found to match the current leader's at any offset. The follower then
-    /// has acknowledged nothing to that leader, and is not about to.
+    /// Returns true if this follower has not yet found any offset at which its log matches the current leader's. In
+    /// that state, it has sent that leader no acknowledgement and has none pending.
     pub(super) fn has_matched_nothing(&self) -> bool {
         self.matched.is_none()
     }
@@ -171,9 +176,11 @@ fn accept(append: &Append, log: LogView<'_>) -> Step {
     }
 }
 
-/// Returns the compaction progress that the follower must record before it appends the leader's batches, which may
-/// already be compacted. Returns `None` if the follower must start over with an empty log, because it could otherwise
-/// keep a value whose tombstone the leader has removed (rules K4, K5 and K7 of the compaction model).
+/// Returns the compaction progress that a follower must persist before it appends the leader's batches. The leader may
+/// already have compacted them, so its progress carries over.
+///
+/// Returns `None` if the follower must start over with an empty log. It could otherwise keep a value whose tombstone
+/// the leader has removed (rules K4, K5 and K7 of the compaction model).
 fn inherited_bounds(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
     let (leader, end, mut own) = (append.bounds, log.end, log.bounds);
     let has_holes = end < leader.holes;

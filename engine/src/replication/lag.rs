@@ -10,20 +10,23 @@ const SLOW_FACTOR: u32 = 8;
 /// A replica never counts as slow while its latency is below [`ReplicationTimeouts::lag`] divided by this number. This
 /// keeps a healthy replica in a more distant rack in the ISR.
 const NEGLIGIBLE_LAG_DIVISOR: u32 = 100;
-/// The number of consecutive slow appends after which a replica can count as lagging. A very slow replica completes few
-/// appends, so long ones weigh more: an append counts once per tenth of [`ReplicationTimeouts::lag`] that it takes, up
-/// to five times.
+/// The number of consecutive slow appends after which a replica can count as lagging.
+///
+/// A long append counts several times, because a very slow replica completes few of them. Its weight is its duration in
+/// tenths of [`ReplicationTimeouts::lag`], from 1 to 5.
 const SLOW_APPENDS: u32 = 10;
 
 /// Measures how long one replica takes to store the leader's appends, and decides whether it is lagging.
 #[derive(Debug, Default)]
 pub(super) struct LagTracker {
-    /// The measurement in progress: a leader log end offset that the replica has not reached, and when the wait began.
+    /// The append whose latency is being measured: the offset that the replica must reach, and when timing began.
+    /// `None` if no append is being timed.
     outstanding: Option<(i64, Instant)>,
     /// How long the replica took to store the most recently timed append.
     latency: Duration,
     is_compared: bool,
-    /// The current streak of slow appends: its start, the time of the latest one, and their weighted count.
+    /// The current run of appends that this replica stored much more slowly than the others, if any:
+    /// `(time of the first, time of the latest, count)`. A very slow append counts several times.
     slow: Option<(Instant, Instant, u32)>,
 }
 
@@ -41,8 +44,8 @@ impl LagTracker {
         self.latency
     }
 
-    /// Decides whether the last timed append was slow compared with the slowest other replica, and updates the count of
-    /// consecutive slow appends. Each append is counted only once.
+    /// Updates this replica's count of consecutive slow appends. Its latest append is slow if it took much longer than
+    /// `slowest_other`, the latency of the slowest other replica. Does nothing if that append was already compared.
     pub(super) fn compare(&mut self, now: Instant, slowest_other: Duration, timeouts: ReplicationTimeouts) {
         if !std::mem::replace(&mut self.is_compared, true) {
             let is_slow = self.latency > (slowest_other * SLOW_FACTOR).max(timeouts.lag / NEGLIGIBLE_LAG_DIVISOR);
@@ -59,8 +62,10 @@ impl LagTracker {
         self.outstanding.is_some_and(|(_, since)| now.since(since) > 2 * timeouts.lag)
     }
 
-    /// Returns true if an append has been outstanding for longer than the lag timeout, or the replica has been slow for
-    /// that long.
+    /// Returns true if the replica is lagging, which means either of these:
+    ///
+    /// - It has left an append unfinished for longer than `timeouts.lag`.
+    /// - It has been much slower than the other replicas for longer than `timeouts.lag`.
     pub(super) fn is_lagging(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
         let is_slow = |(since, last, count): (Instant, Instant, u32)| {
             count >= SLOW_APPENDS && last.since(since) > timeouts.lag && now.since(last) <= timeouts.lag

@@ -29,15 +29,15 @@ pub(super) struct Leader {
     partition_epoch: i32,
     /// The effective minimum ISR size. Nothing is committed while the ISR is smaller.
     min_isr: usize,
-    /// True if the partition allows unclean elections. A replica outside the ISR could then take over without this
-    /// leader hearing of it from a follower.
+    /// True if the partition allows unclean leader elections. A replica outside the ISR could then become leader
+    /// without this leader being told.
     allows_unclean: bool,
     followers: Vec<Progress>,
     request: Option<PendingIsrChange>,
     /// Tracks the flush latency of the leader's own disk.
     lag: LagTracker,
-    /// The current streak of produces rejected because of the local disk: its start, the latest rejection, and the log
-    /// end offset at that time.
+    /// The current run of produce requests rejected because the local disk is full or failing, if any: `(time of the
+    /// first, time of the latest, log end offset at the latest)`.
     storage_errors: Option<(Instant, Instant, i64)>,
     /// The earliest time at which this leader may ask to give up leadership because of a slow or failing disk.
     pub no_handover_until: Option<Instant>,
@@ -58,7 +58,7 @@ struct Progress {
     is_fenced: bool,
     is_in_isr: bool,
     is_in_elr: bool,
-    /// True if adding the follower to the ISR was proposed in this partition epoch.
+    /// True if the leader has asked the controller to add this follower to the ISR during the current partition epoch.
     is_proposed: bool,
     /// The end offset that the follower has acknowledged as durable. `None` before its first acknowledgement.
     durable_end: Option<i64>,
@@ -218,8 +218,10 @@ impl Leader {
     }
 
     /// Returns how far the high watermark may advance: the offset up to which all current and proposed ISR members have
-    /// flushed (rule R7 of the replication model). Returns `None` while the ISR is below its minimum size. Eligible
-    /// leader replicas outside the ISR can be elected then, and would be missing any newly committed records.
+    /// flushed (rule R7 of the replication model).
+    ///
+    /// Returns `None` while the ISR is below its minimum size. Nothing may be committed then, because an eligible
+    /// leader replica (ELR) outside the ISR could be elected without the new records.
     pub(super) fn committable_end(&self, log: LogView<'_>) -> Option<i64> {
         let ends = self.in_maximal_isr().map(|follower| follower.durable_end.unwrap_or(0));
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
@@ -243,9 +245,11 @@ impl Leader {
         self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
-    /// Returns true if the leader may serve clients, because it has evidence that it was not replaced. Either its lease
-    /// from the controller is valid, or it is in contact with every follower that could be elected, each of which would
-    /// report having taken over.
+    /// Returns true if the leader may serve clients. It needs one of these proofs that it has not been replaced:
+    ///
+    /// - The controller accepted a heartbeat so recently that it cannot have fenced this broker.
+    /// - The leader is in contact with every follower that could be elected. A follower that had taken over would say
+    ///   so.
     pub(super) fn may_serve(&self, now: Instant, lease: &LeaderLease) -> bool {
         let mut electable =
             self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_proposed).peekable();
@@ -263,8 +267,10 @@ impl Leader {
         self.followers.iter_mut().find(|follower| follower.peer.broker == broker)
     }
 
-    /// Returns the next offsets to send to `broker`, if any are due. The range is empty only at the log end, because a
-    /// follower takes an empty append to mean that the leader's log ends there (rule R3 of the replication model).
+    /// Returns the next offsets to replicate to the follower on `broker`, or `None` if nothing is due.
+    ///
+    /// An empty range is returned only at the log end. A follower takes a message without batches to mean that the
+    /// leader's log ends there (rule R3 of the replication model).
     pub(super) fn to_send(
         &self,
         now: Instant,
@@ -313,8 +319,8 @@ impl Leader {
         }
     }
 
-    /// Restarts replication to `broker` with a cheap probe: an append without batches at the log end. The response
-    /// tells the leader where to resume.
+    /// Restarts replication to the follower on `broker`. The next message to it carries the leader's log end offset but
+    /// no batches. The response tells the leader where to resume.
     pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
         self.follower(broker).into_iter().for_each(|follower| follower.restart_from(log.end));
     }

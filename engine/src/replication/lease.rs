@@ -12,9 +12,12 @@ use super::BrokerIncarnation;
 use crate::io::Instant;
 use crate::protocol::Uuid;
 
-/// When a peer's keep-alives resume after a gap, they are ignored for the lease duration divided by this number. That
-/// leaves time to learn from the peer that this broker was replaced as a leader. After a process pause, such a notice
-/// may be queued in the socket behind old keep-alives; on a new connection, it comes only in reply to an append.
+/// Sets how long another broker's keep-alives are ignored when they resume after a gap: the broker session timeout
+/// (lease) divided by this number.
+///
+/// A partition leader takes a follower's keep-alives as proof that it has not been replaced. The delay leaves time for
+/// a notice to the contrary to arrive. After a process pause, the notice may be queued in the socket behind old
+/// keep-alives. On a new connection, it comes only in reply to an append.
 const SETTLE_DIVISOR: u32 = 4;
 
 /// Tracks the keep-alives received from one process of another broker.
@@ -22,7 +25,8 @@ const SETTLE_DIVISOR: u32 = 4;
 struct PeerContact {
     incarnation: Uuid,
     last: Instant,
-    /// Only keep-alives received at or after this time count.
+    /// The time from which the peer's keep-alives count as contact. After a gap they are ignored briefly, because they
+    /// may be old ones that were queued in the socket.
     valid_from: Instant,
 }
 
@@ -42,15 +46,19 @@ impl LeaderLease {
         LeaderLease { lease, controller_until: Instant::default(), peers: BTreeMap::new() }
     }
 
-    /// Extends the lease after the active controller accepted a heartbeat sent at `sent` without reporting this broker
-    /// as fenced. The lease is shortened by `unconfirmed`, the time since the controller last heard from a quorum
-    /// majority: a new controller may have been timing this broker out for that long.
+    /// Extends the lease, the time during which this broker cannot be fenced for missed heartbeats. Call it when the
+    /// active controller has accepted a heartbeat sent at `sent`, without reporting the broker as fenced.
+    ///
+    /// `unconfirmed` is the time since that controller last heard from a majority of voters. It is subtracted, because
+    /// a new controller may have been waiting for this broker's heartbeats for that long.
     pub fn on_heartbeat_response(&mut self, sent: Instant, unconfirmed: Duration) {
         self.controller_until = self.controller_until.max(sent + self.lease.saturating_sub(unconfirmed));
     }
 
-    /// Records a keep-alive from another broker. A broker sends one only after it has reported every partition in which
-    /// it knows this broker to be replaced as leader.
+    /// Records a keep-alive from another broker.
+    ///
+    /// A keep-alive also confirms this broker's partition leaderships. If the sender knew of a newer leader for any of
+    /// them, it would have reported that first.
     pub fn on_keep_alive(&mut self, now: Instant, from: BrokerIncarnation) {
         let mut valid_from = match self.contact_of(from) {
             Some(contact) if now.since(contact.last) < self.lease => contact.valid_from,
@@ -65,20 +73,23 @@ impl LeaderLease {
         self.peers.insert(from.broker, PeerContact { incarnation: from.incarnation, last: now, valid_from });
     }
 
-    /// Returns true while this broker's lease is valid, so no controller can have fenced it for missed heartbeats.
+    /// Returns true if the controller accepted a heartbeat so recently that this broker cannot have been fenced for
+    /// missed heartbeats.
     pub fn has_controller(&self, now: Instant) -> bool {
         now < self.controller_until
     }
 
-    /// Returns true if exactly this broker process sent a keep-alive within the lease duration. A restarted process
-    /// does not count: it may have forgotten that it followed this broker, and so would not report a leader change.
+    /// Returns true if the broker process `peer` has sent a keep-alive within the broker session timeout (lease).
+    ///
+    /// Keep-alives from a restarted process of that broker do not count. It may have forgotten that it followed this
+    /// broker, and so would not report a leader change.
     pub fn is_in_contact(&self, now: Instant, peer: BrokerIncarnation) -> bool {
         self.contact_of(peer)
             .is_some_and(|contact| contact.last >= contact.valid_from && now.since(contact.last) < self.lease)
     }
 
-    /// Returns true if contact with `peer` is about to time out or has just done so: the age of its last keep-alive is
-    /// within `margin` of the lease duration.
+    /// Returns true if the last keep-alive from `peer` expires within `margin` from now, or expired less than `margin`
+    /// ago.
     pub fn is_near_expiry(&self, now: Instant, peer: BrokerIncarnation, margin: Duration) -> bool {
         self.contact_of(peer).is_some_and(|contact| now.since(contact.last).abs_diff(self.lease) < margin)
     }

@@ -14,8 +14,8 @@ pub enum Message {
     Appends(Vec<(PartitionId, (Append, Vec<Bytes>))>),
     /// From a follower: responses to appends, per partition.
     Responses(Vec<(PartitionId, AppendResponse)>),
-    /// The sender is alive, and has already reported every partition in which it knows the receiver to be replaced as
-    /// leader.
+    /// Tells another broker that the sender is alive. It also confirms the receiver's partition leaderships: if the
+    /// sender knew of a newer leader for any of them, it would have reported that first.
     KeepAlive,
 }
 variants!(Message { 1 => Appends(appends), 2 => Responses(responses), 3 => KeepAlive });
@@ -35,9 +35,11 @@ pub struct Append {
     pub epoch_before: i32,
     /// The leader epoch of all batches in this append.
     pub epoch: i32,
-    /// The first offset. In an empty append, the leader's log end offset at the time of sending.
+    /// The first offset that this message replicates. If it covers no offsets, this is the leader's log end offset at
+    /// the time of sending.
     pub from: i64,
-    /// Base offset of the first batch. Lower than `from` if a log start offset lies inside that batch.
+    /// Base offset of the first batch sent. Batches are sent whole, so this is lower than `from` if replication begins
+    /// at a log start offset in the middle of a batch.
     pub first_batch: i64,
     /// The end offset, exclusive.
     pub to: i64,
@@ -88,7 +90,8 @@ pub enum AppendResponse {
     Mismatch((i32, u32), i64, i64, LeaderEpochs),
     /// The follower could not accept an append. Carries the append's (leader epoch, attempt counter) and the reason.
     Rejected((i32, u32), AppendError),
-    /// The follower knows this leader epoch, so a leader of an older epoch must step down.
+    /// Tells a leader that it has been replaced. Holds the latest leader epoch that the follower knows; a leader of an
+    /// older epoch must step down.
     Fenced(i32),
 }
 variants!(AppendResponse {

@@ -103,9 +103,12 @@ impl Default for ReplicationTimeouts {
 
 /// The replication state machine of one partition on one broker.
 ///
-/// It has no role until it applies metadata that contains this incarnation's registration (replication R4). From then
-/// on, each newer leader epoch, learned from metadata or from an append, makes it leader or follower. A leader fenced
-/// by a follower's response steps down, and has no leader until it learns the new epoch in one of those ways.
+/// After a restart, the replica is neither leader nor follower until the metadata shows the broker's new registration
+/// (rule R4 of the replication model). From then on, it takes a role whenever it learns of a newer leader epoch, from
+/// the metadata or from a leader's append.
+///
+/// A leader also steps down if a follower reports a newer epoch. It then has no leader until the metadata or an append
+/// names one.
 #[derive(Debug)]
 pub struct Replica {
     own: BrokerIncarnation,
@@ -117,10 +120,10 @@ pub struct Replica {
     applied_epoch: i32,
     /// True if the latest metadata lists this replica neither in the ISR nor among the eligible leader replicas (ELR).
     is_unelectable: bool,
-    /// Former leaders of this replica that may not know yet that they were replaced.
+    /// Broker ids of the partition's former leaders that this replica still has to tell that they were replaced.
     deposed: Vec<i32>,
-    /// How often this replica has asked to give up leadership since it last appended records as leader. Each request
-    /// lengthens the delay before the next.
+    /// The number of times that this replica has asked to give up leadership because of a slow or failing disk. Used
+    /// for backoff between such requests. Reset when it appends records as leader.
     handovers: u32,
 }
 
@@ -218,16 +221,19 @@ impl Replica {
         }
     }
 
-    /// Returns the high watermark, with the leader epoch of the latest unclean election. An acks=all produce completes
-    /// when the high watermark passes its records (rule R7 of the replication model).
+    /// Returns the high watermark, paired with the leader epoch of the latest unclean election, since such an election
+    /// resets it.
+    ///
+    /// An acks=all produce completes when the high watermark passes its records (rule R7 of the replication model).
     pub fn committed(&self) -> StoredWatermark {
         self.committed
     }
 
-    /// Returns the end offset visible to consumers, or `None` for `OFFSET_NOT_AVAILABLE`. The offset is unavailable
-    /// until the replica is a leader or follower. A new leader also withholds it until its high watermark reaches its
-    /// epoch's start offset, because the previous leader may have reported a higher one (rule R17 of the replication
-    /// model).
+    /// Returns the end offset visible to consumers. Returns `None`, meaning `OFFSET_NOT_AVAILABLE`, in these cases:
+    ///
+    /// - The replica is neither leader nor follower yet.
+    /// - It is a new leader whose high watermark has not reached its epoch's start offset. The previous leader may have
+    ///   reported a higher one (rule R17 of the replication model).
     pub fn visible_end(&self, log: LogView<'_>) -> Option<i64> {
         let high_watermark = self.committed.high_watermark;
         match &self.role {
@@ -303,8 +309,8 @@ impl Replica {
         }
     }
 
-    /// Returns the offsets to send to `follower` next, all within one leader epoch, or `None` if nothing is due. An
-    /// empty range asks for an append that carries only the log end offset and high watermark.
+    /// Returns the offsets that this leader should push to `follower` next, or `None` if nothing is due. They all lie
+    /// within one leader epoch. For an empty range, send just the log end offset and high watermark, without batches.
     pub fn to_send(&self, now: Instant, follower: i32, log: LogView<'_>) -> Option<Range<i64>> {
         self.as_leader()?.to_send(now, follower, self.committed.high_watermark, log)
     }
@@ -319,8 +325,8 @@ impl Replica {
         leader.send(follower, offsets, self.committed, log)
     }
 
-    /// Probes the position of `follower` again after a lost connection, since messages in either direction may have
-    /// been dropped.
+    /// Handles a lost connection to `follower`. Messages in either direction may have been dropped, so the leader
+    /// checks again how far the follower's log reaches.
     pub fn on_link_broken(&mut self, follower: i32, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.probe_again(follower, log);
@@ -447,15 +453,18 @@ impl Replica {
         !self.is_leader() && self.leader().is_some() && !self.is_unelectable
     }
 
-    /// Returns true if the log can be discarded safely, because the replica is outside the ISR and ELR and cannot be
-    /// about to join the ISR. The latter holds if it has acknowledged nothing to the current leader, which proposes
-    /// only followers that have.
+    /// Returns true if this follower's log can be discarded safely. Both of these must hold:
+    ///
+    /// - The replica is in neither the ISR nor the ELR (eligible leader replicas).
+    /// - It has acknowledged nothing to the current leader, so that leader cannot be about to add it to the ISR.
     pub fn may_discard_log(&self) -> bool {
         self.is_unknown_to_leaders() && self.applied_epoch == self.epoch
     }
 
-    /// Returns true if no leader relies on this follower's log: the latest metadata has it outside the ISR and ELR, and
-    /// it has acknowledged nothing in the current leader epoch.
+    /// Returns true if no leader relies on this follower's log. Both of these must hold:
+    ///
+    /// - The latest metadata lists the replica in neither the ISR nor the ELR (eligible leader replicas).
+    /// - It has acknowledged nothing in the current leader epoch.
     pub fn is_unknown_to_leaders(&self) -> bool {
         matches!(&self.role, Role::Follower(follower) if follower.has_matched_nothing()) && self.is_unelectable
     }
@@ -470,16 +479,19 @@ impl Replica {
         }
     }
 
-    /// Returns the leader's id and an acknowledgement, if the durable range has changed since the last one. Call it
-    /// after appends and when the durable end offset advances.
+    /// Returns the leader's broker id and a message that tells it which offsets this follower has stored durably.
+    /// Returns `None` if there is nothing new to report. Call it after appends and after flushes.
     pub fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i32, AppendResponse)> {
         let Role::Follower(follower) = &mut self.role else { return None };
         let (start, end) = follower.acknowledge(log)?;
         Some((follower.leader, AppendResponse::Durable(self.epoch, start, end)))
     }
 
-    /// Takes the messages that tell former leaders that they were replaced. Send them before this broker's next
-    /// keep-alive, because a leader without controller contact takes a keep-alive as confirmation that it still leads.
+    /// Takes the messages that tell the partition's former leaders that they were replaced, each with the destination
+    /// broker id.
+    ///
+    /// Send them before this broker's next keep-alive. A leader that cannot reach the controller takes a keep-alive as
+    /// confirmation that it still leads.
     pub fn fences(&mut self) -> impl Iterator<Item = (i32, AppendResponse)> {
         let epoch = self.epoch;
         self.deposed.drain(..).map(move |leader| (leader, AppendResponse::Fenced(epoch)))

@@ -165,8 +165,10 @@ impl Shard {
         self.context.partitions.borrow_mut().insert(id, partition);
     }
 
-    /// Creates the partitions in `image` that were not found in any journal. A partition for which `has_lost` is true
-    /// may have lost records, and rejects produce requests until an operator accepts the loss.
+    /// Creates this shard's partitions that exist in the metadata `image` but were not found by startup recovery.
+    ///
+    /// `has_lost` tells whether a partition may have lost records. Such a partition rejects produce requests until an
+    /// operator accepts the loss.
     pub(crate) fn create_missing_partitions(&self, image: &MetadataImage, has_lost: impl Fn(PartitionId) -> bool) {
         let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
         for topic in image.topics.values() {
@@ -187,8 +189,10 @@ impl Shard {
         }
     }
 
-    /// Removes the partitions of the given topics. In single-node mode their directory names are free on return; in a
-    /// cluster, wait with [`super::storage::removal::Removal::wait_for_free_names`].
+    /// Removes this shard's partitions of the given topics.
+    ///
+    /// In single-node mode, a new topic can reuse their directory names as soon as this returns. In a cluster, first
+    /// wait with [`super::storage::removal::Removal::wait_for_free_names`].
     async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
         let partitions_of = |topic_id: &Uuid| {
             let id = |partition| PartitionId { topic_id: *topic_id, partition };

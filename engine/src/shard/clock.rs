@@ -19,13 +19,14 @@ pub(super) struct SteadyClock {
     /// The last sample: monotonic time, and wall-clock time in milliseconds.
     last_sample: Cell<Option<(Instant, i64)>>,
     since: Cell<Instant>,
-    /// When the last jump was detected.
+    /// When the wall clock was last seen to jump, or `None` if it has not jumped.
     jumped: Cell<Option<Instant>>,
     steady_for: Cell<Duration>,
-    /// The earliest wall-clock time seen since startup, adjusted for forward jumps, in seconds.
+    /// The earliest wall-clock time seen since startup, in seconds since the Unix epoch. When the clock jumps forward,
+    /// stored times from this one onward are shifted by the jump, and so is this value.
     began_s: Cell<u32>,
-    /// Seconds by which the wall clock has jumped forward since the segments' receive times were last corrected for
-    /// such jumps.
+    /// Total seconds of forward wall-clock jumps that have not been compensated yet. Retention uses the time at which
+    /// each segment received its data, so those times must be shifted by this amount.
     behind_s: Cell<u32>,
     /// True if the wall clock looked wrong at startup and has not yet run long enough without a jump to be trusted.
     suspect_at_startup: Cell<bool>,
@@ -35,8 +36,8 @@ pub(super) struct SteadyClock {
 }
 
 impl SteadyClock {
-    /// Creates the clock at startup. `trusted_s` is the last time trusted before the restart, in seconds since the Unix
-    /// epoch, or 0 if unknown.
+    /// Creates the clock at startup. `trusted_s` is the last wall-clock reading considered correct before the restart,
+    /// in seconds since the Unix epoch, or 0 if unknown. It is used to check that the current time is plausible.
     pub(super) fn new(io: &Io, trusted_s: u32) -> SteadyClock {
         let now_s = ceil_seconds(io.wall_clock_ms());
         let trusted_s = if trusted_s == 0 { now_s } else { trusted_s };
@@ -63,7 +64,8 @@ impl SteadyClock {
         self.trusted_s.get()
     }
 
-    /// Returns milliseconds since the Unix epoch, or `None` unless the clock has run without a jump for `steady_for`.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. Returns `None` if the clock has not yet run
+    /// for `steady_for` without a jump.
     pub(super) fn now_ms(&self, io: &Io, steady_for: Duration) -> Option<i64> {
         let (now, wall_ms) = (io.now(), io.wall_clock_ms());
         let is_steady = self.last_sample.replace(Some((now, wall_ms))).is_some_and(|(then, wall_then_ms)| {
@@ -103,9 +105,10 @@ impl SteadyClock {
         is_trusted.then_some(wall_ms)
     }
 
-    /// Returns and clears the correction that recorded times need after the wall clock jumped forward, so that records
-    /// do not appear older than they are. `(since_s, by_s)` means: add `by_s` seconds to every time from `since_s`
-    /// onward.
+    /// Takes the pending correction for forward jumps of the wall clock, or `None` if there is none.
+    ///
+    /// For a result `(since_s, by_s)`, the caller must add `by_s` seconds to every stored record arrival time from
+    /// `since_s` onward. Otherwise retention would see the records as older than they are.
     pub(super) fn take_correction(&self) -> Option<(u32, u32)> {
         let (since_s, by_s) = (self.began_s.get(), self.behind_s.take());
         self.began_s.set(since_s.saturating_add(by_s));
@@ -120,9 +123,10 @@ impl SteadyClock {
         has_jumped || self.suspect_at_startup.get()
     }
 
-    /// Returns the wall-clock time in milliseconds if the clock has run without a jump for long enough. The required
-    /// period is the one that the retention task passes to [`SteadyClock::now_ms`]; until its first call, the result is
-    /// `None`.
+    /// Returns the wall-clock time in milliseconds, or `None` if the clock has jumped too recently to be trusted.
+    ///
+    /// The clock must have been steady for the period that the retention task last passed to [`SteadyClock::now_ms`].
+    /// Before that task's first call, the result is `None`.
     pub(super) fn trusted_now_ms(&self, io: &Io) -> Option<i64> {
         self.last_sample.get()?;
         self.now_ms(io, self.steady_for.get())

@@ -85,8 +85,10 @@ impl ShardContext {
         self.partitions.borrow().get(&id).map(|partition| action(partition.data_dir()))
     }
 
-    /// Returns true if a new log start offset can be written to the journal. Allowed on a full disk, because it frees
-    /// space, but not during shutdown, which must leave the journal empty.
+    /// Returns true if a partition's new log start offset can be written to the journal (write-ahead log) now.
+    ///
+    /// A full disk does not prevent this, because advancing the offset frees space. A shutdown does, because it must
+    /// leave the journal empty.
     pub(super) fn accepts_log_starts(&self) -> bool {
         !self.stopping.get() && self.journal.has_capacity(0)
     }

@@ -50,21 +50,24 @@ use admission::{RegexLookups, WaitQueue};
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
 const MAX_INPUTS_PER_ROUND: usize = 64;
-/// Maximum bytes of group member data copied into responses before the coordinator task yields. This limits untracked
-/// memory: the copies count against a memory budget only once the requesting tasks get to run.
+/// Maximum bytes of group member data that the coordinator task copies into responses before it yields.
+///
+/// A response is charged to the memory budget only when the task that receives it runs. Yielding therefore limits the
+/// memory that is in use but not yet counted.
 const MAX_COPIED_BYTES_PER_ROUND: usize = 1 << 20;
 /// How long a coordinator waits for space in the journal. After that, a waiting request is rejected. If the coordinator
 /// has already changed its in-memory state, that state is discarded and reloaded from the log.
 const JOURNAL_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for a coordinator log's new start offset to become durable.
 const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Delay before retrying work that could not proceed because the journal was full.
+/// Delay before a coordinator retries work that it could not do because the journal (write-ahead log) was full.
 const JOURNAL_SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// If the coordinators' timeout check runs this late, the core is assumed to have been paused. Expiry is then postponed
 /// by the same duration, so that heartbeats that arrived during the pause are handled first.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// The memory limits for groups and for transactions are each divided by this to get the share that only existing
-/// groups or transactional ids may use, so that new ones cannot starve them.
+/// Sets the share of coordinator memory that is reserved for existing groups and transactional ids, so that new ones
+/// cannot starve them. The share is the memory limit divided by this number, separately for groups and for
+/// transactions.
 const EXISTING_RESERVE_DIVISOR: usize = 16;
 /// Upper limit on the size of a batch header plus one record's framing (excluding key and value), in bytes.
 const BATCH_OVERHEAD: usize = 128;
@@ -81,29 +84,36 @@ pub(crate) struct Coordinators {
     inputs: RefCell<VecDeque<Input>>,
     notify: Notify,
     regex_lookups: RegexLookups,
-    /// Requests waiting for journal space.
+    /// Coordinator requests that are waiting because the journal (write-ahead log) is full.
     awaiting_space: WaitQueue,
     topics: RefCell<Arc<Topics>>,
     /// True once `topics` has been filled from a full metadata image. From then on only the changes are applied.
     tracks_topics: Cell<bool>,
-    /// Transaction markers whose commit or abort decision is durable, each with its coordinator's partition.
+    /// Transaction markers that are ready to be written, because the decision to commit or abort is durable. Each comes
+    /// with the partition of its transaction coordinator.
     markers: RefCell<VecDeque<(PartitionId, Markers)>>,
     markers_notify: Notify,
-    /// Transactional ids whose markers are being written. An entry stays until the coordinator has processed the
-    /// completion, so that a reloaded coordinator does not write the markers twice: a late duplicate would end the
-    /// producer's next transaction.
+    /// The transactional ids whose commit or abort markers are being written, each with its coordinator's partition.
+    ///
+    /// This keeps a reloaded coordinator from writing the markers twice, since a late duplicate would end the
+    /// producer's next transaction. An id stays until the coordinator has processed the completed write.
     sending: RefCell<BTreeSet<(PartitionId, String)>>,
     last_ticket: Cell<Ticket>,
     last_load: Cell<u64>,
-    /// True if the last wait for journal space timed out. Requests do not wait while this is set.
+    /// True if the journal (write-ahead log) has been full for so long that a wait for space timed out. While this is
+    /// set, further requests do not wait for space.
     is_starved: Cell<bool>,
-    /// Monotonic time at which the next deadline check is expected, in milliseconds. Used to detect stalls.
+    /// When the coordinators' next timeout check should run, in monotonic milliseconds. A check that runs much later
+    /// reveals that the core was paused.
     next_check_ms: Cell<u64>,
     /// Bytes of group member data copied into responses in this iteration of the coordinator task. The task yields at
     /// [`MAX_COPIED_BYTES_PER_ROUND`].
     copied_bytes: Cell<usize>,
-    /// Session and transaction timeouts are not processed before this monotonic time, in milliseconds. Set when the
-    /// journal is full, and after the core was paused, so that heartbeats received meanwhile are handled first.
+    /// The earliest time at which sessions and transactions may be expired, in monotonic milliseconds. Expiry is
+    /// postponed in these cases:
+    ///
+    /// - The journal (write-ahead log) is full.
+    /// - The core was paused, and heartbeats received meanwhile must be handled first.
     tick_at: Cell<u64>,
     /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     snapshot_after_bytes: u64,
@@ -115,7 +125,8 @@ struct QueuedRequest {
     request: Box<coordinator::Request>,
     transaction: Option<InTransaction>,
     reply: ReplyTo,
-    /// Deadline of the wait for journal space. `None` until the request first has to wait.
+    /// When this request stops waiting for space in the full journal (write-ahead log). `None` until it first has to
+    /// wait.
     space_deadline: Option<Instant>,
 }
 
@@ -149,7 +160,8 @@ struct CoordinatorSlot {
     /// Responses and follow-up actions that wait for a commit, in order, each with the offset up to which the log must
     /// be committed.
     deferred: VecDeque<(i64, DeferredOutput)>,
-    /// True while records produced by this coordinator are waiting for journal space and are not in the log yet.
+    /// True while this coordinator has produced records that are not in its partition yet, because they are waiting for
+    /// space in the journal (write-ahead log).
     appending: bool,
     /// Memory reserved for the state machine.
     reservation: Reservation,
@@ -266,8 +278,8 @@ impl Coordinators {
         self.notify.notify();
     }
 
-    /// Sends the responses, and starts the marker writes and log deletions, that were waiting for the partition to
-    /// commit up to `committed_end`.
+    /// Releases the coordinator's work that was waiting for partition `id` to be committed up to `committed_end`. Sends
+    /// responses, starts writing transaction markers, and starts deleting obsolete coordinator records.
     pub(super) fn on_committed(&self, id: PartitionId, committed_end: i64) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&id) else { return };
@@ -336,9 +348,11 @@ impl Coordinators {
         }
     }
 
-    /// Returns true if the partition's coordinator has produced records that are not in the log yet. Code that appends
-    /// to the partition directly (a transaction marker) must wait until this is false, then append and call
-    /// [`Self::notify_coordinator_of_marker`] with no await in between.
+    /// Returns true if the partition's coordinator has produced records that are not in the log yet.
+    ///
+    /// Transaction markers are appended without going through the coordinator, and must not overtake those records.
+    /// Their writer must wait until this is false, then append and call [`Self::notify_coordinator_of_marker`] with no
+    /// await in between.
     pub(super) fn is_appending(&self, id: PartitionId) -> bool {
         self.slots.borrow().get(&id).is_some_and(|slot| slot.appending)
     }
@@ -550,8 +564,10 @@ impl Coordinators {
         }
     }
 
-    /// Puts `input` back in the queue later: when the full journal has space again, or else after a short delay that
-    /// gives a loading coordinator time to finish.
+    /// Requeues a coordinator event that cannot be handled yet.
+    ///
+    /// If the journal (write-ahead log) is full, the event is requeued as soon as there is space. Otherwise it is
+    /// requeued after a short delay, which gives a loading coordinator time to finish.
     fn defer_input(self: &Rc<Self>, input: Input) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
@@ -639,7 +655,7 @@ impl Coordinators {
         })
     }
 
-    /// Returns true if the journal can accept a coordinator batch now.
+    /// Returns true if the journal (write-ahead log) can accept a batch of coordinator records now.
     fn has_coordinator_space(&self) -> bool {
         let has_space =
             self.health.accepts_internal_appends() && self.context.journal.has_capacity(COORDINATOR_BATCH_BYTES);
@@ -711,8 +727,8 @@ impl Coordinators {
         }
     }
 
-    /// Queues the responses and transaction markers that a coordinator produced for one event. They are sent once the
-    /// log is committed up to its current end offset.
+    /// Queues the responses and transaction markers that a coordinator produced for one request or timer tick. They are
+    /// sent once every record now in the coordinator's log is committed.
     fn release_step(&self, id: PartitionId, step: Step) {
         let ends = self
             .context

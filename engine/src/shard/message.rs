@@ -63,8 +63,9 @@ pub enum Request {
     ShareAwait(ShareAwait),
     /// Applies a share group member's acknowledgements. Completes when they are on stable storage.
     ShareAcknowledge(ShareAcknowledge),
-    /// Releases the records that a departed member holds in these share partitions; if a connection is given, only
-    /// those acquired through it. Replies with [`Reply::ShareAcknowledge`] when the release is on stable storage.
+    /// Releases the records that a departed share group member has acquired. Holds the member id, an optional
+    /// connection id and the share partitions. With a connection id, only records acquired through that connection are
+    /// released. Replies with [`Reply::ShareAcknowledge`] when the release is on stable storage.
     ShareRelease(String, Option<u64>, SharePartitionIds),
     /// Drops the cached state of these share partitions, because their persisted state was changed elsewhere.
     ShareInvalidate(SharePartitionIds),
@@ -126,7 +127,8 @@ pub enum Reply {
     ListOffsets(Vec<ListedOffset>),
     /// One result per partition, in request order.
     EpochEnd(Vec<EpochEndResult>),
-    /// The batches of the requested range that this replica has. May be incomplete or empty.
+    /// This replica's copy of the batches that another replica requested to repair its corrupt log. May be incomplete
+    /// or empty.
     CopyRange(Vec<Bytes>),
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
@@ -212,13 +214,14 @@ pub struct ProducePart {
     pub id: PartitionId,
     /// The unvalidated `records` field of the request. A well-formed one holds exactly one v2 batch.
     pub records: Bytes,
-    /// The guard from [`Request::VerifyTransactions`], set once the coordinator has confirmed the transaction. Required
-    /// for a transaction's first batch in the partition.
+    /// Proof that the transaction coordinator has confirmed the producer's transaction (KIP-890), obtained with
+    /// [`Request::VerifyTransactions`]. Required for a transaction's first batch in the partition; may be `None` for
+    /// other batches.
     pub guard: Option<VerificationGuard>,
 }
 
-/// Transaction verification guard (KIP-890). Allows one batch to open a transaction in a partition, unless a marker was
-/// written after the guard was issued.
+/// A token that allows one batch to open a transaction in a partition (KIP-890). It becomes invalid if the
+/// transaction's commit or abort marker is written first, so a delayed batch cannot reopen the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerificationGuard(pub u64);
 
@@ -242,7 +245,8 @@ pub struct VerifyTransaction {
 pub enum Verification {
     /// The transaction is already open in the partition, so the batch may be appended.
     Open,
-    /// The transaction coordinator must confirm the transaction first. The batch must then carry this guard.
+    /// The producer's transaction is not open in the partition yet, so the transaction coordinator must confirm it
+    /// first. The batch must then be submitted with this verification guard (KIP-890).
     NeedsCoordinator(VerificationGuard),
 }
 
@@ -253,8 +257,8 @@ pub struct MarkerPart {
     pub id: PartitionId,
     /// The marker to append.
     pub marker: EndTransactionMarker,
-    /// True if the coordinator bumped the producer epoch for this marker. Such a marker is stale unless its epoch is
-    /// higher than that of the open transaction.
+    /// True if the transaction coordinator incremented the producer epoch when it ended the transaction. The marker's
+    /// epoch must then be higher than that of the partition's open transaction, or the marker is rejected as stale.
     pub bumped: bool,
 }
 
@@ -326,7 +330,8 @@ impl ReadFrom {
     }
 }
 
-/// Identifies a checksum range (consecutive batches under one CRC) that another replica needs for a repair.
+/// A range of batches that a replica requests from another replica because its own copy is corrupt. The batches are
+/// consecutive and are covered by one stored CRC.
 #[derive(Debug, Clone, Copy)]
 pub struct RepairRange {
     /// The partition that contains the range.
@@ -342,12 +347,13 @@ pub struct RepairRange {
 /// The result of reading one partition.
 #[derive(Debug, Clone)]
 pub struct ReadPart {
-    /// NONE, OFFSET_OUT_OF_RANGE, CORRUPT_MESSAGE, FENCED_LEADER_EPOCH, UNKNOWN_LEADER_EPOCH,
-    /// NOT_LEADER_OR_FOLLOWER, KAFKA_STORAGE_ERROR or UNKNOWN_TOPIC_OR_PARTITION.
+    /// The error code of the read; `NONE` on success. Possible errors are `OFFSET_OUT_OF_RANGE`, `CORRUPT_MESSAGE`,
+    /// `FENCED_LEADER_EPOCH`, `UNKNOWN_LEADER_EPOCH`, `NOT_LEADER_OR_FOLLOWER`, `KAFKA_STORAGE_ERROR` and
+    /// `UNKNOWN_TOPIC_OR_PARTITION`.
     pub error: ErrorCode,
     /// One past the last visible offset; −1 with an error.
     pub high_watermark: i64,
-    /// One past the last offset that no open transaction holds back; −1 with an error.
+    /// The last stable offset, below which no record belongs to an open transaction; −1 if the read failed.
     pub last_stable_offset: i64,
     /// The log start offset; −1 with an error.
     pub log_start_offset: i64,
@@ -385,8 +391,8 @@ pub struct Await {
     pub deadline: Instant,
     /// Whether the last stable offset is watched instead of the high watermark.
     pub read_committed: bool,
-    /// Bytes that must arrive in these partitions before the reply is sent; at least 1. If unseen records exist
-    /// already, the reply is immediate regardless of their size.
+    /// Bytes of new records that must arrive in the watched partitions to end the wait; at least 1. If there already
+    /// are records that the reader has not seen, the wait ends immediately regardless of their size.
     pub min_bytes: u64,
     /// Each partition, with the high watermark or last stable offset that the reader last saw.
     pub parts: Vec<(PartitionId, i64)>,
@@ -447,7 +453,7 @@ pub struct EpochEndResult {
     pub error: ErrorCode,
     /// The largest leader epoch not above the requested one, or −1.
     pub leader_epoch: i32,
-    /// The end offset of that epoch (exclusive), or −1.
+    /// The end offset (exclusive) of the leader epoch that was found, or −1 if none was.
     pub end_offset: i64,
 }
 
@@ -482,20 +488,21 @@ pub enum DiskRequest {
     /// Asks the shard to report its disk usage, and to give back half of its unused quota (the bytes it may still
     /// append) for redistribution.
     Usage,
-    /// Allows the shard to append more bytes. Has one entry per data directory.
+    /// Raises the shard's disk quota, the number of bytes that it may still append. Has one entry per data directory.
     Grant(Vec<QuotaGrant>),
-    /// Asks shard 0, which divides free disk space among the shards, for more: a batch is waiting because its shard's
-    /// share is used up.
+    /// Asks shard 0 for more disk space. Shard 0 divides the free space among all shards. The sender has used up its
+    /// share and has a batch waiting.
     QuotaNeeded,
     /// Asks for the age of the shard's oldest deletable segment in these data directories.
     Oldest(Vec<usize>),
     /// Asks the shard to delete its oldest segments.
     DeleteOldest {
-        /// Indexes of the data directories to delete from.
+        /// Indexes of the data directories in which to delete the oldest segments.
         data_dirs: Vec<usize>,
-        /// Segments with records received after this time are kept. In seconds since the Unix epoch.
+        /// Cutoff time for deleting segments, in seconds since the Unix epoch. A segment that received records after
+        /// this time is kept.
         newest_s: u32,
-        /// Deletion stops once this many bytes are released.
+        /// How many bytes of disk space to free by deleting the oldest segments.
         bytes: u64,
     },
 }
@@ -527,23 +534,26 @@ pub struct DirUsage {
     /// Bytes that will be written even if no more records arrive: records not yet copied from the journal to segments,
     /// and journal files not created yet.
     pub pending_writes: u64,
-    /// Bytes that producers may still append.
+    /// Bytes that producers may still append to this data directory through this shard.
     pub quota: u64,
-    /// Size of the largest batch that is waiting for the shard to be granted more disk space, in bytes.
+    /// Size in bytes of the largest batch that is waiting for disk space. Each shard is allotted a share of the free
+    /// space, and a batch waits if it does not fit into that share.
     pub requested: u64,
 }
 
 impl DirUsage {
-    /// Returns how many more bytes of disk space the shard must be granted to append its largest waiting batch.
+    /// Returns how many bytes must be added to the shard's share of the free disk space so that its largest waiting
+    /// batch fits.
     pub(super) fn shortfall(&self) -> u64 {
         self.requested.saturating_sub(self.quota)
     }
 }
 
-/// Permission for one shard to append more bytes to one data directory.
+/// An increase in one shard's disk quota for one data directory. Free disk space is divided among the shards, and each
+/// may append only as many bytes as it has been granted.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct QuotaGrant {
-    /// Additional bytes that producers may append.
+    /// Additional bytes that the shard may append to the data directory for producers.
     pub extra_bytes: u64,
     /// True if the disk has no free space and none is about to be freed.
     pub is_full: bool,
@@ -571,11 +581,11 @@ pub struct ShareAcquire {
     pub ids: Vec<PartitionId>,
     /// Maximum bytes for all partitions together. The first batch found is returned even if it is larger.
     pub max_bytes: usize,
-    /// Nothing is acquired if fewer bytes than this are available.
+    /// Minimum bytes of records that must be available. With fewer, the share group member acquires nothing.
     pub min_bytes: usize,
     /// Maximum records for all partitions together. The batch that reaches the limit is still acquired in full.
     pub max_records: i64,
-    /// Preferred maximum number of records in one acquired range.
+    /// Preferred maximum number of records in each offset range that the share group member acquires.
     pub batch_size: i64,
     /// Id of the member's connection, unique within the broker.
     pub connection: u64,
@@ -586,7 +596,8 @@ pub struct ShareAcquire {
 pub enum ShareAcquired {
     /// No records can be acquired now: the share partition is loading, or too many records are in flight.
     Nothing,
-    /// Records are available between these two offsets, but they amount to less than `min_bytes`.
+    /// Nothing was acquired, because the available records amount to less than the request's `min_bytes`. Holds the
+    /// start and end offsets of those records.
     TooFew(i64, i64),
     /// The records acquired. Empty if other members acquired them first or the end of the log was reached.
     Records {
@@ -607,8 +618,8 @@ pub struct ShareAwait {
     pub deadline: Instant,
     /// The share group id.
     pub group: String,
-    /// The partitions to watch, each with the offset range (if any) that was already found to hold less than
-    /// `min_bytes`.
+    /// The partitions to watch. If an earlier read of a partition found less data than the fetch's `min_bytes`, the
+    /// offset range of that data is included. The wait is then for records beyond that range.
     pub parts: Vec<(PartitionId, Option<(i64, i64)>)>,
 }
 
@@ -623,6 +634,6 @@ pub struct ShareAcknowledge {
     pub parts: Vec<(PartitionId, Vec<Acknowledgement>)>,
 }
 
-/// The Kafka error code and message with which acknowledgements are rejected.
+/// The Kafka error code and message returned to a share consumer whose record acknowledgements are rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareRejection(pub ErrorCode, pub &'static str);

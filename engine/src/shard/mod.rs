@@ -79,8 +79,8 @@ pub(crate) struct Shard {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     published: PublishedImage,
-    /// Partition directories found at startup. With a single data directory, those that have the default name are
-    /// omitted.
+    /// Where each partition's directory was found at startup. If the broker has only one data directory, directories
+    /// with the usual name `<topic>-<partition>` are omitted.
     found_dirs: RefCell<BTreeMap<PartitionId, FoundDir>>,
     /// Replication state. `None` in single-node mode.
     cluster: Option<Cluster>,
@@ -115,9 +115,10 @@ pub(crate) struct Shard {
     stats: ProduceStats,
 }
 
-/// The metadata image visible to a core's clients: the latest one that every shard has applied. With a newer image, a
-/// request could reach a shard that does not know a new topic yet, and a transaction could complete without writing its
-/// marker there.
+/// The cluster metadata that a core shows to its clients: the latest version that every shard has applied.
+///
+/// If clients saw a newer version, their requests could reach a shard that does not know a new topic yet. A transaction
+/// could then complete without writing its marker to that topic.
 pub(crate) type PublishedImage = Rc<RefCell<Arc<MetadataImage>>>;
 
 /// Requests to other shards that are waiting to be put into the message queue between cores.
@@ -153,7 +154,7 @@ pub(crate) struct ShardStart {
     pub max_batch_bytes: usize,
     /// The checkpoint files, which record what the segments hold and where journal replay starts after a crash.
     pub checkpoint: Checkpoint,
-    /// The core's memory budget, divided into classes by purpose.
+    /// The memory that this core may use, with a separate limit for each kind of use.
     pub memory_budget: MemoryBudget,
     /// Batches of at least this many bytes bypass the journal and are written directly to their segment.
     pub journal_bypass: usize,
@@ -165,8 +166,8 @@ pub(crate) struct ShardStart {
     pub max_replay_bytes: u64,
     /// Limits on how many segment files this core keeps open.
     pub descriptors: SegmentDescriptors,
-    /// Partition directories found at startup. With a single data directory, those that have the default name are
-    /// omitted.
+    /// Where each partition's directory was found at startup. If the broker has only one data directory, directories
+    /// with the usual name `<topic>-<partition>` are omitted.
     pub found_dirs: BTreeMap<PartitionId, FoundDir>,
     /// Disk space set aside so that the next startup can recover the journal even if the disk is full.
     pub reserve: StartupReserve,
@@ -488,7 +489,7 @@ impl Shard {
         });
     }
 
-    /// Cancels the wait for new records that is registered under the given key.
+    /// Cancels a fetch's wait for new records. `requester` identifies the waiting request.
     pub(super) fn cancel(&self, requester: purgatory::RequestKey) {
         if planted!(WaiterOutlivesFetch) {
             return;

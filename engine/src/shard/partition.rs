@@ -92,7 +92,8 @@ impl BatchRules {
 pub(crate) struct CommitTarget {
     /// The partition that the batch was appended to.
     pub id: PartitionId,
-    /// The leader epoch of the append. In another epoch, the same offsets may hold different records.
+    /// The leader epoch in which the batch was appended. Needed because after a leader change, the same offsets may
+    /// hold different records.
     pub epoch: i32,
     /// The end offset of the batch, exclusive.
     pub end: i64,
@@ -206,9 +207,11 @@ impl Partition {
         log.epochs().assign(epoch, end);
     }
 
-    /// Ends leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`. Also drops all transaction
-    /// verification guards (KIP-890): a follower does not invalidate a guard when its transaction ends, so a stale one
-    /// could otherwise be used after re-election.
+    /// Ends leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`.
+    ///
+    /// Also drops all verification guards, the tokens that let a producer open a transaction (KIP-890). Only a leader
+    /// invalidates a guard when its transaction ends. A guard kept as a follower could therefore be stale, yet be
+    /// accepted after re-election.
     pub(super) fn resign(&mut self) {
         self.close(ErrorCode::NotLeaderOrFollower);
         self.role.verifications.invalidate_all();
@@ -226,7 +229,7 @@ impl Partition {
         self.role.is_leader && self.replicated.as_ref().is_none_or(|it| it.is_active_leader())
     }
 
-    /// Returns the current leader epoch if this replica may serve reads, as leader or follower.
+    /// Returns the current leader epoch, or `None` if this replica may serve reads neither as leader nor as follower.
     pub(super) fn epoch_if_readable(&self) -> Option<i32> {
         let follower = || self.replicated.as_ref().filter(|it| it.serves_follower_reads(&self.log.borrow()));
         self.epoch_if_leader().or_else(|| follower().map(|it| it.replica().epoch()))
@@ -259,8 +262,9 @@ impl Partition {
         self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().low_watermark(view(&log)))
     }
 
-    /// Returns `OFFSET_NOT_AVAILABLE` while a new leader's high watermark may be lower than one that its predecessor
-    /// exposed, else `NONE` (replication R17: clients never see the high watermark move back).
+    /// Checks that this replica may report offsets to clients, and returns `NONE` if so. Returns `OFFSET_NOT_AVAILABLE`
+    /// while a new leader's high watermark may still be below the previous leader's. Clients must never see the high
+    /// watermark move back (rule R17 of the replication model).
     pub(crate) fn check_offsets_available(&self) -> ErrorCode {
         let is_behind = |it: &Replicated| it.replica().visible_end(view(&self.log.borrow())).is_none();
         if self.replicated.as_deref().is_some_and(is_behind) { ErrorCode::OffsetNotAvailable } else { ErrorCode::None }
@@ -287,8 +291,8 @@ impl Partition {
         if read_committed { self.log.borrow().last_stable_offset() } else { self.high_watermark() }
     }
 
-    /// Returns true if a produce with these `acks` is acknowledged before the flush (`durability=relaxed`). Never true
-    /// for acks=all on a partition with followers.
+    /// Returns true if a produce request with these `acks` is acknowledged before its records are flushed to disk. This
+    /// requires `durability=relaxed`, and never applies to acks=all on a partition with followers.
     pub(crate) fn is_relaxed(&self, acks: i16) -> bool {
         self.relaxed && (acks != -1 || self.replicated.as_ref().is_none_or(|it| !it.has_followers()))
     }
@@ -332,8 +336,9 @@ impl Partition {
         is_committed.then_some(offset).ok_or(ErrorCode::OffsetOutOfRange)
     }
 
-    /// Checks a reader's leader `epoch` (KIP-320) and whether this replica may serve it. Returns `NONE` if so. A
-    /// follower also reports stale and unknown epochs.
+    /// Checks that this replica may serve a client's read, and returns `NONE` if so. `epoch` is the leader epoch known
+    /// to the client (KIP-320). One that is older or newer than this replica's is an error, on a follower as well as on
+    /// the leader.
     pub(super) fn check_reader(&self, epoch: i32, allow_follower: bool) -> ErrorCode {
         let own = self.replicated.as_ref().map_or(self.role.epoch, |it| it.replica().epoch());
         let readable_epoch = if allow_follower { self.epoch_if_readable() } else { self.epoch_if_leader() };
@@ -350,8 +355,9 @@ impl Partition {
     /// disk space or memory.
     ///
     /// # Errors
-    /// `KAFKA_STORAGE_ERROR` if the log is suspended after possible data loss, unwritable or on a full disk.
-    /// `NOT_LEADER_OR_FOLLOWER` if this is not the active leader or the log is being truncated.
+    /// - `KAFKA_STORAGE_ERROR` if the log is unwritable, is on a full disk, or refuses writes because it may have lost
+    ///   data.
+    /// - `NOT_LEADER_OR_FOLLOWER` if this replica cannot be sure that it is the leader, or the log is being truncated.
     pub(crate) fn batch_rules(&self) -> Result<BatchRules, ErrorCode> {
         if !self.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
@@ -419,11 +425,12 @@ impl Partition {
         self.role.verifications.check(batch.producer_id, batch.first_sequence, guard, known)
     }
 
-    /// Checks that a coordinator may append records within the producer's transaction.
+    /// Checks that a coordinator may append records, such as committed offsets, as part of the producer's transaction.
     ///
     /// # Errors
-    /// `INVALID_PRODUCER_EPOCH`; `INVALID_TXN_STATE` if the transaction is not open here and the guard is invalid;
-    /// `COORDINATOR_NOT_AVAILABLE` if there is no memory for another open transaction.
+    /// - `INVALID_PRODUCER_EPOCH` if `epoch` is stale.
+    /// - `INVALID_TXN_STATE` if the transaction is not open in this partition and `guard` does not permit opening it.
+    /// - `COORDINATOR_NOT_AVAILABLE` if there is no memory for another open transaction.
     pub(crate) fn check_coordinator_append(
         &mut self,
         producer_id: i64,
@@ -561,8 +568,9 @@ impl Partition {
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
-    /// Makes the request `pending` wait until this log reaches `awaited`. This partition's result, at index `part` in
-    /// the request, then succeeds. It fails if leadership is lost or too few replicas are in sync.
+    /// Delays this partition's result in the produce request `pending` until the log reaches the position `awaited`.
+    /// `part` is the partition's index in the request. The result becomes an error if leadership is lost or too few
+    /// replicas are in sync.
     pub(crate) fn wait_committed(&mut self, awaited: CommitTarget, pending: &Rc<PendingProduce>, part: usize) {
         let (CommitTarget { epoch, end, acks_all, .. }, durable_end) =
             (awaited, self.log.borrow().durable_end_offset());
@@ -596,7 +604,8 @@ impl Partition {
         true
     }
 
-    /// Completes waiting producers and readers after the durable or committed end offset has advanced.
+    /// Completes the waiting produce and fetch requests that are now satisfied. Called after more of the log has become
+    /// durable locally or committed on all in-sync replicas.
     pub(crate) fn on_committed(&mut self) {
         let ends = [self.committed_end(), self.log.borrow().durable_end_offset()];
         for (waiting, reached) in [&mut self.role.produces, &mut self.role.flushes].into_iter().zip(ends) {

@@ -22,12 +22,13 @@ pub(crate) struct PendingProduce {
     /// For each partition of the request, whether it is still waiting.
     waiting: RefCell<Vec<bool>>,
     remaining: Cell<usize>,
-    /// Converts the results into the reply.
+    /// Builds the request's reply from its per-partition results.
     to_reply: fn(Vec<Produced>) -> Reply,
     waiter: Waiter,
 }
 
-/// A delayed request's reply channel and its entry in the deadline map.
+/// The state that every delayed request has: where to send the reply, and the key under which its timeout is
+/// registered.
 struct Waiter {
     reply: Cell<Option<ReplyTo>>,
     deadline: Cell<Option<Key>>,
@@ -52,8 +53,9 @@ impl Waiter {
 }
 
 impl PendingProduce {
-    /// Creates a delayed produce. `results` are the results on success, `waiting` marks the entries that must still be
-    /// completed, and `to_reply` builds the reply. Replies immediately if no entry is waiting.
+    /// Creates a produce request whose reply is delayed until all its partitions have completed. For each partition,
+    /// `results` holds the result to send on success, and `waiting` is true if it has not completed yet. `to_reply`
+    /// builds the reply from the results. Replies immediately if no partition is waiting.
     pub(crate) fn new(
         results: Vec<Produced>,
         waiting: Vec<bool>,
@@ -113,13 +115,13 @@ impl PendingProduce {
 /// A reader waiting for new records in one or more partitions.
 pub(crate) struct PendingAwait {
     waiter: Waiter,
-    /// Bytes that must still arrive before the wait completes.
+    /// Bytes of new records that must still arrive to satisfy the waiting fetch's `min_bytes`.
     missing: Cell<u64>,
     /// Id of this wait, unique within the core.
     number: u64,
-    /// The key under which the wait can be cancelled, if any.
+    /// The key with which the requester can cancel this wait for new records. `None` if it cannot be cancelled.
     request_key: Option<RequestKey>,
-    /// The wait lists in which this reader is registered.
+    /// The per-partition lists of waiting fetches to which this fetch has been added.
     wait_lists: RefCell<Vec<Rc<Readers>>>,
 }
 
@@ -154,7 +156,8 @@ impl PendingAwait {
         is_complete
     }
 
-    /// Counts `bytes` of new records. Returns true once the requested minimum is reached.
+    /// Counts `bytes` of new records towards the waiting fetch's `min_bytes`. Returns true once that minimum is
+    /// reached.
     fn add_bytes(&self, bytes: u64) -> bool {
         self.missing.set(self.missing.get().saturating_sub(bytes));
         self.missing.get() == 0
@@ -181,16 +184,17 @@ struct Reader {
     /// The offset up to which new records have been counted towards this reader's `min_bytes`.
     seen_end: i64,
     read_committed: bool,
-    /// Total bytes that the partition had received up to `seen_end`, or `None` if unknown. The baseline for measuring
-    /// how many new bytes have arrived.
+    /// The partition's running total of record bytes at offset `seen_end`, or `None` if unknown. Subtracting it from a
+    /// later total gives the bytes that have arrived for this waiting fetch.
     received: Option<u64>,
     pending: Rc<PendingAwait>,
 }
 
 impl Readers {
-    /// Registers a reader that waits for records at or above `seen_end`. `received` is the total bytes of records that
-    /// have become visible in the partition so far, the baseline for counting new bytes. If it is `None`, any new
-    /// record completes the wait.
+    /// Registers a fetch that waits for records at or above offset `seen_end`.
+    ///
+    /// `received` is the partition's running total of visible record bytes. Progress towards the fetch's `min_bytes` is
+    /// measured from that total. If it is `None`, any new record completes the wait.
     pub(crate) fn add(
         self: &Rc<Readers>,
         seen_end: i64,
@@ -213,9 +217,10 @@ impl Readers {
         }
     }
 
-    /// Counts newly visible bytes for each reader and completes those that have reached their minimum.
-    /// `end(read_committed)` returns the visible end offset for that isolation level and the cumulative byte count at
-    /// that offset.
+    /// Completes the waiting fetches that have reached their `min_bytes`, now that more records are visible.
+    ///
+    /// The callback `end` takes a fetch's `read_committed` flag. It returns the end offset visible at that isolation
+    /// level, and the partition's running total of record bytes at that offset.
     pub(crate) fn on_advance(&self, end: impl Fn(bool) -> (i64, Option<u64>)) {
         let ends = [OnceCell::new(), OnceCell::new()];
         let is_complete = |reader: &mut Reader| {

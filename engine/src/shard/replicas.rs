@@ -40,8 +40,8 @@ use links::{LeaderLink, Link};
 use log_reset::LogReset;
 use throttles::{ThrottledReplicas, Throttles};
 
-/// Interval between checks of the leader partitions that have replication work outstanding. The check also sends
-/// followers any new high watermark that was not already sent along with a batch.
+/// Interval at which a leader checks partitions that have data to replicate or may need an ISR change. The check also
+/// sends followers the new high watermark, unless it was already sent along with a batch.
 const TICK: Duration = Duration::from_millis(50);
 
 /// The replication state shared by all partitions of a shard.
@@ -51,28 +51,30 @@ pub(crate) struct Cluster {
     timing: SessionTiming,
     pub(super) timeouts: ReplicationTimeouts,
     lease_state: Rc<LeaseState>,
-    /// Outgoing replication connections, keyed by the peer's broker id and shard. The next field holds the incoming
-    /// ones.
+    /// Outgoing replication connections, keyed by the peer's broker id and shard index. `leader_links` holds the
+    /// incoming ones.
     links: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
     leader_links: RefCell<BTreeMap<(i32, usize), Rc<LeaderLink>>>,
-    /// For each broker, the incarnation to which a connection was last lost, and when.
+    /// The most recent loss of a connection to each broker, by broker id. Holds the broker's incarnation id, which
+    /// identifies one run of its process, and the time of the loss.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
-    /// Offset of this shard's metadata image at the time when a follower or the controller quorum last showed that
-    /// newer metadata exists.
+    /// The offset of the latest metadata image known to be out of date, if any. Set to the current image's offset when
+    /// a follower or the controller quorum reveals that newer metadata exists.
     stale_image: Cell<Option<i64>>,
-    /// Leader partitions that the next periodic check examines for lagging followers, ISR changes and lease expiry.
+    /// The partitions led by this shard that are due for the next periodic replication check. The check looks for
+    /// lagging followers, needed ISR changes and a leader that has been out of contact with the cluster for too long.
     needs_tick: RefCell<BTreeSet<PartitionId>>,
     tick_notify: Notify,
     /// ISR changes waiting to be sent to the controller.
     isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
     isr_notify: Notify,
-    /// Rate limiter for replicas that this broker throttles as their leader.
+    /// Rate limiter that enforces `leader.replication.throttled.rate` on the data sent to throttled followers.
     throttled: Cell<RateLimiter>,
     throttled_replicas: RefCell<ThrottledReplicas>,
 }
 
-/// The clock and the times of last contact with other nodes, from which a leader decides whether it may have been
-/// replaced.
+/// Tracks when this broker last had contact with other nodes, and holds the clock for that. A partition leader without
+/// recent contact must assume that another leader may have been elected.
 struct LeaseState {
     io: Io,
     contacts: RefCell<LeaderLease>,
@@ -82,12 +84,14 @@ struct LeaseState {
 pub(super) struct Replicated {
     replica: Replica,
     lease_state: Rc<LeaseState>,
-    /// True if the metadata lists this broker as a replica. If not, the log is emptied but kept until the topic is
-    /// deleted. Were it removed and later created again, crash recovery would replay the old log's journal entries into
-    /// the new one.
+    /// True if the metadata lists this broker as a replica of the partition.
+    ///
+    /// When a partition is reassigned away, its log is emptied but kept until the topic is deleted. Removing it would
+    /// be unsafe if the partition came back: crash recovery would replay the old log's journal entries into the new
+    /// log.
     is_assigned: bool,
-    /// True while the log is being truncated or reset, or waits for a checkpoint. Appends and metadata updates are not
-    /// applied during that time.
+    /// True while a background task truncates or resets this follower's log, including its wait for a checkpoint to
+    /// make the change durable. Appends and metadata updates are not applied during that time.
     is_resetting: bool,
     /// On a leader, the link to each follower.
     followers: Vec<FollowerLink>,
@@ -138,10 +142,11 @@ impl Replicated {
         self.replica.accepts_produce(self.lease_state.io.now(), &self.lease_state.contacts.borrow())
     }
 
-    /// Returns true if this follower may serve committed records to consumers (KIP-392). It must be in the ISR or an
-    /// eligible leader replica; otherwise it may lag far behind or still hold deleted records. Its high watermark must
-    /// also have passed the part of the log where compaction left gaps (compaction model rule K7: until then it may
-    /// have a key's old value but not yet the tombstone).
+    /// Returns true if this follower may serve committed records to consumers (KIP-392). Both of these must hold:
+    /// - It is in the ISR or is an eligible leader replica. Other followers may lag far behind or still hold deleted
+    ///   records.
+    /// - Its high watermark is past all offset gaps left by compaction. Until then, it may have a key's old value but
+    ///   not yet the tombstone (rule K7 of the compaction model).
     pub(super) fn serves_follower_reads(&self, log: &Log) -> bool {
         let is_eligible = self.is_assigned && !self.is_resetting && self.replica.is_electable_follower();
         if planted!(ServesBelowHoles) {
@@ -214,8 +219,8 @@ impl Shard {
         YieldBudget::new(&self.context.io).map(ids, |id| self.update_role(image, id)).await;
     }
 
-    /// Updates a partition's role, epoch and ISR from `image` (replication R11: a metadata version is applied as a
-    /// whole).
+    /// Updates a partition's leader or follower role, leader epoch and ISR from the metadata `image`. They change
+    /// together, because a metadata version must never be partly applied (rule R11 of the replication model).
     pub(super) fn update_role(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
         let mut partitions = self.context.partitions.borrow_mut();
         let (Some(cluster), Some(partition), Some(topic)) =
@@ -293,8 +298,8 @@ impl Shard {
         }
     }
 
-    /// Runs `action` on a partition's replication state and propagates the effects. Returns `None` if there is no such
-    /// replica.
+    /// Runs `action` on a partition's replication state, then acts on any resulting change, such as a new leader or
+    /// high watermark. Returns `None` if this shard has no replica of the partition.
     fn with_replica<T>(&self, id: PartitionId, action: impl FnOnce(&mut Replicated, LogView<'_>) -> T) -> Option<T> {
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id)?;
@@ -310,16 +315,20 @@ impl Shard {
         self.propagate_replica_state(partition);
     }
 
-    /// Records that a produce, coordinator write or marker was rejected because of this broker's disk. This may cause
-    /// leadership to move to another replica.
+    /// Tells replication that an append to the partition was rejected because of this broker's disk. The append may be
+    /// a produced batch, a coordinator's records or a transaction marker. Leadership may move to another replica as a
+    /// result.
     pub(super) fn report_disk_problem(&self, id: PartitionId) {
         if self.with_replica(id, |it, log| it.replica.on_storage_error(self.context.io.now(), log)).is_some() {
             self.cluster().schedule_tick(id);
         }
     }
 
-    /// Propagates a replica's current state: acknowledges to its leader, applies leadership changes, advances the high
-    /// watermark, and completes or fails waiting requests.
+    /// Acts on a change to a partition's replication state:
+    /// - On a follower, acknowledges the replicated records to the leader.
+    /// - Starts or ends leadership of the partition.
+    /// - Advances the high watermark.
+    /// - Completes or fails waiting requests.
     fn propagate_replica_state(&self, partition: &mut Partition) {
         let (cluster, id) = (self.cluster(), partition.log.borrow().id);
         let replicated = partition.replicated.as_mut().expect("the partition must have replication state");
@@ -361,7 +370,7 @@ impl Shard {
         }
     }
 
-    /// Wakes the links to the partition's followers, because the leader may have something to send.
+    /// Wakes the tasks that send this partition's data to its followers, because there may be something new to send.
     pub(super) fn notify_followers(&self, partition: &Partition) {
         if let Some(replicated) = partition.replicated.as_ref().filter(|replicated| !replicated.followers.is_empty()) {
             let id = partition.log.borrow().id;
@@ -384,14 +393,15 @@ impl Shard {
         })
     }
 
-    /// Extends this broker's lease, the time during which it cannot be fenced, after the controller has responded to a
-    /// heartbeat; see [`LeaderLease::on_heartbeat_response`].
+    /// Handles the controller's response to a broker heartbeat. Extends the period during which this broker can be sure
+    /// that the controller has not fenced it; see [`LeaderLease::on_heartbeat_response`].
     pub(crate) fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
         self.cluster().lease_state.contacts.borrow_mut().on_heartbeat_response(sent, unconfirmed);
     }
 
-    /// Task that periodically checks leaders with outstanding work for lagging followers, ISR changes and lease expiry.
-    /// Never returns.
+    /// Task that periodically checks the partitions that this shard leads and that have replication work outstanding.
+    /// It looks for lagging followers, needed ISR changes and a leader that has been out of contact with the cluster
+    /// for too long. Never returns.
     pub(super) async fn run_leader_ticks(self: Rc<Shard>) {
         let (cluster, yield_budget) = (self.cluster(), YieldBudget::new(&self.context.io));
         loop {
@@ -444,9 +454,10 @@ impl Shard {
     }
 }
 
-/// Accepts the data loss of an unclean election, making the new leader's log authoritative. Compaction progress offsets
-/// copied from the previous leader may lie beyond this log's end, so they are lowered to it. If the log rejected writes
-/// because of possible data loss, it accepts them again.
+/// Makes the log of an uncleanly elected leader authoritative, even though it may be missing records.
+///
+/// The offsets that track compaction progress are capped at the log end offset, because they may come from the previous
+/// leader's longer log. A log that was refusing writes because of possible data loss accepts them again.
 fn accept_loss(log: &mut Log) {
     let (CompactionBounds { holes, settled, tombstones_removed: removed, decided, clean }, end) =
         (log.bounds(), log.log_end_offset());

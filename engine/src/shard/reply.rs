@@ -6,7 +6,7 @@ use super::message::Reply;
 use super::purgatory::RequestKey;
 use crate::io::local;
 
-/// Delivers replies to the cores that sent the requests, so that a shard need not know about cores.
+/// Delivers a shard's replies to the cores that sent the requests. Hides the messaging between cores from the shard.
 pub(crate) trait ReplyRouter {
     /// Delivers `reply` to core `to`, for the request identified by `token`.
     fn deliver(&self, to: usize, token: u64, reply: Reply);
@@ -16,8 +16,8 @@ pub(crate) trait ReplyRouter {
 pub(crate) enum ReplyTo {
     /// A task on this core.
     Local(local::Sender<Reply>),
-    /// A requester reached through the router, given as its core index and request id. The weak reference expires at
-    /// broker shutdown.
+    /// The reply goes through the router that carries replies between cores. Holds that router, the index of the
+    /// requesting core and the request id. The weak reference to the router expires at broker shutdown.
     Remote(Weak<dyn ReplyRouter>, usize, u64),
 }
 
@@ -34,7 +34,8 @@ impl ReplyTo {
         }
     }
 
-    /// Returns the requester's core index and token, or `None` for a local request.
+    /// Returns the key that identifies the request: the index of the requesting core and the request id. Returns `None`
+    /// if the reply goes directly to a task on this core.
     pub(super) fn request_key(&self) -> Option<RequestKey> {
         match self {
             ReplyTo::Local(_) => None,

@@ -14,14 +14,16 @@ pub(super) struct LeaderState {
     pub epoch: i32,
     /// True if this replica is currently the leader.
     pub is_leader: bool,
-    /// Waiting acks=all produces as (end offset to commit, request, index of this partition in the request), in offset
-    /// order.
+    /// The acks=all produce requests that wait for their batch to be committed, in offset order. Each entry holds the
+    /// batch's end offset, the request, and this partition's index in the request.
     pub produces: VecDeque<(i64, Rc<PendingProduce>, usize)>,
-    /// Waiting acks=1 produces, in the same form as `produces`. They need only local durability.
+    /// The acks=1 produce requests that wait for their batch to be flushed to the local disk. Each entry holds the
+    /// batch's end offset, the request, and this partition's index in the request.
     pub flushes: VecDeque<(i64, Rc<PendingProduce>, usize)>,
     /// Readers waiting for new records.
     pub readers: Rc<Readers>,
-    /// Verification guards issued to producers that are about to open a transaction.
+    /// The verification guards issued so far: tokens that each let a producer open a transaction in this partition
+    /// (KIP-890).
     pub verifications: Verifications,
     /// Batches rejected with a retriable error. The same producer's later batches must not be appended before the
     /// retry.

@@ -41,7 +41,8 @@ pub(crate) struct Shares {
     router: Upcall<dyn RequestRouter>,
     entries: RefCell<BTreeMap<PartitionId, BTreeMap<String, Entry>>>,
     last_load: Cell<u64>,
-    /// The lock deadline that the expiry task is sleeping for, if any, in monotonic milliseconds.
+    /// The deadline for which the task that expires share consumers' record locks is sleeping, in monotonic
+    /// milliseconds. `None` if it is not waiting for any lock.
     armed_ms: Cell<Option<u64>>,
     /// Wakes the lock expiry task when an acquisition lock will expire before the time that the task is sleeping until.
     notify: Notify,
@@ -54,7 +55,8 @@ struct Entry {
     state: State,
     waiters: Rc<Readers>,
     last_used: Instant,
-    /// The offset at which a read last hit corruption, and when it first did so there.
+    /// The offset of the corrupt records that a read last ran into, if any, and when they were first encountered. Used
+    /// to limit how long the share group waits for a repair.
     corruption: Option<(i64, Instant)>,
 }
 
@@ -114,7 +116,8 @@ impl Shares {
         }
     }
 
-    /// Makes sure that the lock expiry task wakes up for `deadline_ms`.
+    /// Ensures that the task that expires share consumers' record locks wakes up for a lock that ends at `deadline_ms`.
+    /// Does nothing for `None`.
     fn schedule_expiry(&self, deadline_ms: Option<u64>) {
         if deadline_ms.is_some_and(|deadline| self.armed_ms.get().is_none_or(|armed| deadline < armed)) {
             self.notify.notify();

@@ -35,17 +35,19 @@ impl ProduceStats {
         self.context.io.stats().stages.append.record(self.context.io.now().since(started_at));
     }
 
-    /// Records that offsets before `end` were acknowledged while only those before `durable_end` are durable.
+    /// Adds to the metric of records that were acknowledged to producers but are not flushed yet. Partition `id` is now
+    /// acknowledged up to offset `end`, but flushed only up to `durable_end`. Both offsets are exclusive.
     pub(super) fn count_unflushed(&self, id: PartitionId, durable_end: i64, end: i64) {
         self.unflushed.borrow_mut().acknowledged(self.context.io.stats(), id, durable_end, end);
     }
 
-    /// Updates the count of unflushed records: offsets before `durable_end` are now durable.
+    /// Lowers the metric of acknowledged but unflushed records, now that the partition's offsets before `durable_end`
+    /// are flushed.
     pub(super) fn count_durable(&self, id: PartitionId, durable_end: i64) {
         self.unflushed.borrow_mut().durable(self.context.io.stats(), id, durable_end);
     }
 
-    /// Drops a removed partition from the count of unflushed records.
+    /// Subtracts a removed partition's records from the metric of acknowledged but unflushed records.
     pub(super) fn count_removed(&self, id: PartitionId) {
         self.unflushed.borrow_mut().forget(self.context.io.stats(), id);
     }

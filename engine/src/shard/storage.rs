@@ -39,7 +39,7 @@ pub(crate) struct LogStore {
     pub(super) dirty_logs: DirtyLogs,
     /// Notified when a log start offset advances or a log is removed.
     pub(super) log_start_advanced: Notify,
-    /// Notified when a drain (a write of journaled records to their segments) finishes.
+    /// Notified after records have been written from the journal to their segment files.
     pub(super) drained: Notify,
 }
 

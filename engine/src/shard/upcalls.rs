@@ -1,7 +1,7 @@
-//! Callbacks from a shard's components (its services) to the shard that owns them.
+//! Callback traits through which a shard's components call the shard that owns them.
 //!
-//! A service normally calls only the services that it is built on. Request dispatch and replication are built on top of
-//! the services, so a service reaches them through the two traits here.
+//! Components are layered, and each normally calls only those below it. Request dispatch and replication are in the top
+//! layer, so a component reaches them through the two traits here.
 
 use std::rc::{Rc, Weak};
 
@@ -26,8 +26,8 @@ pub(crate) trait RequestRouter {
     fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize);
 }
 
-/// Lets a shard component that appends records itself, such as a coordinator, report the outcome to replication. Has no
-/// effect on a single-node broker.
+/// Callbacks that tell the replication code that an append succeeded or failed. Used by components that append records
+/// themselves, such as coordinators. They have no effect on a single-node broker.
 pub(crate) trait ReplicaEvents {
     /// Schedules the newly appended records of `partition` for sending to its followers.
     fn records_appended(&self, partition: &Partition);
@@ -37,8 +37,8 @@ pub(crate) trait ReplicaEvents {
     fn append_failed(&self, id: PartitionId);
 }
 
-/// A component's reference back to its shard, through the callback trait `T`. The reference is weak because the shard
-/// owns the component.
+/// A reference through which a component of a shard, such as a coordinator, calls back into the shard. `T` is the trait
+/// that defines the callbacks. The reference is weak because the shard owns the component.
 pub(crate) struct Upcall<T: ?Sized>(Weak<T>);
 
 impl<T: ?Sized> Upcall<T> {
@@ -46,8 +46,8 @@ impl<T: ?Sized> Upcall<T> {
         Upcall(target)
     }
 
-    /// Returns a strong reference to the shard. The shard's own tasks keep it alive for as long as the core runs any
-    /// task.
+    /// Upgrades this weak reference to the shard. That succeeds in any running task, because the shard's own tasks keep
+    /// the shard alive until the core stops.
     ///
     /// # Panics
     /// If called while the shard is being constructed or dropped.

@@ -51,7 +51,8 @@ impl RecordState {
         matches!(self, RecordState::Acknowledged | RecordState::Archived)
     }
 
-    /// Returns the state that an acknowledgement type leads to: 0 gap, 1 accept, 2 release, 3 reject.
+    /// Returns the state that a record enters when a share consumer acknowledges it with type `kind`. The types are 0
+    /// (gap), 1 (accept), 2 (release) and 3 (reject). Returns `None` for any other value.
     fn from_acknowledge_type(kind: i8) -> Option<RecordState> {
         match kind {
             1 => Some(RecordState::Acknowledged),
@@ -99,9 +100,9 @@ pub(crate) struct FetchedBatches<'a> {
     pub hidden: &'a [Span],
     /// The maximum number of records to acquire. A soft limit, because log batches are not split to meet it.
     pub max_records: i64,
-    /// The preferred maximum number of records per acquired range.
+    /// Preferred maximum number of records in each offset range that the share group member acquires.
     pub batch_size: i64,
-    /// The id of the connection that the request arrived on.
+    /// The id of the connection that the ShareFetch request arrived on.
     pub connection: u64,
 }
 
@@ -127,7 +128,8 @@ pub struct Acknowledgement {
 /// [`SharePartition::on_write_failed`].
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct StateWrite {
-    /// The sequence number that identifies this write.
+    /// The sequence number of this change to the share partition's state. Identifies the change when its write succeeds
+    /// or fails.
     pub number: u64,
     /// The state epoch of the share partition.
     pub state_epoch: i32,
@@ -137,7 +139,8 @@ pub(crate) struct StateWrite {
     pub batches: Vec<write_share_group_state::StateBatch>,
 }
 
-/// The Kafka error code and message for rejected acknowledgements. A rejection changes no state.
+/// The Kafka error code and message returned to a share consumer whose record acknowledgements are rejected. A
+/// rejection changes no state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AcknowledgeError(pub ErrorCode, pub &'static str);
 
@@ -180,11 +183,11 @@ struct Status {
 struct InFlightEntry {
     last: i64,
     status: Status,
-    /// Whether a redelivery lists each of these records as its own acquired range. Set once the originally acquired
-    /// range has been split.
+    /// True if, when these records are delivered again, the ShareFetch response lists each offset separately instead of
+    /// as one range. Set once the offset range in which they were first acquired has been split.
     per_offset: bool,
-    /// While a change to these records is being persisted: the sequence number of that write, and the status to restore
-    /// if it fails.
+    /// The state change to these records that is now being persisted, or `None` if there is none. Holds the sequence
+    /// number of the write, and the status, if any, to restore if the write fails.
     change: Option<(u64, Option<Status>)>,
 }
 
@@ -208,14 +211,16 @@ enum DeliveryAttempt {
 pub(crate) struct SharePartition {
     state_epoch: i32,
     start: i64,
-    /// One past the highest offset ever acquired.
+    /// One past the highest offset that any member of the share group has ever acquired.
     next: i64,
     entries: BTreeMap<i64, InFlightEntry>,
-    /// Offset ranges that must be delivered again because they were acquired before a restart but have no persisted
-    /// state. Maps each range's first offset to its last.
+    /// Offset ranges that had no persisted delivery state when the share partition was loaded, as a map from first to
+    /// last offset. Their records were acquired before a restart, but acquisitions are not persisted. They must be
+    /// delivered again.
     gaps: BTreeMap<i64, i64>,
     last_change: u64,
-    /// A time at or before the earliest lock deadline.
+    /// A lower bound on when the next acquisition lock on a record expires, in milliseconds. `None` if there is no lock
+    /// to expire.
     earliest_ms: Option<u64>,
     /// Whether the start offset is persisted. A new group's start offset initially exists only in memory.
     is_persisted: bool,
@@ -348,7 +353,7 @@ impl SharePartition {
         without(acquired, fetched.hidden)
     }
 
-    /// Returns the parts of `range` that can be acquired, in offset order.
+    /// Returns the offset ranges within `range` whose records a share group member can acquire, in offset order.
     fn targets(&self, range: Span) -> Vec<Target> {
         let entries = self.overlapping(range).into_iter().filter(|first| self.entries[first].is_available());
         let gaps = self.gaps.iter().map(|(first, last)| Span { first: *first, last: *last });
@@ -392,8 +397,9 @@ impl SharePartition {
         span.len()
     }
 
-    /// Acquires up to `budget` records that have no delivery state yet, rounded up to the end of a log batch. Returns
-    /// the last offset acquired.
+    /// Acquires records in `span` for a share group member, and returns the last offset acquired. The records must have
+    /// no delivery state yet. Stops after `budget` records, but always finishes the record batch in which that limit is
+    /// reached.
     fn acquire_new(
         &mut self,
         span: Span,
@@ -462,7 +468,8 @@ impl SharePartition {
         self.advance();
     }
 
-    /// Skips the unreadable offsets `[from, to)` as if they had been removed from the log.
+    /// Makes the share group skip the offsets `[from, to)`, which could not be read. They are treated as if they had
+    /// been removed from the log.
     pub(crate) fn skip(&mut self, from: i64, to: i64) {
         self.archive_missing(from, to);
         if (from..to).contains(&self.next) {
@@ -488,7 +495,8 @@ impl SharePartition {
         }
     }
 
-    /// Archives just-acquired records that must not be delivered, such as markers and aborted records.
+    /// Marks the just-acquired records in `range` as archived, so that they are never delivered. Used for records that
+    /// consumers must not see, such as transaction markers and aborted records.
     fn archive_acquired(&mut self, range: Span) {
         for first in self.overlapping(range) {
             let entry = &self.entries[&first];
@@ -522,7 +530,7 @@ impl Target {
     }
 }
 
-/// Removes the sorted ranges `left_out` from the acquired ranges.
+/// Returns the offset ranges in `acquired` with the offsets in `left_out` removed. `left_out` must be sorted.
 fn without(acquired: Vec<Acquired>, left_out: &[Span]) -> Vec<Acquired> {
     if left_out.is_empty() {
         return acquired;
@@ -613,7 +621,8 @@ impl SharePartition {
         finish(write)
     }
 
-    /// Releases records whose lock has expired, or archives them if they reached the delivery limit.
+    /// Releases the records whose acquisition lock has expired, or archives those that have reached the delivery limit.
+    /// Returns the state change to persist, or `None` if nothing changed.
     pub(crate) fn expire(&mut self, now_ms: u64, config: &SharePartitionConfig) -> Option<StateWrite> {
         if self.earliest_ms.is_none_or(|earliest| earliest > now_ms) {
             return None;
@@ -633,8 +642,8 @@ impl SharePartition {
         finish(write)
     }
 
-    /// Finishes the state change with sequence number `number` now that it is durable, and advances the start offset
-    /// past acknowledged and archived records.
+    /// Finalizes a change to the records' delivery state, now that it has been persisted. `number` identifies the
+    /// change. Then advances the share partition's start offset past acknowledged and archived records.
     pub(crate) fn on_write_succeeded(&mut self, number: u64) {
         self.is_persisted = true;
         for entry in self.entries.values_mut() {
@@ -645,8 +654,8 @@ impl SharePartition {
         self.advance();
     }
 
-    /// Undoes the state change with sequence number `number`, which could not be persisted. Expired record locks are
-    /// not restored.
+    /// Rolls back a change to the records' delivery state that could not be persisted. `number` identifies the change.
+    /// A change caused by the expiry of an acquisition lock is not rolled back.
     pub(crate) fn on_write_failed(&mut self, number: u64) {
         for entry in self.entries.values_mut() {
             if entry.change.as_ref().is_some_and(|(change, _)| *change == number)
@@ -659,7 +668,7 @@ impl SharePartition {
         self.advance();
     }
 
-    /// Drops all state below the log's new start offset.
+    /// Drops the delivery state of all records below `start`, the log's new start offset.
     pub(crate) fn log_start_moved(&mut self, start: i64) {
         if start <= self.start {
             return;
@@ -722,8 +731,9 @@ impl SharePartition {
         });
     }
 
-    /// Checks that the offsets in `span` are in flight, so that they can be acknowledged. As in Kafka, the error says
-    /// whether the range is unknown, starts past the acquired records, or ends past them.
+    /// Checks that the offsets in `span`, which a share consumer wants to acknowledge, are among the share partition's
+    /// in-flight records. As in Kafka, the error distinguishes three cases: the range is not found, starts after the
+    /// last acquired record, or ends after it.
     fn check_in_flight(&self, span: Span) -> Result<(), AcknowledgeError> {
         let has_moved = span.first < self.start && span.last >= self.start;
         let from = if has_moved { self.start } else { span.first };
@@ -751,7 +761,7 @@ impl SharePartition {
     }
 }
 
-/// Splits an acknowledgement into ranges with the same target state.
+/// Splits a share consumer's acknowledgement into runs of consecutive offsets that all move to the same delivery state.
 fn runs(acknowledgement: &Acknowledgement) -> Result<Vec<(Span, RecordState)>, AcknowledgeError> {
     let Acknowledgement { span, kinds } = acknowledgement;
     let states: Option<Vec<RecordState>> = kinds.iter().map(|kind| RecordState::from_acknowledge_type(*kind)).collect();
@@ -787,8 +797,8 @@ impl SharePartition {
         found.map(|(first, entry)| Span { first: *first, last: entry.last }).collect()
     }
 
-    /// Splits the range of in-flight records that contains `span`, so that the records in `span` can change state
-    /// separately.
+    /// Gives the offsets in `span` their own entry, so that their delivery state can change separately. In-flight
+    /// records are stored as one entry per offset range, so this splits the entry that contains `span`.
     fn split_at_span(&mut self, span: Span) {
         let (first, whole) = self
             .entries

@@ -48,10 +48,12 @@ pub struct ShareSessionRequest {
     pub connection: u64,
 }
 
-/// The action that a ShareFetch requires, according to its session.
+/// What the broker must do for a ShareFetch request after checking its share session: fetch records or close the
+/// session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShareFetchAction {
-    /// Process the acknowledgements, then [close](ShareSessions::close) the session.
+    /// This is the share session's last request. Process the record acknowledgements that it carries, then
+    /// [close](ShareSessions::close) the session.
     Final,
     /// Fetch from these partitions, in this order.
     Fetch(Vec<Key>),
@@ -63,14 +65,15 @@ struct Session {
     /// The bytes of memory counted for the session's group id and member id.
     id_bytes: usize,
     connection: u64,
-    /// The connection id and partitions of each earlier session of this member. Kept so that the records acquired
-    /// through such a connection can be released when it closes.
+    /// The sessions that this share group member had before it reconnected, each as a connection id and its partitions.
+    /// When such an old connection closes, this is used to release the records acquired through it.
     previous: Vec<(u64, Vec<Key>)>,
     /// The epoch expected in the next request.
     epoch: i32,
     /// The session's partitions, keyed by their position in the order in which a fetch reads them.
     by_position: BTreeMap<u64, Key>,
-    /// Each partition's position in the fetch order, and whether the next response must include the partition.
+    /// Maps each partition of the session to its position in the order in which partitions are read, and a flag. The
+    /// flag is true if the next response must list the partition even if it has no records.
     positions: BTreeMap<Key, (u64, bool)>,
     next_position: u64,
 }
@@ -136,7 +139,7 @@ impl ShareSessions {
         ShareSessions { slots, memory, sessions: BTreeMap::new() }
     }
 
-    /// Returns the bytes reserved by a session, or 0 if it does not exist.
+    /// Returns the bytes of memory reserved for a share session, or 0 if it does not exist.
     pub fn bytes_of(&self, key: &SessionKey) -> usize {
         self.sessions.get(key).map_or(0, |session| session.reservation.bytes())
     }
@@ -243,8 +246,9 @@ impl ShareSessions {
         }
     }
 
-    /// Updates the session with the results of a fetch at `epoch`. Returns, per result, whether the response includes
-    /// it.
+    /// Updates a share session with the per-partition `results` of a ShareFetch that had session epoch `epoch`.
+    /// Returns, for each result, whether to include it in the response. Partitions with nothing new to report are
+    /// omitted, except in a session's first response.
     pub fn finish(&mut self, key: &SessionKey, epoch: i32, results: &[ShareResultSummary]) -> Vec<bool> {
         let session = match self.sessions.get_mut(key) {
             Some(session) if epoch != INITIAL_EPOCH => session,
@@ -265,13 +269,14 @@ impl ShareSessions {
         included
     }
 
-    /// Closes a session and returns its partitions.
+    /// Closes a share session and returns its partitions, or `None` if there is no such session.
     pub fn close(&mut self, key: &SessionKey) -> Option<Vec<Key>> {
         self.sessions.remove(key).map(|session| session.partitions())
     }
 
-    /// Closes the sessions of a connection. Returns the (member, connection, partitions) whose acquired records must be
-    /// released. A member that has reconnected loses only the records acquired on the closed connection.
+    /// Closes the share sessions of a connection that has ended. Returns a list of (member, connection id, partitions),
+    /// for which the caller must release the acquired records. A member that has already reconnected keeps the records
+    /// that it acquired on its new connection.
     pub fn disconnected(&mut self, connection: u64) -> Vec<(SessionKey, u64, Vec<Key>)> {
         let mut ended = Vec::new();
         self.sessions.retain(|key, session| {

@@ -1,11 +1,11 @@
-//! `journal-bench` compares two ways to make commits durable on io_uring: one journal shared by all partitions, as in
-//! the engine, and one file per partition. No clients, records or logs are involved.
+//! `journal-bench` compares two ways to make appends durable on io_uring. One is a write-ahead journal shared by all
+//! partitions, as in the broker. The other is one file per partition. No clients, records or logs are involved.
 //!
-//! Each partition appends a batch, waits until it is durable, and repeats. With the journal, concurrent commits share
-//! one commit group. With files, each commit is a separate write, padded to whole blocks and flushed with RWF_DSYNC.
-//! Both checksum their data and overwrite pre-written files, so flushes never update filesystem metadata.
+//! Each partition appends a batch, waits until it is durable, and repeats. With the journal, concurrent appends are
+//! combined into one write. With files, each append is a separate write, padded to whole blocks and flushed with
+//! RWF_DSYNC. Both checksum their data and overwrite pre-written files, so flushes never update filesystem metadata.
 //!
-//! A run alternates between the two layouts, because disk performance drifts from minute to minute.
+//! The benchmark alternates between the two, because disk performance drifts from minute to minute.
 
 use std::cell::{Cell, RefCell};
 use std::path::{Path, PathBuf};
@@ -28,10 +28,11 @@ use hdrhistogram::Histogram;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Size of each journal file in bytes.
+/// Size in bytes of each file of the benchmark's write-ahead journal.
 const JOURNAL_FILE_BYTES: u64 = 64 << 20;
 const PARTITION_FILE_BYTES: u64 = 8 << 20;
-/// Number of journal files created up front, so that none is created during the measurement.
+/// Number of write-ahead journal files created before the benchmark starts, so that none is created while it is
+/// measuring.
 const JOURNAL_FILES_READY: u32 = 4;
 /// Clock ticks per second in `/proc` (USER_HZ, fixed by the Linux ABI).
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -180,13 +181,15 @@ async fn on_core(io: &Io, settings: &Settings, dir: &Path, layout: Layout, parti
     Ok(Outcome { seconds, commits: latencies_ns.len(), cpu_s, machine_cpu_s, latencies_ns })
 }
 
-/// Measurement state shared by the partition tasks.
+/// The latency measurements and control flags shared by the benchmark's writer tasks. There is one such task per
+/// partition.
 struct Meter {
-    /// Latencies of the commits that became durable while `counting` was set.
+    /// How long each append took to become durable, in nanoseconds. Recorded only while the benchmark is measuring, as
+    /// indicated by `counting`.
     latencies_ns: RefCell<Histogram<u64>>,
     counting: Cell<bool>,
     stop: Cell<bool>,
-    /// Number of partition tasks still running.
+    /// Number of the benchmark's writer tasks, one per partition, that are still running.
     running: Cell<usize>,
     ended: Notify,
     error: RefCell<Option<anyhow::Error>>,
@@ -226,11 +229,13 @@ enum Commits {
     Files(Rc<FileCommits>),
 }
 
-/// Makes commits durable through the engine's journal, a write-ahead log shared by all partitions.
+/// The benchmark variant that makes appends durable through the broker's journal, a write-ahead log shared by all
+/// partitions.
 struct JournalCommits {
     journal: Journal,
     failure: DiskFailure,
-    /// For each partition, the channel that signals when its pending commit is durable.
+    /// For each partition, the channel that wakes its writer task once its append is durable; `None` if no append is
+    /// pending.
     waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>,
     offsets: RefCell<Vec<i64>>,
 }
@@ -279,7 +284,7 @@ impl JournalCommits {
     }
 }
 
-/// After each journal write becomes durable, wakes the partition tasks whose commits it contained. Releases old journal
+/// Wakes each partition's writer task once its append is durable in the write-ahead journal. Also releases old journal
 /// files right away, since the benchmark never reads them.
 async fn notify_durable(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<()>>>>>) {
     loop {
@@ -293,7 +298,7 @@ async fn notify_durable(journal: Journal, waiting: Rc<RefCell<Vec<Option<Sender<
     }
 }
 
-/// Commits to one file per partition, with a separate write and flush for each commit.
+/// The benchmark variant that gives each partition its own file. Each append is written and flushed separately.
 struct FileCommits(RefCell<Vec<(File, u64)>>);
 
 impl FileCommits {
@@ -338,7 +343,8 @@ async fn prewritten_file(io: &Io, path: &Path, size: u64) -> Result<File> {
     Ok(file)
 }
 
-/// Returns this process's CPU time in seconds, including io_uring workers (utime and stime, fields 14 and 15).
+/// Returns this process's CPU time in seconds, including io_uring workers. It is the sum of utime and stime, fields 14
+/// and 15 of `/proc/self/stat`.
 fn process_cpu_seconds() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").context("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(')').context("/proc/self/stat has no command name field")?;

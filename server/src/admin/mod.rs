@@ -26,7 +26,8 @@ use crate::security::sasl::Mechanism;
 use crate::security::sasl::scram::Login;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a response. Longer than the time a broker waits for the controller.
+/// How long the admin client waits for a broker's response. The broker may itself be waiting for the controller, so
+/// this is longer than the broker's timeout for that.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_RESPONSE_BYTES: usize = 1 << 30;
 /// A node is reported as down if the active controller has not heard from it for this many milliseconds, according to
@@ -51,7 +52,8 @@ pub(crate) struct Quorum {
     pub nodes: Vec<QuorumNode>,
 }
 
-/// A voter or observer, identified by its node id and directory id.
+/// A member of the metadata quorum, either a voter or a non-voting observer. Its node id and directory id together
+/// identify it.
 pub(crate) struct QuorumNode {
     pub id: i32,
     pub directory_id: Uuid,
@@ -59,7 +61,8 @@ pub(crate) struct QuorumNode {
     pub is_responsive: bool,
     /// One past the last metadata offset that the node has applied.
     pub end_offset: i64,
-    /// The inter-node address, which is reported only for voters.
+    /// The address at which other nodes reach this node. It is reported only for voters of the metadata quorum, so it
+    /// is `None` for observers.
     pub address: Option<String>,
 }
 
@@ -68,8 +71,10 @@ impl Quorum {
         self.nodes.iter().find(|node| node.id == id && node.is_voter)
     }
 
-    /// Returns node `id` if it is a responsive observer (a non-voting member) of the quorum. A node whose disk was
-    /// replaced may also be listed under its old directory id; that entry is unresponsive and is ignored.
+    /// Returns node `id` if it is a non-voting member of the metadata quorum and is responsive.
+    ///
+    /// A node whose disk was replaced may be listed twice, under its old and its new directory id. The old entry is
+    /// unresponsive, so it is never returned.
     pub(crate) fn observer(&self, id: i32) -> Option<&QuorumNode> {
         self.nodes.iter().find(|node| node.id == id && !node.is_voter && node.is_responsive)
     }

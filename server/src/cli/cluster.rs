@@ -145,8 +145,10 @@ fn remove_controller(node: &RunningNode) -> Result<(), String> {
     print_voters(&mut admin)
 }
 
-/// Transfers a controller's vote to its new disk. The old voter is removed first, because it will never respond again
-/// and would count against the majority.
+/// Makes a controller a voter in the metadata quorum again after its disk was replaced.
+///
+/// A voter's identity is tied to its disk, so this removes the old voter and adds a new one. The removal comes first,
+/// because the old voter will never respond again and would make a majority harder to reach.
 fn replace_disk(node: &RunningNode) -> Result<(), String> {
     let (mut admin, id) = (node.bootstrap.connect()?, node.id);
     let quorum = admin.quorum()?;
@@ -169,7 +171,8 @@ fn running_observer(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
         .ok_or(format!("Node {id} is not replicating the cluster metadata; start it with this cluster's --controllers"))
 }
 
-/// Returns voter `id` if it is safe to remove, meaning that a majority of the other voters is up.
+/// Returns voter `id` if it can safely be removed from the metadata quorum. That requires a majority of the other
+/// voters to be up.
 fn removable_voter(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
     let voter = quorum.voter(id).ok_or(format!("Node {id} is not a voter"))?;
     let others = || quorum.nodes.iter().filter(|node| node.is_voter && node.id != id);

@@ -200,7 +200,8 @@ fn warn_if_in_use(data_dirs: &[PathBuf]) -> bool {
     true
 }
 
-/// Returns the id of the process that has locked the directory, without trying to take the lock.
+/// Returns the id of the process that has locked `data_dir`, or `None` if none is found. It reads `/proc/locks` rather
+/// than trying to take the lock.
 #[expect(clippy::disallowed_methods, reason = "/proc/locks is not a data file")]
 fn lock_holder(data_dir: &Path) -> Option<u32> {
     let inode = std::fs::metadata(data_dir.join("@lock")).ok()?.ino();

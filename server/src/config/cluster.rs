@@ -9,8 +9,11 @@ use super::{Serve, host_and_port, listeners};
 use crate::security::listener::{ListenerConfig, Protocol};
 
 impl Serve {
-    /// Returns the cluster configuration (`None` in single-node mode) and whether the node has the broker role. Also
-    /// updates `listeners`: a dedicated controller loses its broker listeners, and `--controller-listen` is appended.
+    /// Builds the cluster configuration from the flags, and also returns whether the node has the broker role. The
+    /// configuration is `None` in single-node mode.
+    ///
+    /// It also updates `listeners`. On a controller-only node, it removes the broker listeners. If
+    /// `--controller-listen` is given, it appends that listener.
     pub(super) fn cluster(
         &self,
         listeners: &mut Vec<ListenerConfig>,

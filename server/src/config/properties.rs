@@ -1,7 +1,9 @@
 //! Support for unmodified Kafka `server.properties` files.
 //!
-//! Invariant: no setting is silently ignored. Each one takes effect, is listed in a single warning, or prevents startup
-//! because ignoring it could grant access that Kafka would deny.
+//! Invariant: no setting is silently ignored. Each is handled in one of these ways:
+//! - It takes effect.
+//! - It is ignored and named in a single warning that lists all such settings.
+//! - It prevents startup, because ignoring it could grant access that Kafka would deny.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -21,7 +23,8 @@ const BOOTSTRAP_SERVERS: &str = "controller.quorum.bootstrap.servers";
 const SECURITY_PREFIXES: [&str; 7] =
     ["ssl.", "sasl.", "security.", "authorizer.", "principal.", "create.topic.policy.", "alter.config.policy."];
 
-/// Prefixes of security settings that are safe to ignore, because they configure the broker's own outgoing connections.
+/// Prefixes of the unsupported Kafka security settings that are safe to ignore in a `server.properties` file. They
+/// configure only a broker's outgoing connections, so ignoring them grants no access to clients.
 const IGNORABLE_PREFIXES: [&str; 12] = [
     "sasl.client.",
     "sasl.kerberos.",
@@ -51,8 +54,9 @@ pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
 }
 
 impl Serve {
-    /// Fills unset flags from a `server.properties` file, and leaves in `file` only the broker configs that take
-    /// effect.
+    /// Applies the settings of a Kafka `server.properties` file to the command-line flags that were not given.
+    ///
+    /// Afterwards, `file` holds only the broker configs that have an effect in Corelog.
     pub(super) fn apply_properties(&mut self, file: &mut Configs) -> Result<(), String> {
         let dirs = [file.remove("log.dirs"), file.remove("log.dir")].into_iter().flatten().next();
         if let Some(dirs) = dirs.filter(|_| self.data_dir.is_empty()) {
@@ -100,8 +104,9 @@ impl Serve {
         Ok(())
     }
 
-    /// Translates Kafka's KRaft settings to the cluster flags. Kafka's controller listener becomes the inter-node
-    /// listener, which also carries replication.
+    /// Translates the KRaft settings of a `server.properties` file to Corelog's command-line flags for clusters.
+    ///
+    /// The file's controller listener becomes the listener for traffic between nodes, including replication.
     fn apply_quorum_properties(&mut self, file: &mut Configs) -> Result<(), String> {
         let names = file.remove("controller.listener.names").unwrap_or_default().to_ascii_uppercase();
         let is_controller_listener =
@@ -145,9 +150,11 @@ impl Serve {
     }
 }
 
-/// Rejects a `server.properties` file that implies a cluster (for example through
-/// `controller.quorum.bootstrap.servers`) but does not list that cluster's controllers in `voters`. The node cannot
-/// join that way, so it would form a separate cluster of its own and accept writes.
+/// Checks that a `server.properties` file meant for a cluster lists the controllers. `voters` is the value of
+/// `controller.quorum.voters`.
+///
+/// Corelog cannot join a cluster through other settings, such as `controller.quorum.bootstrap.servers`. Without this
+/// check, the node would form a separate cluster and accept writes.
 fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
     const REMEDY: &str = "To form a cluster, list the controllers as ID@HOST:PORT in controller.quorum.voters (or \
                           --controllers) on every node. To run a single node, remove the setting.";
@@ -176,8 +183,11 @@ fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> b
     }
 }
 
-/// Whether `server` is certain to be this node's controller listener, given its bound and advertised addresses.
-/// A wildcard listener matches only loopback addresses: any other address could belong to another machine.
+/// Returns true if the address `server` is certain to refer to this node's controller listener. `listen` and
+/// `advertise` are that listener's bound and advertised addresses.
+///
+/// A wildcard such as `0.0.0.0` matches only loopback addresses, because any other address could belong to another
+/// machine.
 fn is_own(server: &str, listen: Option<&str>, advertise: Option<&str>) -> bool {
     let Some(listen) = listen else { return false };
     if server.eq_ignore_ascii_case(listen) || advertise.is_some_and(|own| server.eq_ignore_ascii_case(own)) {

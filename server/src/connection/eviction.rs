@@ -29,8 +29,10 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
     memory::Class::Purgatory,
 ];
 
-/// Periodic task that closes idle and stalled connections. It also copies responses that clients are not reading, so
-/// that they stop pinning shared buffers, returns freed memory to the OS, and runs the audit log's periodic work.
+/// Task that periodically closes idle and stalled connections. Each round also:
+/// - copies the responses that clients are not reading, so that the shared buffers they point into can be freed
+/// - returns freed memory to the OS
+/// - resets the audit log's rate limits
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
     while !broker.is_stopping() {
@@ -88,13 +90,14 @@ pub async fn evict_slow_readers(broker: Rc<Broker>, connections: Rc<Connections>
 }
 
 impl Connections {
-    /// Closes slow connections to free memory for requests that are waiting for it. `class` is the budget category
-    /// (small, medium or large requests) that has run out.
+    /// Closes slow connections to free memory for incoming requests. Small, medium and large requests have separate
+    /// memory limits, and `class` is the one that has been reached.
     ///
-    /// A connection that stopped sending in the middle of a request is always closed. Connections whose request arrives
-    /// slowly, or is queued behind an earlier request or response, are closed slowest first, until the rest of them
-    /// hold at most half of the category's memory. If clients are slow only because there are so many, the remaining
-    /// ones can then make progress.
+    /// A connection that stopped sending in the middle of a request is always closed. A connection is a candidate if
+    /// its request arrives slowly, or is queued behind an earlier request or response.
+    ///
+    /// Candidates are closed slowest first, until the rest hold at most half of the limit. The rest are spared because
+    /// they may have been slow only from competing with so many others.
     pub(super) fn evict_slow_senders(&self, broker: &Broker, class: memory::Class) {
         let now = broker.io().now();
         let recently = |last: Instant| now.since(last) < limits::EVICTION_DELAY;
@@ -141,11 +144,12 @@ impl Connections {
 }
 
 impl Connection {
-    /// Returns the size of this connection's blocked request, which closing the connection would free. Returns `None`
-    /// if no such request is charged to the memory budget category `class`.
+    /// Returns the size of this connection's blocked request, which is memory that closing the connection would free.
+    /// Returns `None` if it has no blocked request in the memory budget category `class`.
     ///
-    /// A request is blocked if it is queued behind one that may wait for a long time, or if it waits for memory for its
-    /// response while responses on this core are stuck (`responses_stalled`).
+    /// A request is blocked in either of these cases:
+    /// - It is queued behind a request that may wait for a long time.
+    /// - It is waiting for memory for its response, and `responses_stalled` says that responses on this core are stuck.
     fn parked_bytes(&self, class: memory::Class, responses_stalled: bool, now: Instant) -> Option<usize> {
         let waits_for_disk = self.window.borrow().concurrency == Concurrency::Produce;
         let starving = self
@@ -183,13 +187,14 @@ impl Connection {
         self.window.borrow().in_flight > 0 || self.client.starved_since.get().is_some() || now < self.muted_until.get()
     }
 
-    /// Returns when the writer last made progress, or `None` if no response is outstanding.
+    /// Returns when this connection last made progress in sending responses, or `None` if no response is outstanding.
     fn stalled_since(&self) -> Option<Instant> {
         self.writing_since.get().or(self.awaiting_since.get())
     }
 
-    /// Returns true if the connection may be closed to free memory in the budget category `class`: its responses hold
-    /// such memory and have made no progress for too long.
+    /// Returns true if the connection may be closed to free memory. Both conditions must hold:
+    /// - Sending its responses has made no progress for too long.
+    /// - Those responses hold memory from the budget category `class`.
     fn is_evictable(&self, class: memory::Class, now: Instant) -> bool {
         let timeout = match class {
             // A consumer may legitimately leave records unread between polls.
@@ -202,8 +207,9 @@ impl Connection {
         self.stalled_since().is_some_and(|since| now.since(since) >= timeout) && self.holds(class)
     }
 
-    /// Checks whether the client disconnected during a long-waiting request. The reader may not be reading at that
-    /// time, and would then miss the end of the stream.
+    /// Marks the client as closing if it has disconnected while waiting for the broker, such as in a long poll.
+    ///
+    /// The broker may not be reading the socket during such a wait, so it would not otherwise notice the disconnect.
     fn detect_disconnect(&self, now: Instant) {
         let waits = self.is_client_waiting(now);
         let is_quiet = now.since(self.last_active.get()) >= limits::REAPER_INTERVAL;

@@ -44,7 +44,7 @@ pub struct Connection {
     stream: Stream,
     client: Rc<Client>,
     window: RefCell<RequestWindow>,
-    /// Notified when the state of the in-flight requests (`window`) changes.
+    /// Wakes the connection's reader and writer tasks when the state of its in-flight requests changes.
     changed: Notify,
     /// When data was last received or sent.
     last_active: Cell<Instant>,
@@ -57,12 +57,13 @@ pub struct Connection {
     write_reservations: RefCell<Vec<Reservation>>,
     /// Response data that remains to be sent after the current socket write.
     unwritten: RefCell<VecDeque<Bytes>>,
-    /// Whether the unsent response data has been copied into its own allocations, so that it no longer keeps larger
-    /// shared buffers alive.
+    /// Whether the unsent response data has already been copied out of shared buffers. This is done for slow clients,
+    /// because a slice of a shared buffer keeps the whole buffer allocated.
     has_own_memory: Cell<bool>,
     /// Progress of the partially received request, if any.
     partial_request: Cell<Option<PartialRequest>>,
-    /// For a received request that cannot start yet: its size in bytes and when it began waiting.
+    /// The request that has been received but cannot start yet, as `(size in bytes, start of the wait)`. `None` if
+    /// there is no such request.
     parked: Cell<Option<(usize, Instant)>>,
     /// Size in bytes of the most recently started request.
     last_request_bytes: Cell<usize>,
@@ -75,11 +76,12 @@ pub struct Connection {
 /// The in-flight requests of a connection, oldest first.
 struct RequestWindow {
     queue: VecDeque<InFlightRequest>,
-    /// Number of requests started but not completed, including one that the writer may have taken from `queue`.
+    /// Number of the connection's requests that have started but not completed. Can be one more than the length of
+    /// `queue`, because the task that writes responses dequeues a request before waiting for it.
     in_flight: usize,
     in_flight_bytes: usize,
-    /// The kind of the in-flight requests, which determines whether a new request may run alongside them. Meaningful
-    /// only while requests are in flight.
+    /// The kind of request that the connection has in flight: Produce, Fetch or other. Determines whether a new request
+    /// may run concurrently. Meaningless while no request is in flight.
     concurrency: Concurrency,
     reader_done: bool,
     writer_done: bool,
@@ -290,16 +292,19 @@ impl Connection {
         admitted
     }
 
-    /// Sleeps until the next check for slow connections is due or the connection's state changes, then returns false. A
-    /// task that waits for memory races that wait against this future to wake up periodically; false means "no memory
+    /// Sleeps for a short interval, or until the connection's state changes. Always returns false, meaning "no memory
     /// yet".
+    ///
+    /// Serves as the timeout of a wait for memory, so that the waiting task wakes periodically and can close slow
+    /// connections.
     async fn memory_wait_tick(&self) -> bool {
         let notified = self.changed.notified_since(self.changed.generation());
         future::or(self.broker.io().sleep(limits::EVICTION_DELAY), notified).await;
         false
     }
 
-    /// Waits for the response to the oldest request. Returns `None` once the reader has stopped and no requests remain.
+    /// Waits for the response to the connection's oldest in-flight request. Returns `None` once no requests remain and
+    /// no more will be read from the socket.
     async fn oldest_response(&self) -> Option<Response> {
         let oldest = || {
             let mut window = self.window.borrow_mut();
@@ -324,7 +329,8 @@ impl Connection {
         Some(response)
     }
 
-    /// Returns the response to the oldest request if it is ready and its memory can be reserved without waiting.
+    /// Takes the response to the connection's oldest in-flight request, without waiting. Returns `None` if no such
+    /// response is ready, or if memory cannot be reserved for it right now.
     async fn ready_response(&self) -> Option<Response> {
         let mut started = self.window.borrow_mut().queue.pop_front()?;
         match future::poll_once(started.pending.response()).await {
@@ -360,8 +366,8 @@ impl Connection {
         self.changed.notify();
     }
 
-    /// Writes `chunks` to the socket in pieces of limited size. The timeouts for clients that stop reading restart with
-    /// each piece.
+    /// Writes `chunks` to the socket, as a series of writes of limited size. The timeouts that detect a client that has
+    /// stopped reading apply to each write separately.
     async fn write(&self, chunks: Vec<Bytes>) -> std::io::Result<()> {
         self.unwritten.replace(chunks.into());
         self.has_own_memory.set(false);
@@ -485,8 +491,8 @@ impl Connections {
         self.open.borrow().len()
     }
 
-    /// Returns how many bytes a connection may read before it knows the request's size. No memory is reserved for these
-    /// bytes yet.
+    /// Returns how many bytes a connection may read from its socket before it has seen the next request's length
+    /// prefix. The amount is limited because these bytes are not yet charged to the memory budget.
     fn read_ahead(&self, broker: &Broker) -> usize {
         // Together, the connections may read ahead as much as the limit for ordinary requests.
         (broker.core.memory_budget().limit(memory::Class::Requests) / self.count().max(1))

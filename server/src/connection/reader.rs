@@ -19,7 +19,7 @@ use crate::limits;
 pub(super) struct FrameReader<'a> {
     connection: &'a Rc<Connection>,
     buffer: BytesMut,
-    /// Size of the next read in bytes; adapts to the traffic.
+    /// Size of the next socket read in bytes. Grows when reads fill the buffer, and shrinks when they use little of it.
     size: usize,
     /// Whether the last read filled the buffer, which suggests that more data is waiting.
     was_filled: bool,
@@ -27,8 +27,8 @@ pub(super) struct FrameReader<'a> {
     held: Option<Reservation>,
     /// When the first bytes of the current frame arrived.
     began: Instant,
-    /// Whether the client has yet to authenticate. Until it does, its frames use a small fixed allowance instead of the
-    /// memory budget for requests, so it cannot starve authenticated clients.
+    /// Whether the client has yet to authenticate. Requests from such a client are limited to a small fixed amount of
+    /// memory. They are not charged to the shared memory budget, so they cannot starve authenticated clients.
     pub(super) is_unauthenticated: bool,
 }
 
@@ -91,8 +91,8 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Returns how many more bytes of memory to reserve before the next read of a partially received frame, whose full
-    /// length is `size`.
+    /// Returns how many more bytes of memory to reserve for a partially received request of `size` bytes in total. A
+    /// request's memory is reserved in increments, before each socket read.
     fn piece(&self, size: usize) -> usize {
         let broker = &self.connection.broker;
         if planted!(ReservedByAnnouncement) {
@@ -108,11 +108,11 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Grows the memory reservation for the frame being received to `bytes`; `size` is the frame's full length. While
+    /// Grows the memory reservation of the request being received to `bytes`. `size` is the request's full length. If
     /// memory is short, waits and closes slow connections.
     ///
-    /// Partially received frames could use up all memory and then wait for each other forever. To prevent that, clients
-    /// that are not slow take turns at being guaranteed the memory that they need.
+    /// Partially received requests could use up all memory and then wait for each other forever. To prevent that, one
+    /// request at a time may exceed the memory limit, unless it is arriving slowly.
     async fn reserve(&mut self, size: usize, bytes: usize) -> Result<(), CloseReason> {
         let connection = self.connection;
         let (broker, class) = (&connection.broker, request_memory_class(size));
@@ -150,8 +150,10 @@ impl<'a> FrameReader<'a> {
         Ok(())
     }
 
-    /// Reads available data into the buffer. Within a frame, reads at most `piece` bytes, the amount for which memory
-    /// is reserved.
+    /// Reads available data from the socket into the buffer.
+    ///
+    /// In the middle of a request, `piece` limits the read to the number of bytes for which memory is reserved. It is
+    /// `None` between requests.
     async fn fill(&mut self, piece: Option<usize>) -> Result<(), CloseReason> {
         let connection = self.connection;
         let io = connection.broker.io();
@@ -217,7 +219,7 @@ pub(super) struct PartialRequest {
     arrived: usize,
     /// Bytes of memory reserved for the request so far.
     pub(super) held: usize,
-    /// Total time spent waiting for the client's data in completed reads.
+    /// Total time that socket reads have waited for this request's data, excluding the read in progress.
     reading: Duration,
     /// When the current read began; `None` if no read is in progress.
     pub(super) reading_since: Option<Instant>,
@@ -246,7 +248,8 @@ impl PartialRequest {
         self.is_stalled(now) || self.reading(now) >= limits::EVICTION_DELAY && comes_slowly
     }
 
-    /// Returns true if data has stopped arriving, regardless of the earlier rate.
+    /// Returns true if the client has stopped sending in the middle of this request, however fast it was sending
+    /// before.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
         self.reading_since.is_some_and(|since| now.since(since) >= limits::STALLED_AFTER)
     }

@@ -36,8 +36,8 @@ use crate::security::changes;
 /// Length in bytes to which overlong topic names in a request are truncated, to save memory. One more than the longest
 /// valid name, so a truncated name stays invalid.
 const TRUNCATED_NAME_BYTES: usize = 250;
-/// Scanning this many partitions counts as one unit of work for the [`YieldBudget`], which makes long loops yield to
-/// other tasks.
+/// Number of scanned partitions that count as one unit of work. A long loop reports its work to a [`YieldBudget`],
+/// which decides when to yield to other tasks.
 const PARTITIONS_PER_COST: usize = 16;
 
 /// Checks that the client may perform `operation` on the cluster resource.
@@ -50,7 +50,8 @@ pub(super) fn authorize_cluster(
         .map_err(|error| ApiError::new(error, denial_message(error)))
 }
 
-/// Submits a controller request that has a single overall result.
+/// Sends a metadata change to the controller and waits for the result. Only for changes that succeed or fail as a
+/// whole.
 pub(super) async fn submit_change(
     broker: &Broker,
     context: &RequestContext,
@@ -62,8 +63,8 @@ pub(super) async fn submit_change(
     }
 }
 
-/// Submits a change of `count` partitions to the controller and returns each partition's error code and message. If
-/// `request` is an error, all partitions get that error.
+/// Sends the controller a request that affects `count` partitions, and returns each partition's error code and message.
+/// If `request` is `Err`, sends nothing and returns that error for every partition.
 async fn change_partitions(
     broker: &Broker,
     context: &RequestContext,

@@ -31,19 +31,21 @@ use crate::security::{changes, reload};
 
 /// Wire code of `AlterConfigOp.OpType.DELETE`.
 const DELETE: i8 = 1;
-/// Units of work that describing one resource counts for in the [`YieldBudget`], which makes long loops yield to other
-/// tasks.
+/// Cost of describing one resource's configs, in units of work. A long loop reports its work to a [`YieldBudget`],
+/// which decides when to yield to other tasks.
 const DESCRIBE_COST: usize = 50;
 /// DescribeConfigs requests with more resources than this run one at a time per core, because each resource takes about
 /// 10 kB of memory until the response is encoded.
 const EXCLUSIVE_RESOURCE_THRESHOLD: usize = 100;
 
-/// Cache key for a resource's described configs. Resources with equal keys have identical descriptions.
+/// Key for caching DescribeConfigs results. Resources with equal keys have identical configs, so they can share one
+/// result.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum DescriptionKey<'a> {
-    /// A topic. The key is its config overrides, because topics with equal overrides have identical configs.
+    /// Cache key for a topic's DescribeConfigs result: the topic's config overrides. Topics with equal overrides have
+    /// identical configs, so they can share one result.
     Topic(&'a BTreeMap<String, String>),
-    /// A resource other than an existing topic, identified by type and name.
+    /// Cache key for the DescribeConfigs result of anything but an existing topic: the resource type and name.
     Resource(i8, &'a str),
 }
 
@@ -112,7 +114,8 @@ pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Respo
     context.respond(&DescribeConfigsResponse { results, ..Default::default() })
 }
 
-/// Returns the `entries` that the request names, or all of them if it names none.
+/// Filters a resource's config `entries` to the keys that the DescribeConfigs request asks for. Keeps all entries if it
+/// lists no keys.
 async fn select_entries(
     requested: &DescribeConfigsResource<'_>,
     entries: Vec<ConfigEntry>,
@@ -243,9 +246,10 @@ async fn apply_changes(
     Ok(altered)
 }
 
-/// Moves resources with invalid TLS or SASL changes from the request to `rejected`. Returns true if this broker's
-/// keystores or truststores are affected. The controller cannot do this check, because the files are local to the
-/// broker.
+/// Validates the TLS and SASL changes in a request to alter configs. Resources with invalid changes are moved from
+/// `requested` to `rejected`. Returns true if this broker's keystores or truststores are affected.
+///
+/// The controller cannot do this check, because those files are local to the broker.
 async fn check_security(broker: &Broker, requested: &mut ControllerRequest, rejected: &mut Altered) -> bool {
     let security = &broker.config.security;
     let is_open = !security.has_secured_listener() && security.all_tls().next().is_none();
@@ -283,8 +287,10 @@ async fn check_security(broker: &Broker, requested: &mut ControllerRequest, reje
 /// A config name and its new value; `None` deletes the override.
 type Setting<'r> = (&'r str, Option<&'r str>);
 
-/// Returns the per-broker changes in a request, as the resource, whether all its configs are replaced, and the new
-/// settings. Cluster-wide defaults are skipped.
+/// Returns the config changes in `requested` that target a specific broker rather than the cluster-wide defaults.
+///
+/// Each is `(broker, replaces_all, new settings)`. `replaces_all` is true for AlterConfigs and false for
+/// IncrementalAlterConfigs.
 fn per_broker_changes(requested: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Setting<'_>>)> {
     let is_one = |resource: &ConfigResource| matches!(resource, ConfigResource::Broker(id) if !id.is_empty());
     match requested {

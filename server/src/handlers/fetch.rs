@@ -95,8 +95,8 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..reply })
 }
 
-/// Returns the memory size of the session that a Fetch request refers to, or 0 if there is none. Reads the session id
-/// without decoding the request.
+/// Returns the bytes of memory used by the request's fetch session, or 0 if it has none. Reads the session id without
+/// decoding the whole Fetch request.
 pub fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
     // The session id follows replica_id (older versions only), max_wait_ms, min_bytes, max_bytes and isolation_level.
     let before = if context.version < TAGGED_REPLICA_ID_VERSION { 17 } else { 13 };
@@ -122,8 +122,10 @@ fn charge_quota(context: &RequestContext, bytes: usize) -> (Duration, bool) {
     (throttle, false)
 }
 
-/// Returns a random fetch session id from a set that only this core uses. Each core has its own sessions, so a client
-/// that reconnects to another core could otherwise present an id that belongs to another client there.
+/// Returns a random fetch session id that no other core can generate.
+///
+/// Each core stores its own sessions, and a client that reconnects may land on another core. Its old id must not match
+/// another client's session there.
 fn session_id(broker: &Broker) -> u64 {
     let shards = broker.core.shards() as u64;
     let draws = (1 << 31) / shards;
@@ -193,8 +195,12 @@ impl PartitionFetch {
         last.is_some_and(|batch| batch.last_offset() + 1 < end)
     }
 
-    /// Returns the follower to report as the preferred read replica, or `None` if there is none or the read failed or
-    /// found a diverging epoch. The follower is in sync, so it has all committed records.
+    /// Returns the follower to report as the preferred read replica. It is in sync, so it has all committed records.
+    ///
+    /// Returns `None` in any of these cases:
+    /// - No follower was selected for the client's rack.
+    /// - Reading the partition failed.
+    /// - The read found a diverging epoch.
     fn preferred_replica(&self) -> Option<i32> {
         self.rack_follower.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
     }
@@ -225,8 +231,8 @@ struct InFlightFetch<'a> {
     max_bytes: usize,
     parts: Vec<PartitionFetch>,
     groups: Vec<ShardParts<ReadFrom>>,
-    /// The pending long poll for new records, if any, on each core that owns some of the partitions. Indexed like
-    /// `groups`.
+    /// The long polls that wait for new records, one entry per core that owns some of the fetched partitions. `None` if
+    /// no poll is pending on that core. In the same order as `groups`, which lists each core's partitions.
     waits: Vec<Option<LongPoll>>,
     /// Memory reserved for the records that were read.
     memory: RecordMemory,
@@ -285,10 +291,11 @@ impl<'a> InFlightFetch<'a> {
         self.read(0..self.groups.len()).await
     }
 
-    /// Reads partitions concurrently, with one request to each core that owns some; `groups` selects the cores.
+    /// Reads records concurrently from the cores that own the fetched partitions, with one request per core. `groups`
+    /// is an index range into `self.groups`, which lists each core's partitions.
     ///
     /// Memory for the records is reserved once and divided in proportion to the bytes requested from each core.
-    /// Otherwise a core could be left without memory, and its records would be looked up repeatedly but never returned.
+    /// Otherwise one core could repeatedly get no memory, and its records would never be returned.
     async fn read(&mut self, groups: Range<usize>) -> Result<(), ConnectionError> {
         let requested = |group: &ShardParts<ReadFrom>| {
             let requested = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
@@ -330,8 +337,8 @@ impl<'a> InFlightFetch<'a> {
         Ok(())
     }
 
-    /// Resizes the memory reservation to the size of the records that were read. If too little memory is free, drops
-    /// the records of the last partitions.
+    /// Adjusts the memory reserved for this fetch to the size of the records actually read. If they need more memory
+    /// than is free, drops the records of the last partitions in the response.
     fn settle_memory(&mut self) {
         if self.memory.settle(self.bytes()) {
             return;
@@ -413,8 +420,10 @@ impl<'a> InFlightFetch<'a> {
         Ok(())
     }
 
-    /// Starts a long poll on each core that owns some of the partitions. The bytes still needed to reach `min_bytes`
-    /// are split evenly, and a core replies once it has its share.
+    /// Asks each core that owns some of the fetched partitions to reply when new records arrive.
+    ///
+    /// The bytes still needed to reach `min_bytes` are divided evenly among these cores. A core replies once it has
+    /// that many new bytes, or at `deadline`.
     fn register_waits(&mut self, deadline: Instant) {
         let missing = self.min_bytes.saturating_sub(self.available_bytes()).max(1);
         let min_bytes = missing.div_ceil(self.groups.len()) as u64;
@@ -433,8 +442,8 @@ impl<'a> InFlightFetch<'a> {
         }
     }
 
-    /// Waits until the long poll on one of the cores reports new records or times out. Returns that core's index in
-    /// `groups`.
+    /// Waits until one of the cores that own the fetched partitions reports new records or a timeout. Returns that
+    /// core's index in `groups`, which lists each core's partitions.
     async fn wait_for_records(&mut self) -> Result<usize, ConnectionError> {
         let waits = &mut self.waits;
         let (group, reply) = poll_fn(|cx| {
@@ -467,8 +476,10 @@ impl<'a> InFlightFetch<'a> {
         }
     }
 
-    /// Trims the records to the request's `max_bytes`. The total can exceed it because the cores read independently,
-    /// and each may return a whole first batch however large it is.
+    /// Drops record batches until the response fits the request's `max_bytes`.
+    ///
+    /// The response can be too large because each core reads its own partitions independently. Each may also return its
+    /// first batch regardless of size.
     fn trim_to_max_bytes(&mut self) {
         let mut remaining = self.max_bytes;
         let mut first = true;
@@ -539,8 +550,9 @@ fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: Part
     state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
 }
 
-/// Cancels the redirect to preferred read replicas if the client requests exactly the offsets for which it was last
-/// redirected. The client evidently could not get them from the followers, so the leader serves the fetch.
+/// Makes the leader serve a fetch itself if redirecting the client to preferred read replicas did not work.
+///
+/// This is assumed when the client comes back with exactly the offsets for which it was last redirected.
 fn cancel_repeated_redirect(context: &RequestContext, fetch: &fetch_session::Fetch, parts: &mut [PartitionFetch]) {
     let checksum = |(part, (_, wanted)): (&PartitionFetch, &(PartitionKey, FetchParams))| {
         let id = part.rack_follower.and(part.id.ok())?;

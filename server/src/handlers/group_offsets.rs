@@ -175,8 +175,10 @@ async fn fetch_groups(
     Ok(fetched)
 }
 
-/// Fetches the offsets of one group. Unauthorized topics get an error if the request names them, and are omitted if it
-/// asks for all topics. Results for named topics are deducted from `remaining_bytes`.
+/// Fetches the committed offsets of one group. Unauthorized topics get an error if the request names them, and are
+/// omitted if it asks for all topics.
+///
+/// `remaining_bytes` limits the size of the results for explicitly named topics, and is reduced by the amount used.
 async fn fetch_group(
     broker: &Broker,
     context: &RequestContext,

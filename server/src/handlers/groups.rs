@@ -206,8 +206,10 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
     context.respond(&DeleteGroupsResponse { results, ..Default::default() })
 }
 
-/// Variant of `for_each_group` for describe requests. Each distinct group is described and passed to `finish` once, and
-/// duplicates in `ids` share the result.
+/// Asks the group coordinators to describe the groups in `ids`, using `for_each_group`. Returns one description per id.
+///
+/// `finish` post-processes each description. A group that is listed several times is described and post-processed only
+/// once.
 pub(super) async fn describe_each_group<'k, T: Clone>(
     broker: &Broker,
     context: &RequestContext,
@@ -325,8 +327,9 @@ pub(super) fn rejection_code(reply: &coordinator::Reply) -> i16 {
     }
 }
 
-/// Deletes the share coordinator state of groups that are about to be deleted. Returns the groups that must be kept,
-/// each with its error.
+/// Deletes the state that share coordinators hold for the groups in `ids`, before the groups themselves are deleted.
+///
+/// Returns the groups for which this failed, each with its error. Those groups must not be deleted.
 async fn delete_share_states(
     broker: &Broker,
     context: &RequestContext,

@@ -37,8 +37,8 @@ use crate::security::changes;
 /// First Metadata version that supports looking up topics by id.
 const TOPIC_ID_VERSION: i16 = 12;
 
-/// Describing this many partitions counts as one unit of work for the [`YieldBudget`], which makes long loops yield to
-/// other tasks.
+/// Number of described partitions that count as one unit of work. A long loop reports its work to a [`YieldBudget`],
+/// which decides when to yield to other tasks.
 const PARTITIONS_PER_COST: usize = 8;
 
 /// Handles Metadata: returns brokers, topics and partition leaders. Creates missing topics if both the request and the
@@ -342,15 +342,19 @@ fn check_endpoint_type(own: EndpointType, requested: i8, version: i16) -> Result
     }
 }
 
-/// Returns the controller id to report on a broker listener. Any broker forwards admin requests, so this is the local
-/// broker. If it is fenced, returns another broker, or -1 if there is none.
+/// Returns the node id to report as the controller to clients of a broker listener.
+///
+/// This is normally this broker's own id, because any broker can forward admin requests to the real controller. A
+/// fenced broker reports another broker instead, or -1 if there is none.
 fn controller_id_for_brokers(broker: &Broker, context: &RequestContext, image: &MetadataImage) -> i32 {
     let other = || Broker::reachable(image, context.listener()).next().map_or(-1, |(other, _)| other.id);
     if image.is_fenced(broker.node_id()) { other() } else { broker.node_id() }
 }
 
-/// Returns the id of the active controller, or -1 if there is none. If that controller has no controller listener,
-/// returns this node, which forwards requests.
+/// Returns the id of the active controller to report to clients, or -1 if there is none.
+///
+/// Clients cannot reach a controller that has no controller listener. In that case this node reports its own id, and
+/// forwards their requests.
 async fn active_controller_id(broker: &Broker) -> Result<i32, ConnectionError> {
     let Some(ControllerReply::DescribeQuorum(state)) = broker.core.controller(ControllerRequest::DescribeQuorum).await
     else {

@@ -48,14 +48,19 @@ pub(crate) fn error_fields<T>(result: &Result<T, ApiError>) -> (i16, Option<Str<
     }
 }
 
-/// Waits for a permit to build a response that may be far larger than its request. Only a few are built at a time,
-/// because their memory use is unknown until they are encoded.
+/// Waits until this core may build another potentially huge response. The returned reservation acts as a semaphore
+/// permit.
+///
+/// Only a few such responses are built at a time. They can be far larger than their requests, and their memory use is
+/// unknown until they are encoded.
 pub(crate) async fn response_permit(broker: &Broker) -> Reservation {
     reserve_processing_share(broker, limits::RESPONSE_PERMITS).await
 }
 
-/// Waits for an exclusive permit to build a response, for cases where building it takes much more memory than the
-/// encoded result.
+/// Reserves all of this core's memory for request processing, waiting if necessary, so that only one caller at a time
+/// builds its response.
+///
+/// Used for responses that take much more memory to build than their encoded size.
 pub(crate) async fn exclusive_response_permit(broker: &Broker) -> Reservation {
     reserve_processing_share(broker, 1).await
 }

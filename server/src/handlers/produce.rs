@@ -49,7 +49,8 @@ pub struct InFlightProduce {
     progress: ProduceProgress,
 }
 
-/// The per-partition results of a Produce request, and the shard replies still outstanding.
+/// The progress of a Produce request: its per-partition results so far, and the replies still awaited from the cores
+/// that own the partitions.
 struct ProduceProgress {
     acks: i16,
     topics: Vec<TopicParts>,
@@ -71,8 +72,10 @@ struct PartitionOutcome {
     produced: Produced,
 }
 
-/// Charges the produce quota and sends the request's batches to their shards. Transactional batches are verified first,
-/// and later requests on the connection cannot overtake them.
+/// Starts a Produce request: charges the client's quota and sends each batch to the core that owns its partition.
+///
+/// Transactional batches are first verified to belong to an ongoing transaction. Later requests on the connection
+/// cannot overtake them during that check.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.

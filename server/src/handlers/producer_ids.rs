@@ -51,8 +51,10 @@ pub async fn init(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     })
 }
 
-/// Requires Write on the transactional id. Without one, requires IdempotentWrite on the cluster or Write on at least
-/// one topic.
+/// Checks the ACLs for an InitProducerId request.
+///
+/// A transactional producer needs Write on its transactional id. Any other producer needs IdempotentWrite on the
+/// cluster, or Write on at least one topic.
 fn authorize_producer(
     broker: &Broker,
     context: &RequestContext,
@@ -98,8 +100,10 @@ async fn init_transactional(
     })
 }
 
-/// Returns the next producer id from this core's block, allocating a new block if it is empty. If two requests allocate
-/// concurrently, the rest of one block is discarded, so ids may have gaps.
+/// Returns an unused producer id.
+///
+/// Each core hands out ids from its own block, and gets a new block from the controller when that runs out. If two
+/// requests get new blocks concurrently, the rest of one is discarded, so ids may have gaps.
 pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
     if let Some(id) = broker.producer_ids.borrow_mut().next() {
         return Ok(id);
@@ -110,8 +114,8 @@ pub(super) async fn next_id(broker: &Broker) -> Result<i64, ErrorCode> {
     Ok(id)
 }
 
-/// Background task that keeps at least half a block of producer ids in reserve, so that producers can start while the
-/// cluster has no active controller.
+/// Background task that gets a new block of producer ids from the controller once this core has used over half of its
+/// current block. The spare ids let producers start while the cluster has no active controller.
 pub async fn prefetch_ids(broker: Rc<Broker>) {
     loop {
         let left = |ids: &Range<i64>| ids.end - ids.start;

@@ -10,21 +10,23 @@ use futures_lite::future;
 /// the default maximum size.
 const MIN_READ_BYTES: usize = 1 << 20;
 
-/// Divisor that limits one read to a fraction of the free response memory, leaving some for other fetches.
+/// One read for a fetch may reserve `1 / FAIR_SHARE_DIVISOR` of the memory that is free for responses. The rest is left
+/// for other fetches.
 const FAIR_SHARE_DIVISOR: usize = 4;
 
 /// The memory reserved for the records of one fetch response.
 pub struct RecordMemory {
     memory_budget: MemoryBudget,
     held: Reservation,
-    /// Bytes of memory that the last failed reservation needed, and that the fetch must wait for; 0 if none are needed.
+    /// Bytes of memory that the fetch failed to reserve for its records and must wait for; 0 if it need not wait.
     shortfall: usize,
-    /// Bytes of memory that `wait` has already reserved for the next read.
+    /// Bytes of memory already reserved for the fetch's next read of records. Set by `wait`, when a fetch that had to
+    /// wait for memory gets it.
     prepaid: usize,
 }
 
 impl RecordMemory {
-    /// Creates an empty reservation.
+    /// Creates the memory accounting for the records of one fetch, with nothing reserved yet.
     pub fn new(memory_budget: &MemoryBudget) -> RecordMemory {
         let held = memory_budget.empty_reservation(Class::Responses);
         RecordMemory { memory_budget: memory_budget.clone(), held, shortfall: 0, prepaid: 0 }
@@ -50,8 +52,10 @@ impl RecordMemory {
         is_reserved.then_some(fair)
     }
 
-    /// Resizes the reservation to the `bytes` actually read. If it cannot grow that far, leaves it unchanged and
-    /// returns false; [`RecordMemory::settle_prefix`] then determines which records to keep.
+    /// Adjusts the memory reserved for a fetch to `bytes`, the size of the records actually read.
+    ///
+    /// Returns false and changes nothing if too little memory is free. The caller then uses
+    /// [`RecordMemory::settle_prefix`] to decide which records to keep.
     pub fn settle(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.held.bytes());
         if more > 0 && !self.held.try_grow(more) {
@@ -61,9 +65,11 @@ impl RecordMemory {
         true
     }
 
-    /// Reserves memory for the records of as many partitions as fit, in order, and returns their number. `parts` holds
-    /// each partition's size in bytes. If none fit, releases all memory and remembers the first non-zero size as the
-    /// amount to wait for.
+    /// Decides how many partitions of a fetch keep their records when memory is too short for all of them. `parts`
+    /// holds the bytes read from each partition.
+    ///
+    /// Reserves memory for as many leading partitions as fit, and returns their count. If none fit, releases all of the
+    /// fetch's memory. The fetch must then wait for enough memory for the first non-empty partition.
     pub fn settle_prefix(&mut self, parts: &[usize]) -> usize {
         let held = self.held.bytes();
         // Other waiters may have priority for the free memory, so fall back to the amount already held.
@@ -83,18 +89,19 @@ impl RecordMemory {
         0
     }
 
-    /// Sets the reservation to `bytes` even if that exceeds the budget. For records that cannot be dropped.
+    /// Sets the memory reserved for the fetched records to `bytes`, even if that exceeds the budget. Used for records
+    /// that a share consumer has acquired, which must be delivered.
     pub fn force_settle(&mut self, bytes: usize) {
         self.held.force_resize(bytes);
     }
 
-    /// Returns true if a reservation failed and the fetch should wait for memory.
+    /// Returns true if the fetch failed to reserve memory for its records and should wait for some to be freed.
     pub fn has_shortfall(&self) -> bool {
         self.shortfall > 0
     }
 
-    /// Waits for the memory that the last failed reservation needed, and reserves it. Returns false if `timeout`
-    /// completes first.
+    /// Waits for the memory that the fetch last failed to get for its records, and reserves it. Returns false if
+    /// `timeout` completes first.
     pub async fn wait(&mut self, timeout: impl Future<Output = ()>) -> bool {
         let shortfall = std::mem::take(&mut self.shortfall);
         let grown = async {
@@ -110,7 +117,7 @@ impl RecordMemory {
         is_reserved
     }
 
-    /// Returns the reservation, to be held by the response.
+    /// Returns the memory reservation for the fetched records, so that the response can hold it until it is sent.
     pub fn into_reservation(self) -> Reservation {
         self.held
     }

@@ -74,7 +74,7 @@ pub struct FanOut<'b, T> {
 
 /// The per-partition entries of a request whose partitions are owned by the same shard (core).
 pub struct ShardParts<T> {
-    /// Index of the destination shard.
+    /// Index of the shard (core) that owns these partitions.
     pub shard: usize,
     /// For each entry of `parts`, its index among all partitions of the original request.
     pub positions: Vec<usize>,
@@ -82,8 +82,8 @@ pub struct ShardParts<T> {
     pub parts: Vec<T>,
 }
 
-/// Builds a closure that extracts the results from the shard reply variant `$kind`. Any other variant is a bug and
-/// panics.
+/// Builds a closure that extracts the per-partition results from `Reply::$kind`, the reply of a core that owns
+/// partitions. The closure panics on any other variant, which would be a bug.
 macro_rules! results {
     ($kind:ident) => {
         |reply| match reply {
@@ -95,7 +95,7 @@ macro_rules! results {
 pub(crate) use results;
 
 impl<'b, T> FanOut<'b, T> {
-    /// Creates an empty fan-out over the shards of `broker`.
+    /// Creates an empty `FanOut`, which groups a request's partitions by the core that owns them.
     pub fn new(broker: &'b Broker) -> FanOut<'b, T> {
         FanOut { broker, groups: Vec::new() }
     }
@@ -117,8 +117,8 @@ impl<'b, T> FanOut<'b, T> {
         self.groups
     }
 
-    /// Sends each core the request entries for its partitions, concurrently, and waits for all replies. Yields each
-    /// entry's position in the request with its result.
+    /// Sends the request's per-partition entries to the cores that own the partitions, concurrently, and waits for all
+    /// replies. Returns `(position in the request, result)` for each entry.
     ///
     /// # Errors
     /// If the node is shutting down.
@@ -149,12 +149,14 @@ pub struct LeaderHints<'b> {
 }
 
 impl<'b> LeaderHints<'b> {
-    /// Creates an empty set of hints for the request's listener.
+    /// Creates an empty list of partition leaders to report in a response (KIP-951). Their endpoints will be those of
+    /// the listener that received the request.
     pub fn new(broker: &'b Broker, context: &'b RequestContext) -> LeaderHints<'b> {
         LeaderHints { broker, listener: context.listener(), leader_ids: Vec::new() }
     }
 
-    /// Returns the partition's leader id and epoch, and remembers to include that broker's endpoint in the response.
+    /// Returns the partition's leader id and leader epoch, or `None` if the partition is unknown. Also adds the leader
+    /// to the brokers whose endpoints the response will list.
     pub fn add(&mut self, id: PartitionId) -> Option<(i32, i32)> {
         let image = self.broker.image();
         let state = image.partition(id.topic_id, id.partition)?;
@@ -164,7 +166,8 @@ impl<'b> LeaderHints<'b> {
         Some((state.leader, state.leader_epoch))
     }
 
-    /// Returns the id, host and port of each collected leader that is reachable.
+    /// Returns the id, host and port of each partition leader to report in the response. Skips leaders that are fenced
+    /// or have no endpoint for the client's listener.
     fn endpoints(&self) -> impl Iterator<Item = (i32, String, u16)> {
         let image = if self.leader_ids.is_empty() { None } else { Some(self.broker.image()) };
         self.leader_ids.iter().filter_map(move |id| {

@@ -65,7 +65,8 @@ fn session_key(
     Ok(SessionKey { group: group.to_owned(), member: member.to_owned() })
 }
 
-/// Returns the memory size of the session that a ShareFetch refers to. Decodes only the leading group and member ids.
+/// Returns the bytes of memory used by the share session of a ShareFetch request. Decodes only the start of the
+/// request, where the group and member ids identify the session.
 pub fn session_bytes(broker: &Broker, context: &RequestContext) -> usize {
     let mut decoder = Decoder::new(context.body());
     let (Ok(group), Ok(member)) = (decoder.string(true), decoder.string(true)) else { return 0 };
@@ -134,7 +135,8 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..response })
 }
 
-/// Returns an authorization error if read access to the group or a topic was revoked since the metadata image `before`.
+/// Rechecks the ACLs for a ShareFetch that has been waiting. Returns an authorization error if the client has lost read
+/// access to the group or a topic. `before` is the cluster metadata from before the wait.
 fn revoked(
     broker: &Broker,
     context: &RequestContext,
@@ -165,7 +167,7 @@ fn session_request(request: &ShareFetchRequest<'_>, session: &SessionKey, connec
     }
 }
 
-/// The acknowledgements in a request, by partition.
+/// The record acknowledgements that a share consumer sent in one request, by partition.
 type RequestedAcks = Vec<(Key, Vec<Acknowledgement>)>;
 
 fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> RequestedAcks {
@@ -179,7 +181,7 @@ fn acknowledged_in_fetch(request: &ShareFetchRequest<'_>) -> RequestedAcks {
         .collect()
 }
 
-/// The result of one partition's acknowledgements.
+/// A partition, and the result of applying a share consumer's acknowledgements to it.
 type AckResult = (Key, Result<(), ShareRejection>);
 
 /// Share acknowledgements that have been sent to the cores that own their partitions and await replies.
@@ -189,7 +191,7 @@ struct PendingAcks {
 }
 
 impl PendingAcks {
-    /// Waits until the acknowledgements are durable and returns the result for each partition.
+    /// Waits until the share consumer's acknowledgements are durable, and returns the result for each partition.
     async fn results(mut self) -> Result<Vec<AckResult>, ConnectionError> {
         for (positions, reply) in self.in_flight {
             let Some(Reply::ShareAcknowledge(results)) = reply.await else { return Err(ConnectionError::Stopping) };
@@ -201,8 +203,11 @@ impl PendingAcks {
     }
 }
 
-/// Sends a request's acknowledgements to the cores that own their partitions. If the request acknowledges nothing,
-/// there are no results. Otherwise even its partitions without acknowledgements can get a result.
+/// Sends a share consumer's acknowledgements to the cores that own the partitions. Returns a handle for awaiting the
+/// per-partition results.
+///
+/// The results are empty if the request acknowledges nothing. Otherwise they can also include requested partitions that
+/// had no acknowledgements.
 async fn start_acknowledging(
     broker: &Broker,
     context: &RequestContext,
@@ -245,7 +250,8 @@ async fn start_acknowledging(
     acknowledging
 }
 
-/// Validates the offset ranges, order and types of acknowledgement batches. Needs no share partition state.
+/// Checks that a share consumer's acknowledgement batches are well formed: valid offset ranges, ascending order and
+/// known types. Does not look at the state of the share partition.
 fn check(batches: &[Acknowledgement]) -> Result<(), ErrorCode> {
     let mut last = -1;
     for Acknowledgement { span, kinds } in batches {
@@ -296,7 +302,8 @@ struct InFlightShareFetch<'a> {
     session: &'a SessionKey,
     parts: Vec<PartitionFetch>,
     groups: Vec<ShardParts<PartitionId>>,
-    /// The pending long poll for records, if any, on each core that owns some of the partitions. Indexed like `groups`.
+    /// The long polls that wait for records to acquire, one entry per core that owns some of the fetched partitions.
+    /// `None` if no poll is pending on that core. In the same order as `groups`, which lists each core's partitions.
     waits: Vec<Option<LongPoll>>,
     max_bytes: usize,
     min_bytes: usize,
@@ -430,7 +437,8 @@ impl<'a> InFlightShareFetch<'a> {
         })
     }
 
-    /// Waits until a shard may have records to acquire, or until `deadline`.
+    /// Waits until one of the fetched partitions may have records for the share consumer to acquire, or until
+    /// `deadline`.
     async fn wait(&mut self, deadline: Instant) -> Result<(), ConnectionError> {
         let too_few = |position: &usize| match self.parts[*position].acquisition {
             Some(ShareAcquired::TooFew(from, to)) => Some((from, to)),
@@ -530,10 +538,12 @@ impl<T> ByTopic<T> {
     }
 }
 
-/// Acknowledgement results not yet added to the response, in request order.
+/// The per-partition results of a share consumer's acknowledgements that have yet to be added to the response, in
+/// request order.
 struct UnreportedAcks<'r> {
     all: Vec<Option<&'r AckResult>>,
-    /// Each partition's indexes into `all`, reversed so that `pop` yields the earliest.
+    /// For each partition, the indexes of its acknowledgement results in `all`. Stored in reverse, so that `pop` yields
+    /// the first in request order.
     positions: BTreeMap<Key, Vec<usize>>,
 }
 
@@ -546,7 +556,8 @@ impl<'r> UnreportedAcks<'r> {
         UnreportedAcks { all: results.iter().map(Some).collect(), positions }
     }
 
-    /// Removes and returns the earliest remaining result for partition `key`.
+    /// Removes and returns the next share acknowledgement result to report for partition `key`, in request order.
+    /// Returns `None` if none is left.
     fn take(&mut self, key: Key) -> Option<&'r Result<(), ShareRejection>> {
         let position = self.positions.get_mut(&key)?.pop()?;
         self.all[position].take().map(|(_, result)| result)
@@ -660,8 +671,8 @@ pub fn disconnected(broker: &Broker, connection: u64) {
     }
 }
 
-/// Asks the shards to release a member's records, without waiting for the result. Other members can acquire them once
-/// the release is durable.
+/// Releases the records that a share group member has acquired in `partitions`, without waiting for the result. Other
+/// members can acquire them once the release is durable.
 fn release(broker: &Broker, session: &SessionKey, connection: Option<u64>, partitions: &[Key]) {
     let shards = broker.core.shards();
     let mut by_shard: BTreeMap<usize, Vec<PartitionId>> = BTreeMap::new();

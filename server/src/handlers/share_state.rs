@@ -21,9 +21,10 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::access::authorize;
 use crate::security::authorizer::{Operation, Resource, denial_message};
 
-/// The topics of a request, each with its partitions and their arguments.
+/// The partitions in a request to the share coordinator, grouped by topic id. Each is a partition index with the
+/// request's data `T` for that partition.
 type RequestedPartitions<T> = Vec<(Uuid, Vec<(i32, T)>)>;
-/// The topics of a request, each with its partitions and their coordinator replies.
+/// The share coordinator's reply or error for each partition of a request, grouped by topic id.
 type PartitionReplies = Vec<(Uuid, Vec<(i32, Result<ShareReply, (ErrorCode, String)>)>)>;
 
 /// Authorizes the client, then sends `action` to the share coordinator of each requested partition.
@@ -69,7 +70,7 @@ async fn authorize_and_send<T>(
     Ok(requested.iter().map(topic_replies).collect())
 }
 
-/// Converts a coordinator reply to an error code and message.
+/// Converts a share coordinator's reply to the error code and error message fields of a response.
 fn reply_error(reply: Result<ShareReply, (ErrorCode, String)>) -> (i16, Option<Str<'static>>) {
     match reply {
         Ok(ShareReply::Done(Ok(()))) => (0, None),

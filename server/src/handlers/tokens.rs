@@ -29,17 +29,19 @@ use crate::security::principal::{ANONYMOUS, USER, principal_of};
 use crate::security::sasl::scram;
 use crate::security::tokens::{self, TokenKey};
 
-/// Maximum number of renewers per token.
+/// Maximum number of principals that a delegation token may list as renewers.
 const MAX_RENEWERS: usize = 100;
 /// Maximum combined length of a delegation token's owner and renewer names, in bytes. Limited because every renewal
 /// writes the names to the metadata log again.
 const MAX_PRINCIPALS_BYTES: usize = 4 << 10;
-/// Units of work that describing one delegation token counts for in the [`YieldBudget`], which makes long loops yield
-/// to other tasks.
+/// Cost of describing one delegation token, in units of work. A long loop reports its work to a [`YieldBudget`], which
+/// decides when to yield to other tasks.
 const TOKEN_COST: usize = 10;
 
-/// Returns the key that signs tokens. Fails if tokens are disabled, or if the client is anonymous or itself
-/// authenticated with a token.
+/// Returns the key that signs delegation tokens, if this client may make token requests. Fails in any of these cases:
+/// - Delegation tokens are disabled.
+/// - The client is anonymous.
+/// - The client authenticated with a delegation token.
 fn token_key<'b>(broker: &'b Broker, context: &RequestContext) -> Result<&'b TokenKey, ErrorCode> {
     if context.client.user() == ANONYMOUS || context.client.is_token_authenticated() {
         return Err(ErrorCode::DelegationTokenRequestNotAllowed);
@@ -133,7 +135,8 @@ pub async fn create(broker: &Broker, context: &RequestContext) -> Result<Respons
     })
 }
 
-/// Derives a token's SCRAM credential. Yields first, because the derivation takes 1 to 2 ms.
+/// Derives the SCRAM credential of a delegation token from its `hmac`. Yields to other tasks first, because the
+/// derivation takes 1 to 2 ms.
 async fn credential(broker: &Broker, mechanism: ScramMechanism, hmac: &[u8]) -> ScramCredential {
     broker.io().yield_now().await;
     let SaltedPassword { iterations, salt, salted_password } =
@@ -165,8 +168,8 @@ pub async fn expire(broker: &Broker, context: &RequestContext) -> Result<Respons
     context.respond(&ExpireDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 
-/// Sets the token identified by `hmac` to expire `period_ms` from now. Returns the error code and the new expiry time
-/// (-1 on error).
+/// Sets the delegation token identified by `hmac` to expire `period_ms` from now. Returns the error code and the new
+/// expiry time, which is -1 on error.
 async fn set_expiry(
     broker: &Broker,
     context: &RequestContext,

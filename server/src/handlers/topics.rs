@@ -29,8 +29,8 @@ use crate::security::access::{allows, authorize, is_subject_to_acls};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::security::changes;
 
-/// A CreateTopics request with more topics than this must first get one of the core's few permits for building large
-/// responses, because the response lists every config of every topic.
+/// Number of topics above which a CreateTopics response counts as large, since it lists every config of every topic. A
+/// core builds only a few large responses at a time, so such a request must first wait for a permit.
 const MAX_TOPICS_WITHOUT_PERMIT: usize = 10;
 
 /// Handles CreateTopics: submits the authorized topics to the controller.
@@ -108,20 +108,22 @@ fn is_creatable(broker: &Broker, name: &str) -> bool {
     broker.image().topic(name).is_none() && check_name(name).is_ok()
 }
 
-/// Charges the partitions that a request creates or deletes to the controller mutation quota (KIP-599), even for
-/// `validate_only`.
+/// Applies the controller mutation quota (KIP-599) to one request. The quota counts the partitions created or deleted,
+/// even with `validate_only`.
 ///
-/// With `strict`, a client over its quota gets THROTTLING_QUOTA_EXCEEDED. Older clients do not know that error and are
-/// only throttled afterwards.
+/// `strict` is set if the client understands THROTTLING_QUOTA_EXCEEDED, which it then gets when over its quota. An
+/// older client's request is carried out, and the client is throttled afterwards.
 pub(super) struct MutationQuota<'c> {
     pub(super) context: &'c RequestContext,
     pub(super) strict: bool,
 }
 
 impl MutationQuota<'_> {
-    /// Rejects a request whose timeout is not positive, then charges `partitions` to the client's controller mutation
-    /// quota. With `strict`, a client that is already over its quota is throttled and gets THROTTLING_QUOTA_EXCEEDED
-    /// instead.
+    /// Charges the creation or deletion of `partitions` partitions to the client's controller mutation quota. Fails
+    /// without charging in either of these cases:
+    /// - `timeout_ms` is not positive.
+    /// - The client is already over its quota and `self.strict` is set. It is then throttled and gets
+    ///   THROTTLING_QUOTA_EXCEEDED.
     fn admit(&self, timeout_ms: i32, partitions: usize) -> Result<(), ApiError> {
         check_timeout(timeout_ms).map_err(ApiError::plain)?;
         if self.try_charge(partitions) {
@@ -131,8 +133,8 @@ impl MutationQuota<'_> {
         Err(ApiError::plain(ErrorCode::ThrottlingQuotaExceeded))
     }
 
-    /// Charges `partitions` to the client's controller mutation quota. With `strict`, charges nothing and returns false
-    /// if the client is already over its quota.
+    /// Charges `partitions` to the client's controller mutation quota and returns true. If `self.strict` is set and the
+    /// client is already over its quota, charges nothing and returns false.
     pub(super) fn try_charge(&self, partitions: usize) -> bool {
         partitions == 0
             || self.context.quotas.charge_mutations(
@@ -143,8 +145,11 @@ impl MutationQuota<'_> {
             )
     }
 
-    /// Refunds the controller mutation quota for changes that failed; `partitions` yields their partition counts. Older
-    /// clients, which are not rejected for exceeding the quota, are then throttled for any remaining excess.
+    /// Refunds the controller mutation quota that was charged for topic changes that then failed. `partitions` yields
+    /// the partition count of each.
+    ///
+    /// Also throttles a client that is still over its quota, if it is too old to be rejected with
+    /// THROTTLING_QUOTA_EXCEEDED.
     pub(super) fn settle(&self, partitions: impl Iterator<Item = usize>) {
         let (client, client_id) = (&self.context.client, self.context.client_id());
         let partitions: usize = partitions.sum();

@@ -18,40 +18,51 @@ use super::route::{FanOut, results};
 use crate::broker::Broker;
 use crate::request::ConnectionError;
 
-/// Initial retry delay while the coordinator is still completing the previous transaction. Doubles on each retry.
+/// Initial delay before retrying to add a partition to a transaction, when the coordinator is still completing the
+/// producer's previous transaction. Doubles on each retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(1);
-/// Total time to retry CONCURRENT_TRANSACTIONS (Kafka's `add.partitions.to.txn.retry.backoff.max.ms`).
+/// How long to keep trying to add a partition to a transaction while the coordinator returns CONCURRENT_TRANSACTIONS.
+/// Corresponds to Kafka's `add.partitions.to.txn.retry.backoff.max.ms`.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The transaction verification that a client's API version expects from the broker.
+/// How the broker ensures that a partition is part of a transaction before writing to it (KIP-890). Depending on the
+/// request's API version, it either verifies that the client added the partition, or adds the partition itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// The client has added the partitions itself and does not understand TRANSACTION_ABORTABLE.
+    /// The broker only verifies that the client has added the partition to its transaction. The client is too old to
+    /// understand the TRANSACTION_ABORTABLE error.
     Verify,
-    /// The client has added the partitions itself and understands TRANSACTION_ABORTABLE.
+    /// The broker only verifies that the client has added the partition to its transaction. The client understands the
+    /// TRANSACTION_ABORTABLE error.
     VerifyAbortable,
-    /// The broker adds the partition, and every transaction bumps the producer epoch.
+    /// The broker adds the partition to the transaction on the client's behalf. This is transaction version 2
+    /// (KIP-890), in which every transaction bumps the producer epoch.
     Add,
 }
 
-/// A transactional append that needs verification.
+/// A transactional producer's pending write to one partition. The broker must first verify that the partition is part
+/// of the transaction (KIP-890).
 #[derive(Debug, Clone, Copy)]
 pub struct TransactionalAppend {
     /// The partition to append to.
     pub id: PartitionId,
     /// The producer's id and epoch.
     pub producer: Producer,
-    /// Sequence number of the first record, or -1 for an offset commit.
+    /// The producer's sequence number for the first record to append, or -1 if the append is a transactional offset
+    /// commit.
     pub first_sequence: i32,
 }
 
-/// The result of verifying one transactional append (KIP-890), or the error for the client.
+/// The result of checking, before an append, that the partition is part of the producer's transaction (KIP-890).
 ///
-/// The transaction's first append to a partition gets a guard: a token that becomes invalid if the transaction ends
-/// before the append. `None` means that the transaction is already open on the partition.
+/// - `Ok(Some(guard))`: this is the transaction's first append to the partition. The guard is a token that becomes
+///   invalid if the transaction ends before the append.
+/// - `Ok(None)`: the transaction is already open on the partition.
+/// - `Err`: the error for the client.
 pub type Verified = Result<Option<VerificationGuard>, ErrorCode>;
 
-/// Verifies transactional appends and returns one result for each, in order.
+/// Checks that each partition about to be appended to is part of the producer's transaction (KIP-890). Returns one
+/// result per entry of `wanted`, in order.
 ///
 /// # Errors
 /// If the node is shutting down.
@@ -83,9 +94,11 @@ pub async fn verify(
     Ok(verified)
 }
 
-/// Returns `transaction.partition.verification.enable`: whether to confirm with the coordinator that a client has added
-/// a partition to its transaction. The setting is irrelevant when the broker adds the partition itself, which always
-/// involves the coordinator.
+/// Returns the value of `transaction.partition.verification.enable`. If true, the broker asks the coordinator whether a
+/// client has added a partition to its transaction before writing to it.
+///
+/// The setting does not affect newer clients. For those, the broker always contacts the coordinator, to add the
+/// partition on their behalf.
 fn is_enabled(broker: &Broker) -> bool {
     let image = broker.image();
     image.broker_values(broker.settings()).boolean("transaction.partition.verification.enable")
@@ -117,7 +130,8 @@ async fn check_partitions(
     Ok(verified)
 }
 
-/// Asks the transaction coordinator to verify or add the partitions, and returns its error code for each.
+/// Asks the transaction coordinator to add the partitions to the transaction, or to verify that they are in it. Returns
+/// an error code per partition.
 ///
 /// With transaction version 2 (KIP-890), a client may produce as soon as EndTxn returns, while the previous transaction
 /// is still completing. For these clients, CONCURRENT_TRANSACTIONS is retried briefly.
@@ -193,8 +207,8 @@ fn into_transaction_reply(reply: coordinator::Reply) -> Result<TransactionReply,
     }
 }
 
-/// Maps a coordinator error to one that the client's version understands, like Kafka's `AddPartitionsToTxnManager` and
-/// `ReplicaManager`.
+/// Maps an error from the transaction coordinator to one that the producer's API version understands. Follows Kafka's
+/// `AddPartitionsToTxnManager` and `ReplicaManager`.
 fn for_client(error: ErrorCode, operation: Operation) -> ErrorCode {
     match error {
         ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,

@@ -318,7 +318,8 @@ impl Renderer<'_> {
         self.cores.iter().map(|core| select(core).get()).sum()
     }
 
-    /// Writes a sample only if it is non-zero, to omit the many label values that never occur.
+    /// Writes the Prometheus line `name{key="value"} total`, unless `total` is zero. This keeps the output short for
+    /// labels with many values that never occur.
     fn sample_if_nonzero(&mut self, name: &str, key: &str, value: &str, total: u64) {
         if total > 0 {
             self.sample(name, &label(key, value), total);
@@ -370,8 +371,9 @@ impl Renderer<'_> {
         }
     }
 
-    /// Writes one histogram's samples; `label` is empty or one `key="value"` pair. The cumulative `+Inf` bucket always
-    /// equals `_count`, even while cores keep recording.
+    /// Writes a histogram in Prometheus format, summed over all cores. `label` is empty or one `key="value"` pair.
+    ///
+    /// `_count` is computed from the buckets, so it equals the `+Inf` bucket even while cores keep recording.
     fn histogram(&mut self, name: &str, label: &str, select: fn(&CoreStats) -> &Histogram) {
         let (mut counts, mut sum) = ([0; BUCKETS + 1], Duration::ZERO);
         for histogram in self.cores.iter().map(|core| select(core)) {

@@ -202,7 +202,8 @@ fn is_ready(shared: &SharedState) -> bool {
     listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
 }
 
-/// Returns true if every core, including the metadata core, has a recent heartbeat.
+/// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
+/// `shards` threads that serve partitions and the one that manages the cluster metadata.
 fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
     let cores = cores(shared);
     cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)

@@ -41,7 +41,8 @@ pub fn acls_may_have_changed(broker: &Broker, before: &MetadataImage) -> bool {
     broker.authorizer.is_some() && broker.image().offset != before.offset
 }
 
-/// Repeats the authorization check for a request that has been waiting since the metadata image `before` was current.
+/// Checks that the client did not lose a permission while its request was waiting. `before` is the cluster metadata
+/// from before the wait.
 ///
 /// # Errors
 /// The authorization error code, if `before` allowed the operation and the current ACLs deny it.

@@ -21,8 +21,8 @@ pub enum AuditEvent {
     Denied,
     /// An authorized client requested an administrative change.
     Change,
-    /// A requested change was rejected. Any client can cause this event, so it is rate-limited separately from real
-    /// changes.
+    /// A request for an administrative change was rejected. Any client can cause this event, so it has its own rate
+    /// limit and cannot crowd successful changes out of the audit log.
     Rejected,
     /// A delegation token was created, renewed or expired. Users need no ACL for this, so these events have their own
     /// rate limit and cannot crowd out administrative changes.
@@ -48,8 +48,8 @@ impl AuditEvent {
         }
     }
 
-    /// Returns the event type's rate limit. Changes get a higher one, because they matter most and only authorized
-    /// clients cause them.
+    /// Returns how many audit log lines of this event type may be written per second. Administrative changes get a
+    /// higher limit, because they matter most and only authorized clients cause them.
     fn lines_per_second(self) -> u32 {
         if self == AuditEvent::Change { 10 * limits::AUDIT_LINES_PER_SECOND } else { limits::AUDIT_LINES_PER_SECOND }
     }
@@ -65,8 +65,10 @@ pub struct Actor<'a> {
     pub listener: &'a str,
 }
 
-/// A rate-limited handle to the audit log. Each core has one, and the inter-node and metrics listeners share another.
-/// Times are milliseconds since the Unix epoch.
+/// A rate-limited handle for writing to the audit log. Each core has its own. One more is shared by the inter-node
+/// listener and the metrics endpoint.
+///
+/// Its methods take times in milliseconds since the Unix epoch.
 #[derive(Default)]
 pub struct Audit {
     /// Channel to the writer thread; `None` if auditing is disabled.
@@ -81,7 +83,7 @@ impl Audit {
         Audit { lines, counts: Default::default() }
     }
 
-    /// Returns a handle with the same destination and its own rate limits.
+    /// Returns another handle that writes to the same audit log but is rate-limited independently.
     pub fn fork(&self) -> Audit {
         Audit::new(self.lines.clone())
     }
@@ -118,7 +120,8 @@ impl Audit {
         );
     }
 
-    /// Resets the rate limits and reports dropped lines. Must be called once per second.
+    /// Resets the audit log's per-second rate limits, and logs how many lines were dropped. Must be called once per
+    /// second.
     pub fn tick(&self, now_ms: i64) {
         for (event, (written, dropped)) in AuditEvent::ALL.iter().zip(&self.counts) {
             written.store(0, Relaxed);
@@ -140,8 +143,8 @@ pub fn truncate_text(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::AUDIT_TEXT_BYTES)]
 }
 
-/// Splits `items` into at most `max` lists that each fit in one audit line. If items remain, the last list ends with
-/// their count.
+/// Splits `items` into at most `max` lists, each short enough for one audit log line. If not all items fit, the last
+/// list ends with "and N more".
 pub fn split_into_lists(items: impl IntoIterator<Item = impl ToString>, max: usize) -> Vec<Vec<String>> {
     let (mut items, mut lists, mut bytes) = (items.into_iter(), Vec::<Vec<String>>::new(), limits::AUDIT_LIST_BYTES);
     while let Some(item) = items.next() {

@@ -69,10 +69,10 @@ pub async fn establish(
 /// session has an expiry, another SaslHandshake returns to `Exchanging`. Any state can move to `Failed`.
 pub struct Authenticator {
     state: State,
-    /// The session created by the last successful exchange.
+    /// The SASL session from the connection's last successful authentication; `None` before the first.
     session: Option<Session>,
-    /// The connection's place among the limited number that may be authenticating at once. Released when the first SASL
-    /// exchange succeeds.
+    /// The connection's permit to authenticate. A core allows only a limited number of connections to authenticate at
+    /// once. Released, leaving `None`, when the first SASL exchange succeeds.
     slot: Option<HandshakeSlot>,
 }
 
@@ -119,7 +119,8 @@ impl Authenticator {
         Response { memory: frame.len(), chunks: vec![frame], ..Response::empty() }
     }
 
-    /// Returns true if the request may be passed to its handler, false if the authenticator must handle it.
+    /// Returns true if the client has a valid SASL session and the request may go to its normal API handler. If false,
+    /// the authenticator must handle the request, either as part of a SASL exchange or by rejecting it.
     pub fn permits(&self, context: &RequestContext, now: Instant) -> bool {
         let (State::Authenticated, Some(Session { reauthenticated_at, .. })) = (&self.state, &self.session) else {
             return false;
@@ -136,7 +137,8 @@ impl Authenticator {
         }
     }
 
-    /// Handles a request for which `permits` returned false, normally a step of the SASL exchange.
+    /// Handles a request from a client that is not authenticated or is re-authenticating, that is, when `permits`
+    /// returned false. Normally this is a SaslHandshake or SaslAuthenticate.
     ///
     /// # Errors
     /// If the request is not allowed in the current SASL state.

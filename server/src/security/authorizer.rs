@@ -155,15 +155,18 @@ const WAYS: usize = 4;
 
 #[derive(Default)]
 struct CacheEntry {
-    /// The metadata log offset at which the ACLs were evaluated, the connection id and the operation. `None` for an
-    /// unused cache entry.
+    /// Identifies the cached authorization decision: `(metadata log offset, connection id, operation)`. The offset acts
+    /// as the version of the ACLs. `None` for an unused cache entry.
     key: Option<(i64, u64, Operation)>,
     topic: String,
 }
 
 impl AuthorizationCache {
-    /// Returns whether `client` may perform `operation` on `topic` under the metadata image at `offset`. Calls `decide`
-    /// on a cache miss. Denials are not cached.
+    /// Returns true if the connection with id `client` may perform `operation` on `topic`. Calls `decide` on a cache
+    /// miss. Denials are not cached.
+    ///
+    /// `offset` is the current metadata log offset. Decisions cached at another offset are ignored, since the ACLs may
+    /// have changed.
     pub fn allows(
         &mut self,
         offset: i64,

@@ -51,9 +51,10 @@ pub async fn submit(broker: &Broker, context: &RequestContext, request: Controll
     reply
 }
 
-/// Audits a change that does not go through the controller. `items` pairs each affected item with its response error
-/// code. Only the items that fit in the audit lines are formatted, because a request may have a million with long
-/// names.
+/// Writes the audit log entry for an admin request that does not go through the controller. `items` pairs each affected
+/// resource with its error code in the response.
+///
+/// Items beyond the entry's size limit are never formatted, because a request may have a million with long names.
 pub fn audit(broker: &Broker, context: &RequestContext, items: impl IntoIterator<Item = (impl Display, i16)>) {
     if broker.audit.is_enabled() {
         let mut errors = Vec::new();
@@ -70,7 +71,8 @@ pub fn audit(broker: &Broker, context: &RequestContext, items: impl IntoIterator
     }
 }
 
-/// Writes one audit line per list of items. Each line carries the results of the whole request, in response order.
+/// Writes the changes of an admin request to the audit log, one line per element of `lists`. Every line repeats
+/// `errors`, the results of the whole request in response order.
 fn write(broker: &Broker, context: &RequestContext, mut lists: Vec<Vec<String>>, mut errors: Vec<ErrorCode>) {
     // A change that timed out may still take effect.
     let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));

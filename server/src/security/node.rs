@@ -34,7 +34,7 @@ const MIN_METRICS_SECRET_BYTES: usize = 16;
 /// Prefixes of the security configs that can be set per listener.
 const PER_LISTENER_PREFIXES: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
 
-/// Prefixes of the per-listener configs that cannot also be set per SASL mechanism.
+/// Name prefixes of the configs that can be set for a whole listener, but not for just one of its SASL mechanisms.
 const LISTENER_WIDE_PREFIXES: [&str; 4] = ["ssl.", "sasl.enabled.", "sasl.server.max.", "connection.failed."];
 
 /// The connection limits that can be set per listener.
@@ -71,10 +71,11 @@ pub struct Security {
     pub initial_users: Vec<(String, String)>,
     /// Authentication for the metrics endpoint; `None` if it is open.
     pub metrics: Option<MetricsAuth>,
-    /// The audit log handle of the inter-node and metrics listeners. Each core derives its own handle, with separate
-    /// rate limits, from this one.
+    /// The handle through which the inter-node listener and the metrics endpoint write to the audit log. Each core
+    /// makes its own copy, which is rate-limited separately.
     pub audit: Arc<Audit>,
-    /// TLS for inter-node connections, if they use configured certificates rather than the cluster secret.
+    /// The TLS state for connections between nodes, if they use configured certificates. `None` otherwise, such as when
+    /// the certificate is derived from `--cluster-secret`.
     cluster_tls: Option<Tls>,
     /// The static configs that the node was started with.
     configs: Configs,
@@ -257,8 +258,8 @@ pub fn is_security_config(name: &str) -> bool {
     PER_LISTENER_PREFIXES.iter().chain(&NODE_WIDE_PREFIXES).any(|prefix| base_name.starts_with(prefix))
 }
 
-/// Rejects or warns about listener-prefixed configs that would have no effect, since the operator presumably relies on
-/// them.
+/// Checks for `listener.name.*` configs that would have no effect, and either fails or logs a warning. They are not
+/// silently ignored, because the operator presumably relies on them.
 fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(), String> {
     let served = listeners.iter().map(ListenerConfig::name).chain([CLUSTER_LISTENER, METRICS_LISTENER]);
     let served: Vec<String> = served.map(listener_prefix).collect();

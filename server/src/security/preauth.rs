@@ -29,7 +29,8 @@ pub struct HandshakePool {
     io: Io,
     /// Maximum number of concurrent handshakes that the core's memory allows.
     max_slots: usize,
-    /// Current limit on concurrent handshakes: `max_slots`, or less if the connection limit is low.
+    /// Current limit on the core's concurrent TLS and SASL handshakes. Normally `max_slots`, the number that memory
+    /// allows, but lower if the core may have only few connections.
     slots: Cell<usize>,
     /// The connections that are authenticating, by IP address and then in order of admission.
     active: RefCell<BTreeMap<IpAddr, BTreeMap<u64, PendingHandshake>>>,
@@ -38,7 +39,7 @@ pub struct HandshakePool {
     waiting: RefCell<VecDeque<(PendingHandshake, Sender<HandshakeSlot>)>>,
     next: Cell<u64>,
     changed: Notify,
-    /// The share of the core's CPU time for processing TLS ClientHello messages.
+    /// Limits the fraction of the core's CPU time that is spent on TLS ClientHello messages.
     pub cpu_budget: CpuBudget,
 }
 
@@ -49,7 +50,8 @@ struct PendingHandshake {
     admitted_at: Instant,
 }
 
-/// Permission for one connection to authenticate. The slot is released on drop.
+/// A permit for one connection to run its TLS or SASL handshake. A core allows only a limited number of handshakes at
+/// once. Released on drop.
 pub struct HandshakeSlot {
     pool: Rc<HandshakePool>,
     address: IpAddr,
@@ -57,8 +59,8 @@ pub struct HandshakeSlot {
 }
 
 impl HandshakeSlot {
-    /// Returns true if the connection may still authenticate; false if it has timed out or was closed in favour of
-    /// another.
+    /// Returns true if the connection still holds this permit to authenticate. Permits are limited, so one is revoked
+    /// when its handshake times out or it is given to another connection.
     pub fn is_held(&self) -> bool {
         self.pool.active.borrow().get(&self.address).is_some_and(|slots| slots.contains_key(&self.number))
     }
@@ -88,11 +90,10 @@ impl HandshakePool {
         })
     }
 
-    /// Waits until the connection may start to authenticate, and returns its slot among the limited number of
-    /// concurrent handshakes. Returns `None` if `deadline` passes or the wait queue overflows first.
+    /// Waits for a permit to run a TLS or SASL handshake; only a limited number may run at once. Returns `None` if
+    /// `deadline` passes or the wait queue overflows first. `connections` is the core's connection limit.
     ///
-    /// The stream is shut down if the slot is given to another connection or is still held at `deadline`. `connections`
-    /// is the core's connection limit.
+    /// `stream` is later shut down if the permit is reassigned to another connection, or is still held at `deadline`.
     pub async fn acquire(
         self: &Rc<Self>,
         stream: &Stream,
@@ -161,9 +162,12 @@ impl HandshakePool {
         HandshakeSlot { pool: self.clone(), address, number }
     }
 
-    /// Returns true if a connection from `address` may start to authenticate now. At the limit on concurrent
-    /// handshakes, closes the oldest handshake of the busiest IP address if it has taken too long or that address has
-    /// more than its fair share.
+    /// Returns true if a connection from `address` may start its TLS or SASL handshake now.
+    ///
+    /// At the limit on concurrent handshakes, another one must be closed first. The candidate is the oldest handshake
+    /// of the IP address that has the most. It is closed in either of these cases:
+    /// - It has taken too long.
+    /// - Its IP address has many more handshakes in progress than `address`.
     fn try_free_slot(&self, address: IpAddr) -> bool {
         if self.taken.get() < self.slots.get() {
             return true;

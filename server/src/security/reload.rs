@@ -86,7 +86,7 @@ impl StoreWatcher {
     }
 }
 
-/// Returns the static configs with the dynamic store overrides applied. See
+/// Returns the broker's static configs, overlaid with the dynamic keystore and truststore configs. See
 /// [`crate::security::node::Security::effective_configs`].
 pub fn effective_configs(broker: &Broker) -> Configs {
     broker.config.security.effective_configs(&broker.image().broker_values(broker.settings()))
@@ -170,8 +170,11 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
     }
 }
 
-/// Stores the initial SCRAM users and a random cluster-wide secret in the metadata, if they are missing. The secret is
-/// used to derive fake salts, which hide whether a user exists. Retries until a controller is available.
+/// Stores the initial SCRAM users and a random secret in the cluster metadata, if they are missing. Retries until a
+/// controller is available.
+///
+/// Brokers use the secret to derive a fake salt for an unknown user, so that a login attempt does not reveal whether
+/// the user exists.
 async fn initialize_scram(broker: &Broker) -> Result<(), String> {
     let (security, random) = (&broker.config.security, || broker.io().random_u64());
     let users = if broker.image().scram.is_empty() { &security.initial_users[..] } else { &[] };

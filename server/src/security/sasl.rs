@@ -229,7 +229,9 @@ fn unescaped(name: &str) -> Option<String> {
     is_name.then(|| name.replace("=2C", ",").replace("=3D", "="))
 }
 
-/// Parses a GS2 header without channel binding. Returns the authorization id, if any, and the rest of the message.
+/// Parses the GS2 header that starts a client's first SCRAM or OAUTHBEARER message, such as `n,a=alice,`. Returns the
+/// authorization id, if any, and the rest of the message. Returns `None` if the header is malformed or indicates
+/// channel binding.
 fn parse_gs2_header(message: &str) -> Option<(Option<String>, &str)> {
     match message.strip_prefix("n,")?.split_once(',')? {
         ("", rest) => Some((None, rest)),

@@ -17,7 +17,8 @@ pub struct Scope<'c> {
 }
 
 impl<'c> Scope<'c> {
-    /// Returns the scope of the unprefixed configs, which apply to all listeners or to a client.
+    /// Returns a view of the configs that ignores per-listener overrides (`listener.name.*`). Used for settings common
+    /// to all listeners, and for client configurations.
     pub fn global(configs: &'c Configs) -> Scope<'c> {
         Scope { configs, prefixes: vec![String::new()] }
     }
@@ -28,21 +29,24 @@ impl<'c> Scope<'c> {
         Scope { configs, prefixes: vec![listener_prefix(listener), String::new()] }
     }
 
-    /// Returns a view of a listener's configs in which the keys prefixed with the SASL `mechanism` take precedence.
+    /// Returns a view of this listener's configs for one SASL `mechanism`. Lookups try
+    /// `listener.name.NAME.MECHANISM.KEY` first, then the less specific keys.
     pub fn for_mechanism(&self, mechanism: &str) -> Scope<'c> {
         let own = format!("{}{}.", self.prefixes[0], mechanism.to_ascii_lowercase());
         Scope { configs: self.configs, prefixes: [own].into_iter().chain(self.prefixes.clone()).collect() }
     }
 
-    /// Returns a view of only the configs with this scope's longest prefix, such as `listener.name.NAME.`, without
-    /// falling back to less specific keys.
+    /// Returns a view of the configs that looks up keys only under the most specific prefix. For example, a listener's
+    /// view then finds `listener.name.NAME.KEY`, but no longer falls back to plain `KEY`.
     pub fn most_specific(&self) -> Scope<'c> {
         Scope { configs: self.configs, prefixes: self.prefixes[..1].to_vec() }
     }
 
-    /// Finds the most specific key prefix (mechanism, listener or none) under which any of `names` is set, and returns
-    /// a view of only that prefix. Used for alternative configs, such as a keystore file and an inline key, so that
-    /// either one overrides the other at a less specific prefix.
+    /// Returns a view of only the most specific config level that sets any of `names`, or `None` if none does. The
+    /// levels are per SASL mechanism, per listener and global.
+    ///
+    /// Used for configs that are alternatives to each other. For example, a listener's inline key must override a
+    /// global keystore file.
     pub fn level_with(&self, names: &[&str]) -> Option<Scope<'c>> {
         let mut levels =
             self.prefixes.iter().map(|prefix| Scope { configs: self.configs, prefixes: vec![prefix.clone()] });

@@ -42,7 +42,7 @@ pub struct Tls {
 struct LoadedTls {
     stores: Stores,
     server: Arc<ServerConfig>,
-    /// The configuration for outgoing connections. Only the inter-node listener has one.
+    /// The TLS configuration for connecting to other nodes. `None` unless this is the listener for inter-node traffic.
     client: Option<Arc<ClientConfig>>,
 }
 
@@ -117,15 +117,17 @@ impl Tls {
         Ok(())
     }
 
-    /// Rejects replacing a usable certificate with an unusable one. A truststore change alone is always allowed, so
-    /// that a CA can be removed at any time.
+    /// Checks that switching to the `new` keystore would not replace a usable certificate with an unusable one, such as
+    /// an expired one. A change to only the truststore always passes, so that a CA can be removed at any time.
     fn check_replacement(&self, new: &Stores) -> Result<(), String> {
         let old = self.current().stores.clone();
         if old.keys != new.keys && self.check_acceptable(&old).is_ok() { self.check_acceptable(new) } else { Ok(()) }
     }
 
-    /// Checks that the certificate has not expired and, for a node certificate, that the node's own truststore accepts
-    /// it. Inter-node connections are long-lived, so a bad certificate would otherwise go unnoticed until a restart.
+    /// Checks that the certificate in `stores` has not expired. A certificate for inter-node connections must also be
+    /// trusted by this node's own truststore.
+    ///
+    /// Inter-node connections are long-lived, so a bad certificate would otherwise go unnoticed until a restart.
     fn check_acceptable(&self, stores: &Stores) -> Result<(), String> {
         let (chain, now) = (stores.chain()?, UnixTime::now());
         if CertificateInfo::parse(&chain[0])?.expiry_s < now.as_secs() as i64 {
@@ -186,7 +188,7 @@ impl CertificateInfo {
     }
 }
 
-/// Installs `stores` as the node's inter-node credentials. They are never reloaded.
+/// Sets the keystore and truststore for TLS between this node and other nodes. Stores set this way are never reloaded.
 ///
 /// # Errors
 /// If the stores are unusable.

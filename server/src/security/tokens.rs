@@ -10,9 +10,9 @@ use super::scope::Scope;
 /// The `delegation.token.secret.key`, with the token lifetime settings.
 pub struct TokenKey {
     key: Vec<u8>,
-    /// How long a token stays valid without renewal, in milliseconds.
+    /// How long a delegation token stays valid without renewal, in milliseconds.
     pub period_ms: i64,
-    /// Maximum lifetime of a token including renewals, in milliseconds.
+    /// Maximum lifetime of a delegation token including renewals, in milliseconds.
     pub lifetime_ms: i64,
 }
 
@@ -26,12 +26,13 @@ impl TokenKey {
         })
     }
 
-    /// Computes the HMAC of the token with this `id`.
+    /// Computes a delegation token's secret: the HMAC of its `id` under this key.
     pub fn hmac(&self, id: &str) -> Vec<u8> {
         ScramMechanism::Sha512.hmac(&self.key, id.as_bytes())
     }
 
-    /// Returns true if `token` was issued with this key. Changing the key invalidates all tokens.
+    /// Returns true if the delegation token was issued with this secret key. Changing the key therefore invalidates all
+    /// existing tokens.
     pub fn has_issued(&self, id: &str, token: &DelegationToken) -> bool {
         digest(&self.hmac(id)) == token.digest
     }
@@ -42,7 +43,7 @@ pub fn digest(hmac: &[u8]) -> Vec<u8> {
     ScramMechanism::Sha256.hash(hmac)
 }
 
-/// Returns a token's SCRAM password: its HMAC in Base64.
+/// Returns the SCRAM password for logging in with a delegation token: the token's HMAC in Base64.
 pub fn password(hmac: &[u8]) -> String {
     BASE64_STANDARD.encode(hmac)
 }

@@ -20,7 +20,7 @@ pub(crate) enum Assignor {
     Range,
 }
 
-/// The assignor's view of a group member.
+/// A consumer group member, with the information that a partition assignor needs about it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Subscriber<'a> {
     /// The member id.
@@ -31,7 +31,8 @@ pub(crate) struct Subscriber<'a> {
     pub target: Option<&'a Assignment>,
 }
 
-/// The subscribers of each topic, as ascending indexes into the member list.
+/// Maps each topic name to the group members that subscribe to it. Members are given by their index in the assignor's
+/// member list, in ascending order.
 pub(crate) type Subscribers<'a> = BTreeMap<&'a str, Vec<usize>>;
 
 impl Assignor {
@@ -93,7 +94,8 @@ struct TopicToAssign {
     members: Vec<usize>,
 }
 
-/// A topic's partitions, keyed by the index of the member that owns them.
+/// The assignment of one topic: maps each member to the partitions that it owns. Members are given by their index in
+/// the assignor's member list.
 type Owners = BTreeMap<usize, BTreeSet<i32>>;
 
 fn range(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
@@ -123,7 +125,7 @@ fn range(members: &[Subscriber<'_>], topics: &[TopicToAssign]) -> Vec<Owners> {
 
 /// A group assignment under construction.
 struct DraftAssignment {
-    /// The partition owners of each topic, by topic index.
+    /// Which member owns which partitions, with one entry per topic in the order of the assignor's topic list.
     owners_by_topic: Vec<Owners>,
     /// How many partitions each member has.
     load: Vec<usize>,
@@ -192,8 +194,10 @@ fn assign_free(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign,
     }
 }
 
-/// Moves partitions of the topic from the most loaded owner to the least loaded subscriber until no move improves the
-/// balance. Returns true if any moved. Terminates because each move reduces the sum of the squared loads.
+/// Evens out the members' partition counts by reassigning partitions of `topic`. Returns true if any partition moved.
+///
+/// Each move goes from the topic's owner with the most partitions overall to its subscriber with the fewest, until no
+/// move improves the balance. The loop terminates because each move reduces the sum of the squared counts.
 fn balance(draft: &mut DraftAssignment, index: usize, topic: &TopicToAssign) -> bool {
     let mut moved = false;
     loop {

@@ -46,7 +46,8 @@ pub(crate) const CONSUMER: &str = "consumer";
 const VALUE_VERSION: i16 = 3;
 /// First JoinGroup version in which a new member gets MEMBER_ID_REQUIRED and must rejoin with its new id.
 pub(super) const MEMBER_ID_REQUIRED_VERSION: i16 = 4;
-/// First JoinGroup version in which a returning static leader can be told to skip the assignment.
+/// First JoinGroup version whose response can tell the group leader not to compute an assignment. This is used when the
+/// leader is a static member that rejoins after a restart.
 const SKIP_ASSIGNMENT_VERSION: i16 = 9;
 /// How long a new member's JoinGroup may stay pending before the member is removed. New members send no heartbeats yet.
 const NEW_MEMBER_JOIN_TIMEOUT_MS: u64 = 5 * 60 * 1000;
@@ -125,8 +126,10 @@ impl Member {
         self.protocols.iter().find(|(name, _)| name == protocol).map_or(Bytes::new(), |(_, metadata)| metadata.clone())
     }
 
-    /// Returns when the member's session expires. `None` while an established member has a pending JoinGroup or
-    /// SyncGroup; a new member always has a deadline.
+    /// Returns when the member's session expires, or `None` if it cannot expire at present.
+    ///
+    /// A session does not expire while the member waits for a JoinGroup or SyncGroup response, unless the member is
+    /// joining for the first time.
     fn deadline(&self) -> Option<u64> {
         let waits = self.joining.is_some() || self.syncing.is_some();
         (self.is_new || !waits).then_some(self.session_deadline)
@@ -143,9 +146,10 @@ impl Member {
 /// The time at which the join phase ends, even if some members have not joined.
 #[derive(Debug, Clone, Copy)]
 enum JoinDeadline {
-    /// The initial rebalance delay of a new group. New members extend it, by up to `remaining_ms` in total.
+    /// The first rebalance of a new group waits until time `at` for more members to join. `delay_ms` is the length of
+    /// this wait. If members join meanwhile, the wait is extended, by up to `remaining_ms` in total.
     Initial { at: u64, delay_ms: u64, remaining_ms: u64 },
-    /// The end of the members' rebalance timeout.
+    /// The group stops waiting for JoinGroup requests at time `at`, when the members' rebalance timeout expires.
     Final { at: u64 },
 }
 
@@ -179,7 +183,8 @@ pub(crate) struct ClassicGroup {
     new_member_added: bool,
     /// The topics that the members subscribe to, or `None` if unknown.
     subscribed: Option<BTreeSet<String>>,
-    /// The value of the group's latest log record, if any. It describes the last completed generation.
+    /// The encoded group metadata that was last written to `__consumer_offsets`, or `None` if the group was never
+    /// persisted. It describes the last completed generation.
     recorded: Option<Bytes>,
 }
 
@@ -278,7 +283,8 @@ impl ClassicGroup {
         group
     }
 
-    /// Persists a group created by a downgrade, and starts a rebalance unless `is_stable`.
+    /// Finishes converting a KIP-848 consumer group into this classic group. Persists the group, and starts a rebalance
+    /// unless `is_stable` is set.
     pub(crate) fn complete_downgrade(mut self, cx: &mut GroupContext<'_, '_>, is_stable: bool) -> ClassicGroup {
         self.persist(cx);
         if !is_stable {
@@ -331,7 +337,8 @@ impl ClassicGroup {
         self.protocol_type.as_deref()
     }
 
-    /// Returns true if the group has never had members and has no pending joins, so only its offsets are worth keeping.
+    /// Returns true if the group has never had members and no client is in the process of joining. Such a group has no
+    /// state worth keeping apart from its committed offsets.
     pub(crate) fn is_unused(&self) -> bool {
         self.state == ClassicGroupState::Empty
             && self.generation == 0
@@ -431,7 +438,7 @@ impl ClassicGroup {
     }
 }
 
-/// SyncGroup, Heartbeat and LeaveGroup.
+/// Handlers for SyncGroup, Heartbeat and LeaveGroup requests.
 impl ClassicGroup {
     /// Handles SyncGroup, which returns a member's assignment. The leader's request supplies the assignments of all
     /// members.
@@ -605,7 +612,8 @@ impl ClassicGroup {
         Some(member)
     }
 
-    /// Starts a rebalance after a member was removed, or completes the join phase if all others have joined.
+    /// Rebalances the group after a member was removed. If a rebalance is already collecting JoinGroup requests,
+    /// completes that phase provided that all remaining members have joined.
     fn on_member_removed(&mut self, cx: &mut GroupContext<'_, '_>) {
         match self.state {
             ClassicGroupState::Empty => {}
@@ -614,7 +622,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Processes expired sessions, pending member ids, and the join and sync deadlines.
+    /// Handles the group's timeouts that have expired:
+    /// - the sessions of members;
+    /// - the wait for clients to rejoin after MEMBER_ID_REQUIRED;
+    /// - the wait for JoinGroup or SyncGroup requests during a rebalance.
     pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) {
         let now_ms = cx.context.now_ms;
         let pending = self.pending_joins.len();
@@ -641,9 +652,11 @@ impl ClassicGroup {
         }
     }
 
-    /// Starts or advances a rebalance after a timeout. If `members_expired` is false, only ids handed out with
-    /// MEMBER_ID_REQUIRED expired. That starts no rebalance, but the join phase may now complete because it no longer
-    /// waits for those clients.
+    /// Starts or advances a rebalance after clients have timed out.
+    ///
+    /// `members_expired` is true if members were removed, which requires a rebalance. It is false if the only timeouts
+    /// were of clients that got MEMBER_ID_REQUIRED and never rejoined. No rebalance starts then, but one that was
+    /// waiting for those clients may proceed.
     fn on_expiration(&mut self, cx: &mut GroupContext<'_, '_>, members_expired: bool) {
         if members_expired {
             self.on_member_removed(cx);
@@ -666,7 +679,7 @@ impl ClassicGroup {
     }
 }
 
-/// Offset validation and retention.
+/// Methods that validate offset commits and deletions, and decide when committed offsets may expire.
 impl ClassicGroup {
     /// Validates an offset commit. It must come from a member of the current generation. A commit without member
     /// information is accepted if the group is empty or the commit is transactional.
@@ -729,8 +742,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns when the retention period began for an offset committed at `commit_timestamp`, or `None` if the offset
-    /// cannot expire in the group's current state.
+    /// Returns the time from which `offsets.retention.minutes` is counted for an offset committed at
+    /// `commit_timestamp`. This is either the commit time or the time at which the group became empty.
+    ///
+    /// Returns `None` if offsets cannot expire in the group's current state, for example during a rebalance.
     pub(crate) fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
         match (&self.protocol_type, self.state) {
             (None, _) => Some(commit_timestamp),
@@ -758,7 +773,7 @@ impl ClassicGroup {
     }
 }
 
-/// DescribeGroups and persistence.
+/// Methods that describe the group for DescribeGroups and persist it in `__consumer_offsets`.
 impl ClassicGroup {
     /// Builds the group's entry in a DescribeGroups response.
     pub(crate) fn describe(&self) -> DescribedGroup<'static> {
@@ -782,13 +797,14 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns true if the group's metadata exceeds the maximum record size.
+    /// Returns true if the group's metadata is too large to persist. A classic group and all its members must fit in a
+    /// single `__consumer_offsets` record.
     fn is_too_large(&self, cx: &GroupContext<'_, '_>) -> bool {
         self.record_bytes() > cx.context.max_record_bytes
     }
 
-    /// Returns true if `member` rejoining with `request` would grow the group's metadata beyond the maximum record
-    /// size.
+    /// Returns true if the group would grow too large to persist if `member` rejoined with `request`. A classic group
+    /// and all its members must fit in a single `__consumer_offsets` record.
     pub(super) fn is_too_large_with(
         &self,
         cx: &GroupContext<'_, '_>,
@@ -862,7 +878,8 @@ pub(super) fn common_protocols<'m>(members: impl Iterator<Item = &'m [(String, B
     })
 }
 
-/// Returns true if the result of [`common_protocols`] allows the protocol `name`.
+/// Returns true if every member of the group supports the protocol `name`. `common` is the result of
+/// [`common_protocols`]. It is `None` for a group without members, which allows any protocol.
 pub(super) fn allows_protocol(common: &Option<BTreeSet<&str>>, name: &str) -> bool {
     common.as_ref().is_none_or(|common| common.contains(name))
 }

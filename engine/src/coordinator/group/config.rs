@@ -47,7 +47,8 @@ pub(crate) struct ConsumerConfig {
     pub max_size: usize,
     /// The enabled assignors (`group.consumer.assignors`). The first is the default.
     pub assignors: Vec<Assignor>,
-    /// Interval at which subscription regexes are resolved again (`group.consumer.regex.refresh.interval.ms`).
+    /// How often each subscription regex is matched against the topic names again
+    /// (`group.consumer.regex.refresh.interval.ms`).
     pub regex_refresh_ms: u64,
     /// Whether a classic group may be upgraded to a consumer group (`group.consumer.migration.policy`).
     pub may_upgrade: bool,

@@ -44,7 +44,7 @@ const STATIC_LEAVE_EPOCH: i32 = -2;
 /// A member's progress towards its target assignment; see [`reconcile`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum MemberState {
-    /// The member owns the target assignment of its epoch.
+    /// The member owns exactly the partitions of its target assignment, as of its current member epoch.
     #[default]
     Stable,
     /// The member still has to revoke some partitions.
@@ -62,7 +62,8 @@ impl MemberState {
         }
     }
 
-    /// Decodes a stored state. Unknown codes map to `UnreleasedPartitions`, which makes the member reconcile again.
+    /// Decodes a member state from its code in a log record. An unknown code becomes `UnreleasedPartitions`, because
+    /// that state makes the coordinator compare the member's assignment with its target again.
     fn from_code(code: i8) -> MemberState {
         match code {
             0 => MemberState::Stable,
@@ -109,7 +110,8 @@ pub(crate) struct CurrentAssignment {
     pub epoch: i32,
     /// The previous member epoch, which the client may still use if a response was lost.
     pub previous_epoch: i32,
-    /// The member's reconciliation state.
+    /// Whether the member has reached its target assignment, must still revoke partitions, or is waiting for other
+    /// members to revoke theirs.
     pub state: MemberState,
     /// The partitions that the member may consume.
     pub assigned: Assignment,
@@ -165,9 +167,10 @@ pub(crate) struct ConsumerGroup {
     targets: BTreeMap<String, Assignment>,
     /// The member that owns each partition, including partitions pending revocation.
     owners: BTreeMap<Uuid, BTreeMap<i32, String>>,
-    /// The matching topics of each subscription regex in use.
+    /// Maps each regex that a member subscribes with to the topics that match it.
     regexes: BTreeMap<String, RegexEntry>,
-    /// Whether topic metadata has changed since `hash` was last computed.
+    /// Whether the cluster's topics have changed since the group last computed `hash`, the hash of its subscribed
+    /// topics' metadata.
     topics_changed: bool,
 }
 
@@ -219,12 +222,14 @@ impl ConsumerGroup {
         self.members.values().filter_map(Member::deadline).min()
     }
 
-    /// Returns the earliest deadline of one member.
+    /// Returns when the member next times out: the earliest of its session, rebalance and SyncGroup deadlines. Returns
+    /// `None` if the member is unknown or has no deadline.
     pub(crate) fn deadline_of(&self, member_id: &str) -> Option<u64> {
         self.members.get(member_id)?.deadline()
     }
 
-    /// Marks the topic metadata as stale. The next heartbeat refreshes it.
+    /// Notifies the group that the cluster's topics have changed. The next heartbeat checks whether this affects the
+    /// group's subscriptions.
     pub(crate) fn topics_changed(&mut self) {
         self.topics_changed = true;
         self.regexes.values_mut().for_each(RegexEntry::expire);
@@ -336,7 +341,8 @@ impl Fnv {
     }
 }
 
-/// The member update carried by a ConsumerGroupHeartbeat or a classic JoinGroup.
+/// What a member reports about itself, such as its subscription and owned partitions, in a ConsumerGroupHeartbeat or
+/// classic JoinGroup request.
 struct MemberUpdate<'r> {
     member_id: &'r str,
     instance_id: Option<&'r str>,
@@ -344,21 +350,22 @@ struct MemberUpdate<'r> {
     update: &'r dyn Fn(&MemberMetadata) -> MemberMetadata,
     /// The partitions that the member reports owning, if the request lists them.
     owned: Option<&'r Assignment>,
-    /// The result of resolving the member's regex for this request. Always `None` for a classic member.
+    /// The topics that match the member's subscription regex, if they were looked up for this request. Always `None`
+    /// for a member that uses the classic protocol.
     resolved_regex: Option<&'r ResolvedRegex>,
 }
 
-/// How the sender of a request relates to the group's current members.
+/// Whether the sender of a request is an existing group member, a new member or a returning static member.
 enum Membership {
-    /// An existing member.
+    /// The sender of the request is already a member of the group.
     Existing,
-    /// A member that is joining.
+    /// The sender of the request is joining the group as a new member.
     New,
     /// A returning static member, with its previous member id.
     ReturningStatic(String),
 }
 
-/// Heartbeats.
+/// Methods that handle ConsumerGroupHeartbeat requests.
 impl ConsumerGroup {
     /// Handles ConsumerGroupHeartbeat: updates the member's session and subscription, and returns its epoch and
     /// assignment.
@@ -484,7 +491,8 @@ impl ConsumerGroup {
         self.reconcile(cx, id, member_update.owned);
     }
 
-    /// Moves the member one step towards its target assignment, if possible.
+    /// Moves a member's assignment towards its target, by revoking partitions or by adding ones that no other member
+    /// owns. `owned` holds the partitions that the member reports owning, if its request lists them.
     fn reconcile(&mut self, cx: &mut GroupContext<'_, '_>, id: &str, owned: Option<&Assignment>) {
         let none = Assignment::new();
         let target = self.targets.get(id).unwrap_or(&none);
@@ -559,7 +567,7 @@ impl ConsumerGroup {
     }
 }
 
-/// Member removal, offset validation and ConsumerGroupDescribe.
+/// Methods that remove members, validate offset requests and answer ConsumerGroupDescribe.
 impl ConsumerGroup {
     fn leave(
         &mut self,
@@ -603,8 +611,10 @@ impl ConsumerGroup {
         self.members.get_mut(id).expect("the leaving member exists").rebalance_deadline = None;
     }
 
-    /// Removes a member and bumps the group epoch. The epoch stays if the group is about to be downgraded to a classic
-    /// group.
+    /// Removes a member and bumps the group epoch.
+    ///
+    /// The epoch is not bumped if the group is about to be converted to a classic group. It becomes that group's
+    /// generation id, and an unexpected generation would make the members drop their partitions.
     pub(crate) fn remove(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
         let Some(member) = self.members.get(id) else { return };
         let regex = member.metadata.regex.clone();
@@ -755,8 +765,10 @@ fn updated(before: &MemberMetadata, request: &ConsumerGroupHeartbeatRequest<'_>,
     after
 }
 
-/// Checks that a heartbeat carries the member's current epoch. The previous epoch is accepted too, in case a response
-/// was lost, if the member owns only assigned partitions.
+/// Checks that a heartbeat carries the member's current epoch.
+///
+/// The member may have missed the response that announced this epoch. Its previous epoch is therefore accepted too,
+/// provided that all partitions it reports in `owned` are still assigned to it.
 fn check_epoch(current: &CurrentAssignment, epoch: i32, owned: Option<&Assignment>) -> Result<(), GroupError> {
     let own = current.epoch;
     if epoch > own {

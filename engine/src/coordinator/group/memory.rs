@@ -11,12 +11,13 @@ use crate::protocol::ErrorCode;
 use crate::protocol::messages::offset_commit::OffsetCommitRequest;
 use crate::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
 
-/// Bytes of memory by which any request is assumed to grow its group, in addition to the data in the request. Covers a
-/// new member and its broker-computed assignment.
+/// The fixed part of the estimate of how much memory a request can add to a group, in bytes. It covers one new member
+/// and its broker-computed assignment. The data in the request is counted on top.
 const GROWTH_BYTES: usize = 64 << 10;
 
 impl GroupRequest {
-    /// Estimates by how many bytes this request can grow its group. A broker-computed assignment may add slightly more.
+    /// Estimates how many bytes this request can add to the memory use of the group that it addresses. The actual
+    /// increase may be slightly higher if the broker computes a new assignment.
     fn growth(&self) -> usize {
         let request_bytes = match self {
             GroupRequest::Join { request, .. } => super::join_record_bytes(request),
@@ -88,8 +89,9 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns true if the request may use the memory set aside for existing clients: it comes from an existing member
-    /// or, for an offset commit, concerns an existing group.
+    /// Returns true if the request comes from an existing group member, or commits offsets for an existing group.
+    ///
+    /// Part of the coordinator's memory is reserved for such requests, so that new clients cannot starve existing ones.
     fn is_from_existing_client(&self, request: &GroupRequest) -> bool {
         let is_member = |group: &str, member: &str| match self.groups.get(group) {
             Some(Group::Classic(_)) => !member.is_empty(),
@@ -136,7 +138,8 @@ impl GroupCoordinator {
         Step::rejected(ticket, memory_error)
     }
 
-    /// Returns the maximum number of bytes by which the request can grow the stored offsets.
+    /// Returns the maximum bytes of extra memory needed to store the offsets that the request commits. Returns 0 if it
+    /// is not an offset commit.
     fn growth_of_offsets(&self, request: &GroupRequest) -> usize {
         match request {
             GroupRequest::Commit { request, .. } => self.growth_of_commit(request),

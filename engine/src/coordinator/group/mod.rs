@@ -71,7 +71,8 @@ type TopicPredicate = dyn Fn(&str) -> bool + Send + Sync;
 pub struct VisibleTopics(Option<Arc<TopicPredicate>>);
 
 impl VisibleTopics {
-    /// Restricts visibility to the topic names accepted by `may_see`, which is called on every check.
+    /// Creates a filter that lets a client see only the topics for which `may_see` returns true. The answers of
+    /// `may_see` are not cached.
     pub fn only(may_see: impl Fn(&str) -> bool + Send + Sync + 'static) -> VisibleTopics {
         VisibleTopics(Some(Arc::new(may_see)))
     }
@@ -145,8 +146,8 @@ pub enum GroupRequest {
         client: Client,
         /// The topics that the client is authorized to see.
         visible: VisibleTopics,
-        /// The topics that match the subscription regex. Set only if the heartbeat had to wait for the regex to be
-        /// matched against the topic names.
+        /// The topics that match the member's subscription regex, if they were looked up before this heartbeat is
+        /// handled. That happens only for a regex that is new to the group. Otherwise `None`.
         resolved_regex: Option<Box<ResolvedRegex>>,
     },
     /// ConsumerGroupDescribe for these group ids. The reply keeps their order.
@@ -170,7 +171,7 @@ pub enum GroupReply {
     Commit(OffsetCommitResponse<'static>),
     /// The TxnOffsetCommit response.
     CommitInTransaction(TxnOffsetCommitResponse<'static>),
-    /// One group's entry in the OffsetFetch response, and the bytes that remain of the response size limit.
+    /// One group's entry in the OffsetFetch response, and how many more bytes the response may hold after this entry.
     Fetch(OffsetFetchResponseGroup<'static>, usize),
     /// The OffsetDelete response.
     DeleteOffsets(OffsetDeleteResponse<'static>),
@@ -194,7 +195,7 @@ pub(crate) struct GroupContext<'a, 'c> {
     pub context: &'a mut Context<'c>,
     /// The group coordinator's settings.
     pub config: &'a GroupConfig,
-    /// Collects the records and replies that the operation produces.
+    /// The output of the group operation: the log records to append and the replies to send.
     pub step: &'a mut Step,
 }
 
@@ -230,8 +231,9 @@ impl Group {
         }
     }
 
-    /// Returns when the retention period began for an offset committed at `commit_timestamp`, or `None` if the offset
-    /// cannot expire in the group's current state.
+    /// Returns the time from which `offsets.retention.minutes` is counted for an offset committed at
+    /// `commit_timestamp`. Returns `None` if offsets cannot expire in the group's current state, for example while a
+    /// classic group is rebalancing.
     fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
         match self {
             Group::Classic(group) => group.retention_start(commit_timestamp),
@@ -248,19 +250,23 @@ pub(crate) struct GroupCoordinator {
     /// Estimated memory use of each group in bytes, excluding offsets. `total_group_bytes` is the sum.
     group_bytes: BTreeMap<String, usize>,
     total_group_bytes: usize,
-    /// Group timers as (deadline, group id). A timer may be earlier than necessary, but never later.
+    /// When to check each group for expired timeouts, as (time, group id). A check may be scheduled earlier than
+    /// necessary, but never later.
     timers: BTreeSet<(u64, String)>,
-    /// The deadline of each group's entry in `timers`.
+    /// The time of each group's next timeout check, by group id. Used to find the group's entry in `timers`, which is
+    /// ordered by time.
     scheduled: BTreeMap<String, u64>,
     /// The time of the next check for expired offsets.
     expire_at: Option<u64>,
     snapshots: SnapshotScheduler,
-    /// How far the running snapshot has got in rewriting the groups to the log.
+    /// The group and member at which the current snapshot resumes. A snapshot writes all groups to the log again, a few
+    /// at a time, so that older records can be deleted.
     snapshot_cursor: SnapshotCursor,
 }
 
 impl GroupCoordinator {
-    /// Creates an empty coordinator that writes a snapshot after its log has grown by `snapshot_after_bytes`.
+    /// Creates a coordinator without groups or offsets. After its log has grown by `snapshot_after_bytes`, it writes
+    /// its whole state to the log again, so that older records can be deleted.
     pub(crate) fn new(config: GroupConfig, snapshot_after_bytes: u64) -> GroupCoordinator {
         GroupCoordinator {
             config,
@@ -276,7 +282,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Handles a request, subject to the available memory and disk space.
+    /// Handles a group request, and returns the records to append and the replies to send. Rejects the request if it
+    /// needs more memory or disk space than is available.
     pub(crate) fn handle(&mut self, context: &mut Context<'_>, ticket: Ticket, request: GroupRequest) -> Step {
         match context.has_space {
             true => self.handle_within_memory(context, ticket, request),
@@ -399,7 +406,7 @@ impl GroupCoordinator {
     }
 }
 
-/// Group membership.
+/// Handlers for the requests with which clients join, stay in and leave groups.
 impl GroupCoordinator {
     fn join(
         &mut self,
@@ -459,10 +466,10 @@ impl GroupCoordinator {
         }
     }
 
-    /// Converts a consumer group to a classic group if only classic members remain.
+    /// Converts a KIP-848 consumer group to a classic group if all remaining members use the classic protocol.
     ///
-    /// The members normally have to rejoin. They need not if `is_replaced` is set, which means that a joining classic
-    /// member replaced the last consumer-protocol member and inherited its assignment.
+    /// The conversion normally starts a rebalance. `is_replaced` allows skipping it. Set that flag if a joining classic
+    /// member has just replaced the last KIP-848 member and inherited its assignment.
     fn downgrade_if_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str, is_replaced: bool) {
         let mut cx = GroupContext { context, config: &self.config, step };
         match self.groups.remove(id) {
@@ -477,8 +484,11 @@ impl GroupCoordinator {
         }
     }
 
-    /// Returns a lookup of the topics that match a heartbeat's subscription regex, if one is needed, and whether the
-    /// heartbeat must wait for the result. Uses the member's current regex if the request has none.
+    /// Prepares a search for the topics that match the subscription regex of a ConsumerGroupHeartbeat. If the request
+    /// has no regex, the member's current one is used.
+    ///
+    /// Returns the search for the caller to run, and whether the heartbeat must wait for its result. Returns `None` if
+    /// no search is needed.
     pub(crate) fn regex_lookup(&mut self, now_ms: u64, request: &GroupRequest) -> Option<(RegexLookup, LookupMode)> {
         let GroupRequest::ConsumerHeartbeat { request, visible, resolved_regex: None, .. } = request else {
             return None;
@@ -499,8 +509,8 @@ impl GroupCoordinator {
         Some((RegexLookup::new(&request.group_id, &regex, visible), wait))
     }
 
-    /// Passes the topics that a background lookup found for a subscription regex to the group that requested the
-    /// lookup.
+    /// Gives a consumer group the result of a background search for the topics that match one of its subscription
+    /// regexes.
     pub(crate) fn store_resolved_regex(&mut self, resolved_regex: ResolvedRegex) {
         if let Some(Group::Consumer(group)) = self.groups.get_mut(resolved_regex.group()) {
             group.store_resolved_regex(resolved_regex);
@@ -647,7 +657,8 @@ impl GroupCoordinator {
     }
 }
 
-/// Estimates the size in bytes of the member record written when this request joins a consumer group.
+/// Estimates the size in bytes of the log record that stores a member who joins a KIP-848 consumer group with this
+/// classic JoinGroup request.
 fn join_record_bytes(request: &JoinGroupRequest<'_>) -> usize {
     // Count the metadata twice: the topic names in it are also stored separately.
     let protocols = request.protocols.iter().map(|protocol| protocol.name.len() + 2 * protocol.metadata.len() + 8);
@@ -711,7 +722,7 @@ fn check_consumer_heartbeat(
     }
 }
 
-/// Timers, topic changes and log replay.
+/// Methods that handle expired timers, react to topic changes and replay the coordinator's log.
 impl GroupCoordinator {
     /// Processes expired group timers, and runs offset expiration and snapshots when they are due.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
@@ -771,8 +782,11 @@ impl GroupCoordinator {
         timer.into_iter().chain(self.expire_at).chain(self.snapshots.next_deadline()).min()
     }
 
-    /// Deletes the offsets of deleted topics, even if their names have been reused, and notifies the groups. `removed`
-    /// lists the deleted topics by name and id; with `None`, all topics are checked.
+    /// Handles a change to the cluster's topics: notifies all groups, and deletes the committed offsets of deleted
+    /// topics. The offsets are deleted even if a new topic already has the same name.
+    ///
+    /// `removed` lists the deleted topics by name and id. If it is `None`, every topic with offsets is checked against
+    /// the current metadata.
     pub(crate) fn topics_changed(&mut self, context: &mut Context<'_>, removed: Option<&[(String, Uuid)]>) -> Step {
         let mut step = Step::default();
         for (topic, id) in removed.into_iter().flatten() {
@@ -898,7 +912,7 @@ impl GroupCoordinator {
     }
 }
 
-/// Replay of share group records.
+/// Methods that rebuild share groups from their log records.
 impl GroupCoordinator {
     fn replay_share_change(&mut self, id: String, change: share::records::Change) {
         use share::records::{Change, ShareChange};

@@ -201,7 +201,8 @@ impl GroupCoordinator {
         GroupReply::Fetch(OffsetFetchResponseGroup { group_id, topics, error_code: 0 }, bytes_left).into()
     }
 
-    /// Fetches one topic's offsets and subtracts their size from `bytes_left`. Returns `None` if they do not fit.
+    /// Builds one topic's entry in an OffsetFetch response. Subtracts its size from `bytes_left`, the space remaining
+    /// in the response. Returns `None` if the entry does not fit.
     fn fetch_topic(
         &self,
         group: &str,

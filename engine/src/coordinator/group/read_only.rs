@@ -1,14 +1,16 @@
-//! Request handling while no records can be appended, because the disk is full or writes lag far behind.
+//! Handles group requests while the coordinator cannot append to its log, because the disk is full or writes lag far
+//! behind.
 //!
-//! Members keep their sessions and read-only requests are served. A request that needs a record is rejected, and a
-//! timer that needs one is postponed. Invariant: a rejected request leaves the groups unchanged.
+//! Members keep their sessions and read-only requests are served. A request that would write a record is rejected, and
+//! a timeout that would write one is postponed. Invariant: a rejected request leaves the groups unchanged.
 
 use super::share::requests::ShareGroupRequest;
 use super::{Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
 use crate::protocol::ErrorCode;
 
-/// The state that a request may modify.
+/// How much of the group coordinator's state a request may modify. Used to decide whether the request can run when
+/// memory or disk space is short.
 pub(super) enum WriteScope<'r> {
     ReadOnly,
     /// The request may modify only this group, and no committed offsets.
@@ -41,7 +43,8 @@ impl GroupRequest {
         }
     }
 
-    /// Returns true if the request normally writes no records, and so need not wait until the log accepts appends.
+    /// Returns true if the request may be handled immediately even while writes to the coordinator's log are backed up.
+    /// This holds for heartbeats and read-only requests, which normally write no records.
     pub(crate) fn bypasses_backpressure(&self) -> bool {
         let is_heartbeat = matches!(
             self,
@@ -73,7 +76,8 @@ impl GroupCoordinator {
         step.unwrap_or_else(|| Step::rejected(ticket, ErrorCode::CoordinatorNotAvailable))
     }
 
-    /// Runs `act` on group `id`. If that produces records, rolls the group back and returns `None`.
+    /// Runs `act` on group `id`, and keeps its effects only if it writes no log records. Otherwise restores the group's
+    /// previous state and returns `None`. Used while the coordinator cannot append to its log.
     pub(super) fn try_without_records(
         &mut self,
         context: &mut Context<'_>,

@@ -1,8 +1,8 @@
-//! Record code that consumer groups and share groups have in common.
+//! Defines and encodes the log records that consumer groups and share groups have in common.
 //!
 //! Both group types store the same five records, under different Kafka schemas: group epoch, member metadata, target
-//! epoch, target assignment and current assignment. In [`Change`], `M` is the member metadata, `C` is the current
-//! assignment, and `S` covers the records that only one group type has.
+//! assignment epoch, target assignment and current assignment. In [`Change`], `M` is the member metadata, `C` is the
+//! current assignment, and `S` covers the records that only one group type has.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::protocol::value::encode_value;
 pub(crate) enum Change<M, C, S> {
     /// Sets the group epoch and the hash of the subscribed topics.
     Group {
-        /// Increases with every change of members, subscriptions or topics.
+        /// The group epoch. It increases with every change of members, subscriptions or subscribed topics.
         epoch: i32,
         /// The hash of the subscribed topics' metadata.
         hash: i64,
@@ -42,7 +42,7 @@ pub(crate) enum Change<M, C, S> {
     Current(String, C),
     /// Deletes a member's current assignment.
     CurrentTombstone(String),
-    /// A record or tombstone that only this group type has.
+    /// A record or tombstone that exists only for consumer groups or only for share groups.
     Specific(S),
 }
 
@@ -72,9 +72,11 @@ pub(super) fn assignment_bytes(assignment: &Assignment) -> usize {
     assignment.values().map(|partitions| 20 + 4 * partitions.len()).sum()
 }
 
-/// Passes the records that restate each member's state to `push`, in id order, starting after the id `after`.
+/// Writes a group's members to a snapshot, by passing the log records for each member's full state to `push`. Members
+/// are written in id order, starting after the id `after`.
 ///
-/// Returns the id to resume after if the size limit in `chunk` is reached, or `None` once all members are written.
+/// `chunk` limits how much one call writes. If that limit is reached, returns the id to pass as `after` in the next
+/// call. Returns `None` once all members are written.
 pub(super) fn snapshot_members<T, M, C, S>(
     members: &BTreeMap<String, T>,
     targets: &BTreeMap<String, Assignment>,
@@ -101,10 +103,13 @@ pub(super) fn snapshot_members<T, M, C, S>(
     None
 }
 
-/// Implements `record` and `read` on the calling module's `Change` alias, given the schemas of one group type.
+/// Generates the conversion between group state changes and log records, for either consumer groups or share groups. It
+/// adds an encoder, `record`, and a decoder, `read`, to the calling module's `Change` type alias.
+///
+/// The arguments name the Kafka record schemas of that group type. The `specific` argument names a type for the records
+/// that only this group type has. That type must provide its own `record` and `read`.
 ///
 /// This is a macro because the generated schema types have the same field names but no trait to access the fields.
-/// The `specific` type must have its own `record` and `read`, which handle all other record types.
 macro_rules! impl_change_codec {
     (
         group: ($group_key:ident, $group_value:ident),

@@ -1,14 +1,14 @@
 //! A share group (KIP-932), whose members consume the same partitions cooperatively.
 //!
 //! It works like a [consumer group](super::consumer) without revocation: a partition may be assigned to several
-//! members, so a member reaches its target immediately.
+//! members, so a member reaches its target assignment immediately.
 //!
 //! The share coordinator stores each partition's delivery state, and must create that state before the partition is
-//! assigned. A partition is therefore *initializing* until the driver confirms this (`ShareGroup::initialized`), and
-//! *initialized* afterwards.
+//! assigned. A partition is *initializing* until the caller reports through `ShareGroup::initialized` that the state
+//! exists. It is *initialized* afterwards.
 //!
-//! Invariant: target assignments contain only initialized partitions. All state except deadlines is built from
-//! `records`.
+//! Invariant: target assignments contain only initialized partitions. All group state except deadlines is built from
+//! the log records defined in the `records` module.
 
 pub(crate) mod assignor;
 pub mod offsets;
@@ -76,7 +76,8 @@ pub(crate) struct ShareGroup {
     members: BTreeMap<String, Member>,
     assignment_epoch: i32,
     targets: BTreeMap<String, Assignment>,
-    /// The partitions that have state in the share coordinator. `None` if none were ever recorded.
+    /// The partitions for which the share coordinator stores this group's delivery state. `None` if the group has never
+    /// recorded any.
     partitions: Option<StatePartitions>,
     topics_changed: bool,
 }
@@ -144,7 +145,8 @@ impl ShareGroup {
         super::consumer::topics_hash(self.subscribed().into_iter(), topics)
     }
 
-    /// Drops the partitions of deleted topics. Other topic changes are picked up by the next heartbeat.
+    /// Notifies the group that the cluster's topics have changed. The group stops tracking the partitions of deleted
+    /// topics immediately. Other changes take effect with the next heartbeat.
     pub(crate) fn topics_changed(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.topics_changed = true;
         let topics = cx.context.topics;
@@ -154,10 +156,10 @@ impl ShareGroup {
     }
 }
 
-/// Heartbeats.
+/// Methods that handle ShareGroupHeartbeat requests.
 impl ShareGroup {
-    /// Handles ShareGroupHeartbeat. Returns the response and the partitions, if any, that the share coordinator must
-    /// initialize.
+    /// Handles ShareGroupHeartbeat. Returns the response, and any partitions whose delivery state the share coordinator
+    /// must create before they can be assigned.
     ///
     /// # Errors
     /// Returns the Kafka error code and message. The group is unchanged.
@@ -229,8 +231,9 @@ impl ShareGroup {
         Ok(())
     }
 
-    /// Returns true if the target assignment must be recomputed, because it does not cover exactly those subscribed
-    /// partitions that the share coordinator has initialized.
+    /// Returns true if the target assignment is out of date, because its partitions differ from the assignable ones. A
+    /// partition is assignable if a member subscribes to its topic and the share coordinator has created its delivery
+    /// state.
     fn awaits_assignment(&self, topics: &Topics) -> bool {
         let Some(known) = &self.partitions else { return false };
         let mut assigned = Assignment::new();
@@ -240,8 +243,8 @@ impl ShareGroup {
         known.assignable(&self.subscribed(), topics) != assigned
     }
 
-    /// Bumps the group epoch if `changed` is set or the subscribed topics changed, and computes the target assignment
-    /// for a new epoch.
+    /// Bumps the group epoch if the metadata of the subscribed topics has changed, or if the caller forces it with
+    /// `changed`. Then recomputes the target assignment if it is older than the group epoch.
     fn update_epoch_and_targets(&mut self, cx: &mut GroupContext<'_, '_>, changed: bool) {
         if changed || self.topics_changed {
             self.topics_changed = false;

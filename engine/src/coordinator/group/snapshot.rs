@@ -1,8 +1,11 @@
-//! Writes a snapshot of all groups and offsets, so that older log records can be deleted (see
-//! [`super::super::snapshots`]).
+//! Writes a snapshot: appends all groups and committed offsets to the coordinator's log again, so that older records
+//! can be deleted. See [`super::super::snapshots`].
 //!
-//! Groups are written first, in id order, and a large group may span several chunks. Offsets follow. Invariant: a
-//! group's snapshot repeats its persisted state, never that of an unfinished rebalance.
+//! A snapshot is written in small chunks, and a large group may span several. Groups come first, in id order, and
+//! offsets follow.
+//!
+//! Invariant: the snapshot contains only group state that was already persisted, never the in-memory state of an
+//! unfinished rebalance.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -11,22 +14,23 @@ use super::{Group, GroupCoordinator};
 use crate::coordinator::snapshots::{SnapshotChunk, SnapshotProgress};
 use crate::coordinator::{Context, Record, Step};
 
-/// How far a snapshot has got in rewriting the groups to the log, so that it can resume there.
+/// The position at which a partly written snapshot resumes. A snapshot writes all groups to the coordinator's log
+/// again, a few at a time, so that older records can be deleted.
 #[derive(Debug, Default)]
 pub(super) enum SnapshotCursor {
-    /// No group has been written yet.
+    /// No group has been written to the snapshot yet.
     #[default]
     Start,
-    /// The snapshot stopped within a group. Holds the group id and the id of the last member written.
+    /// Only part of a group has been written to the snapshot. Holds the group id and the id of the last member written.
     Member(String, String),
     /// The snapshot has written all groups up to and including the one with this id.
     Group(String),
-    /// All groups have been written.
+    /// All groups have been written to the snapshot.
     Done,
 }
 
-/// Returns the member ids greater than `after`, including former members that still have a target assignment in the
-/// log.
+/// Returns the ids of the group members that a snapshot still has to write: those that sort after `after`, or all if it
+/// is `None`. Includes former members that still have a target assignment in `targets`.
 pub(super) fn ids_after<'a, M, T>(
     members: &'a BTreeMap<String, M>,
     targets: &'a BTreeMap<String, T>,
@@ -38,16 +42,18 @@ pub(super) fn ids_after<'a, M, T>(
 }
 
 impl GroupCoordinator {
-    /// Counts `records`, appended to the log from `first_offset` on, towards the log growth that triggers the next
-    /// snapshot.
+    /// Notes that `records` were appended to the coordinator's log, starting at `first_offset`. The coordinator tracks
+    /// the log's growth to decide when to write the next snapshot of its state.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.snapshots.track_record(offset, record.size_bytes());
         }
     }
 
-    /// Writes the next few records of the snapshot, which restates all groups and offsets so that older records can be
-    /// deleted. Starts a snapshot if none is in progress and the log has grown enough.
+    /// Writes the next few records of the current snapshot. If none is in progress, starts one provided that the log
+    /// has grown enough.
+    ///
+    /// A snapshot appends all groups and committed offsets to the log again, so that older records can be deleted.
     pub(super) fn continue_snapshot(&mut self, context: &Context<'_>, step: &mut Step) {
         if !self.snapshots.is_running() {
             let groups: u64 = self.groups.iter().map(|(id, group)| id.len() as u64 + group.size_bytes()).sum();

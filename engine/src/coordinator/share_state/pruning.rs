@@ -1,11 +1,13 @@
-//! Keeps the share coordinator's log short.
+//! Keeps the share coordinator's log short by periodically deleting (pruning) obsolete records from its start.
 //!
-//! Replay needs only each share partition's latest snapshot and the records after it, so the log before the oldest such
-//! snapshot is deleted (pruned) periodically. A share partition whose snapshot is old, called cold, gets a new snapshot
-//! so that it does not prevent this. This module only computes offsets; the caller deletes the records.
+//! A share partition is loaded from its latest snapshot record and the updates after it. Records that precede the
+//! latest snapshots of all share partitions are therefore obsolete. A single old snapshot would hold up the deletion,
+//! so its share partition, called cold, gets a new one. This module only computes offsets; the caller deletes the
+//! records.
 //!
-//! Invariants: no record needed for replay is deleted, and old snapshots are rewritten only if that can free at least
-//! as many records as it adds.
+//! Invariants:
+//! - No record needed for loading is deleted.
+//! - Old snapshots are rewritten only if that can free at least as many records as it adds.
 
 use std::collections::BTreeMap;
 
@@ -22,14 +24,15 @@ use crate::protocol::{DecodeError, RecordData};
 pub(super) struct LogPruner {
     /// The log offset of each share partition's latest snapshot record.
     snapshots: BTreeMap<SharePartitionKey, i64>,
-    /// The log end offset.
+    /// The end offset of the share coordinator's log.
     end: i64,
     /// The offset below which the log's records have been deleted.
     start: i64,
-    /// Monotonic time at which share partitions with an old snapshot next get a new one, so that older log records can
-    /// be deleted.
+    /// When to next write new snapshot records for share partitions whose latest one is old, in monotonic milliseconds.
+    /// This allows the older log records to be deleted. `None` until the coordinator has loaded its log.
     snapshot_at: Option<u64>,
-    /// Monotonic time at which obsolete records are next deleted from the start of the log.
+    /// When to next delete obsolete records from the start of the share coordinator's log, in monotonic milliseconds.
+    /// `None` until the log has been loaded.
     prune_at: Option<u64>,
 }
 
@@ -48,7 +51,9 @@ impl LogPruner {
         self.snapshot_at.into_iter().chain(self.prune_at).min()
     }
 
-    /// Tracks a record that was appended or replayed at `offset`.
+    /// Updates the tracked log end offset for a record that was appended or replayed at `offset`. If the record is a
+    /// share partition's snapshot, also remembers its offset, because the log must be kept from there on. A tombstone
+    /// clears that offset.
     pub(super) fn track_record(&mut self, offset: i64, key: &[u8], has_value: bool) {
         self.end = offset + 1;
         let Ok(Some(key)) = snapshot_key(key) else { return };
@@ -68,8 +73,8 @@ fn snapshot_key(key: &[u8]) -> Result<Option<SharePartitionKey>, DecodeError> {
 }
 
 impl ShareCoordinator {
-    /// Runs the periodic tasks that are due: rewriting old share partition snapshots, and requesting the deletion of
-    /// obsolete log records.
+    /// Runs the periodic cleanup of the coordinator's log, if it is due. Share partitions whose snapshot record is old
+    /// get a new one, and the caller is asked to delete obsolete records.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         let mut step = Step::default();
         if !context.has_space {
@@ -93,7 +98,8 @@ impl ShareCoordinator {
         step
     }
 
-    /// Rewrites a limited number of old snapshots. Returns true if none remain to be rewritten.
+    /// Writes new snapshot records for share partitions whose latest one is old, so that the start of the log can be
+    /// deleted. One call handles only a limited number of them. Returns true if no further call is needed.
     fn snapshot_cold(&mut self, context: &Context<'_>, step: &mut Step) -> bool {
         let records = self.pruner.end - self.pruner.first_needed();
         if records < 2 * self.states.len() as i64 {

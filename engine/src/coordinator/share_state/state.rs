@@ -17,7 +17,7 @@ pub(crate) struct Batch {
     pub first: i64,
     /// The last offset of the range, inclusive.
     pub last: i64,
-    /// The delivery state code; see `RecordState`.
+    /// The share group's delivery state for these records, such as available or acknowledged, as a `RecordState` code.
     pub state: i8,
     /// How many times the records have been delivered.
     pub deliveries: i16,
@@ -92,27 +92,30 @@ pub(crate) fn combine(known: &[Batch], new: &[Batch], start_offset: i64) -> Vec<
 /// The durable state of one share partition.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct ShareState {
-    /// The sequence number of the latest snapshot.
+    /// The sequence number of this share partition's latest snapshot record. It increases with each snapshot.
     pub snapshot_epoch: i32,
     /// The epoch given when the share partition was last initialized or reset. Requests with an older epoch are
     /// rejected.
     pub state_epoch: i32,
-    /// The epoch of the leader that wrote last.
+    /// The leader epoch of the partition leader that last updated this state.
     pub leader_epoch: i32,
-    /// The start offset, or −1 if the leader must choose it.
+    /// The share partition's start offset. It is −1 if not yet set, in which case the partition leader chooses it.
     pub start_offset: i64,
-    /// When the latest snapshot's content was created, in milliseconds since the Unix epoch.
+    /// The creation time stored in the share partition's latest snapshot record, in milliseconds since the Unix epoch.
+    /// It stays the same when a snapshot is rewritten only so that older log records can be deleted.
     pub created_ms: i64,
-    /// When the latest snapshot was written or rewritten, in milliseconds since the Unix epoch.
+    /// When a snapshot record of this share partition was last written to the log, in milliseconds since the Unix
+    /// epoch.
     pub written_ms: i64,
-    /// The recorded delivery state from the start offset on.
+    /// The share partition's offset ranges from its start offset on, each with its delivery state and delivery count.
     pub batches: Vec<Batch>,
-    /// The number of update records since the last snapshot.
+    /// The number of incremental update records written for this share partition since its last full snapshot record.
     pub updates: u32,
 }
 
 impl ShareState {
-    /// Applies an update. A `leader_epoch` or `start_offset` of −1 leaves that field unchanged.
+    /// Merges the delivery states in `batches` into the share partition's state, and sets its leader epoch and start
+    /// offset. A `leader_epoch` or `start_offset` of −1 leaves that field unchanged.
     pub(crate) fn apply(&mut self, leader_epoch: i32, start_offset: i64, batches: &[Batch]) {
         if leader_epoch != UNKNOWN {
             self.leader_epoch = leader_epoch;
@@ -186,7 +189,7 @@ pub(crate) fn snapshot_record(key: &SharePartitionKey, state: &ShareState) -> Re
     Record { key: snapshot_key(key), value: Some(encode_value(&value, 0).expect(STRINGS_FIT)) }
 }
 
-/// Encodes a change as an update record.
+/// Encodes a change to a share partition's state as a `ShareUpdate` record for the share coordinator's log.
 pub(crate) fn update_record(
     key: &SharePartitionKey,
     snapshot_epoch: i32,

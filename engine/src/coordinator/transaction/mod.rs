@@ -64,7 +64,8 @@ pub enum TransactionRequest {
         timeout_ms: i32,
         /// The client's current producer id and epoch, sent when it recovers from an error.
         expected: Option<Producer>,
-        /// An unused producer id, in case a new one must be assigned.
+        /// An unused producer id, allocated in advance by the caller. The coordinator assigns it if the producer needs
+        /// a new id.
         spare_id: i64,
     },
     /// Adds partitions to the transaction, or verifies that they are in it. The reply is
@@ -76,9 +77,10 @@ pub enum TransactionRequest {
         producer: Producer,
         /// The partitions to add. The caller has checked that their topics exist.
         partitions: Partitions,
-        /// Whether the client gets a new epoch for each transaction (KIP-890).
+        /// Whether the producer epoch is bumped at the end of every transaction (KIP-890).
         bumps_epoch: bool,
-        /// If true, nothing is added, and partitions outside the transaction fail with TRANSACTION_ABORTABLE.
+        /// If true, the request only checks that the partitions are already in the transaction, and adds none. A
+        /// partition that is not in it gets the error TRANSACTION_ABORTABLE.
         verify_only: bool,
     },
     /// Commits or aborts the transaction (EndTxn). The reply is [`TransactionReply::Producer`].
@@ -89,9 +91,10 @@ pub enum TransactionRequest {
         producer: Producer,
         /// True to commit, false to abort.
         committed: bool,
-        /// Whether the client gets a new epoch (EndTxn from version 5 on).
+        /// Whether ending the transaction also bumps the producer epoch. True for EndTxn version 5 and later.
         bumps_epoch: bool,
-        /// An unused producer id, needed only if the producer's epoch is exhausted.
+        /// An unused producer id, allocated in advance by the caller. The producer switches to it if its epoch has
+        /// reached the maximum and cannot be bumped.
         spare_id: i64,
     },
     /// Describes one transactional id. The reply is [`TransactionReply::Described`].
@@ -122,7 +125,8 @@ impl TransactionRequest {
         }
     }
 
-    /// Returns true if the request writes no records, and so need not wait until the log accepts appends.
+    /// Returns true if the request is read-only. Such a request is handled even while writes to the transaction log are
+    /// waiting for space.
     pub(crate) fn bypasses_backpressure(&self) -> bool {
         match self {
             TransactionRequest::AddPartitions { verify_only, .. } => *verify_only,
@@ -149,21 +153,25 @@ pub enum TransactionReply {
 pub(crate) struct TransactionCoordinator {
     config: TransactionConfig,
     ids: BTreeMap<String, Transaction>,
-    /// Estimated memory use of `ids`, in bytes.
+    /// Estimated memory used by the state of all transactional ids, in bytes.
     bytes: usize,
-    /// Ongoing transactions by their deadline, in milliseconds since the Unix epoch.
+    /// The time at which each ongoing transaction times out, with its transactional id. Times are in milliseconds since
+    /// the Unix epoch.
     deadlines: BTreeSet<(i64, String)>,
-    /// Transactional ids found in a prepared state after replay, whose markers must be sent again.
+    /// Transactional ids that were in `PrepareCommit` or `PrepareAbort` when the coordinator loaded its log. Their
+    /// transaction markers must be sent again.
     resumed: Vec<String>,
-    /// Producer ids whose last record precedes a corrupt part of the log. The lost records may have given them higher
-    /// epochs.
+    /// Producer ids whose known epoch may be out of date, because later records in the transaction log were lost to
+    /// corruption. Each is replaced by a new id on its producer's next InitProducerId.
     suspect_producer_ids: BTreeSet<i64>,
-    /// The last observed difference between the wall clock and the monotonic clock, in milliseconds.
+    /// Wall clock time minus monotonic time, in milliseconds, as last observed. Used to convert transaction deadlines
+    /// to monotonic time.
     wall_ahead_ms: i64,
     /// Monotonic time of the next scan for expired transactional ids.
     next_expiry_ms: u64,
     snapshots: SnapshotScheduler,
-    /// The last transactional id written by the snapshot in progress.
+    /// The last transactional id written to the snapshot in progress, or `None` before the first. A snapshot is written
+    /// in chunks, in id order, and the next chunk resumes after this id.
     written: Option<String>,
 }
 
@@ -216,7 +224,8 @@ impl TransactionCoordinator {
         self.suspect_producer_ids.extend(self.ids.values().map(|transaction| transaction.producer.id));
     }
 
-    /// Finishes log replay. The next tick resends the markers of prepared transactions.
+    /// Prepares the coordinator for service after it has loaded its log. Transactions found in `PrepareCommit` or
+    /// `PrepareAbort` are queued, so that the next `tick` call resends their markers.
     pub(crate) fn on_loaded(&mut self, context: &mut Context<'_>) {
         self.update_clock_offset(context);
         self.next_expiry_ms = context.now_ms + EXPIRY_INTERVAL_MS;
@@ -415,8 +424,8 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Handles EndTxn version 5 and later. These versions bump the producer epoch, so a retry is recognized by carrying
-    /// the epoch from before the bump.
+    /// Handles EndTxn version 5 and later, which ends the transaction and bumps the producer epoch. A request that
+    /// still carries the epoch from before the bump is recognized as a retry.
     fn end_and_bump(&mut self, id: &str, end: &EndTxnArgs, now_ms: i64, step: &mut Step) -> TransactionResult {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         let current = transaction.producer;
@@ -475,7 +484,8 @@ impl TransactionCoordinator {
         self.put_prepared(id, transaction, now_ms, step);
     }
 
-    /// Records a prepared transaction and requests its markers. A transaction without partitions completes immediately.
+    /// Stores and logs a transaction that has entered `PrepareCommit` or `PrepareAbort`, and asks the caller to send
+    /// its markers. A transaction without partitions needs no markers and completes immediately.
     fn put_prepared(&mut self, id: &str, mut transaction: Transaction, now_ms: i64, step: &mut Step) {
         if transaction.partitions.is_empty() {
             step.records.push(transaction.record(id));
@@ -486,13 +496,15 @@ impl TransactionCoordinator {
         self.put(id, transaction, step);
     }
 
-    /// Returns true if exactly these markers still have to be written.
+    /// Returns true if a transaction is still waiting for the commit or abort markers in `wanted` to be written. Its
+    /// producer, outcome and partitions must match exactly.
     pub(crate) fn needs_markers(&self, wanted: &Markers) -> bool {
         let id = &wanted.transactional_id;
         self.ids.get(id).is_some_and(|found| found.state.is_prepared() && markers(id, found) == *wanted)
     }
 
-    /// Completes the transaction once all its markers are durable. Stale markers are ignored.
+    /// Completes a transaction after its commit or abort markers have become durable in all its partitions. Does
+    /// nothing if the transaction is no longer waiting for these markers.
     pub(crate) fn on_markers_written(&mut self, context: &mut Context<'_>, written: &Markers) -> Step {
         self.update_clock_offset(context);
         let mut step = Step::default();
@@ -541,8 +553,11 @@ impl TransactionCoordinator {
         TransactionReply::Listed(listed.collect())
     }
 
-    /// Resends markers after replay, aborts timed-out transactions, expires idle transactional ids and continues the
-    /// snapshot.
+    /// Runs the coordinator's timed work:
+    /// - Resends the markers of commits and aborts that were unfinished when the log was loaded.
+    /// - Aborts transactions that have timed out.
+    /// - Expires idle transactional ids.
+    /// - Starts or continues a snapshot of the coordinator's state, if one is due.
     pub(crate) fn tick(&mut self, context: &mut Context<'_>) -> Step {
         self.update_clock_offset(context);
         let mut step = Step::default();
@@ -578,16 +593,18 @@ impl TransactionCoordinator {
         step
     }
 
-    /// Counts `records`, appended to the log from `first_offset` on, towards the log growth that triggers the next
-    /// snapshot.
+    /// Tells the coordinator that `records` were appended to its log, starting at `first_offset`. It tracks the log's
+    /// size to decide when to write the next snapshot of its state.
     pub(crate) fn on_appended(&mut self, first_offset: i64, records: &[Record]) {
         for (offset, record) in (first_offset..).zip(records) {
             self.snapshots.track_record(offset, record.size_bytes());
         }
     }
 
-    /// Writes the next few records of the snapshot, which restates all transactional ids so that older records can be
-    /// deleted. Starts a snapshot if none is in progress and the log has grown enough.
+    /// Writes the next few records of a snapshot. If none is in progress, first starts one, provided that the log has
+    /// grown enough.
+    ///
+    /// A snapshot appends the current state of every transactional id to the log, so that older records can be deleted.
     fn continue_snapshot(&mut self, now_ms: u64, step: &mut Step) {
         if !self.snapshots.is_running() {
             let state_bytes = self.ids.iter().map(|(id, transaction)| transaction.size_bytes(id)).sum();
@@ -623,7 +640,8 @@ impl TransactionCoordinator {
         }
     }
 
-    /// Returns the monotonic time at which [`TransactionCoordinator::tick`] should next be called.
+    /// Returns the monotonic time in milliseconds at which [`TransactionCoordinator::tick`] should next be called, or
+    /// `None` if nothing is scheduled.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         if !self.resumed.is_empty() {
             return Some(0);
@@ -645,7 +663,8 @@ fn memory_of(id: &str, transaction: &Transaction) -> usize {
 struct AddPartitionsArgs {
     partitions: Partitions,
     bumps_epoch: bool,
-    /// The largest record that can be appended, in bytes.
+    /// The maximum size of a record in the transaction log, in bytes. One record lists all of a transaction's
+    /// partitions, so this limits how many can be added.
     max_record_bytes: usize,
 }
 
@@ -656,15 +675,17 @@ struct EndTxnArgs {
     spare_id: i64,
 }
 
-/// Returns true if a client that presents `expected` may be given a new epoch (Kafka's `isValidProducerId`).
+/// Returns true if an InitProducerId request may obtain a new epoch for this transactional id (Kafka's
+/// `isValidProducerId`). `expected` is the producer id and epoch that the client sent.
 fn may_init(transaction: &Transaction, expected: Producer) -> bool {
     transaction.producer.epoch == NO_EPOCH
         || expected.id == transaction.producer.id
         || (expected.id == transaction.previous_id && expected.epoch >= LAST_EPOCH)
 }
 
-/// Returns the producer id and epoch that InitProducerId assigns, and the previous epoch to remember for recognizing a
-/// retry (−1 for none).
+/// Chooses the producer id and epoch with which to answer an InitProducerId request.
+///
+/// Also returns the previous epoch, or −1 for none. The caller stores it to recognize a retry of the request.
 fn next_producer(
     transaction: &Transaction,
     expected: Option<Producer>,
@@ -685,7 +706,8 @@ fn next_producer(
     if is_retry { Ok((current, transaction.last_epoch)) } else { Err(ErrorCode::ProducerFenced) }
 }
 
-/// Returns the markers that complete a prepared transaction.
+/// Builds the commit or abort markers to write to the partitions of a transaction that is in `PrepareCommit` or
+/// `PrepareAbort`.
 fn markers(id: &str, transaction: &Transaction) -> Markers {
     Markers {
         transactional_id: id.to_owned(),

@@ -19,12 +19,14 @@ use crate::protocol::data::{TransactionLogKey, TransactionLogValue};
 use crate::protocol::value::{decode_value, encode_key, encode_value};
 use crate::protocol::{DecodeError, RecordData, Str};
 
-/// The epoch of a producer that has never been given one.
+/// The producer epoch value that means "no epoch has been assigned".
 pub(crate) const NO_EPOCH: i16 = -1;
-/// The highest epoch given to a client. `i16::MAX` is reserved for the marker that ends its last transaction.
+/// The highest producer epoch that a client can be given. It is one below `i16::MAX`, so that the epoch can still be
+/// bumped for the marker that ends the client's transaction.
 pub const LAST_EPOCH: i16 = i16::MAX - 1;
 
-/// The `TransactionLogValue` version to write: the one with tagged fields, used since `transaction.version` 1.
+/// The schema version in which `TransactionLogValue` records are written. Version 1 has tagged fields, and Kafka uses
+/// it from `transaction.version` 1 on.
 const VALUE_VERSION: i16 = 1;
 /// The `transaction.version` from which every transaction gets its own epoch (KIP-890).
 const EPOCH_BUMP_TRANSACTION_VERSION: i16 = 2;
@@ -88,7 +90,7 @@ impl State {
         matches!(self, State::PrepareCommit | State::PrepareAbort)
     }
 
-    /// Returns true if no transaction is open or completing.
+    /// Returns true if no transaction is open, being committed or being aborted.
     pub(crate) fn is_idle(self) -> bool {
         matches!(self, State::Empty | State::CompleteCommit | State::CompleteAbort)
     }
@@ -102,23 +104,26 @@ pub type Partitions = BTreeMap<String, BTreeSet<i32>>;
 pub struct Transaction {
     /// The current producer id and epoch.
     pub producer: Producer,
-    /// The epoch before the last bump, used to recognize retries; −1 if that epoch is fenced. Not persisted.
+    /// The producer epoch before the most recent bump. A request that carries it is treated as a retry of the request
+    /// that caused the bump. It is −1 if the old epoch is fenced instead. Not persisted.
     pub last_epoch: i16,
-    /// The producer id used before the current one was assigned, for example because its epochs ran out; −1 for none.
+    /// The producer id that this transactional id had before its current one, or −1 for none. The id is replaced when,
+    /// for example, its epoch reaches the maximum.
     pub previous_id: i64,
-    /// The producer id to switch to when the current commit or abort completes, or −1 to keep the id.
+    /// The producer id to switch to when the current commit or abort completes, or −1 to keep the id. A switch is
+    /// needed when the producer epoch has reached its maximum.
     pub next_id: i64,
     /// How long a transaction may take, in milliseconds.
     pub timeout_ms: i32,
     /// The state of the current or last transaction.
     pub state: State,
-    /// The partitions in the transaction, including those that hold its offset commits.
+    /// The partitions in the transaction, including the `__consumer_offsets` partitions that it commits offsets to.
     pub partitions: Partitions,
     /// The transaction's start time in milliseconds since the Unix epoch, or −1 if none has started.
     pub started_ms: i64,
     /// The time of the last state change, in milliseconds since the Unix epoch.
     pub updated_ms: i64,
-    /// Whether the client gets a new epoch for each transaction (transactions version 2).
+    /// Whether the producer epoch is bumped at the end of every transaction, as in `transaction.version` 2.
     pub bumps_epoch: bool,
 }
 
@@ -139,12 +144,13 @@ impl Transaction {
         }
     }
 
-    /// Returns true if the epoch is exhausted, so that the next bump needs a new producer id.
+    /// Returns true if the producer epoch has reached its maximum. The producer must then get a new producer id instead
+    /// of a higher epoch.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.producer.epoch >= LAST_EPOCH
     }
 
-    /// Returns when an ongoing transaction times out, in milliseconds since the Unix epoch.
+    /// Returns when the transaction times out, in milliseconds since the Unix epoch, or `None` if it is not ongoing.
     pub(crate) fn deadline(&self) -> Option<i64> {
         (self.state == State::Ongoing).then(|| self.started_ms.saturating_add(i64::from(self.timeout_ms)))
     }
@@ -186,8 +192,10 @@ impl Transaction {
         })
     }
 
-    /// Moves to `PrepareCommit` or `PrepareAbort` for an EndTxn. `spare_id` becomes the next producer id if the epoch
-    /// is exhausted.
+    /// Moves the transaction to `PrepareCommit` or `PrepareAbort` for an EndTxn request.
+    ///
+    /// `spare_id` is an unused producer id. The producer switches to it if its epoch must be bumped but has reached the
+    /// maximum.
     pub(crate) fn prepare(&mut self, commit: bool, bumps_epoch: bool, spare_id: i64, now_ms: i64) {
         assert!(!self.state.is_prepared(), "a transaction is prepared only once");
         assert!(!commit || self.state == State::Ongoing, "only an ongoing transaction can be committed");
@@ -204,11 +212,13 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// Aborts the transaction because it timed out or a new producer took over, and bumps the epoch.
+    /// Starts aborting the transaction, and bumps the epoch to fence its producer. Used when the transaction times out
+    /// or a new producer takes over the transactional id.
     ///
-    /// As in Kafka, a producer that merely timed out can continue: its next abort (transaction version 2) or
-    /// InitProducerId is treated as a retry and returns the bumped epoch. A replaced producer cannot continue, because
-    /// its successor bumps the epoch again.
+    /// As in Kafka, a producer that only timed out can recover. Its next InitProducerId is treated as a retry and
+    /// returns the bumped epoch. With transaction version 2, so is its next abort.
+    ///
+    /// A replaced producer cannot recover, because its successor bumps the epoch again.
     pub(crate) fn fence(&mut self, now_ms: i64) {
         assert_eq!(self.state, State::Ongoing, "only an ongoing transaction can be fenced");
         // The epoch after `LAST_EPOCH` is only for the marker, and a retry must not obtain it.
@@ -218,7 +228,8 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// Moves to the matching Complete state after the markers are durable.
+    /// Moves the transaction from `PrepareCommit` to `CompleteCommit`, or from `PrepareAbort` to `CompleteAbort`.
+    /// Called once its markers are durable.
     pub(crate) fn complete(&mut self, now_ms: i64) {
         assert!(self.state.is_prepared(), "only a prepared transaction can complete");
         self.state = if self.state == State::PrepareCommit { State::CompleteCommit } else { State::CompleteAbort };
@@ -231,13 +242,13 @@ impl Transaction {
         self.updated_ms = now_ms;
     }
 
-    /// Returns the estimated size of the state's log record, in bytes.
+    /// Returns the estimated size of the `__transaction_state` record that stores this transaction, in bytes.
     pub(crate) fn size_bytes(&self, transactional_id: &str) -> u64 {
         let partitions = self.partitions.iter().map(|(topic, indexes)| topic.len() + 4 * indexes.len() + 8);
         (transactional_id.len() + partitions.sum::<usize>() + 96) as u64
     }
 
-    /// Encodes the state as a log record.
+    /// Encodes this transaction's state as a `__transaction_state` record.
     pub(crate) fn record(&self, transactional_id: &str) -> Record {
         let partitions = self.partitions.iter().map(|(topic, indexes)| PartitionsSchema {
             topic: Str::Borrowed(topic),
@@ -301,5 +312,5 @@ pub(crate) fn tombstone(transactional_id: &str) -> Record {
     Record { key: key(transactional_id), value: None }
 }
 
-/// The record type prefix of transaction log keys.
+/// The number at the start of each `__transaction_state` record key, which identifies the record's type.
 pub(crate) const RECORD_TYPE: i16 = <TransactionLogKey<'_> as RecordData<'_>>::RECORD_TYPE;

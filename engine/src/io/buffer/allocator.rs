@@ -10,7 +10,8 @@ use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-/// Size of each memory mapping. A mapping is divided into blocks of a single size.
+/// Bytes that the buffer allocator requests from the OS per `mmap` call. Each mapping is split into blocks of equal
+/// size.
 const MAPPING_BYTES: usize = 4 << 20;
 
 /// Free lists, indexed by the base-2 logarithm of the block size. Shared by all cores, because one core may free a
@@ -24,7 +25,8 @@ static PAGE_BYTES: LazyLock<usize> = LazyLock::new(|| {
     usize::try_from(bytes).expect("sysconf must report the page size")
 });
 
-/// A free block of address space.
+/// A pointer to a free block in the buffer allocator. The block uses no physical memory; only its address range is kept
+/// for reuse.
 struct Block(NonNull<u8>);
 
 // SAFETY: a free block has no owner and is not tied to a thread.

@@ -64,8 +64,8 @@ impl Faults {
         Faults(rules.map(|rule| parse(rule).unwrap_or_else(|| panic!("invalid CORELOG_FAULT rule: {rule}"))).collect())
     }
 
-    /// Applies the `unflushed` fault injection rules to an operation being submitted. If a rule fires, a durable write
-    /// becomes an ordinary write without a flush.
+    /// Applies fault injection to an operation that is about to be submitted. If a rule for the `unflushed` fault
+    /// selects it, a write that should also flush (RWF_DSYNC) is turned into a plain write.
     pub(super) fn on_submit(&mut self, op: &mut Op) {
         for rule in self.0.iter_mut().filter(|rule| rule.fault == Fault::Unflushed) {
             if rule.fires(op, 0)
@@ -76,7 +76,8 @@ impl Faults {
         }
     }
 
-    /// Counts a completion and decides how to report it.
+    /// Applies the fault injection rules to a completed io_uring operation. Returns whether to report its real result,
+    /// report an altered one, or delay it.
     pub(super) fn on_complete(&mut self, op: &Op, result: i32) -> FaultAction {
         let mut action = FaultAction::Report(result);
         for rule in self.0.iter_mut().filter(|rule| rule.fault != Fault::Unflushed) {
@@ -96,7 +97,8 @@ impl Faults {
 }
 
 impl Rule {
-    /// Counts `op` if it matches the rule, and returns true if the rule fires. `result` is the kernel's result.
+    /// Returns true if this rule injects its fault into `op`. A rule selects operations by type and sequence number, so
+    /// each call with a matching type advances its counter. `result`, the kernel's result, is only logged.
     fn fires(&mut self, op: &Op, result: i32) -> bool {
         if !self.target.matches(op) {
             return false;

@@ -20,10 +20,12 @@ pub(in crate::io) type Descriptor = Rc<dyn AsRawFd>;
 /// Maximum number of chunks per send operation. Longer lists take several sends.
 pub(in crate::io) const MAX_CHUNKS: usize = 64;
 
-/// The category of an operation. Each category has its own in-flight limit, so that none can starve another.
+/// The category of an io_uring operation: socket send, socket receive or other. Each category has its own limit on
+/// operations in flight, so that none can starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Disk operations, and the few operations that wait for other cores or for new connections.
+    /// Any operation other than a socket send or receive. Most are disk operations; a few wait for new connections or
+    /// for wake-ups from other cores.
     Other,
     /// A socket send, which usually completes immediately because buffer space is available.
     Send,
@@ -46,7 +48,7 @@ pub(in crate::io) enum Op {
         bytes: Bytes,
         durable: bool,
     },
-    /// fdatasync, or fsync if `metadata`.
+    /// Flushes a file to disk, with fsync if `metadata` is true and with fdatasync otherwise.
     Sync {
         file: Descriptor,
         metadata: bool,
@@ -56,7 +58,8 @@ pub(in crate::io) enum Op {
         position: u64,
         len: u64,
     },
-    /// Sets a file's length. Requires [`super::Ring::supports_truncate`].
+    /// Sets a file's length. Older kernels cannot do this through io_uring, so check [`super::Ring::supports_truncate`]
+    /// first.
     Truncate {
         file: Descriptor,
         len: u64,
@@ -103,8 +106,10 @@ pub(in crate::io) enum Op {
     },
 }
 
-/// Storage for the peer address that `accept` returns. The IPv6 struct serves both families: the kernel writes an IPv4
-/// address to the bytes of its `sin6_flowinfo` field.
+/// The buffer into which `accept` writes the peer's address.
+///
+/// It is a `sockaddr_in6`, which is large enough for IPv4 too. An IPv4 address ends up in the bytes of the
+/// `sin6_flowinfo` field.
 pub(in crate::io) struct PeerAddress {
     address: libc::sockaddr_in6,
     len: libc::socklen_t,
@@ -175,7 +180,8 @@ impl Address {
 }
 
 impl Message {
-    /// Builds a message that points to the first [`MAX_CHUNKS`] chunks. Their bytes must not move while it is in use.
+    /// Builds the `msghdr` for a vectored send of up to [`MAX_CHUNKS`] of `chunks`. It holds raw pointers to their
+    /// bytes, which must not move while it is in use.
     fn new(chunks: &[Bytes]) -> Box<Message> {
         let part = |chunk: &Bytes| libc::iovec { iov_base: chunk.as_ptr().cast_mut().cast(), iov_len: chunk.len() };
         let mut vector: Vec<_> = chunks.iter().take(MAX_CHUNKS).map(part).collect();
@@ -200,7 +206,8 @@ impl Op {
         matches!(self, Accept { .. } | Connect { .. } | Receive { .. } | Send { .. } | Readable { .. })
     }
 
-    /// Returns the category whose in-flight limit applies to this operation.
+    /// Classifies the operation as a socket send, a socket receive or other. Each category has its own limit on
+    /// operations in flight.
     pub(super) fn kind(&self) -> Kind {
         match self {
             Op::Receive { .. } => Kind::Receive,

@@ -33,9 +33,10 @@ pub(in crate::io) fn thread_cpu_ns() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Disables transparent huge pages for the process, to save CPU time. Most allocations are small and pooled, but with
-/// huge pages each one makes the kernel zero 2 MiB. In a measurement, this took 5 of the 8 CPU-seconds spent per GB
-/// produced.
+/// Disables transparent huge pages for the process, to save CPU time.
+///
+/// With huge pages, even a small allocation makes the kernel zero 2 MiB, and most of the broker's allocations are
+/// small, pooled ones. In one measurement, the broker spent 8 CPU-seconds per GB produced, 5 of them on this zeroing.
 pub(in crate::io) fn disable_huge_pages() {
     // SAFETY: the call takes no pointers. It fails harmlessly on kernels without huge pages.
     let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };

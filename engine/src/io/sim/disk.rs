@@ -19,7 +19,7 @@ use super::random::Random;
 use crate::io::{DirEntry, DiskSpace, Instant, OpenMode};
 
 const ROOT: u64 = 0;
-/// Minimum number of inodes before unreferenced ones are garbage-collected.
+/// The number of inodes that the simulated disk must have before it starts to garbage-collect unreferenced ones.
 const SWEEP_SLACK: usize = 64;
 
 pub(super) type Inode = u64;
@@ -62,7 +62,8 @@ enum DirectoryChange {
 }
 
 impl DirectoryChange {
-    /// The directory whose flush makes the change durable.
+    /// Returns the directory that must be flushed (fsync) to make this change durable. For a rename, that is the
+    /// destination directory.
     fn directory(&self) -> Inode {
         match self {
             DirectoryChange::Link { directory, .. } | DirectoryChange::Unlink { directory, .. } => *directory,
@@ -71,7 +72,8 @@ impl DirectoryChange {
     }
 }
 
-/// A directory change that is not yet durable, with its logical timestamp.
+/// A create, remove or rename that is not yet durable because its directory has not been flushed. Its sequence number,
+/// `changed_at`, determines whether a given flush covers it.
 struct PendingChange {
     changed_at: u64,
     change: DirectoryChange,
@@ -90,14 +92,15 @@ pub(super) struct Disk {
     nodes: BTreeMap<Inode, Node>,
     next: Inode,
     pending: Vec<PendingChange>,
-    /// A logical clock that counts changes. It determines which changes precede a flush request.
+    /// A counter that gives each change to the simulated disk a sequence number. A flush uses it to tell which changes
+    /// were made before the flush was requested.
     clock: u64,
     /// The root filesystem, followed by any mounted ones.
     filesystems: Vec<Filesystem>,
     sweep_at: usize,
     /// How long the removal of a file takes for each byte, in nanoseconds.
     pub(super) removal_ns: u64,
-    /// Newly submitted operations do not complete before this time.
+    /// The time until which the simulated disk is stalled. Newly submitted operations do not complete before then.
     pub(super) hangs_until: Instant,
     /// Number of disk operations submitted so far.
     pub(super) operations: u64,
@@ -105,7 +108,8 @@ pub(super) struct Disk {
     pub(super) planned: Option<(Range<u64>, i32)>,
     /// Paths at or below which every create, rename and remove fails, with the errno to return.
     pub(super) path_errors: Vec<(PathBuf, i32)>,
-    /// Files corrupted since the test last collected this list. The corruption may since have been overwritten.
+    /// The files that the simulator has corrupted since the test last took this list. A file stays listed even if its
+    /// corrupt bytes are overwritten.
     pub(super) corrupted: Vec<Inode>,
     pub(super) random: Random,
     /// Number of files that the current process has open. `max_open_files` is the peak.
@@ -139,7 +143,8 @@ impl Disk {
         }
     }
 
-    /// Returns the logical clock. A flush requested now must cover all changes up to this value.
+    /// Returns the sequence number of the latest change to the simulated disk. A flush requested now must make all
+    /// changes up to this number durable.
     pub(super) fn clock(&self) -> u64 {
         self.clock
     }
@@ -342,7 +347,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes the directory's changes up to logical time `limit` durable.
+    /// Simulates an fsync of a directory. Changes to the disk are numbered in order, and the directory's changes up to
+    /// number `limit` become durable.
     pub(super) fn sync_dir(&mut self, path: &Path, limit: u64) -> io::Result<()> {
         let directory = self.resolve(path)?;
         self.directory(directory)?;
@@ -379,7 +385,8 @@ impl Disk {
         }
     }
 
-    /// Applies `change` to the directory's durable entries. Does nothing if the directory no longer exists.
+    /// Applies `change` to the durable version of a directory's entries, which is the version that survives a power
+    /// loss. Does nothing if the directory no longer exists.
     fn update_durable_entries(
         &mut self,
         directory: Inode,
@@ -397,7 +404,8 @@ impl Disk {
         }
     }
 
-    /// Garbage-collects inodes that are not open and have no visible, pending or durable directory entry.
+    /// Frees the inodes of the simulated disk that are no longer reachable. An inode is kept if it is open, if a
+    /// directory lists it, or if a directory could list it again after a power loss.
     fn sweep(&mut self) {
         let mut live = BTreeSet::from([ROOT]);
         for node in self.nodes.values() {
@@ -566,7 +574,8 @@ impl Disk {
         self.filesystem_mut(inode).used -= freed;
     }
 
-    /// Makes the file's writes up to logical time `limit` durable.
+    /// Simulates an fsync of a file. Changes to the disk are numbered in order, and the file's writes up to number
+    /// `limit` become durable.
     pub(super) fn sync(&mut self, inode: Inode, limit: u64) {
         let file = self.file_mut(inode);
         let pages = &mut file.pages;
@@ -580,8 +589,11 @@ impl Disk {
         file.commit_len();
     }
 
-    /// Simulates a failed flush. Each page that it should have covered is either reverted immediately, lost at the next
-    /// power failure despite later flushes, or unaffected. Returns the number of pages lost.
+    /// Simulates a failed flush, and returns the number of pages whose writes are lost. Each dirty page that should
+    /// have been flushed gets one of these outcomes at random:
+    /// - It reverts to its old contents immediately.
+    /// - It reverts at the next power failure, even if later flushes succeed.
+    /// - It stays dirty and can still be flushed.
     pub(super) fn fail_sync(&mut self, inode: Inode, limit: u64) -> u64 {
         let Disk { nodes, random, .. } = self;
         let Some(Kind::File(file)) = nodes.get_mut(&inode).map(|node| &mut node.kind) else { return 0 };
@@ -620,8 +632,8 @@ impl Disk {
         }
     }
 
-    /// Releases all open files and locks after the process has exited. Leftover handles keep a stale lock flag that is
-    /// no longer consulted.
+    /// Releases all open files and file locks of a simulated process that has exited. Any of its file handles that have
+    /// not been dropped yet no longer hold a lock.
     pub(super) fn release_files(&mut self) {
         self.open_files = Rc::default();
         self.nodes.values_mut().for_each(|node| node.lock = Rc::default());
@@ -649,7 +661,8 @@ impl Disk {
         self.nodes.retain(|inode, _| live.contains(inode));
     }
 
-    /// Recursively resets a directory to its durable entries, keeping each file in only one directory.
+    /// Rolls a directory tree back to its durable entries after a simulated power loss. A file that appears in several
+    /// directories is kept in only one. `live` collects the inodes that remain.
     fn restore_directory(&mut self, inode: Inode, live: &mut BTreeSet<Inode>) {
         live.insert(inode);
         let mut names = self.directory_mut(inode).durable.clone();
@@ -696,8 +709,8 @@ impl Disk {
         self.file(inode).is_unreadable(position, len)
     }
 
-    /// Returns true if the range contains a permanently bad sector. Otherwise makes the range readable again, as a
-    /// rewrite would.
+    /// Returns true if a write to this byte range must fail because it contains a permanently bad sector. Otherwise it
+    /// also repairs the range's unreadable sectors, as overwriting them would.
     pub(super) fn is_unwritable(&mut self, inode: Inode, position: u64, len: usize) -> bool {
         self.file_mut(inode).is_unwritable(position, len)
     }
@@ -709,8 +722,8 @@ impl Disk {
         self.file_mut(inode).unreadable.extend(sectors.map(|sector| (sector, permanent)));
     }
 
-    /// Makes up to eight consecutive sectors at a random position in the file unreadable. Returns the position of the
-    /// first.
+    /// Makes up to eight consecutive sectors at a random position in the file unreadable. Returns the byte position of
+    /// the first, or `None` if the file has no whole durable sector.
     pub(super) fn make_random_sectors_unreadable(&mut self, inode: Inode) -> Option<u64> {
         let sectors = self.file(inode).durable_len.min(self.file(inode).len) / SECTOR as u64;
         if sectors == 0 {

@@ -1,7 +1,8 @@
-//! The simulator's executor: the tasks of all nodes, one virtual clock and one event queue, run by a single thread.
+//! The simulator's executor. A single thread runs the tasks of all nodes, with one virtual clock and one event queue.
 //!
-//! While tasks are runnable, the next one is chosen from the seed, and polling it advances the clock by a small random
-//! amount. Otherwise the clock jumps to the next event. Every step is folded into the trace hash.
+//! The next runnable task is chosen at random from the seed, and polling it advances the clock by a small random
+//! amount. If no task is runnable, the clock jumps to the next event. Every poll and event is added to a running hash,
+//! which tests compare to check determinism.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -141,7 +142,7 @@ pub(super) struct Machine {
     pub(super) random: Random,
 }
 
-/// A test callback that runs periodically between simulation steps.
+/// A test callback that the simulator calls at a fixed interval of virtual time, between task polls and events.
 pub(super) struct Watcher {
     pub(super) interval: u64,
     pub(super) callback: Box<dyn Fn(Instant)>,
@@ -154,11 +155,12 @@ pub(super) struct Sim {
     sequence: Cell<u64>,
     steps: Cell<u64>,
     trace: Cell<u64>,
-    /// Work reported during the current task poll, in units of about a microsecond. `max_poll_cost` is the maximum over
-    /// all polls.
+    /// How much work the running task has reported since it last yielded, in estimated microseconds. Tests use the
+    /// peak, `max_poll_cost`, to detect tasks that yield too rarely.
     poll_cost: Cell<usize>,
     max_poll_cost: Cell<usize>,
-    /// The node whose task polls are timed. `max_poll_ns` is the CPU time of its longest poll.
+    /// The node for which the simulator measures the real CPU time of each task poll, or `None` if measuring is off.
+    /// The longest time is kept in `max_poll_ns`.
     timed: Cell<Option<usize>>,
     max_poll_ns: Cell<u64>,
     events: RefCell<BinaryHeap<Reverse<Scheduled>>>,
@@ -295,14 +297,17 @@ impl Sim {
         node
     }
 
-    /// Returns true if `node` is running and has not restarted since its process start number `incarnation`.
+    /// Returns true if a given simulated process is still running on `node`. `incarnation` identifies the process: it
+    /// is 1 for the node's first one and increases with each restart.
     pub(super) fn is_alive(&self, node: usize, incarnation: u32) -> bool {
         let machines = self.machines.borrow();
         machines[node].running && machines[node].incarnation == incarnation
     }
 
-    /// Starts a process and returns its incarnation: the number of process starts on this node so far. The process
-    /// exits once `mains` main tasks have finished.
+    /// Starts a simulated process on `node`. The process has `mains` top-level tasks, and exits once they have all
+    /// finished.
+    ///
+    /// Returns its incarnation number, which is 1 for the node's first process and increases with each restart.
     pub(super) fn start_process(&self, node: usize, cores: usize, mains: usize) -> u32 {
         self.schedule_periodic_faults();
         let mut machines = self.machines.borrow_mut();
@@ -337,7 +342,11 @@ impl Sim {
         lock(&self.signals).ready.push(key);
     }
 
-    /// Runs one step: fires a due event, polls a task, or advances to the next event if that is no later than `limit`.
+    /// Advances the simulation by doing the first of these that is possible:
+    /// - Fires an event that is due.
+    /// - Polls a runnable task.
+    /// - Moves the clock to the next event and fires it, unless it is later than `limit`.
+    ///
     /// Returns false if there was nothing to do.
     pub(super) fn step(self: &Rc<Self>, limit: u64) -> bool {
         self.steps.set(self.steps.get() + 1);
@@ -538,7 +547,8 @@ impl Sim {
         }
     }
 
-    /// Schedules the next round of periodic faults, if any periodic fault class is enabled.
+    /// Schedules the next time at which the simulator may inject timer-driven faults: bit flips, unreadable sectors,
+    /// network partitions and clock jumps. Does nothing if all of them are disabled.
     pub(super) fn schedule_periodic_faults(&self) {
         let faults = self.faults.borrow();
         let any = faults.bit_flip + faults.unreadable + faults.partition + faults.clock_jump > 0.0;

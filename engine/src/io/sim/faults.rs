@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use super::random::Random;
 
-/// Selects the files that may be corrupted, either at rest or by lost and misdirected writes.
+/// A predicate that returns true for the files that the simulator may corrupt. It covers both damage to stored data and
+/// writes that are lost or go to the wrong place.
 pub type PathFilter = Rc<dyn Fn(&Path) -> bool>;
 
-/// The probability of each fault class, in `0.0..=1.0`. Probabilities are per operation unless stated otherwise.
+/// The probability with which the simulator injects each kind of fault, in `0.0..=1.0`. Probabilities are per operation
+/// unless stated otherwise.
 #[derive(Clone)]
 pub struct Faults {
     /// Probability that a disk read returns fewer blocks than requested (at least one).
@@ -34,8 +36,10 @@ pub struct Faults {
     pub no_space: f64,
     /// Probability that opening a file, or listing or flushing a directory, fails with EMFILE or ENFILE.
     pub no_descriptors: f64,
-    /// Probability that an operation fails with ENOMEM, with no effect. Flushes are exempt, because the durable state
-    /// would be unknown afterwards; use [`super::World::fail_operations`] for those.
+    /// Probability that a disk operation fails with ENOMEM and changes nothing.
+    ///
+    /// This never applies to flushes, because after a failed flush it is unknown which data is durable. To fail a flush
+    /// with ENOMEM, use [`super::World::fail_operations`].
     pub no_memory: f64,
     /// Probability, per node and `Faults::PERIODIC_FAULT_INTERVAL`, that a few sectors become unreadable, either
     /// permanently or until rewritten.
@@ -52,7 +56,8 @@ pub struct Faults {
     pub bit_flip: f64,
     /// Restricts corruption to matching files. `None` allows all files.
     pub corruption_filter: Option<PathFilter>,
-    /// Probability that a network read or write is partial, and that a chunk is split in transit.
+    /// Probability that a network read or write transfers only part of its data. It is also the probability that a
+    /// written buffer arrives in two pieces.
     pub chunking: f64,
     /// Probability that a network delivery takes up to [`Faults::network_delay_max`] instead of under a millisecond.
     pub network_delay: f64,
@@ -73,7 +78,8 @@ pub struct Faults {
 }
 
 impl Faults {
-    /// The mean interval between opportunities for periodic faults, such as bit flips and network partitions.
+    /// How often, on average, the simulator decides whether to inject timer-driven faults, such as bit flips and
+    /// network partitions.
     pub(crate) const PERIODIC_FAULT_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Returns a configuration without faults. Scheduling order and latency still vary with the seed.
@@ -107,11 +113,11 @@ impl Faults {
         }
     }
 
-    /// Returns a random configuration in which each class is enabled for about half of all seeds, at a rate derived
-    /// from the seed.
+    /// Returns random fault probabilities derived from `seed`. Each kind of fault has about a 50% chance of being
+    /// enabled at all.
     ///
-    /// `corruption` permits lost writes, misdirected writes and bit flips. Descriptor exhaustion, memory exhaustion and
-    /// unreadable sectors are left for the caller to enable.
+    /// Lost writes, misdirected writes and bit flips can be enabled only if `corruption` is true. Descriptor
+    /// exhaustion, memory exhaustion and unreadable sectors are left for the caller to enable.
     pub fn swarm(seed: u64, corruption: bool) -> Faults {
         let mut random = Random::stream(seed, 0x5357_4152_4d21);
         let network_delay_max = Duration::from_millis(1 + random.below(200));
@@ -160,7 +166,7 @@ impl Faults {
     }
 }
 
-/// A kind of injected fault, for coverage counting.
+/// A kind of fault that the simulator can inject. Used to count how often each kind occurred in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(usize)]
 #[allow(missing_docs)] // The variants mirror the fields of `Faults` or are self-explanatory.
@@ -242,7 +248,7 @@ const CLASSES: [FaultClass; 36] = [
     FaultClass::LostLength,
 ];
 
-/// How often each class of faults fired.
+/// Counts how many faults of each kind the simulator has injected.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Coverage([u64; CLASSES.len()]);
 
@@ -257,17 +263,17 @@ impl Coverage {
         self.0[class as usize] += times;
     }
 
-    /// How often `class` fired.
+    /// Returns how many faults of kind `class` the simulator has injected.
     pub fn count(&self, class: FaultClass) -> u64 {
         self.0[class as usize]
     }
 
-    /// All classes with their counts.
+    /// Iterates over all kinds of fault, each with the number of times that it was injected.
     pub fn iter(&self) -> impl Iterator<Item = (FaultClass, u64)> + '_ {
         CLASSES.iter().map(|class| (*class, self.count(*class)))
     }
 
-    /// Adds another run's counts.
+    /// Adds the counts of injected faults from another simulation run to these counts.
     pub fn merge(&mut self, other: &Coverage) {
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
             *mine += theirs;

@@ -29,7 +29,7 @@ pub(super) struct OpenFile {
     _open: Open,
 }
 
-/// A guard that counts towards the process's number of open files until it is dropped.
+/// A guard that adds one to the simulated process's count of open files, and subtracts it again when dropped.
 struct Open(Rc<Cell<usize>>);
 
 impl Open {
@@ -75,8 +75,8 @@ pub(super) enum PathAction {
 pub(super) struct DiskOperation {
     node: usize,
     on: Target,
-    /// The errno with which the test has scheduled this operation to fail. Ignored if the operation cannot fail that
-    /// way.
+    /// The errno with which the test wants this operation to fail, if any. It is ignored if it does not apply to the
+    /// operation, such as ENOSPC for a read.
     planned: Option<i32>,
 }
 
@@ -85,8 +85,8 @@ enum Target {
     Path(PathAction),
 }
 
-/// The files of an exited process that are kept open by operations still in flight. All other handles count as closed
-/// at exit.
+/// The files that stay open after a simulated process has exited, because disk operations on them are still in flight.
+/// The process's other files are closed at exit.
 #[derive(Default)]
 struct OrphanedFiles(BTreeMap<*const OpenFile, Rc<OpenFile>>);
 
@@ -580,8 +580,10 @@ impl Sim {
         Ok(bytes.len())
     }
 
-    /// Simulates a disk that writes to the wrong place: the data goes to a random position in a file that is large
-    /// enough and that the test allows to be corrupted. Writes normally if there is no such file.
+    /// Simulates a disk that writes `bytes` to the wrong place: a random position in a random file.
+    ///
+    /// That file must be large enough, and the test must allow corrupting it. If there is no such file, the write goes
+    /// to the right place.
     fn misdirect(
         &self,
         faults: &Faults,
@@ -629,8 +631,8 @@ impl Sim {
         os_error(code)
     }
 
-    /// Completes, partly applies or discards the disk operations that were in flight when a process exited, then
-    /// applies any power loss.
+    /// Decides the outcome of the disk operations that were in flight when a simulated process exited. Each is
+    /// completed, partly applied or discarded. If `crash` is a power loss, the disk may then also lose unflushed data.
     pub(super) fn settle_operations(&self, node: usize, crash: Option<CrashKind>) {
         let operations = std::mem::take(&mut *self.operations.borrow_mut());
         let (left, others): (Vec<_>, Vec<_>) =

@@ -44,8 +44,8 @@ pub struct NodeId(pub usize);
 /// The ways in which a simulated process can crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CrashKind {
-    /// Like `kill -9`: the OS keeps running, so completed writes survive. Writes in flight are applied fully, partly or
-    /// not at all, possibly later.
+    /// The process is killed, as by `kill -9`. The OS keeps running, so completed writes survive. A write in flight may
+    /// be applied fully, partly or not at all, even after the process has died.
     Kill,
     /// A power failure: any subset of the unflushed sectors may be lost.
     PowerLoss,
@@ -102,8 +102,8 @@ impl World {
         SimIo { sim: self.0.clone(), node: node.0, incarnation, core }
     }
 
-    /// Returns the I/O handle for a core of the process on `node`. Starts an idle single-core process if none is
-    /// running.
+    /// Returns the I/O handle for one core of the simulated process on `node`. If no process is running, first starts
+    /// one with a single core and no tasks.
     pub fn io(&self, node: NodeId, core: usize) -> Io {
         if !self.is_running(node) {
             // No main task ever returns, so the process runs until it is crashed.
@@ -253,7 +253,7 @@ impl World {
         Ok(())
     }
 
-    /// Blocks network traffic from `from` to `to` (one direction only) until the link is healed.
+    /// Simulates a one-way network partition: traffic from `from` to `to` is held back until `heal` is called.
     pub fn block_link(&self, from: NodeId, to: NodeId) {
         self.0.net.borrow_mut().blocked_links(&[(from.0, to.0)]);
     }
@@ -289,9 +289,11 @@ impl World {
         self.0.time_polls(node.0);
     }
 
-    /// Returns the real CPU time of the longest task poll on the node passed to `time_polls`. The value is not
-    /// deterministic. Tests use it to find long loops that never yield. [`World::max_poll_cost`] misses those, because
-    /// it counts only work reported to a [`super::YieldBudget`].
+    /// Returns the longest real CPU time for which a task ran without yielding, on the node selected with `time_polls`.
+    /// The value is not deterministic.
+    ///
+    /// Tests use it to find long loops that never yield. [`World::max_poll_cost`] misses those, because it counts only
+    /// work that tasks report to a [`super::YieldBudget`].
     pub fn max_poll_time(&self) -> Duration {
         Duration::from_nanos(self.0.max_poll_ns())
     }
@@ -301,13 +303,13 @@ impl World {
         self.0.trace_hash()
     }
 
-    /// How often each fault class fired so far.
+    /// Returns how many faults of each kind the simulator has injected so far.
     pub fn coverage(&self) -> Coverage {
         self.0.coverage.borrow().clone()
     }
 
-    /// Calls `callback` between simulation steps, once per `interval` of virtual time. This does not alter the
-    /// simulated history.
+    /// Registers `callback` to be called once per `interval` of virtual time. It runs between task polls and events,
+    /// and does not affect their order or timing.
     pub fn watch(&self, interval: Duration, callback: impl Fn(Instant) + 'static) {
         *self.0.watcher.borrow_mut() = Some(Watcher { interval: nanoseconds(interval), callback: Box::new(callback) });
     }
@@ -317,8 +319,8 @@ impl World {
         self.run_until(duration, || false);
     }
 
-    /// Runs until `condition`, which is checked after each step, is true. Returns false if `limit` of virtual time
-    /// elapses first.
+    /// Runs the simulation until `condition` is true, checking it after each task poll or event. Returns false if
+    /// `limit` of virtual time elapses first.
     pub fn run_until(&self, limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
         let end = self.0.now().saturating_add(nanoseconds(limit));
         loop {
@@ -388,7 +390,8 @@ impl World {
         disk.resolve(path).is_ok_and(|inode| !disk.corrupt_ranges(inode, range).is_empty())
     }
 
-    /// Flips a random bit in a random flushed page of the file at `path`. Returns the position of the affected sector.
+    /// Flips a random bit in the flushed data of the file at `path`. Returns the byte position of the affected sector,
+    /// or `None` if the file does not exist or has no flushed page.
     pub fn flip_bit(&self, node: NodeId, path: &Path) -> Option<u64> {
         let disk = &mut self.0.disks.borrow_mut()[node.0];
         let position = disk.resolve(path).ok().and_then(|inode| disk.flip_bit(inode))?;
@@ -396,8 +399,8 @@ impl World {
         Some(position)
     }
 
-    /// Durably creates or replaces a file, including its parent directories. Used to initialise a disk with the
-    /// contents of another.
+    /// Durably creates or replaces a file on the node's simulated disk, creating parent directories as needed. Used to
+    /// copy the files of one disk to another.
     pub fn put_file(&self, node: NodeId, path: &Path, content: &[u8]) {
         self.0.disks.borrow_mut()[node.0].put_file(path, content);
     }
@@ -425,7 +428,8 @@ pub struct Killer {
 }
 
 impl Killer {
-    /// Kills the currently running process before any later event fires.
+    /// Kills the node's simulated process, like `kill -9`. The kill is scheduled with no delay, so it takes effect
+    /// before any later simulation event.
     pub fn kill(&self) {
         let incarnation = self.sim.machines.borrow()[self.node].incarnation;
         self.sim.schedule(0, Event::Crash { node: self.node, incarnation, kind: CrashKind::Kill });
@@ -457,7 +461,8 @@ pub(crate) struct SimIo {
 }
 
 impl SimIo {
-    /// Blocks forever if this handle's process has exited.
+    /// Returns immediately if the simulated process that owns this handle is still running. Otherwise never completes,
+    /// so that a dead process cannot perform I/O.
     async fn check_alive(&self) {
         if !self.sim.is_alive(self.node, self.incarnation) {
             std::future::pending::<()>().await;
@@ -500,7 +505,8 @@ impl SimIo {
         self.sim.spawn(self.node, self.incarnation, false, future);
     }
 
-    /// Adds `cost` to the work recorded for the current task poll.
+    /// Records that the running task did about `cost` microseconds of work. Tests use the total per poll to detect
+    /// tasks that yield too rarely.
     pub(super) fn record_work(&self, cost: usize) {
         self.sim.record_work(cost);
     }

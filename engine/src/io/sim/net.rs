@@ -40,11 +40,11 @@ enum Item {
 struct Pipe {
     in_flight: VecDeque<Item>,
     arrived: VecDeque<Bytes>,
-    /// Bytes in flight or arrived and not yet read.
+    /// Number of bytes that the sender has written and the receiver has not yet read, including those still in transit.
     buffered: usize,
     window: usize,
     last_arrival: u64,
-    /// Number of deliveries held back by a blocked link.
+    /// Number of sent items that are due to arrive but are held back by a simulated network partition.
     held_back: usize,
     ended: bool,
     /// Pending reads, each with its buffer and maximum byte count.
@@ -120,7 +120,8 @@ impl Net {
         self.blocked_links.extend(links);
     }
 
-    /// Returns a listener on `port` of `node`, chosen at random if several share the port.
+    /// Returns the id of a listener on `port` of `node`, or `None` if there is none. If several share the port, picks
+    /// one at random.
     fn listener(&mut self, node: usize, port: u16) -> Option<u64> {
         let fits = |(id, listening): (&u64, &Listening)| {
             (listening.node == node && listening.address.port() == port).then_some(*id)
@@ -468,7 +469,8 @@ impl Sim {
         self.pump_writers(id, side);
     }
 
-    /// Completes pending writes for as long as the pipe has capacity.
+    /// Completes the pending writes in one direction of simulated connection `id`, until that direction's buffer is
+    /// full.
     fn pump_writers(&self, id: u64, pipe_index: usize) {
         let chunking = self.faults.borrow().chunking;
         loop {
@@ -508,7 +510,8 @@ impl Sim {
         }
     }
 
-    /// Schedules the delivery of `item`, after all items sent earlier on the pipe.
+    /// Sends `item` in one direction of simulated connection `id`. It arrives after a random delay, but never before
+    /// items sent earlier.
     fn transmit(&self, id: u64, pipe_index: usize, item: Item) {
         let delay = self.network_delay();
         let mut net = self.net.borrow_mut();
@@ -570,7 +573,8 @@ impl Sim {
         }
     }
 
-    /// Completes pending reads with received data, end of stream or a reset error.
+    /// Completes the pending reads in one direction of simulated connection `id`. Each gets data that has arrived, end
+    /// of stream or a connection reset error.
     fn pump_readers(&self, id: u64, pipe_index: usize) {
         let chunking = self.faults.borrow().chunking;
         loop {
@@ -754,7 +758,8 @@ impl Pipe {
         taken
     }
 
-    /// Discards the data in flight. Its scheduled arrival events then have no effect.
+    /// Discards the data that was sent in this direction of the connection but has not arrived yet. The simulator
+    /// events scheduled to deliver it then do nothing.
     fn drop_in_flight(&mut self) {
         for item in self.in_flight.drain(..) {
             if let Item::Data(bytes) = item {

@@ -18,19 +18,22 @@ pub(super) type Content = Option<Box<[u8; PAGE]>>;
 #[derive(Default)]
 pub(super) struct Page {
     pub(super) current: Content,
-    /// The durable contents of the page. Only meaningful while `dirty` is nonzero.
+    /// The contents of the page on stable storage, without its unflushed writes. Only meaningful while the page has
+    /// such writes, that is, while `dirty` is nonzero.
     pub(super) durable: Content,
     /// Bit mask of the sectors in `current` that are not yet durable.
     pub(super) dirty: u8,
-    /// Bit mask of the dirty sectors lost by a failed flush. Later flushes do not persist them.
+    /// Bit mask of the page's sectors that a failed flush did not persist. Later flushes skip them too, so their new
+    /// contents are lost at the next power failure.
     pub(super) unflushable: u8,
-    /// Bit mask of the sectors in `current` that the simulator corrupted. `durable_corruption` is the same for
-    /// `durable`.
+    /// Bit mask of the sectors that the simulator corrupted in the page's current contents. `durable_corruption` is the
+    /// corresponding mask for the contents on stable storage.
     pub(super) corruption: u8,
     pub(super) durable_corruption: u8,
-    /// The logical time at which the page became dirty.
+    /// The sequence number of the disk change that made the page dirty. A flush covers the page only if it was
+    /// requested after that change.
     pub(super) dirtied: u64,
-    /// Whether the page is dirty only because a truncation removed it.
+    /// True if the page's only unflushed change is that a file truncation cut it off.
     pub(super) truncated: bool,
 }
 
@@ -41,7 +44,8 @@ pub(super) struct FileData {
     pub(super) len: u64,
     pub(super) durable_len: u64,
     pub(super) allocated: u64,
-    /// Unreadable sectors by number. The value is true if the fault is permanent, and false if a rewrite clears it.
+    /// The file's unreadable sectors, keyed by sector number. The value is true if the sector is permanently bad, and
+    /// false if overwriting it repairs it.
     pub(super) unreadable: BTreeMap<u64, bool>,
 }
 
@@ -109,8 +113,8 @@ impl FileData {
         self.unreadable.range(sectors(position, len)).next().is_some()
     }
 
-    /// Returns true if the range contains a permanently bad sector. Otherwise makes the range readable again, as a
-    /// rewrite would.
+    /// Returns true if a write to this byte range must fail because it contains a permanently bad sector. Otherwise it
+    /// also repairs the range's unreadable sectors, as overwriting them would.
     pub(super) fn is_unwritable(&mut self, position: u64, len: usize) -> bool {
         let within = sectors(position, len);
         let is_unwritable = self.unreadable.range(within.clone()).any(|(_, permanent)| *permanent);
@@ -138,7 +142,10 @@ impl FileData {
         self.len = len;
     }
 
-    /// Zeroes the last page beyond `len`. The change is an unflushed write if `now` is given, and durable otherwise.
+    /// Zeroes the bytes from file position `len` to the end of that page.
+    ///
+    /// If `now` is `Some`, this counts as an unflushed write made at that logical time. With `None`, it is durable
+    /// immediately.
     pub(super) fn zero_tail(&mut self, len: u64, now: Option<u64>) {
         let within = (len % PAGE as u64) as usize;
         let index = len / PAGE as u64;
@@ -156,8 +163,8 @@ impl FileData {
         }
     }
 
-    /// Applies a power loss, which each unflushed sector survives with probability `survival`. With `None`, all
-    /// unflushed sectors and length changes are lost.
+    /// Simulates the effect of a power loss on this file. Each unflushed sector is kept with probability `survival`. If
+    /// `survival` is `None`, all unflushed sectors and length changes are lost.
     pub(super) fn lose_power(&mut self, survival: Option<f64>, random: &mut Random, coverage: &mut Coverage) {
         let len = survival.map_or(self.durable_len, |_| self.len_after_power_loss(random));
         let survival = survival.unwrap_or(0.0);
@@ -221,7 +228,8 @@ impl Page {
         self.truncated = false;
     }
 
-    /// Makes the current content durable, except for sectors lost by an earlier failed flush.
+    /// Makes the page's current contents durable. Sectors that an earlier, failed flush did not persist are skipped, to
+    /// simulate that retrying fsync does not save them.
     pub(super) fn flush(&mut self) {
         if self.unflushable == 0 {
             self.clean();
@@ -235,7 +243,7 @@ impl Page {
         self.dirty = self.unflushable;
     }
 
-    /// Restores the durable content of the sectors in the mask `sectors`, and marks them clean.
+    /// Undoes the unflushed writes to the sectors in the bit mask `sectors`, and marks those sectors clean.
     pub(super) fn revert(&mut self, sectors: u8) {
         let sectors = sectors & self.dirty;
         if sectors == self.dirty {

@@ -1,7 +1,8 @@
 //! Seeded random numbers. Each subsystem has its own generator, so that an extra draw in one does not affect the
 //! others.
 
-/// SplitMix64 (Steele, Lea and Flood, 2014): one word of state, full period.
+/// The simulator's seeded pseudo-random number generator. It uses SplitMix64 (Steele, Lea and Flood, 2014), which has
+/// 64 bits of state and a period of 2⁶⁴.
 pub(super) struct Random(u64);
 
 impl Random {

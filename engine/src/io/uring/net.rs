@@ -133,8 +133,10 @@ impl UringStream {
         system::unread_bytes(self.socket.as_fd())
     }
 
-    /// Releases the connection for a move to another core; see [`crate::io::Stream::detach`]. An operation whose future
-    /// was dropped prevents detaching until it completes.
+    /// Detaches the connection so that it can move to another core; see [`crate::io::Stream::detach`].
+    ///
+    /// Returns `None` if a clone or an unfinished io_uring operation still uses the socket. That includes an operation
+    /// whose future was dropped.
     pub(crate) fn detach(self) -> Option<DetachedUringStream> {
         Rc::try_unwrap(self.socket).ok().map(DetachedUringStream)
     }

@@ -1,12 +1,17 @@
-//! The reactor: the task that drives a core's ring, timers and cross-core wake-ups, and puts the core to sleep.
+//! The reactor: a core's I/O event loop. It processes io_uring operations, timers and wake-ups from other cores, and
+//! puts an idle core to sleep.
 //!
-//! The reactor runs in the foreground queue, once after each round of runnable tasks, so all their operations are
-//! submitted in one system call. When the core has been idle for a while and no queue has a runnable task, the thread
-//! blocks in the kernel until the ring's next completion. glommio would park the thread on its own ring instead, but
-//! Linux notifies one ring of another's completions only after an RCU grace period (15 ms).
+//! The reactor is a task in the glommio executor's foreground task queue. It runs after the other runnable tasks have
+//! each had a turn, so one system call submits all their operations.
 //!
-//! Invariant: the core first announces that it will sleep, so that other cores signal it; then checks for events once
-//! more, including in the kernel; and only then sleeps.
+//! When no task has been runnable for a while, the reactor blocks the thread until the next io_uring completion. This
+//! is not left to glommio, which would wait on a separate io_uring of its own. Linux notifies one ring of another's
+//! completions only after an RCU grace period (15 ms).
+//!
+//! Invariant: a core goes to sleep in this order, so that no wake-up is lost:
+//! - It announces that it will sleep, so that other cores signal it.
+//! - It checks for events once more, including in the kernel.
+//! - It sleeps.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -18,14 +23,15 @@ use super::{Core, timers};
 use crate::io::ring::op::Op;
 use crate::io::ring::system;
 
-/// Number of idle scheduler rounds that the reactor waits before it prepares to sleep.
+/// How many iterations of a core's I/O event loop must find no work before the core prepares to sleep.
 const IDLE_ROUNDS: u32 = 1;
-/// Number of task queues other than the foreground queue, in which the reactor runs.
+/// Number of glommio task queues on a core, not counting the foreground queue that runs the I/O event loop.
 pub(super) const OTHER_QUEUES: usize = 4;
-/// Delay before polling the wake-up eventfd again after the kernel ran out of memory.
+/// Retry delay after ENOMEM when polling the eventfd through which other cores wake this core.
 const WAKEUP_POLL_RETRY: Duration = Duration::from_millis(10);
 
-/// Drives the core's ring until the core shuts down.
+/// Runs the core's I/O event loop until shutdown. It processes io_uring operations, timers and wake-ups from other
+/// cores, and sleeps when there is no work.
 pub(super) async fn run_reactor(core: Rc<Core>, barrier: Rc<QueueBarrier>) {
     let mut spare = Vec::new();
     while !core.ended.get() {
@@ -61,7 +67,8 @@ async fn run_until_idle(core: &Core, spare: &mut Vec<Waker>) {
     }
 }
 
-/// Processes cross-core wake-ups, the ring and timers once. Returns true if there were events or submissions remain.
+/// Runs one iteration of the I/O event loop: handles wake-ups from other cores, io_uring submissions and completions,
+/// and expired timers. Returns true if it did any work, or if operations are still waiting to be submitted.
 fn poll_events(core: &Core, spare: &mut Vec<Waker>) -> bool {
     let woken = core.remote_wakers[core.index].wake_queued(spare);
     let outcome = core.ring.drive(false);
@@ -69,7 +76,8 @@ fn poll_events(core: &Core, spare: &mut Vec<Waker>) -> bool {
     woken + outcome.submitted + outcome.completed + fired > 0 || outcome.unsubmitted
 }
 
-/// Blocks the thread until the next event, unless one is already pending.
+/// Blocks the core's thread until an I/O operation completes, a timer expires or another core wakes it. Returns
+/// immediately if one of these has already happened.
 fn sleep(core: &Core, spare: &mut Vec<Waker>) {
     let remote_waker = &core.remote_wakers[core.index];
     let quiet = remote_waker.prepare_to_sleep();
@@ -82,7 +90,8 @@ fn sleep(core: &Core, spare: &mut Vec<Waker>) {
     remote_waker.mark_awake();
 }
 
-/// Enters the kernel one last time before sleeping. Returns true if there is work to do.
+/// Checks one last time for I/O completions, expired timers and wake-ups before the core sleeps. Always calls
+/// `io_uring_enter`. Returns true if there is work to do.
 fn poll_before_sleep(core: &Core, spare: &mut Vec<Waker>) -> bool {
     let outcome = core.ring.drive(true);
     outcome.completed > 0
@@ -103,20 +112,24 @@ pub(super) async fn poll_remote_wakeups(core: Rc<Core>) {
     }
 }
 
-/// Lets the reactor wait until every runnable task in the other queues has run, regardless of CPU shares. It wakes a
-/// marker task at the back of each queue and waits for all the markers to run.
+/// Lets a core's I/O event loop wait until all runnable tasks have run, before it puts the core to sleep.
+///
+/// Tasks are spread over several glommio queues with different CPU shares. The barrier puts a marker task at the back
+/// of each queue except the event loop's own, and waits until all markers have run.
 #[derive(Default)]
 pub(super) struct QueueBarrier {
-    /// Number of task queues that the barrier is still waiting for. A queue is done once the marker task at its back
-    /// has run.
+    /// Number of executor task queues that have not yet run all their runnable tasks. To detect this, the barrier puts
+    /// a marker task at the back of each queue, which decrements this count when it runs.
     missing: Cell<usize>,
     tasks: [RefCell<Option<Waker>>; OTHER_QUEUES],
     reactor: RefCell<Option<Waker>>,
 }
 
 impl QueueBarrier {
-    /// Runs the marker task of task queue `queue`. Each time it is polled, it reports to the barrier that the tasks
-    /// queued ahead of it have run. Never completes.
+    /// Runs a helper task that tells the barrier when the runnable tasks in executor queue `queue` have all had a turn.
+    ///
+    /// The barrier wakes the helper, which puts it at the back of the queue. When it is polled, the tasks ahead of it
+    /// must therefore have run. Never completes.
     pub(super) async fn run_marker(self: Rc<QueueBarrier>, queue: usize) {
         poll_fn(|cx| {
             let was_woken = self.tasks[queue].replace(Some(cx.waker().clone())).is_none();

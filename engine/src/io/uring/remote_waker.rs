@@ -16,7 +16,7 @@ use crate::io::ring::system;
 
 /// The queue through which other cores wake one core's tasks.
 pub(super) struct RemoteWaker {
-    /// The eventfd that the core's ring polls.
+    /// The eventfd that other cores signal to wake this core from sleep. This core polls it through io_uring.
     event: OwnedFd,
     asleep: AtomicBool,
     has_wakers: AtomicBool,
@@ -34,7 +34,7 @@ impl RemoteWaker {
         }
     }
 
-    /// Returns a duplicate of the eventfd descriptor.
+    /// Returns a duplicate descriptor of the eventfd that other cores signal to wake this core.
     pub(super) fn event(&self) -> std::io::Result<OwnedFd> {
         self.event.try_clone()
     }
@@ -65,12 +65,14 @@ impl RemoteWaker {
         !self.has_wakers.load(Ordering::Relaxed)
     }
 
-    /// Marks the owning core as awake.
+    /// Records that this core is no longer asleep, so that other cores need not signal its eventfd when they wake one
+    /// of its tasks.
     pub(super) fn mark_awake(&self) {
         self.asleep.store(false, Ordering::Relaxed);
     }
 
-    /// Invokes all queued wakers and returns their number. Must be called on the owning core.
+    /// Invokes the wakers that other cores have queued for this core's tasks, and returns their number. Must be called
+    /// on the core that runs those tasks. `spare` is scratch space.
     pub(super) fn wake_queued(&self, spare: &mut Vec<Waker>) -> usize {
         if !self.has_wakers.load(Ordering::Relaxed) || !self.has_wakers.swap(false, Ordering::Acquire) {
             return 0;
@@ -83,7 +85,7 @@ impl RemoteWaker {
         count
     }
 
-    /// Stops accepting wakers and returns those still queued.
+    /// Stops accepting wakers from other cores, at shutdown. Returns those still queued, or `None` if already closed.
     pub(super) fn close(&self) -> Option<Vec<Waker>> {
         self.lock().take()
     }

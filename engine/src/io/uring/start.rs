@@ -17,18 +17,21 @@ use super::{Core, CountedTask, Queues, RandomNumbers, Tasks, UringIo};
 use crate::io::ring::{Ring, system};
 use crate::io::{Class, Io};
 
-/// Bytes that each glommio executor locks for its own I/O buffers, which are never used.
+/// Bytes of locked memory that each glommio executor allocates for its I/O buffers. The buffers are never used, because
+/// the broker uses glommio only to schedule tasks.
 const EXECUTOR_MEMORY: usize = 64 << 10;
-/// Depth of glommio's own rings, which nothing uses.
+/// Queue depth of the io_uring instances that the glommio executor creates. The broker does not use them: it does its
+/// I/O through a separate io_uring.
 const EXECUTOR_DEPTH: usize = 256;
-/// glommio's preemption interval, set so high that it effectively never fires.
+/// The glommio executor's preemption interval, set so high that preemption is effectively off. Tasks yield voluntarily
+/// instead: the I/O event loop does so after each iteration, and long-running work must call [`Io::yield_now`].
 ///
-/// If the timer fires before the first queue of a round has run, glommio 0.9 considers the round idle and sleeps
-/// although tasks are runnable (`run_task_queues` returns early, and `park` counts only events that woke a task). The
-/// core then hangs until the next interrupt. With a 2 ms timer this happened within seconds on a busy machine. Instead,
-/// the reactor yields after each round, and long-running work must call [`Io::yield_now`].
+/// This avoids a hang in glommio 0.9. If the timer fires before a scheduler pass has run any task queue, glommio sleeps
+/// until the next interrupt although tasks are runnable. The cause is that `run_task_queues` returns early, and `park`
+/// counts only events that woke a task. With a 2 ms timer, this happened within seconds on a busy machine.
 const PREEMPT: Duration = Duration::from_secs(24 * 3600);
-/// Estimated locked memory for one core's rings, in bytes. Three cores start with a 4 MiB limit but not with 2 MiB.
+/// Estimated bytes of locked memory that one core's io_uring instances need. The estimate is empirical: a broker with
+/// three cores starts with an RLIMIT_MEMLOCK of 4 MiB, but not of 2 MiB.
 const LOCKED_BYTES: u64 = 3 << 19;
 /// How long a core waits at shutdown for its operations in flight, in nanoseconds.
 const CLOSE_TIMEOUT_NS: u64 = 60_000_000_000;
@@ -207,8 +210,10 @@ thread_local! {
 /// Time allowed for printing a panic message before the process is killed.
 const PANIC_REPORT_TIMEOUT_S: u32 = 5;
 
-/// Installs a panic hook that aborts the process, without unwinding, when a core thread panics. The ring's memory must
-/// outlive its operations, and a core dump should show the panic site.
+/// Installs a panic hook that aborts the process when a core thread panics.
+///
+/// Unwinding could free memory that io_uring operations in flight still use. Aborting also lets a core dump show where
+/// the panic happened.
 fn abort_on_panic() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {

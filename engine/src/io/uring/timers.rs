@@ -1,6 +1,7 @@
-//! Per-core timers, fired by the reactor.
+//! Per-core timers, fired by the core's I/O event loop.
 //!
-//! They are driven by the core's ring, because glommio checks its own timers only when it parks or preempts.
+//! They are built on an io_uring timeout. The glommio executor's own timers are not used, because it checks them only
+//! when it parks the thread or preempts a task.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// The earliest deadline.
+    /// Returns the earliest deadline of any sleeping task, in monotonic nanoseconds, or `None` if no task is sleeping.
     pub(super) fn first(&self) -> Option<u64> {
         self.sleepers.borrow().first_key_value().map(|((deadline, _), _)| *deadline)
     }
@@ -48,7 +49,7 @@ impl Timers {
     }
 }
 
-/// Removes a timer when its future is dropped.
+/// A guard held by a sleep future. It unregisters the future's timer when the future is dropped.
 struct Sleeper {
     core: Rc<Core>,
     key: (u64, u64),

@@ -18,12 +18,12 @@ use crate::protocol::Uuid;
 use crate::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
 use crate::record::crc::concatenated;
 
-/// Magic number of a commit group: the bytes "CLJG" on disk.
+/// Magic number at the start of each journal write: the bytes "CLJG" on disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLJG");
 /// The journal format version. Version 2 replaced an entry's leader epoch, which the batches already carry, with their
 /// receive time. Version 3 added the log's truncation count.
 const VERSION: u16 = 3;
-/// The oldest version that is still read.
+/// The oldest journal format version that this build can read.
 const OLDEST_VERSION: u16 = 1;
 const HEADER_BYTES: usize = 80;
 const CRC_FROM: usize = 12;
@@ -35,17 +35,19 @@ const FILE_HEADER_BYTES: usize = 64;
 /// Encoded size of a [`FileSpan`], including its checksum.
 const FILE_SPAN_BYTES: usize = 13;
 
-/// Byte position of the first commit group in a journal file, after the two copies of the file header.
+/// Byte position at which data starts in a journal file, after the two copies of the file header.
 pub(crate) const FILE_GROUPS_START: u64 = 2 * BLOCK as u64;
 
-/// Identifies one use of a journal file, to distinguish current commit groups from stale ones in a recycled file.
+/// Identifies one use of a journal file. Files are reused without being erased, so each write carries this value to
+/// distinguish it from stale data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lineage {
     /// The journal's random id, regenerated at every startup.
     pub journal: [u8; 16],
     /// The file's sequence number, which increases with each file that the journal starts.
     pub file_sequence: u64,
-    /// A random number, regenerated each time the file is reused.
+    /// A random number, regenerated each time the journal file is reused. It distinguishes new writes from the file's
+    /// old contents.
     pub incarnation: u64,
 }
 
@@ -60,20 +62,22 @@ pub enum EntryKind {
     /// Appends batches that were written directly to their segment and are already durable there. The payload holds
     /// only their location, a `crate::log::segment::extent::Extent`.
     Extent = 3,
-    /// Truncates the log to `end_offset` and its segments to `base_offset`. Has no payload. See
-    /// `crate::log::maintenance::truncation`.
+    /// Truncates the partition's log to the entry's `end_offset`. Has no payload.
+    ///
+    /// Segments can be cut only at index entry boundaries, so they are truncated to `base_offset`, which may be lower.
+    /// See `crate::log::maintenance::truncation`.
     Truncate = 4,
 }
 
-/// A journal entry: describes one operation on one partition within a commit group.
+/// An entry of the write-ahead journal. Describes one operation on one partition, such as an append or a truncation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
     /// The operation to apply to the partition's log.
     pub kind: EntryKind,
     /// The partition that the entry applies to.
     pub id: PartitionId,
-    /// A counter that increases each time the partition moves to another journal. Recovery uses it to ignore entries
-    /// left in an earlier journal.
+    /// A per-partition counter that lets recovery ignore outdated entries. It increases each time a new journal takes
+    /// over the partition, as happens at startup.
     pub owner_epoch: u64,
     /// The first offset that the entry covers.
     pub base_offset: i64,
@@ -139,29 +143,28 @@ impl Entry {
     }
 }
 
-/// The header fields that position a commit group in the journal's sequence.
+/// The header fields that give a journal write its place in the sequence of all writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitGroupPosition {
-    /// Identifies the journal file that the commit group is written to and, because files are recycled, which use of
-    /// that file.
+    /// Identifies the journal file that receives this write. Files are reused, and the value differs for each use.
     pub lineage: Lineage,
-    /// The commit group's sequence number, consecutive within a journal.
+    /// This write's sequence number. The writes of a journal are numbered consecutively.
     pub sequence: u64,
-    /// All commit groups up to this sequence number were durable when this one was built.
+    /// The sequence number up to which all journal writes were durable when this write was built.
     pub synced_up_to: u64,
-    /// The CRC of the preceding commit group.
+    /// The CRC of the preceding journal write.
     pub previous_crc: u32,
 }
 
-/// A journal write (commit group) being assembled. Payloads are copied directly into the buffer that is written to
-/// disk.
+/// Collects journal entries that will be committed together in one disk write. Payloads are copied directly into the
+/// buffer that is written to disk.
 pub(crate) struct CommitGroupBuilder {
     buffer: Buffer,
     entries: Vec<Entry>,
 }
 
 impl CommitGroupBuilder {
-    /// Creates an empty commit group with an initial buffer capacity of about `expected` bytes.
+    /// Starts an empty journal write, with an initial buffer capacity of about `expected` bytes.
     pub(crate) fn new(expected: usize) -> CommitGroupBuilder {
         let mut buffer = Buffer::with_capacity(expected.max(BLOCK));
         buffer.set_len(HEADER_BYTES);
@@ -173,7 +176,7 @@ impl CommitGroupBuilder {
         self.entries.is_empty()
     }
 
-    /// Returns the number of entries added.
+    /// Returns the number of entries added to this journal write.
     pub(crate) fn entries(&self) -> usize {
         self.entries.len()
     }
@@ -183,13 +186,14 @@ impl CommitGroupBuilder {
         self.buffer.len() - HEADER_BYTES
     }
 
-    /// Returns the current size on disk, including padding and the `previous_entries` repeated from the preceding
-    /// commit group.
+    /// Returns the bytes that this journal write would take on disk, including padding. Each write also repeats the
+    /// preceding write's entry list, whose length is `previous_entries`.
     pub(crate) fn size(&self, previous_entries: usize) -> usize {
         round_up(self.buffer.len() + ENTRY_BYTES * (self.entries.len() + previous_entries))
     }
 
-    /// Returns the size on disk if one entry with `more` payload bytes were added.
+    /// Returns the bytes that this journal write would take on disk after adding an entry with `more` payload bytes.
+    /// Each write also repeats the preceding write's entry list, whose length is `previous_entries`.
     pub(crate) fn size_with(&self, more: usize, previous_entries: usize) -> usize {
         round_up(self.buffer.len() + more + ENTRY_BYTES * (self.entries.len() + 1 + previous_entries))
     }
@@ -297,30 +301,30 @@ fn write_header(
 /// One complete journal write, either just built or read back with a valid checksum.
 #[derive(Debug, Clone)]
 pub struct CommitGroup {
-    /// The encoded commit group, padded to the block size.
+    /// The bytes of this journal write as stored on disk, padded to the block size.
     pub bytes: Bytes,
-    /// The commit group's CRC, which the next group's header repeats.
+    /// The CRC of this journal write. The next write's header repeats it, which chains the writes together.
     pub crc: u32,
-    /// The commit group's position in the journal's sequence.
+    /// This write's place in the sequence of journal writes.
     pub position: CommitGroupPosition,
-    /// The commit group's entries, in append order.
+    /// The entries in this journal write, in append order.
     pub entries: Vec<Entry>,
     /// A copy of the preceding journal write's entries. If that write is corrupt, recovery learns from this copy what
     /// it held.
     pub previous: Vec<Entry>,
 }
 
-/// The reason that bytes could not be parsed as a commit group.
+/// The reason that bytes read from a journal file are not a valid journal write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CommitGroupError {
-    /// The bytes are zeros or were left by an earlier use of the file.
+    /// No current write starts here. The bytes are zeros, or old data from before the journal file was reused.
     Stale,
-    /// A header is present, but the commit group is inconsistent or fails its checksum.
+    /// The journal write has a header, but is inconsistent or fails its checksum.
     Corrupt,
 }
 
 impl CommitGroup {
-    /// Iterates over the entries with their payloads, which share the commit group's buffer.
+    /// Iterates over the entries of this journal write with their payloads, without copying the payloads.
     pub(crate) fn payloads(&self) -> impl Iterator<Item = (&Entry, Bytes)> {
         let mut at = HEADER_BYTES;
         self.entries.iter().map(move |entry| {
@@ -330,16 +334,18 @@ impl CommitGroup {
         })
     }
 
-    /// Parses the commit group at the start of `bytes`. Fails unless it was written during the use of the journal file
-    /// that `lineage` identifies.
+    /// Parses the journal write at the start of `bytes`, rejecting stale data. Journal files are reused, so the write
+    /// must carry `lineage`, the id of the file's current use.
     #[cfg(test)]
     pub(crate) fn parse(bytes: &Bytes, lineage: Lineage) -> Result<CommitGroup, CommitGroupError> {
         let group = CommitGroup::parse_any(bytes)?;
         if group.position.lineage == lineage { Ok(group) } else { Err(CommitGroupError::Stale) }
     }
 
-    /// Parses the commit group at the start of `bytes`, even if an earlier use of the recycled journal file left it
-    /// there. Needed when the file header, which identifies the current use, is lost.
+    /// Parses the journal write at the start of `bytes`, without checking whether it is stale.
+    ///
+    /// Journal files are reused, and the file header is needed to tell current writes from old ones. This function
+    /// works even if that header is lost.
     pub(crate) fn parse_any(bytes: &Bytes) -> Result<CommitGroup, CommitGroupError> {
         let header = Header::parse(bytes).ok_or(CommitGroupError::Stale)?;
         let total = header.total as usize;
@@ -366,8 +372,11 @@ impl CommitGroup {
         Ok(CommitGroup { bytes, crc: header.crc, position: header.position, entries, previous })
     }
 
-    /// Returns the size declared by the commit group header at the start of `bytes`. Returns `None` if the header is
-    /// missing or inconsistent, or is from a different use of the journal file than the given `lineage`.
+    /// Returns the size of the journal write at the start of `bytes`, according to its header. Returns `None` if the
+    /// header is missing or inconsistent.
+    ///
+    /// Journal files are reused, and `lineage` identifies one use. If it is given, a write from any other use also
+    /// yields `None`.
     pub(crate) fn declared_size(bytes: &[u8], lineage: Option<Lineage>) -> Option<usize> {
         let header = Header::parse(bytes).filter(|header| lineage.is_none_or(|own| own == header.position.lineage))?;
         (header.directory_end() == header.total as usize).then_some(header.total as usize)
@@ -392,8 +401,11 @@ impl CommitGroup {
         directory.iter().map(payload).collect()
     }
 
-    /// Returns the size declared by the commit group header at the start of `bytes`, even if the group is incomplete or
-    /// inconsistent. Returns `None` unless the header is from the use of the journal file that `lineage` identifies.
+    /// Returns the size of the journal write at the start of `bytes` according to its header, even if the write is
+    /// incomplete or inconsistent.
+    ///
+    /// Journal files are reused, and `lineage` identifies one use. Returns `None` if the header is missing or from any
+    /// other use.
     pub(crate) fn declared_size_unchecked(bytes: &[u8], lineage: Lineage) -> Option<usize> {
         Header::parse(bytes).filter(|header| header.position.lineage == lineage).map(|header| header.total as usize)
     }
@@ -442,32 +454,36 @@ impl Header {
 /// write before this file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileHeader {
-    /// Identifies the current use of this file. A write with a different value is left over from before the file was
-    /// recycled.
+    /// Identifies the current use of this journal file. Files are reused without being erased, so a write that carries
+    /// a different value is stale.
     pub lineage: Lineage,
-    /// Sequence number of the last commit group before this file. Later groups in an older file were never
-    /// acknowledged.
+    /// Sequence number of the last journal write before this file. If an older file holds writes with higher numbers,
+    /// they were never acknowledged.
     pub last_sequence: u64,
-    /// The CRC of commit group `last_sequence`.
+    /// The CRC of the last journal write before this file, which is numbered `last_sequence`.
     pub last_crc: u32,
-    /// All commit groups up to this sequence number were durable when the file was started.
+    /// The sequence number up to which all journal writes were durable when this file came into use.
     pub synced_up_to: u64,
-    /// The file's expected length and whether a next file exists; the default if the header omits them.
+    /// This journal file's expected length, and whether another file follows it. Zero and false if the header on disk
+    /// omits these fields.
     pub span: FileSpan,
 }
 
-/// Header fields that let recovery detect a shortened or missing last journal file. They follow the header's checksum
-/// and have their own, so older builds ignore them.
+/// A journal file's length, and whether another file follows it. With these, recovery detects that the last file was
+/// shortened or is missing.
+///
+/// The fields are stored after the file header's checksum and have their own checksum, so older builds ignore them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FileSpan {
     /// The file's length, in bytes.
     pub bytes: u64,
-    /// True once the next journal file has been durably started. Set only in the second copy of the header.
+    /// True once the header of the next journal file is durable. A file stores its header twice, and this flag is set
+    /// only in the second copy.
     pub has_next_file: bool,
 }
 
 impl FileHeader {
-    /// Encodes two copies of the header, one block each.
+    /// Encodes the journal file's header twice for redundancy, in one disk block per copy.
     pub(crate) fn encode(&self) -> Bytes {
         let block = self.encode_copy();
         let mut both = Buffer::with_capacity(2 * BLOCK);
@@ -476,8 +492,10 @@ impl FileHeader {
         both.freeze()
     }
 
-    /// Returns the position and bytes of the write that sets `has_next_file`. It replaces only the second copy, so a
-    /// torn write leaves the first intact.
+    /// Returns the file position and bytes to write in order to record that another journal file follows this one
+    /// (`has_next_file`).
+    ///
+    /// The header is stored twice. Only the second copy is replaced, so a torn write leaves the first intact.
     pub(super) fn encode_has_next_file(&self) -> (u64, Bytes) {
         let followed = FileHeader { span: FileSpan { has_next_file: true, ..self.span }, ..*self };
         (BLOCK as u64, Buffer::copy_of(&followed.encode_copy()).freeze())
@@ -537,7 +555,8 @@ impl FileHeader {
 }
 
 impl FileSpan {
-    /// Parses and verifies the header's file length and next-file flag. Their CRC is seeded with `header_crc`.
+    /// Parses the part of a journal file header that holds the file's length and whether another file follows. Returns
+    /// `None` if that part is missing or fails its own CRC, which is seeded with `header_crc`.
     fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
         let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
         let is_intact = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();

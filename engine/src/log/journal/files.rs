@@ -3,12 +3,12 @@
 //! Each file is zero-filled once, so later flushes do not update file system metadata. A failed creation is cleaned up
 //! and retried while appends wait.
 //!
-//! A batch larger than half a file is written as its own commit group to a *large file*, created on demand. Only one
-//! large file holds new data at a time, except during startup recovery.
+//! A batch larger than half a file is written by itself to a *large file*, created on demand. Only one large file holds
+//! new data at a time, except during startup recovery.
 //!
-//! Files are recycled oldest first, so housekeeping *copies forward* batches that cannot be drained into newer files.
-//! These copies have reserved files beyond the normal limit: ordinary files as set by [`Journal::reserve_for_copies`],
-//! and a large file whenever one is needed.
+//! Files are recycled oldest first, so batches that cannot be written to their segment would block all recycling. A
+//! background task therefore copies them into newer files. Extra files beyond the normal limit are reserved for these
+//! copies: ordinary files as set by [`Journal::reserve_for_copies`], and a large file whenever one is needed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,7 +21,8 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Class, File, OpenMode};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, max_ordinary_batch_bytes};
 
-/// The purpose of a journal append, which decides whether it may use reserved files.
+/// Whether a journal append holds new data, or batches copied out of an old journal file to free it. Some spare journal
+/// files are reserved for such copies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AppendPurpose {
     /// A regular append of new data.
@@ -31,11 +32,13 @@ pub(super) enum AppendPurpose {
     CopyForward,
 }
 
-/// A journal file that is no longer written to and has not been released yet.
+/// A filled journal file that cannot be reused yet, because its contents may still be needed.
 pub(super) struct FullFile {
     pub sequence: u64,
-    /// The open file. `None` if startup recovery needed it in excess of the limit on journal files: such a file is
-    /// closed instead of reused, and the next startup removes it.
+    /// The open journal file, or `None` if it was closed because it will not be reused.
+    ///
+    /// Startup recovery may create more journal files than the limit allows. The extra files are closed, and the next
+    /// startup removes them.
     pub file: Option<File>,
     /// Set if the file is dedicated to one batch that is too large for an ordinary journal file.
     pub large: Option<LargeUse>,
@@ -45,15 +48,17 @@ pub(super) struct FullFile {
 #[derive(Clone, Copy)]
 pub(super) struct LargeUse {
     pub bytes: u64,
-    /// True if the file holds batches copied from an older journal file instead of new data.
+    /// False if this journal file holds new data. True if it holds batches that were copied out of an older file so
+    /// that the older file could be reused.
     pub holds_copy: bool,
 }
 
 /// The kind of journal file that must be created next.
 enum NeededFile {
-    /// A file of the configured size.
+    /// A journal file of the configured standard size.
     Ordinary,
-    /// A file of this many bytes, dedicated to one oversized batch. The size may equal the ordinary file size.
+    /// A journal file of this many bytes, dedicated to one batch that exceeds half the standard file size. The file
+    /// itself may happen to have the standard size.
     Large(u64),
 }
 
@@ -65,28 +70,34 @@ pub(super) struct LargeFile {
 
 /// All files of a journal except the one being written.
 pub(super) struct FilePool {
-    /// Filled files whose commit groups may still be needed, oldest first.
+    /// Filled journal files that cannot be reused yet because their contents may still be needed, oldest first.
     pub full: VecDeque<FullFile>,
     /// Zero-filled or recycled files of the configured size that are ready for use.
     pub free: Vec<File>,
-    /// The number of journal files, including the current one but excluding those for oversized batches.
+    /// The number of journal files, including the one being written. Files dedicated to a single oversized batch are
+    /// not counted.
     pub count: usize,
-    /// The number of ordinary files created since startup, including one being created.
+    /// The number of standard-size journal files created since startup, including any creation in progress.
     pub created: usize,
     /// The number of free files that new data may not use. They are kept for copying batches out of old journal files,
     /// so that those can be reused.
     pub reserved_for_copies: usize,
     /// Unused files for batches that are too large for an ordinary journal file.
     pub free_large: Vec<LargeFile>,
-    /// The largest file size that an oversized batch has requested since such a file was last prepared, in bytes,
-    /// indexed by `AppendPurpose`.
+    /// The size in bytes of the journal file to prepare for oversized batches, indexed by `AppendPurpose`.
+    ///
+    /// Such a batch needs a file of its own. This is the largest size requested since one was last prepared.
     pub wanted: [u64; 2],
-    /// The number of tasks waiting to append an oversized batch, indexed by `AppendPurpose`. Such a batch needs a
-    /// journal write to itself, so other appends would starve it. They are therefore held back once its dedicated file
-    /// is ready.
+    /// The number of tasks waiting to append a batch so large that it needs its own journal file, indexed by
+    /// `AppendPurpose`.
+    ///
+    /// The batch cannot share a journal write, so a steady stream of small appends could starve it. Small appends are
+    /// therefore held back once the batch's file is ready.
     pub large_waiting: [usize; 2],
-    /// True during startup recovery, when the pool may exceed [`JOURNAL_FILES`]. The previous run may have had more
-    /// cores, and so more journal data, and no file can be freed yet by writing its batches to segments.
+    /// True while the limit of [`JOURNAL_FILES`] files is suspended, during startup recovery.
+    ///
+    /// Recovery copies data from the previous run's journals, one per core. If that run had more cores, the data may
+    /// not fit within the limit. No file can be freed yet by writing its batches to segments.
     pub unbounded: bool,
     /// The error of the last attempt to create a file, if that attempt failed.
     pub create_error: Option<(io::ErrorKind, String)>,
@@ -116,7 +127,8 @@ impl FilePool {
         JOURNAL_FILES + 2 * self.reserved_for_copies
     }
 
-    /// Returns the index in `free_large` of the smallest file that can hold a write of `size` bytes.
+    /// Finds the smallest unused journal file in `free_large` that can hold a write of `size` bytes. Returns its index,
+    /// or `None` if no file is large enough.
     pub(super) fn large_for(&self, size: usize) -> Option<usize> {
         let fit = |large: &LargeFile| large.bytes >= FILE_GROUPS_START + size as u64;
         let fitting = self.free_large.iter().enumerate().filter(|(_, large)| fit(large));
@@ -125,8 +137,10 @@ impl FilePool {
 }
 
 impl JournalState {
-    /// Returns true if an oversized batch may take a dedicated journal file now. After startup, only one such file may
-    /// hold new data at a time.
+    /// Returns true if a batch that needs a journal file of its own may take one now.
+    ///
+    /// Only one such file may hold new data at a time. The limit does not apply during startup, or to batches copied
+    /// from an older journal file.
     pub(super) fn may_take_large(&self, purpose: AppendPurpose) -> bool {
         let current = self.current.iter().map(|current| current.large);
         let in_use = self.files.full.iter().map(|full| full.large).chain(current);
@@ -148,8 +162,8 @@ impl Journal {
         }
     }
 
-    /// Releases the disk space of free files beyond the limit by truncating them. The next startup removes the empty
-    /// files.
+    /// Frees disk space when the journal has more files than its limit, by truncating surplus unused files to zero
+    /// length. The next startup removes the empty files.
     fn truncate_surplus_files(&self) {
         let files = &mut self.state.borrow_mut().files;
         let surplus =
@@ -182,13 +196,14 @@ impl Journal {
         }
     }
 
-    /// Returns true if a journal file dedicated to an oversized batch of new data is waiting for a checkpoint to
-    /// release it. Other oversized batches may be blocked until then.
+    /// Returns true if a journal file dedicated to one oversized new batch is waiting for a checkpoint to free it. Only
+    /// one such file may be in use at a time, so other oversized batches may be blocked until then.
     pub(crate) fn has_full_large_file(&self) -> bool {
         self.state.borrow().files.full.iter().any(|full| full.large.is_some_and(|large| !large.holds_copy))
     }
 
-    /// Returns the number of full files plus the current one. The normal limit is [`JOURNAL_FILES`].
+    /// Returns the number of journal files in use: the one being written, plus filled ones that cannot be reused yet.
+    /// The normal limit is [`JOURNAL_FILES`].
     pub(crate) fn files_in_use(&self) -> usize {
         self.state.borrow().files.full.len() + 1
     }
@@ -212,13 +227,14 @@ impl Journal {
         self.work_notify.notify();
     }
 
-    /// Returns the total size of the ordinary files that the journal may still create, in bytes.
+    /// Returns the bytes by which the journal may still grow before it reaches its file limit. Files dedicated to a
+    /// single oversized batch are not counted.
     pub(crate) fn remaining_growth_bytes(&self) -> u64 {
         let count = self.state.borrow().files.count;
         JOURNAL_FILES.saturating_sub(count) as u64 * self.config.file_bytes
     }
 
-    /// Returns the number of ordinary files created since startup, including one being created.
+    /// Returns the number of standard-size journal files created since startup, including any creation in progress.
     pub(crate) fn files_created(&self) -> usize {
         self.state.borrow().files.created
     }
@@ -228,8 +244,10 @@ impl Journal {
         self.state.borrow_mut().files.unbounded = false;
     }
 
-    /// Adds reusable files from an earlier run, or from a journal whose core no longer exists. Files beyond the limit
-    /// are left for the next startup to remove.
+    /// Gives this journal existing files to reuse. They come from an earlier run, or from the journal of a core that no
+    /// longer exists.
+    ///
+    /// Files that would exceed the journal's file limit are not added, and the next startup removes them.
     pub(crate) fn add_free(&self, mut files: Vec<File>) {
         let mut state = self.state.borrow_mut();
         files.truncate(JOURNAL_FILES.saturating_sub(state.files.count));
@@ -281,7 +299,7 @@ impl Journal {
         (wanted > 0 && is_missing).then_some(NeededFile::Large(wanted))
     }
 
-    /// Creates an ordinary file and adds it to the free list.
+    /// Creates a standard-size journal file and adds it to the files that are ready for use.
     pub(super) async fn prepare_file(&self) -> io::Result<()> {
         self.state.borrow_mut().files.created += 1;
         let created = self.create_file(self.config.file_bytes).await;

@@ -1,8 +1,8 @@
-//! A shard's write-ahead journal, with group commit across all its partitions.
+//! A core's write-ahead journal, with group commit across all its partitions.
 //!
-//! Appends are added to the open commit group. Up to `GROUPS_IN_FLIGHT` groups are written concurrently, each with
-//! its own flush (`RWF_DSYNC`). Files are zero-filled in advance, so a flush does not update file system metadata. The
-//! journal does not interpret its entries.
+//! Appends are collected into a *commit group*, which is written to disk in one write. Up to `GROUPS_IN_FLIGHT` groups
+//! are written concurrently, each with its own flush (`RWF_DSYNC`). Files are zero-filled in advance, so a flush does
+//! not update file system metadata. The journal does not interpret its entries.
 //!
 //! Invariant: [`Journal::next_durable`] returns a commit group only after its write, the writes of all earlier groups,
 //! and the writes of their files' headers have completed.
@@ -10,8 +10,8 @@
 //! A write that fails because memory is exhausted is retried until it succeeds, and later groups wait for it. Any other
 //! write error is fatal: nothing more becomes durable, and [`DiskFailure`] tells the core to shut down.
 //!
-//! A file counts as started once its header is durable and the previous file's header then records that it exists.
-//! Recovery can thereby detect that the newest file is missing.
+//! Starting a new file takes two steps: its header is made durable, then the previous file's header records that the
+//! new file exists. Recovery can thereby detect that the newest file is missing.
 
 pub mod commit_group;
 mod files;
@@ -36,8 +36,10 @@ use commit_group::{
     Lineage,
 };
 
-/// Bytes of the last available journal file that record batches may not use. On a full disk, space can be freed only by
-/// advancing log start offsets, and that requires journal entries.
+/// Bytes of journal space reserved for entries that advance a log start offset. Record batches must leave this much
+/// unused in the last available journal file.
+///
+/// On a full disk, advancing log start offsets is the only way to free space.
 const LOG_START_RESERVE_BYTES: u64 = 4 * BLOCK as u64;
 
 /// A shared flag for a fatal disk error. Once it is set, nothing more is acknowledged. The process exits, and the next
@@ -76,17 +78,17 @@ pub struct JournalConfig {
     pub file_bytes: u64,
 }
 
-/// The position at which a journal resumes writing: after the last write (commit group) that recovery accepted.
+/// The position at which a journal resumes writing after a restart: just after the last write that recovery accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct JournalStart {
-    /// The journal's random id. Each startup generates a new one, so data from a startup that never reached its first
-    /// checkpoint is ignored.
+    /// The journal's random id, generated at each startup. It lets recovery recognize and ignore data written by a
+    /// startup that never reached its first checkpoint.
     pub journal: [u8; 16],
     /// Sequence number of the first file to be written.
     pub file_sequence: u64,
-    /// Sequence number of the last recovered commit group; 0 if there is none.
+    /// Sequence number of the last journal write that recovery accepted; 0 if there is none.
     pub last_sequence: u64,
-    /// The CRC of commit group `last_sequence`.
+    /// The CRC of the last journal write that recovery accepted, which is numbered `last_sequence`.
     pub last_crc: u32,
 }
 
@@ -100,12 +102,12 @@ impl JournalStart {
     }
 }
 
-/// One journal write (commit group) that has reached stable storage, with the journal file that holds it.
+/// A journal write that has reached stable storage, and the number of the journal file that holds it.
 pub struct DurableGroup {
-    /// The commit group, including its entries and payloads.
+    /// The contents of the journal write, including its entries and their payloads.
     pub group: CommitGroup,
-    /// Sequence number of the journal file that holds the commit group. The file must not be reused while the group is
-    /// needed.
+    /// Sequence number of the journal file that holds this write. The file must not be reused while the write's data is
+    /// still needed.
     pub file_sequence: u64,
 }
 
@@ -113,7 +115,7 @@ struct CurrentFile {
     file: File,
     header: FileHeader,
     position: u64,
-    /// The byte position that commit groups in this file must not exceed.
+    /// The byte position at which the usable space of this journal file ends.
     end: u64,
     large: Option<LargeUse>,
 }
@@ -128,9 +130,9 @@ struct FileSwitch {
 }
 
 struct InFlightWrite {
-    /// The commit group being written, or `None` for a file header write.
+    /// The group of journal entries being written, or `None` if this write is for a file header.
     group: Option<CommitGroup>,
-    /// When the commit group received its first entry.
+    /// When the first entry was added to this journal write. Flush latency is measured from this time.
     opened: Instant,
     done: bool,
 }
@@ -139,24 +141,25 @@ struct JournalState {
     start: JournalStart,
     current: Option<CurrentFile>,
     files: FilePool,
-    /// True if the next journal write holds batches copied from an older journal file, and they are so large that they
-    /// need a dedicated file.
+    /// True if the journal write being assembled is an oversized copy, which needs a journal file of its own. A copy
+    /// holds batches taken from an older journal file so that the older file can be reused.
     open_is_copy: bool,
     open: CommitGroupBuilder,
     /// When the first entry was added to the journal write that is being assembled.
     opened: Instant,
-    /// The wall clock time at `opened`, in seconds since the Unix epoch.
+    /// When the journal write being assembled got its first entry, in seconds since the Unix epoch. The wall clock
+    /// equivalent of `opened`.
     opened_s: u32,
     last_sequence: u64,
-    /// Total size of all commit groups written since startup, in bytes.
+    /// Total bytes written to the journal since startup, excluding file headers.
     written_bytes: u64,
     last_crc: u32,
     last_entries: Vec<Entry>,
     synced_up_to: u64,
     sealed: bool,
     in_flight: VecDeque<InFlightWrite>,
-    /// The number of the first write in `in_flight`. All writes are numbered consecutively; the code calls these
-    /// numbers tickets.
+    /// The number of the oldest write in `in_flight`. Each disk write of the journal gets a consecutive number, its
+    /// ticket, by which its completion is reported.
     first_in_flight: u64,
     durable: VecDeque<DurableGroup>,
 }
@@ -177,7 +180,8 @@ pub struct Journal {
     io: Io,
     config: Rc<JournalConfig>,
     state: Rc<RefCell<JournalState>>,
-    /// Notified when a commit group becomes durable or has been applied.
+    /// Notified when a journal write becomes durable, and again when its entries have been applied to the partition
+    /// logs.
     durable_notify: Notify,
     /// Notified when there may be data to write or capacity to append.
     work_notify: Notify,
@@ -185,8 +189,10 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Creates an empty journal. `reusable` holds unused files in its directory that are already written to the
-    /// configured size. `next_name` is the number of the next file to create.
+    /// Creates an empty journal.
+    ///
+    /// `reusable` holds unused journal files that it may overwrite. They must be in its directory and already filled to
+    /// the configured size. `next_name` is the number in the name of the next file to create.
     pub fn new(
         io: Io,
         config: JournalConfig,
@@ -223,9 +229,13 @@ impl Journal {
         }
     }
 
-    /// Opens the journal for appends. Durably writes the first file's header, which permanently invalidates anything
-    /// that older files hold after the last recovered write. Then spawns the tasks that write appends, mark the end of
-    /// an idle journal and create files in advance.
+    /// Opens the journal for appends.
+    ///
+    /// Durably writes the first file's header, which names the last write that recovery accepted. Any later data in
+    /// older files is invalid from then on.
+    ///
+    /// Then spawns three tasks. One writes the appends, and one creates files in advance. The third adds an empty write
+    /// when the journal goes idle, as proof that the previous write completed.
     pub async fn start(&self) -> io::Result<()> {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
@@ -250,8 +260,8 @@ impl Journal {
         self.has_capacity_for(AppendPurpose::NewData, len, reserved_in_last)
     }
 
-    /// Like [`Journal::has_capacity`], but if the write being assembled is full, waits until it has been submitted
-    /// before deciding.
+    /// Returns true if an entry of `len` bytes can be appended, like [`Journal::has_capacity`]. Entries are collected
+    /// into writes of limited size. If the current write is full, first waits until it has been submitted.
     pub(crate) async fn has_capacity_soon(&self, len: usize) -> bool {
         let found = || {
             let has_capacity = self.has_capacity(len);
@@ -260,13 +270,13 @@ impl Journal {
         self.work_notify.wait_until(found).await
     }
 
-    /// Returns true if another entry of `len` bytes does not fit into the journal write (commit group) being assembled.
+    /// Returns true if another entry of `len` bytes does not fit into the journal write being assembled.
     fn is_group_full(&self, state: &JournalState, len: usize) -> bool {
         !state.open.is_empty() && state.size_with(len) > self.max_group_bytes()
     }
 
-    /// Returns true if an entry of `len` bytes fits while leaving `reserved_in_last` bytes unused in the last available
-    /// file.
+    /// Returns true if an entry of `len` bytes can be appended to the journal now. If no spare journal file is
+    /// available, the entry must leave `reserved_in_last` bytes free in the current file.
     fn has_capacity_for(&self, purpose: AppendPurpose, len: usize, reserved_in_last: u64) -> bool {
         let state = self.state.borrow();
         if self.failure.is_set() {
@@ -306,8 +316,10 @@ impl Journal {
         len > max_ordinary_batch_bytes(self.config.file_bytes)
     }
 
-    /// Returns the maximum size of a journal write (commit group) with several entries. Each write repeats the previous
-    /// write's entry list, and this limit leaves space for that copy even in the smallest files.
+    /// Returns the maximum size in bytes of a journal write that combines several entries.
+    ///
+    /// Each write also stores a copy of the previous write's entry list. The limit leaves space for that copy even in
+    /// the smallest journal files.
     fn max_group_bytes(&self) -> usize {
         COMMIT_GROUP_BYTES.min(max_ordinary_batch_bytes(self.config.file_bytes))
     }
@@ -349,7 +361,7 @@ impl Journal {
         self.work_notify.notify();
     }
 
-    /// Waits for and returns the next durable commit group, in sequence order.
+    /// Waits for the next journal write to become durable and returns it. Writes are returned in sequence order.
     pub async fn next_durable(&self) -> DurableGroup {
         self.durable_notify.wait_until(|| self.state.borrow_mut().durable.pop_front()).await
     }
@@ -378,7 +390,8 @@ impl Journal {
         futures_lite::future::or(self.wait_until_flushed(), failed).await;
     }
 
-    /// Waits until `condition` is true, rechecking it each time a durable commit group has been applied.
+    /// Waits until `condition` is true. Rechecks it each time a durable journal write has been applied to the partition
+    /// logs.
     pub(crate) async fn wait_until(&self, mut condition: impl FnMut() -> bool) {
         self.durable_notify.wait_until(|| condition().then_some(())).await;
     }
@@ -394,13 +407,13 @@ impl Journal {
         files.all(File::is_linked)
     }
 
-    /// Returns the sequence number of the last commit group submitted for writing.
+    /// Returns the sequence number of the last journal write submitted to the disk.
     pub(crate) fn last_sequence(&self) -> u64 {
         self.state.borrow().last_sequence
     }
 
-    /// Wakes the tasks that wait for durability. The consumer of [`Journal::next_durable`] calls this after applying
-    /// each commit group.
+    /// Wakes the tasks that wait for their appends to become durable. Call this after applying each write from
+    /// [`Journal::next_durable`] to the partition logs.
     pub fn notify_applied(&self) {
         self.durable_notify.notify();
     }
@@ -417,18 +430,21 @@ impl Journal {
         self.state.borrow().start.journal
     }
 
-    /// Returns the size of an ordinary journal file, in bytes.
+    /// Returns the configured size of a journal file, in bytes.
     pub(crate) fn file_bytes(&self) -> u64 {
         self.config.file_bytes
     }
 
-    /// Returns the total bytes of commit groups written since startup.
+    /// Returns the total bytes written to the journal since startup, excluding file headers.
     pub(crate) fn written_bytes(&self) -> u64 {
         self.state.borrow().written_bytes
     }
 
-    /// Returns the sequence number of the oldest journal file with a write that `next_durable` has not returned yet.
-    /// The file must be kept, although no partition log refers to that write yet.
+    /// Returns the sequence number of the oldest journal file that holds an unapplied write, or `None` if there is
+    /// none.
+    ///
+    /// A write is unapplied until `next_durable` returns it. No partition log refers to it before that, but its file
+    /// must not be reused.
     pub(crate) fn oldest_unapplied_file(&self) -> Option<u64> {
         let state = self.state.borrow();
         let in_flight = state.in_flight.iter().filter_map(|written| written.group.as_ref());
@@ -452,7 +468,7 @@ impl Journal {
         !state.open.is_empty() && state.in_flight.len() < GROUPS_IN_FLIGHT && !self.failure.is_set()
     }
 
-    /// Starts writing the entries collected so far as one commit group, switching to a new file first if necessary.
+    /// Submits the entries collected so far as one disk write, switching to a new journal file first if necessary.
     pub(super) fn write_group(&self) {
         let size = {
             let state = self.state.borrow();
@@ -637,8 +653,8 @@ impl Journal {
         self.work_notify.notify();
     }
 
-    /// Records flush metrics for a completed journal write. The empty writes that mark the end of an idle journal are
-    /// excluded, because no request waits for them.
+    /// Records flush metrics for a completed journal write. Writes without entries are excluded, because no request
+    /// waits for them. An idle journal makes such a write only to prove that the previous one completed.
     fn count_durable(&self, group: &CommitGroup, opened: Instant) {
         if !group.entries.is_empty() {
             self.io.stats().stages.flush.record(self.io.now().since(opened));
@@ -646,9 +662,10 @@ impl Journal {
         }
     }
 
-    /// Appends one empty write (a seal) after the journal has been idle for `SEAL_AFTER`. The seal proves that the
-    /// write before it completed. If that write later fails its checksum, recovery reports corruption instead of
-    /// discarding it as interrupted by a crash.
+    /// Background task that adds one empty write whenever the journal has been idle for `SEAL_AFTER`.
+    ///
+    /// The empty write proves that the last real write completed. If the real write later fails its checksum, recovery
+    /// reports corruption instead of discarding it as interrupted by a crash.
     async fn seal_when_idle(&self) {
         loop {
             self.work_notify.wait_until(|| (!self.state.borrow().sealed).then_some(())).await;

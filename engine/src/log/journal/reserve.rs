@@ -1,11 +1,12 @@
 //! Disk space reserved for the next startup.
 //!
-//! Recovery rewrites undrained records into new journal files before it can release the old ones. On a full disk that
-//! would fail, and the broker could not even start in order to delete a topic. A preallocated file next to the journal
-//! therefore holds the space that recovery needs. A startup that finds less than that free removes the file first and
-//! recreates it afterwards. Empty files reserve inodes in the same way.
+//! Recovery must copy the records that are not yet in segments into new journal files before it can release the old
+//! ones. On a full disk that would fail, and the broker could not even start in order to delete a topic.
 //!
-//! Invariant: while the reserve is incomplete, only operations that free disk space may allocate any.
+//! A preallocated file next to the journal therefore holds the space that recovery needs. If free space is short,
+//! startup removes that file before recovery and recreates it afterwards. Empty files reserve inodes in the same way.
+//!
+//! Invariant: while less than the full amount is reserved, only operations that free disk space may allocate any.
 
 use std::cell::Cell;
 use std::io;
@@ -16,14 +17,17 @@ use crate::io::{Io, OpenMode};
 use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 
 const NAME: &str = "reserve";
-/// The number of empty files kept to reserve inodes: one per journal file, plus a few for checkpoints.
+/// The number of empty files kept so that the next startup can free inodes by deleting them: one per journal file, plus
+/// a few for checkpoints.
 const EMPTY_FILES: usize = JOURNAL_FILES + 4;
 /// The granularity of the disk space set aside for the next startup, in bytes. One extra unit is set aside, so that the
 /// checkpoint files can grow by a few blocks even on a full disk.
 const UNIT_BYTES: u64 = 1 << 20;
 
-/// Returns the disk space that startup needs before it can free any: new journal files for the `undrained` bytes that
-/// are not in segments yet, and both copies of the checkpoint.
+/// Returns the bytes of free disk space that startup recovery needs.
+///
+/// `undrained` is the size of the batches that are only in the journal. Before recovery can free any space, it copies
+/// them to new journal files and writes two copies of a checkpoint.
 pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
     let files = undrained.div_ceil(file_bytes) + 2;
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
@@ -35,9 +39,11 @@ pub(crate) struct StartupReserve {
     io: Io,
     dir: PathBuf,
     bytes: u64,
-    /// Additional bytes reserved for checkpoints that need more than [`CHECKPOINT_RESERVE_BYTES`].
+    /// Extra bytes of disk space to set aside for the next startup, if the checkpoint that it writes needs more than
+    /// [`CHECKPOINT_RESERVE_BYTES`].
     large_checkpoint: Cell<u64>,
-    /// True if `large_checkpoint` has grown since disk space was last set aside, so more must be allocated.
+    /// True if more disk space must be set aside for the next startup, because the allowance for its checkpoint
+    /// (`large_checkpoint`) has grown.
     needs_growth: Cell<bool>,
     /// Bytes currently allocated to the placeholder file that holds disk space for the next startup.
     held: Cell<u64>,
@@ -57,8 +63,10 @@ impl StartupReserve {
         }
     }
 
-    /// Like `new`, but also restores the extra space that the previous run set aside for large checkpoints, inferred
-    /// from the size of its placeholder file.
+    /// Like `new`, but takes over the amount of disk space that the previous run set aside for startup, if that is
+    /// larger.
+    ///
+    /// The amount is the size of the existing placeholder file. Any excess counts as extra space for large checkpoints.
     pub(crate) async fn from_existing(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
         let reserve = StartupReserve::new(io, dir, bytes);
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
@@ -69,8 +77,8 @@ impl StartupReserve {
         reserve
     }
 
-    /// Adjusts the disk space to set aside for the next startup, given that a full checkpoint now takes `bytes`. Allows
-    /// for two copies of a checkpoint that is 50% larger.
+    /// Updates how much disk space to set aside for the checkpoint that the next startup writes. `bytes` is the current
+    /// size of a full checkpoint. The amount allows for 50% growth, and for the checkpoint being stored twice.
     pub(crate) fn expect_checkpoint(&self, bytes: u64) {
         let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(UNIT_BYTES);
         if more > self.large_checkpoint.replace(more) {
@@ -99,8 +107,8 @@ impl StartupReserve {
         (0..EMPTY_FILES).map(|number| self.dir.join(format!("{NAME}.{number}")))
     }
 
-    /// Frees the disk space that the previous run set aside for this startup, unless all `cores` can recover without
-    /// it.
+    /// Frees the disk space that the previous run set aside for this startup, if the disk is otherwise too full for
+    /// recovery. `cores` is the number of cores that must recover.
     pub(crate) async fn release_if_needed(&self, cores: usize) -> io::Result<()> {
         if !self.is_scarce(cores).await? {
             return Ok(());
@@ -160,9 +168,11 @@ impl StartupReserve {
         }
     }
 
-    /// Frees part of the space set aside for the next startup, so that a checkpoint can be written on a full disk. The
-    /// checkpoint in turn allows old segments to be deleted. Returns false if the space was not fully set aside or is
-    /// already lent. The next [`StartupReserve::replenish`] reclaims it.
+    /// Frees part of the disk space set aside for the next startup, so that a checkpoint can be written on a full disk.
+    /// The checkpoint in turn allows old segments to be deleted. The next [`StartupReserve::replenish`] takes the space
+    /// back.
+    ///
+    /// Returns false if less than the full amount is set aside, for example after an earlier call.
     ///
     /// # Errors
     /// If the placeholder file cannot be truncated.
@@ -182,8 +192,8 @@ impl StartupReserve {
         Ok(true)
     }
 
-    /// Creates the empty files that reserve inodes. They are not synced: if a power failure loses them, their inodes
-    /// are free anyway.
+    /// Creates empty files that the next startup can delete if it needs free inodes. They are not synced: if a power
+    /// failure loses them, their inodes are free anyway.
     pub(crate) async fn reserve_inodes(&self) {
         for path in self.empty_files() {
             if let Err(error) = self.io.open(&path, OpenMode::Create).await {

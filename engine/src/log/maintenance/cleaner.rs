@@ -1,6 +1,6 @@
 //! Log compaction: keeps the latest record of each key, at its original offset.
 //!
-//! Follows Kafka's rules (Cleaner.java, KIP-534) and works on whole sealed segments below the last stable offset. A
+//! Follows Kafka's rules (Cleaner.java, KIP-534) and works on whole rolled segments below the last stable offset. A
 //! pass builds an offset map (key to latest offset) of the dirty part of the log, as far as memory allows. It then
 //! rewrites the segments up to that point without the superseded records.
 //!
@@ -12,8 +12,8 @@
 //! Crash safety: the new segment and its directory entry are flushed, the segment replaces the old ones in the log's
 //! state, a checkpoint records that, and only then are the old files deleted.
 //!
-//! The offset bounds that let each replica compact independently are always maintained (rules K1 to K3, K8 and K9 of
-//! the `compaction` model).
+//! Every log records how far it has been compacted, so that each replica can compact independently.
+//! `engine/model/src/compaction.rs` specifies this in rules K1 to K3, K8 and K9.
 
 mod keys;
 mod throttle;
@@ -46,8 +46,8 @@ pub(crate) use throttle::ThrottleInputs;
 /// The work selected for one compaction pass over a log.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct CompactionPlan {
-    /// The fraction of the bytes in `segments` that is dirty, from 0 to 1. The log with the highest ratio is compacted
-    /// first.
+    /// The fraction of the bytes in `segments` that has not been compacted yet, from 0 to 1. The log with the highest
+    /// ratio is compacted first.
     pub dirty_ratio: f64,
     /// The segments that the pass may rewrite.
     segments: Vec<Segment>,
@@ -62,8 +62,9 @@ impl Log {
         self.is_deleted() || !self.is_compacted() || self.is_running(Activity::Reset)
     }
 
-    /// Returns true if corruption or an oversized batch prevents part of the log from being compacted. Compaction stops
-    /// at the first corrupt offset (rule K8 of the `compaction` model).
+    /// Returns true if part of the log cannot be compacted, because of corruption or a batch too large to decompress.
+    ///
+    /// Compaction stops at the first corrupt offset, as specified by rule K8 in `engine/model/src/compaction.rs`.
     pub(crate) fn is_compaction_blocked(&self) -> bool {
         let corruption = self.next_corrupt_offset(self.log_start_offset() - 1);
         let is_past_corruption = |segment: &Segment| segment.sealed && segment.end_offset > corruption;
@@ -113,7 +114,7 @@ pub(crate) struct CleanerContext<'a> {
     pub opened: &'a OpenSegments,
     /// The core's memory budget.
     pub memory: &'a MemoryBudget,
-    /// Maximum size of the offset map, in bytes.
+    /// Maximum size in bytes of compaction's map from each key to its latest offset.
     pub max_key_bytes: usize,
     /// Maximum decompressed size of a batch, in bytes. Larger batches are left uncompacted.
     pub max_batch_bytes: usize,
@@ -128,7 +129,7 @@ pub(crate) struct CleanerContext<'a> {
 pub(crate) struct CompactionStats {
     /// Total size of the input segments processed, in bytes.
     pub read_bytes: u64,
-    /// Total size of those segments after compaction, in bytes.
+    /// Total size of the processed segments after compaction, in bytes.
     pub written_bytes: u64,
 }
 
@@ -142,8 +143,10 @@ async fn check_free_space(io: &Io, dir: &Path, bytes: u64) -> io::Result<()> {
     if has_space { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ENOSPC)) }
 }
 
-/// Takes from `rest` the next segments that fit into one output segment. Unless `is_full_pass`, only adjacent segments
-/// are grouped, because a gap may hold a segment that this pass does not rewrite.
+/// Removes and returns the next segments of `rest` that compaction can merge into one segment of at most `max_bytes`.
+///
+/// If `is_full_pass` is false, `rest` holds only some of the log's segments. The group then ends at any offset gap,
+/// because another segment may lie there.
 fn next_group(rest: &mut VecDeque<Segment>, max_bytes: u64, is_full_pass: bool) -> Vec<Segment> {
     let mut group: Vec<Segment> = Vec::new();
     let mut bytes = 0;
@@ -175,14 +178,16 @@ pub(crate) struct CompactionPass<'a> {
     /// The offset below which earlier passes have removed all superseded records. A tombstone at or above it must be
     /// kept, because an older value for its key may still exist.
     settled: i64,
-    /// The exclusive end of the offsets in the offset map. `None` if the pass only visits segments with expired
-    /// tombstones.
+    /// The exclusive end offset of the records whose keys this pass has collected in its offset map. `None` if the pass
+    /// builds no map because it only removes expired tombstones.
     mapped_to: Option<i64>,
-    /// True if this pass may advance `settled`, the offset below which all superseded records are removed. False if an
-    /// earlier pass skipped an oversized batch that this pass does not revisit. That batch may still hold deleted
-    /// values, so later tombstones must be kept.
+    /// True if this pass may advance `settled`, the offset below which all superseded records have been removed.
+    ///
+    /// False if an earlier pass skipped a batch as too large and this pass does not revisit it. That batch may still
+    /// hold values of deleted keys, so the tombstones after it must be kept.
     advances_settled: bool,
-    /// Base offset of the first batch skipped because it decompresses beyond the limit; `i64::MAX` if there is none.
+    /// Base offset of the first batch left uncompacted because its decompressed size is too large; `i64::MAX` if there
+    /// is none.
     first_skipped: i64,
     /// The segments still to be rewritten.
     rest: VecDeque<Segment>,
@@ -195,15 +200,15 @@ pub(crate) struct CompactionPass<'a> {
     group: RewriteState,
 }
 
-/// State collected while one group of segments is rewritten.
+/// The results collected while compaction rewrites a group of segments into one.
 struct RewriteState {
-    /// True if the output differs from the input and must replace it.
+    /// True if the compacted segment differs from the original segments and must replace them.
     is_changed: bool,
-    /// One past the offset of the last tombstone or abort marker removed.
+    /// One past the offset of the last tombstone or abort marker that compaction removed from these segments.
     tombstones_removed: i64,
     /// The earliest delete horizon of the retained tombstones and abort markers; `i64::MAX` if there is none.
     horizon_ms: i64,
-    /// The transactions whose abort markers were retained.
+    /// The aborted transactions whose markers remain in the compacted segment.
     aborted: Vec<AbortedTransaction>,
 }
 
@@ -267,8 +272,10 @@ impl TransactionTracker {
         }
     }
 
-    /// Registers a control batch. Returns whether no record of its transaction remains and, for an abort, the
-    /// transaction index entry.
+    /// Ends the transaction whose marker is in the control batch `batch`. Returns two values:
+    ///
+    /// - true if no record of that transaction remains in the log;
+    /// - the transaction's index entry, if it was aborted.
     fn end(&mut self, batch: &BatchView<'_>) -> (bool, Option<AbortedTransaction>) {
         self.advance_to(batch.last_offset());
         match parse_marker(batch) {
@@ -441,8 +448,8 @@ impl<'a> CompactionPass<'a> {
         Ok(self.skip_if_oversized(batch, seen)?.is_none() || fits)
     }
 
-    /// Converts the result of decoding a batch. If the batch decompresses beyond the limit, records it as skipped and
-    /// returns `None`.
+    /// Handles the `result` of decoding `batch`. If the batch is too large to decompress, records that compaction
+    /// skipped it and returns `None`. Any other decoding failure becomes an I/O error.
     fn skip_if_oversized<T>(&mut self, batch: &BatchView<'_>, result: Result<T, Unreadable>) -> io::Result<Option<T>> {
         match result {
             Ok(found) => Ok(Some(found)),
@@ -560,14 +567,19 @@ impl<'a> CompactionPass<'a> {
         })
     }
 
-    /// Returns true if compaction has seen all keys up to the end of `batch`, and so removes every record that the
-    /// batch supersedes. Only then may a tombstone or marker in it get a delete horizon.
+    /// Returns true if compaction has collected all keys up to the end of `batch`. It then removes every older record
+    /// that the batch supersedes.
+    ///
+    /// Only then may the expiry time (delete horizon) of the batch's tombstones or transaction marker be set.
     fn is_mapped(&self, batch: &BatchView<'_>) -> bool {
         self.mapped_to.is_none_or(|mapped_to| batch.last_offset() < self.settled_by(mapped_to))
     }
 
-    /// Returns the offset below which all superseded records are removed, after a pass that collected keys up to
-    /// `mapped_to`. The offset stops at a skipped batch, which may still hold values that later tombstones delete.
+    /// Returns the offset below which no superseded records will remain after this pass, given that it collected keys
+    /// up to offset `mapped_to`.
+    ///
+    /// The result never passes a batch that was too large to compact. That batch may still hold values that later
+    /// tombstones delete.
     fn settled_by(&self, mapped_to: i64) -> i64 {
         if planted!(SettledEarly) {
             return mapped_to;
@@ -658,8 +670,10 @@ impl<'a> CompactionPass<'a> {
         }
     }
 
-    /// Sets the delete horizon on `retained`, the kept part of `batch`. If `schedules_pass`, a compaction pass becomes
-    /// due at the horizon even without new records.
+    /// Sets the delete horizon, the time at which a batch's tombstones or transaction marker expire. It is set on
+    /// `retained`, the part of `batch` that compaction keeps.
+    ///
+    /// If `schedules_pass` is true, another compaction pass becomes due at that time even without new records.
     async fn with_delete_horizon(
         &mut self,
         batch: &BatchView<'_>,

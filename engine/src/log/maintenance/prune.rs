@@ -18,9 +18,11 @@ use crate::log::segment::{Segment, SegmentName};
 
 /// Removes the files of segments that are no longer part of the log. Returns true if none remain.
 ///
-/// Removes nothing while the durable checkpoint still lists them, or while the log's segments are being written or
-/// compacted. Segment writes and checkpoints wait for this function, so it stops after the first removal that ends past
-/// `until`. The caller must wake those waiters afterwards.
+/// Removes nothing while the durable checkpoint still lists those segments, or while the log's segments are being
+/// written or compacted.
+///
+/// This function blocks segment writes and checkpoints, so it checks the deadline `until` after each removal. The
+/// caller must wake the blocked tasks afterwards.
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be removed.
@@ -69,8 +71,8 @@ async fn remove_all_but(
     io.sync_dir(dir).await.map(|()| orphans.is_empty())
 }
 
-/// Returns the names of the segment files in `dir` whose segments fail `is_known`. Returns none if the directory
-/// belongs to another partition.
+/// Lists the segment files in `dir` that the log no longer uses: those for which `is_known` returns false. The list is
+/// empty if the directory belongs to a partition other than `id`.
 pub(super) async fn orphan_files(
     io: &Io,
     dir: &Path,

@@ -1,9 +1,9 @@
 //! Moves a log to another data directory while it is being written and read.
 //!
-//! Sealed segments and the stable part of the active segment are copied first, followed by new data, until little
-//! remains. The log is then locked for the final copy: it still accepts appends into the journal, but is not drained,
-//! compacted or pruned. Once the copy is durable, it is renamed and becomes the partition directory. The old directory
-//! is removed when its last reader has finished.
+//! Rolled segments and the stable part of the active segment are copied first, followed by new data, until little
+//! remains. The log is then locked for the final copy. It still accepts appends into the write-ahead journal, but its
+//! segments are not written, compacted or deleted. Once the copy is durable, it is renamed and becomes the partition
+//! directory. The old directory is removed when its last reader has finished.
 //!
 //! Invariant: no file of the log is written between the rename and the unlock. A crash therefore leaves one directory
 //! or two complete ones, and `partition.metadata` tells which is newer ([`PartitionMetadataFile::moves`]).
@@ -27,7 +27,7 @@ use crate::log::partition::reader::OpenSegments;
 use crate::log::partition::{Log, SharedLog, drain};
 use crate::log::segment::{Segment, SegmentName};
 
-/// Name prefix of the staging directory of a move in progress.
+/// Name prefix of the temporary directory into which a partition is copied while it moves to another log directory.
 const MOVING: &str = "@moving-";
 /// The most bytes that may remain uncopied when a log directory move locks the log for its final copy. The lock must be
 /// brief, because it blocks writes to the log's segments.
@@ -37,12 +37,14 @@ const MAX_LOCKED_COPY_BYTES: u64 = 64 << 20;
 const SIDE_FILES: [fn(&Segment, &Path) -> PathBuf; 3] =
     [Segment::index_path, Segment::transaction_index_path, Segment::producers_path];
 
-/// Returns the name of the staging directory into which partition `id` is copied.
+/// Returns the name of the temporary directory into which partition `id` is copied while it moves to another log
+/// directory.
 pub(crate) fn staging_name(id: PartitionId) -> String {
     format!("{MOVING}{id}")
 }
 
-/// Parses a staging directory name into its partition. Returns `None` for any other name.
+/// Returns the partition that a temporary directory named `@moving-<topic id>-<partition>` belongs to, or `None` for
+/// any other name. A move between log directories copies the partition there.
 pub(crate) fn parse_staging_name(name: &str) -> Option<PartitionId> {
     directory::parse_fallback_name(&format!("@{}", name.strip_prefix(MOVING)?))
 }
@@ -60,7 +62,7 @@ pub(crate) struct RelocationContext<'a> {
     pub opened: &'a OpenSegments,
 }
 
-/// The copy progress of one segment.
+/// How much of one segment has been copied, during a move to another log directory.
 #[derive(Default)]
 struct CopyProgress {
     /// Bytes of the `.log` file copied so far.
@@ -75,7 +77,8 @@ pub(crate) enum MoveOutcome {
     MovedFrom(Rc<Path>),
     /// The topic was deleted, and the copy has been removed.
     TopicDeleted,
-    /// Too much remains to be copied, for example after a compaction. Copying must continue.
+    /// The log cannot switch to its new directory yet. Too much remains to be copied, for example because compaction
+    /// replaced segments, so copying must continue.
     NotYet,
 }
 
@@ -116,7 +119,8 @@ impl<'a> Relocation<'a> {
         (self.copied.values().map(|copied| copied.bytes).sum(), complete.last().map_or(0, |segment| segment.end_offset))
     }
 
-    /// Copies the next chunk and returns its size in bytes. Returns `None` if little enough remains to finish the move.
+    /// Copies the next piece of the log to its new directory, and returns the bytes copied. Returns `None` if little
+    /// enough remains to finish the move.
     ///
     /// # Errors
     /// If a read or write fails, unless the segment file no longer exists.
@@ -132,8 +136,10 @@ impl<'a> Relocation<'a> {
         self.copy_chunk_if_exists(&segment).await.map(Some)
     }
 
-    /// Copies the next chunk of `segment`, or skips the segment if its file has been deleted or lost. A lost file stays
-    /// missing in the copy, so that it does not prevent evacuating a disk.
+    /// Copies the next piece of `segment` to the new log directory, and returns the bytes copied.
+    ///
+    /// Skips the segment if its file has been deleted or lost. One lost file must not prevent moving the rest of the
+    /// log off a disk.
     async fn copy_chunk_if_exists(&mut self, segment: &Segment) -> io::Result<u64> {
         match self.copy_chunk(segment).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -213,8 +219,10 @@ impl<'a> Relocation<'a> {
         outdated_files(self.context.io, &self.log).await.map(|files| !files.is_empty())
     }
 
-    /// Locks the log, copies the remainder and switches directories. If much remains, returns `NotYet` unless `force`
-    /// is set, which is needed for a log that never catches up.
+    /// Completes the move: locks the log, copies the remaining data and switches the log to its new directory.
+    ///
+    /// Returns `NotYet` instead if much data remains, unless `force` is set. `force` is needed when the log grows so
+    /// fast that copying never catches up.
     ///
     /// # Errors
     /// If a read or write fails. The log then stays in its old directory.
@@ -291,8 +299,8 @@ impl<'a> Relocation<'a> {
         Ok(Some(old))
     }
 
-    /// Returns an unused path in the target data directory: the log's current directory name, or else its fallback
-    /// name.
+    /// Returns an unused path for the partition in the target data directory. Keeps the partition's current directory
+    /// name if that is free, and otherwise uses `@<topic id>-<partition>`.
     async fn free_name(&self, old: &Path, id: PartitionId) -> io::Result<PathBuf> {
         let usual = self.data_dir.join(old.file_name().expect("a partition's directory has a name"));
         for name in [usual, self.data_dir.join(fallback_name(id))] {
@@ -328,7 +336,8 @@ async fn outdated_files(io: &Io, log: &SharedLog) -> io::Result<Vec<String>> {
     }
 }
 
-/// Removes a staging directory and its files. Succeeds if it has already been removed.
+/// Removes `copy`, the temporary directory of a move between log directories, with its files. Succeeds if it has
+/// already been removed.
 ///
 /// # Errors
 /// If a file or the directory cannot be removed.

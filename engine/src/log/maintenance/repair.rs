@@ -2,10 +2,13 @@
 //!
 //! Invariant: only the original bytes are written, so a crash during a repair leaves the segment no worse than before.
 //!
-//! Replacement bytes for a checksum range are verified by its length and CRC. If the index entry is lost too, they are
-//! verified by offset and leader epoch, which is sufficient because each epoch has a single leader; this is not
-//! possible in a compacted part of the log. The other replica therefore need not be in sync. Where compaction has made
-//! the replicas differ, no repair is possible.
+//! The fetched bytes are verified, so the other replica need not be in sync:
+//!
+//! - Normally they must match the length and CRC in the segment's index entry for those batches.
+//! - If that entry is lost too, their offsets and leader epochs must match. This suffices because each epoch has a
+//!   single leader, but does not work in a compacted part of the log.
+//!
+//! Where compaction has made the replicas differ, no repair is possible.
 
 use std::io;
 use std::ops::Range;
@@ -23,19 +26,21 @@ use crate::record::batch::batches;
 /// The result of checking the stored batches around an offset against the CRC in the segment's index.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RangeStatus {
-    /// The range matches its checksum.
+    /// The stored batches match the checksum in the segment's index, so they need no repair.
     Intact,
     /// This part of the segment is corrupt or missing and can be repaired.
     Corrupt(RepairRegion),
-    /// The original contents cannot be determined, so no repair is possible.
+    /// This part of the segment cannot be repaired, because there is no way to determine what it originally held.
     Unknown,
 }
 
-/// A part of a segment to repair. It is either the batches that one index entry covers with its CRC (a checksum range),
-/// or bytes without an index entry because they were already corrupt when the index was rebuilt (a *hole*).
+/// A part of a segment to repair. It is one of these:
+///
+/// - The batches that one index entry covers with its CRC.
+/// - Bytes that have no index entry, because they were already corrupt when the index was rebuilt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RepairRegion {
-    /// The offsets that the region held.
+    /// The offsets of the records that this part of the segment held before it became corrupt.
     pub offsets: Range<i64>,
     /// The region's byte range in the segment file.
     pub positions: Range<u64>,
@@ -120,9 +125,11 @@ async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Locate
     Ok(region.map(|region| LocatedRegion { segment, file, range, region }))
 }
 
-/// Returns the unindexed bytes between two index entries as a region to repair. Returns `None` if there are none, or if
-/// compaction or journal corruption may have left offset gaps there: without a CRC, replacement batches can be verified
-/// only if their offsets are consecutive.
+/// Returns the bytes of `segment` between the index entries `before` and `after` as a region to repair, or `None` if
+/// there are none.
+///
+/// The index has no CRC for these bytes, so replacement batches can be verified only if their offsets are consecutive.
+/// The result is therefore also `None` if compaction or journal corruption may have left offset gaps there.
 fn hole_between(
     log: &Log,
     segment: &Segment,

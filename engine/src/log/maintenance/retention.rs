@@ -1,11 +1,12 @@
 //! Time- and size-based retention: computes the log start offset that a topic's settings require.
 //!
 //! Follows Kafka's rules (`UnifiedLog.deleteOldSegments`): whole segments are deleted, oldest first, while they are too
-//! old or the log would still reach its size limit without them. Undrained batches count as one final segment.
+//! old or the log would still reach its size limit without them. Batches that are so far only in the write-ahead
+//! journal count as one final segment.
 //!
-//! By default, age is measured from the time of receipt, so a record with a future timestamp does not live forever. The
-//! record's timestamp is used if it is later but not in the future, because the broker's clock may have been behind. A
-//! segment's receive time never counts as earlier than its predecessor's.
+//! By default, age is measured from the time the broker received a record, so a record with a future timestamp does not
+//! live forever. The record's timestamp is used if it is later but not in the future, because the broker's clock may
+//! have been behind. A segment's receive time never counts as earlier than its predecessor's.
 //!
 //! Invariant: only durable records are deleted. This module deletes nothing itself; the caller writes the new start
 //! offset to the journal.
@@ -76,16 +77,18 @@ impl Log {
         self.as_later_start(start)
     }
 
-    /// Caps `start` at the end of the committed records, and returns it if it is above the current log start offset.
+    /// Returns the proposed log start offset `start`, capped at the end of the committed records. Returns `None` if
+    /// that would not advance the log start offset.
     fn as_later_start(&self, start: i64) -> Option<i64> {
         Some(start.min(self.committed_end())).filter(|start| *start > self.log_start_offset())
     }
 
-    /// Returns true if batches that are only in the journal should be written to a segment now: the oldest is older
-    /// than `segment.ms` and is holding up compaction or retention.
+    /// Returns true if the batches that are only in the journal should be written to a segment now. That is so when the
+    /// oldest is older than `segment.ms` and delays either of these:
     ///
-    /// Compaction works only on segments. Retention deletes the batches outside segments only all together, so each new
-    /// record postpones their deletion.
+    /// - Compaction, which works only on segments.
+    /// - Retention, which treats all batches outside segments as one unit. Each new record postpones the deletion of
+    ///   that whole unit.
     pub(crate) fn is_drain_overdue(&self, now_s: u32) -> bool {
         let Some(oldest) = self.undrained_chunks().next() else { return false };
         let age_ms = i64::from(now_s.saturating_sub(oldest.received_s)) * 1000;
@@ -108,15 +111,18 @@ impl Log {
         Some(RetentionUnit { bytes, received_ms: received_ms.max(newest_ms), max_timestamp, end_offset })
     }
 
-    /// Clamps receive times to `now_ms`. Later values come from a clock that was wrong.
+    /// Lowers any receive time that lies in the future to `now_ms`, because it came from a wrong clock. Retention
+    /// measures the age of records from the time the broker received them.
     fn clamp_receive_times(&mut self, now_ms: i64) {
         let now_s = crate::io::ceil_seconds(now_ms);
         self.change_ages(|received_s| received_s.min(now_s));
     }
 
-    /// Corrects the receive times that retention uses, after the wall clock turned out to be `by_s` seconds slow.
-    /// `since_s` is the clock's first wrong reading. Adds `by_s` to all times from `since_s` onwards, including those
-    /// that were lowered because they seemed to be in the future.
+    /// Corrects the stored times at which records were received, after the wall clock turned out to be `by_s` seconds
+    /// slow. Retention measures age from these times.
+    ///
+    /// Adds `by_s` to every time at or after `since_s`, the clock's first wrong reading. This includes earlier records
+    /// whose times were lowered to match the slow clock, because they seemed to be in the future.
     pub(crate) fn correct_receive_times(&mut self, since_s: u32, by_s: u32) {
         self.change_ages(|received_s| received_s.saturating_add(if received_s >= since_s { by_s } else { 0 }));
     }
@@ -126,8 +132,10 @@ impl Log {
     }
 }
 
-/// Sets the receive time of segments from older checkpoint versions, which did not store it, to their file's
-/// modification time. The log is changed only at the end, so that the caller can then queue it for the next checkpoint.
+/// Fills in each segment's missing receive time from its file's modification time. Retention measures age from the
+/// receive time, but older checkpoint formats did not store it.
+///
+/// The log is changed only after all I/O, so that the caller can then queue it for the next checkpoint.
 ///
 /// # Errors
 /// If a file's modification time cannot be read.

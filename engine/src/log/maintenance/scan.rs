@@ -82,8 +82,8 @@ impl Scan {
         Ok(Some(bytes.slice((first.position - start) as usize..(self.position - start) as usize)))
     }
 
-    /// Skips the corrupt range or index gap at which [`Scan::next`] failed. Returns false if the scan was already at
-    /// the end.
+    /// Skips the bytes on which [`Scan::next`] failed, because they have a wrong checksum or no index entry. Returns
+    /// false if the scan was already at the end of the segment.
     pub(crate) fn skip_corrupt(&mut self) -> bool {
         let next = self.ranges.get(self.next).copied();
         let (ranges, position) = match next {

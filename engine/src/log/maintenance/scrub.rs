@@ -85,8 +85,10 @@ pub(crate) async fn scrub_step(
     Ok(Some(progress))
 }
 
-/// Rewrites a sealed segment's corrupt index file from `ranges`, provided that all of them could be rebuilt. The file
-/// is not flushed, because a crash only causes another rebuild.
+/// Rewrites a rolled segment's offset index file if it is corrupt. `ranges` holds the index entries rebuilt from the
+/// batches. Does nothing unless they cover the whole segment.
+///
+/// The file is not flushed, because a crash only causes another rebuild.
 async fn repair_offset_index(io: &Io, log: &SharedLog, segment: &Segment, ranges: &[ChecksumRange]) -> io::Result<()> {
     let dir = log.borrow().dir().clone();
     let bytes: u64 = ranges.iter().map(|range| u64::from(range.length)).sum();

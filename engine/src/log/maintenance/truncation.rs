@@ -1,13 +1,18 @@
 //! Log truncation: removes the records at the end of a follower's log that its leader does not have.
 //!
-//! Implements rules T1 to T9 of the `truncation` model, which make truncation crash-safe. A truncation is a journal
-//! entry with a new truncation count, which all later entries of the log carry. On replay, entries with a lower count
-//! are valid only below the truncation offset. Until the entry is durable, the log is neither drained nor checkpointed.
+//! A truncation is recorded as an entry in the write-ahead journal. It increments the log's truncation count, which
+//! every journal entry carries. On replay, entries with a lower count are valid only below the truncation offset. Until
+//! the truncation entry is durable, the log is neither written to segments nor checkpointed.
 //!
-//! A segment is truncated only at the start of a checksum range, by dropping ranges from its metadata. No segment bytes
-//! are rewritten, and recovery can repeat the operation from the checkpoint. The batches between that boundary and the
-//! requested offset, less than [`crate::limits::CHECKSUM_RANGE_BYTES`], are appended again in the same commit group as
-//! the truncation entry. The log then continues in a new segment.
+//! Each index entry of a segment covers a run of batches with one checksum. A segment is truncated only at the start of
+//! such a run, by dropping runs from its metadata. No segment bytes are rewritten, and recovery can repeat the
+//! operation from the checkpoint.
+//!
+//! This can remove batches below the requested offset, though less than [`crate::limits::CHECKSUM_RANGE_BYTES`] of
+//! them. They are appended again, in the same journal write as the truncation entry. The log then continues in a new
+//! segment.
+//!
+//! `engine/model/src/truncation.rs` specifies the rules that make this crash-safe, T1 to T9.
 
 use std::io;
 
@@ -41,9 +46,11 @@ pub(crate) struct TruncationContext<'a> {
     pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
-    /// True if the partition has other replicas, from which corrupt batches can be repaired. Truncation rereads batches
-    /// to rebuild producer state, and then fails on a corrupt batch instead of skipping it. Otherwise that batch's
-    /// producer and transaction state would be missing even after the repair.
+    /// True if the partition has other replicas, from which corrupt batches can be repaired.
+    ///
+    /// Truncation rereads batches to rebuild producer and transaction state. If this is true, a corrupt batch fails the
+    /// truncation instead of being skipped. Skipping it would leave that state incomplete even after the batch was
+    /// repaired.
     pub has_other_replicas: bool,
 }
 
@@ -68,8 +75,8 @@ pub(crate) async fn truncate(context: &TruncationContext<'_>, log: &SharedLog, a
     with_truncation_lock(context, log, truncate_locked(context, log, at)).await
 }
 
-/// Empties a log and restarts it at offset `start` (replication R19: a follower whose log ends below the leader's log
-/// start restarts there).
+/// Empties a log and restarts it at offset `start`. A follower does this when its log ends below the leader's log start
+/// offset, as specified by rule R19 in `engine/model/src/replication/mod.rs`.
 ///
 /// Compaction must not be running. The reset becomes durable with the next checkpoint, and nothing may be appended
 /// before that.
@@ -206,8 +213,8 @@ async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64)
     Ok(TruncationAttempt::Done(new_end))
 }
 
-/// Rounds `at` down to an offset at which a segment can be truncated: the start of the index entry that contains it.
-/// Returns `at` if no entry does.
+/// Rounds `at` down to an offset at which a segment can be truncated. Each index entry covers a run of batches, and a
+/// segment can be cut only at the start of a run. Returns `at` if no run contains it.
 async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     let (dir, segment) = {
         let log = log.borrow();
@@ -222,8 +229,11 @@ async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) 
     Ok(range.map_or(at, |range| range.base_offset))
 }
 
-/// Reads the complete batches within `offsets`, or returns `None` if there are none. A segment can be truncated only at
-/// the start of an index entry, so the batches between there and the requested offset must be appended again.
+/// Reads the complete batches within `offsets`, so that they can be appended again after a truncation. Returns `None`
+/// if there are none.
+///
+/// A segment can be cut only at an index entry boundary. That can also remove batches just below the requested offset,
+/// which must be kept.
 async fn read_retained_batches(
     context: &TruncationContext<'_>,
     log: &SharedLog,
@@ -247,9 +257,11 @@ async fn read_retained_batches(
     Ok((!chunk.bytes.is_empty()).then_some(chunk))
 }
 
-/// Computes the segment and producer state that remains after a truncation to `at`, which must be the start of an index
-/// entry. Missing or unreadable files do not prevent this. Also returns the first corrupt offset found, in which case
-/// the producer state may be incomplete.
+/// Computes the segment and producer state that remains after truncating the log to offset `at`. `at` must be the first
+/// offset of an index entry.
+///
+/// Missing or unreadable data is skipped, which may leave the producer state incomplete. The second return value is
+/// then the first offset skipped.
 ///
 /// # Errors
 /// On a disk failure.
@@ -300,8 +312,10 @@ async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64
     })
 }
 
-/// Rebuilds the producer state as of offset `at` in the last of `segments`, from the latest producer snapshot and the
-/// batches after it. Skips corrupt batches and returns the offset of the first.
+/// Rebuilds the producer state as of offset `at`, which lies in the last of `segments`. Loads the latest producer
+/// snapshot and replays the batches after it.
+///
+/// Corrupt batches are skipped. The second return value is the offset of the first corrupt batch, if any.
 async fn producers_at(
     io: &Io,
     opened: &OpenSegments,
@@ -359,8 +373,8 @@ pub(crate) async fn replay_truncation(io: &Io, opened: &OpenSegments, log: &Shar
     Ok(())
 }
 
-/// Shortens the files of truncated segments to the lengths in their metadata. The truncation must already be in a
-/// durable checkpoint.
+/// Shortens segment files to the lengths in their metadata. A log truncation changes only the metadata, and leaves the
+/// removed bytes on disk until this call. A durable checkpoint must already record the truncation.
 ///
 /// # Errors
 /// On a disk failure.

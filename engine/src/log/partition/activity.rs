@@ -16,8 +16,10 @@ pub(crate) enum Activity {
     /// Exclusive use of the log's segment files, to append batches, flush, release preallocated space, repair or
     /// truncate.
     Write,
-    /// Flushing and closing the active segment, so that another log can open one. A background write of batches to the
-    /// segment waits for this to finish; during any other conflicting operation, that write is skipped.
+    /// Flushing and closing the active segment, to stay within the core's limit on open segments.
+    ///
+    /// This is the only operation that a background segment write waits for. If any other operation conflicts, the
+    /// write is skipped.
     Close,
     /// Deleting the files of segments that the log no longer lists.
     Prune,
@@ -27,22 +29,22 @@ pub(crate) enum Activity {
     Compact,
     /// Truncating or emptying the log. Appends are rejected meanwhile.
     Truncate,
-    /// Resetting a follower's log, including the wait for compaction to stop. A running compaction pass aborts, and
-    /// no new pass is planned.
+    /// Emptying a follower's log to restart it at a new offset. This includes waiting for compaction to stop: a running
+    /// pass aborts, and no new pass is planned.
     Reset,
 }
 
 const ACTIVITY_COUNT: usize = Activity::Reset as usize + 1;
 
-/// Whether two activities may run on the same log at the same time. Symmetric, and indexed by [`Activity`].
+/// Whether two background operations may run on the same log at the same time. Symmetric, and indexed by [`Activity`].
 ///
 /// - `Write`, `Close`, `Prune` and `Move` each need the segment files to themselves.
-/// - `Compact` rewrites only sealed segments, so the active segment may be written or closed meanwhile. `Prune` would
+/// - `Compact` rewrites only rolled segments, so the active segment may be written or closed meanwhile. `Prune` would
 ///   delete the unfinished output of compaction, and `Move` would leave that output in the old directory.
-/// - `Truncate` waits for pending appends and for journal space, and both may depend on a drain. It therefore
-///   excludes only itself, and begins a `Write` as well when it changes the segments. The compaction bounds keep a
-///   truncation above the segments that are being compacted.
-/// - `Reset` is a signal to compaction and excludes nothing. It begins a `Truncate` once compaction has stopped.
+/// - `Truncate` excludes only itself, because it waits for pending appends and journal space, and both may require a
+///   segment write. It also begins a `Write` when it changes the segments. A log cannot be truncated into the offsets
+///   that are being compacted.
+/// - `Reset` tells compaction to stop and excludes nothing. It begins a `Truncate` once compaction has stopped.
 #[rustfmt::skip]
 const MAY_OVERLAP: [[bool; ACTIVITY_COUNT]; ACTIVITY_COUNT] = [
     // Write Close  Prune  Move   Compact Truncate Reset
@@ -97,8 +99,10 @@ pub(crate) struct ActivityGuard<'a> {
 
 impl ActivityGuard<'_> {
     /// Keeps the log locked permanently. Used after a disk failure, when the log in memory may differ from the log on
-    /// disk. A checkpoint needs [`Activity::Write`] to capture the log, so a lock that excludes it keeps the unreliable
-    /// state from being saved.
+    /// disk.
+    ///
+    /// A checkpoint must begin [`Activity::Write`] to save the log's state. If this guard conflicts with that activity,
+    /// the unreliable state is never saved.
     pub(in crate::log) fn hold_permanently(self) {
         std::mem::forget(self);
     }

@@ -2,16 +2,16 @@
 //!
 //! Large data is then written once instead of twice. Crash safety depends on this order:
 //!
-//! 1. The log's earlier batches are drained to the segment.
+//! 1. The log's earlier batches, which are in the journal, are written to the segment.
 //! 2. The new batches are written to the segment and flushed.
-//! 3. An [`Extent`] that points to them is appended to the journal.
+//! 3. Their location, an [`Extent`], is appended to the journal.
 //!
-//! An extent in a valid commit group therefore always refers to durable data. The batches count as durable and drained
-//! once that commit group is durable. While batches are queued here, all later appends to the log queue behind them,
+//! A valid journal entry therefore always points to durable data. The batches count as durable and as part of the
+//! segment once that entry is durable. While batches are queued here, all later appends to the log queue behind them,
 //! whatever their size, to preserve offset order.
 //!
-//! Recovery reads an extent's bytes from the segment and replays them like any other entry. Housekeeping triggers
-//! checkpoints to limit that amount.
+//! Recovery reads the batches back from the segment and replays them like any other entry. A background task triggers
+//! checkpoints to limit how much it must read.
 //!
 //! If the disk is full, the queued batches are written to the journal instead.
 
@@ -44,7 +44,7 @@ pub(super) struct BypassQueue {
     is_open: bool,
     waiting: VecDeque<QueuedBatches>,
     waiting_bytes: usize,
-    /// Batches of the write that is in progress or will be retried.
+    /// The batches that are being written directly to the segment now, or whose write will be retried.
     writing: VecDeque<Chunk>,
     /// Batches already written to the segment, waiting for the journal entries that record their location to become
     /// durable.
@@ -56,8 +56,8 @@ impl BypassQueue {
         self.is_open
     }
 
-    /// Routes future appends to this queue. Returns true if the queue was closed, in which case a writer must be
-    /// started.
+    /// Makes the log's future appends go to this queue, to be written directly to the segment instead of the journal.
+    /// Returns true if the queue was not in use yet. The caller must then start the task that writes it.
     pub(super) fn open(&mut self) -> bool {
         !std::mem::replace(&mut self.is_open, true)
     }
@@ -83,7 +83,8 @@ impl BypassQueue {
         patch(&mut last.bytes[start..]);
     }
 
-    /// Returns the size of all batches held in memory, in bytes.
+    /// Returns the total size in bytes of the batches in this queue, whether they are waiting, being written, or
+    /// written but not yet durable.
     pub(super) fn bytes(&self) -> usize {
         let chunks = self.writing.iter().chain(&self.journaled);
         self.waiting_bytes + chunks.map(|chunk| chunk.bytes.len()).sum::<usize>()
@@ -94,8 +95,8 @@ impl BypassQueue {
         writing.or(self.waiting.front().map(|waiting| waiting.base_offset))
     }
 
-    /// Moves queued batches to `writing` until they fill one segment write, and sets their receive time to
-    /// `received_s`.
+    /// Selects the batches for the next segment write, by moving them from `waiting` to `writing` until the write size
+    /// limit is reached. Stamps them with `received_s` as the time the broker received them.
     fn take_waiting(&mut self, received_s: u32) {
         let mut bytes: usize = self.writing.iter().map(|chunk| chunk.bytes.len()).sum();
         while bytes < SEGMENT_WRITE_BYTES {
@@ -107,8 +108,10 @@ impl BypassQueue {
         }
     }
 
-    /// Removes the batches below `end_offset` from `writing`, after either the batches or their location in the segment
-    /// has been appended to the journal.
+    /// Removes the batches below `end_offset` from `writing`, the list of batches still to be written.
+    ///
+    /// Call this once they have a journal entry. The entry may hold either their location in the segment or the batches
+    /// themselves.
     fn mark_written(&mut self, end_offset: i64) {
         while self.writing.front().is_some_and(|chunk| chunk.end_offset <= end_offset) {
             self.writing.pop_front();
@@ -120,8 +123,10 @@ impl BypassQueue {
         }
     }
 
-    /// Removes and returns the batches whose location in the segment `entry` records. Called when that entry has become
-    /// durable in journal file `file_sequence`.
+    /// Removes and returns the batches that the journal entry `entry` refers to. They were written directly to the
+    /// segment, and the entry holds only their location.
+    ///
+    /// Called when the entry has become durable in journal file `file_sequence`.
     pub(super) fn take_durable(&mut self, entry: &Entry, file_sequence: u64) -> Chunk {
         let chunk = self
             .journaled
@@ -138,9 +143,12 @@ impl BypassQueue {
 
 /// Writes the log's queue of large batches directly to its segments, bypassing the journal, until the queue is empty.
 ///
-/// On an error, or when `should_continue` returns false, the remaining batches go to the journal instead, unless the
-/// error is a failed flush. At most one call runs per log, and its writes never overlap with another write or flush of
-/// the log's segments.
+/// The remaining batches go to the journal instead in either of these cases:
+///
+/// - `should_continue` returns false.
+/// - An error other than a failed flush occurs.
+///
+/// At most one call runs per log. Its writes never overlap with another write or flush of the log's segments.
 pub(crate) async fn write_queued(
     io: &Io,
     log: &SharedLog,
@@ -233,8 +241,8 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFil
     Ok(())
 }
 
-/// Appends one journal entry for each of `chunks`, recording where in the active segment those batches were just
-/// written.
+/// Records in the journal the location of batches that were just written directly to the active segment. Appends one
+/// entry for each of `chunks`.
 fn append_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
     let segment = log.segments.active.as_ref().expect("the active segment is still open after a write").segment;
     let mut position = segment.size;
@@ -250,7 +258,8 @@ fn append_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
     }
 }
 
-/// Appends the queued batches to the journal as ordinary entries, in order, and closes the queue.
+/// Gives up writing the log's queued batches directly to its segment, and appends them to the journal instead, in
+/// order. Later appends go through the journal too.
 async fn fall_back_to_journal(log: &SharedLog, journal: &Journal) {
     loop {
         let chunk = {

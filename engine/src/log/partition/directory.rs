@@ -31,9 +31,10 @@ const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 /// Whether a log has verified that it owns the directory at its path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DirOwnership {
-    /// The log has no segments and needs no directory. An existing directory may belong to something else.
+    /// The log has no segments, so it owns no directory yet. If a directory exists at its path, it may belong to
+    /// something else.
     None,
-    /// The log's segments should be in the directory, but ownership has not been checked since startup.
+    /// The log has segments, but has not checked since startup that the directory at its path belongs to its partition.
     Unchecked,
     /// The directory exists and belongs to the log.
     Verified,
@@ -132,8 +133,8 @@ impl DirContents {
         })
     }
 
-    /// Returns true if partition `id`, which has no segments yet, may use the directory. Leftovers of its own earlier
-    /// attempt are acceptable.
+    /// Returns true if partition `id`, which has no segments yet, may use the existing directory `dir`. The directory
+    /// may hold only files from an earlier attempt to create that partition.
     fn is_usable_by(&self, id: PartitionId, dir: &Path) -> bool {
         let is_fallback = dir.file_name().is_some_and(|name| *name == *fallback_name(id));
         let is_own =
@@ -205,22 +206,25 @@ pub fn fallback_name(id: PartitionId) -> String {
     format!("@{id}")
 }
 
-/// Parses a fallback directory name into its partition. Returns `None` for any other name.
+/// Parses a directory name of the form `@<topic id>-<partition>`, which a partition uses when its usual name is
+/// unavailable. Returns `None` for any other name.
 pub(crate) fn parse_fallback_name(name: &str) -> Option<PartitionId> {
     let (topic_id, partition) = name.strip_prefix('@')?.rsplit_once('-')?;
     let id = PartitionId { topic_id: topic_id.parse().ok()?, partition: partition.parse().ok()? };
     (fallback_name(id) == name).then_some(id)
 }
 
-/// Returns the partitions that have a fallback directory among the data directory's `entries`.
+/// Returns the partitions that have a directory named `@<topic id>-<partition>` among the data directory's `entries`. A
+/// partition falls back to that name when its usual name is unavailable.
 pub(crate) fn fallback_partitions(entries: &[DirEntry]) -> BTreeSet<PartitionId> {
     entries.iter().filter_map(|entry| parse_fallback_name(&entry.name)).collect()
 }
 
 /// Durably creates the directory of a log that has no segments.
 ///
-/// If `dir` belongs to something else or cannot be created, it is changed to the fallback directory. That change stays
-/// even on error, because a startup that finds the fallback directory looks for the log's segments only there.
+/// If `dir` belongs to something else or cannot be created, it is changed to the fallback name
+/// `@<topic id>-<partition>`. `dir` keeps the new name even on error, because a startup that finds the fallback
+/// directory looks for the log's segments only there.
 ///
 /// # Errors
 /// If neither directory can be created.

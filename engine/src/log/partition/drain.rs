@@ -1,10 +1,11 @@
-//! The drain: copies batches that are durable in the journal into a log's segment files.
+//! Copies batches from the write-ahead journal into a log's segment files once they are durable. This is called
+//! *draining*.
 //!
-//! Draining runs in the background, outside the acknowledgement path. Flushing the drained data is left to the
-//! checkpoint.
+//! Draining runs in the background and does not delay produce acknowledgements. The next checkpoint flushes the copied
+//! data.
 //!
-//! Invariants: a log has at most one drain at a time, and its drained end offset advances only after the write has
-//! completed. A flag that requests an operation is cleared only after that operation has succeeded.
+//! Invariants: a log has at most one drain at a time, and batches count as drained only after their write has
+//! completed. A flag for pending work, such as a directory sync, is cleared only after that work has succeeded.
 //!
 //! A segment that cannot be written or reopened is abandoned as it is, and the log continues in a new segment. At most
 //! the contents of that one segment are lost.
@@ -30,7 +31,7 @@ use crate::record::batch::{BatchView, batches};
 
 /// The batches selected for one segment write.
 pub(super) struct WritePlan {
-    /// Complete batches with their offset ranges.
+    /// The record batches to write to the segment, in consecutive groups with their offset ranges.
     pub(super) chunks: Vec<Chunk>,
     pub(super) end_offset: i64,
     /// The base offset of the new segment, if the log must roll before this write.
@@ -53,7 +54,7 @@ pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io
     result
 }
 
-/// Waits for exclusive use of the log's segment files (the drain lock), which lasts until the guard is dropped.
+/// Waits for exclusive use of the log's segment files, which lasts until the guard is dropped.
 pub(in crate::log) async fn lock<'a>(log: &'a SharedLog, slots: &OpenFileSlots) -> ActivityGuard<'a> {
     slots.finished().wait_until(|| Log::try_begin(log, Activity::Write)).await
 }
@@ -64,8 +65,8 @@ pub(in crate::log) fn unlock(guard: ActivityGuard<'_>, slots: &OpenFileSlots) {
     slots.finished().notify();
 }
 
-/// Writes all batches that are durable only in the journal to segments. The caller must hold the lock on the log's
-/// segment files.
+/// Writes to the log's segments all durable batches that are so far stored only in the write-ahead journal. The caller
+/// must hold the lock on the log's segment files.
 pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     let (mut has_abandoned, mut rolls) = (false, 0);
     loop {
@@ -138,8 +139,10 @@ fn record_drain_stats(io: &Io, bytes: &[Bytes]) {
     stats.drained_bytes.add(bytes.iter().map(Bytes::len).sum::<usize>() as u64);
 }
 
-/// Prepares the log for a segment write, within the core's limit on open segment files. Reopens the active segment if
-/// it was closed because of that limit or has not been opened since startup.
+/// Opens the log's active segment for writing, if it has one that is closed.
+///
+/// The segment may not have been opened since startup, or may have been closed because of the core's limit on open
+/// segments. To stay within that limit, this call may close another log's segment.
 pub(super) async fn open_active(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     if log.borrow().deleted {
         return Ok(());
@@ -319,7 +322,7 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
     Ok(())
 }
 
-/// Syncs the partition directory if it has new files. Required before anything relies on their contents.
+/// Syncs the partition directory if it has new files. Data in a new file does not count as durable before this.
 pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
     let directory = log.borrow().directory_dirty.then(|| log.borrow().dir.clone());
     if let Some(directory) = directory {
@@ -364,9 +367,11 @@ fn capture_state(log: &mut Log, all_producers: bool) -> LogCheckpoint {
     log.record(all_producers)
 }
 
-/// Flushes and closes the active segment, so that another log can open one. No segment write may be in progress.
+/// Flushes and closes the active segment, to stay within the core's limit on open segments. No segment write may be in
+/// progress.
 ///
-/// The caller must then wake the tasks waiting for the log. The flushed data still has to be recorded by a checkpoint.
+/// The log is locked meanwhile, so the caller must afterwards wake the tasks waiting for that lock. The flushed data
+/// still has to be recorded by a checkpoint.
 pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
     let _guard = Log::try_begin(log, Activity::Close).expect("a segment must not be closed while it is being written");
     close_active(io, log).await
@@ -409,7 +414,8 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
     Ok(())
 }
 
-/// Returns true if the log's files may need a flush. Producer expiry by itself does not require one.
+/// Returns true if the log's files may need a flush. Returns false if the only change is that idle producers have
+/// expired.
 fn has_unflushed(log: &Log) -> bool {
     let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
     log.dirty || log.directory_dirty || makes_file || log.extent_bytes > 0

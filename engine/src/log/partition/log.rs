@@ -1,6 +1,7 @@
-//! The in-memory state of one partition's log: offsets, producers, leader epochs, segments and tail.
+//! The in-memory state of one partition's log: offsets, producers, leader epochs, segments and recent batches.
 //!
-//! A log tracks these offsets, with the invariant `drained end <= durable end <= log end`:
+//! A batch is first made durable in the write-ahead journal, and later copied (*drained*) to a segment. A log tracks
+//! these offsets, with the invariant `drained end <= durable end <= log end`:
 //!
 //! - *Log end*: the next offset to assign.
 //! - *Durable end*: everything below is on stable storage, in the journal or a segment.
@@ -59,13 +60,17 @@ pub struct Log {
     pending_start_offset: i64,
     log_end_offset: i64,
     durable_end_offset: i64,
-    /// Offsets below this are committed once they are durable locally. `i64::MAX` for an unreplicated log.
+    /// The high watermark from replication; `i64::MAX` for an unreplicated log. A record counts as committed once it is
+    /// both below this offset and durable on this broker.
     high_watermark: i64,
     /// The high watermark to store in the next checkpoint. Until replication sets it, this is the value from the last
     /// checkpoint.
     committed: StoredWatermark,
-    /// The log end offset at the last recovery or truncation. Transaction markers below it are missing from `ending`,
-    /// so the last stable offset cannot be computed until the high watermark reaches this offset.
+    /// The offset that the high watermark must reach before the last stable offset can be computed. It is the log end
+    /// offset at the last recovery or truncation.
+    ///
+    /// The computation needs `ending`, the list of transactions whose marker is not committed yet. Markers below this
+    /// offset are missing from that list.
     untracked_markers_end: i64,
     /// Copies of the batches that are not durable yet, for sending to followers. `None` if no copies are kept.
     pub(super) unflushed: Option<Tail>,
@@ -74,8 +79,8 @@ pub struct Log {
     /// Counts the bytes that are durable in the journal but not yet in a segment.
     undrained: Undrained,
     received_bytes: u64,
-    /// How many of the log's journal entries were copied to a newer journal file since the log last received data or
-    /// wrote to a segment.
+    /// How many of the log's journal entries have been copied to a newer journal file, so that an old file could be
+    /// reused. Reset when the log receives data or writes to a segment.
     forward_copies: u32,
     pub(super) segments: Segments,
     producers: ProducerStates,
@@ -115,11 +120,13 @@ pub struct Log {
     /// Bytes written directly to segments, bypassing the journal, since the last checkpoint. Recovery would have to
     /// read them back.
     pub(super) extent_bytes: u64,
-    /// How many of the bytes written directly to segments (`extent_bytes`) the checkpoint in progress covers.
+    /// The amount to subtract from `extent_bytes` once the checkpoint in progress is durable. `extent_bytes` counts the
+    /// bytes written directly to segments, bypassing the journal, that no checkpoint covers yet.
     pub(super) flushed_extent_bytes: u64,
 }
 
-/// A core's list of logs with pending work. Each log tracks its own membership, so an append needs no search.
+/// Selects one of a core's two lists of logs with pending background work. Each log remembers which lists it is in, so
+/// an append need not search them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum DirtyList {
     /// The logs that the background storage task checks in every round, for example for batches to write to segments.
@@ -128,8 +135,10 @@ pub(crate) enum DirtyList {
     Checkpoint,
 }
 
-/// Limits the work of `received_before`: the most groups of in-memory batches whose sizes it adds up. A consumer held
-/// back by an open transaction can be arbitrarily far behind the log end.
+/// Maximum number of in-memory groups of batches that `received_before` visits to count the bytes between a consumer's
+/// offset and the log end.
+///
+/// The work needs a limit because an open transaction can hold a consumer arbitrarily far behind.
 const MAX_COUNTED_CHUNKS: usize = 1000;
 
 /// The offsets assigned to an appended batch.
@@ -144,13 +153,15 @@ pub(crate) struct Appended {
 
 /// The segment and producer state that remains when a log's segments are truncated to an offset.
 pub(in crate::log) struct RetainedPrefix {
-    /// The new end offset of the segments.
+    /// The offset at which the log's segments end after the truncation.
     pub at: i64,
-    /// The first affected segment. It and all later segments are removed from the list.
+    /// The first segment that the truncation affects. It and all later segments are removed from the log's segment
+    /// list.
     pub first_removed: SegmentName,
-    /// The shortened replacement for `first_removed`; `None` if none of its records remain.
+    /// The remaining part of the segment that the truncation cuts (`first_removed`); `None` if none of its records
+    /// remain.
     pub last: Option<Segment>,
-    /// The producer state as of offset `at`.
+    /// The producer state as of `at`, the offset to which the segments are truncated.
     pub producers: ProducerChanges,
 }
 
@@ -254,8 +265,9 @@ impl Log {
         self.prune_ended_transactions();
     }
 
-    /// Returns the stored high watermark from which a replica resumes after a restart. Returns `NONE` for a log that
-    /// has lost data, because it will be truncated regardless of the watermark.
+    /// Returns the high watermark that is persisted for this replica to resume from after a restart.
+    ///
+    /// Returns `NONE` if the log has lost data. Such a log will be truncated regardless of its high watermark.
     pub(crate) fn stored_watermark(&self) -> StoredWatermark {
         if self.suspended || !self.corrupt_ranges.is_empty() { StoredWatermark::NONE } else { self.committed }
     }
@@ -306,8 +318,10 @@ impl Log {
         }
     }
 
-    /// Records that batches ending at `end_offset` were lost, which makes the outcome of open transactions unknown.
-    /// Their markers may be among the lost batches, and a producer's next marker must not be mistaken for them.
+    /// Marks the outcome of all open transactions as unknown, after the batches ending at `end_offset` were lost.
+    ///
+    /// The lost batches may have held their commit or abort markers. A producer's next marker may thus belong to a
+    /// later transaction, and must not decide the earlier one.
     fn record_lost_batches(&mut self, end_offset: i64) {
         if planted!(LostMarkerForgotten) {
             return;
@@ -421,7 +435,8 @@ impl Log {
         (self.truncation_count(), self.repairs)
     }
 
-    /// Records that a repair has rewritten part of a segment, so that a move in progress copies the segments again.
+    /// Records that a corrupt part of a segment has been repaired. If the log is being moved to another log directory,
+    /// the move then copies the segments again.
     pub(in crate::log) fn on_repaired(&mut self) {
         self.repairs += 1;
     }
@@ -456,8 +471,10 @@ impl Log {
         self.dirty
     }
 
-    /// Returns true if the log has any change not captured by a checkpoint, including expired producers. Expiry can
-    /// wait for the next checkpoint, because after a restart those producers would just expire again.
+    /// Returns true if the log has any change that no checkpoint has captured, even if it is only the expiry of idle
+    /// producers.
+    ///
+    /// Saving an expiry is not urgent, because after a restart those producers would just expire again.
     pub(crate) fn is_dirty(&self) -> bool {
         self.dirty || self.producers.has_removals()
     }
@@ -477,8 +494,10 @@ impl Log {
         self.deleted = true;
     }
 
-    /// Frees a deleted log's in-memory batches incrementally, up to `chunks` groups of batches per call. Returns true
-    /// if more remain. After the last one, releases the log's memory accounting and open files, even if the log is
+    /// Frees some of a deleted log's in-memory batches: up to `chunks` groups of consecutive batches. Returns true if
+    /// more remain.
+    ///
+    /// Once none remain, closes the log's files and removes it from the core's memory counters, even if the log is
     /// still referenced.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
         assert!(
@@ -511,8 +530,8 @@ impl Log {
         self.undrained_chunks().next().is_some()
     }
 
-    /// Returns true if some producer's state must stay in memory only because its transaction marker has not been
-    /// written to a segment yet.
+    /// Returns true if writing this log's pending transaction markers to a segment would allow some producer's state to
+    /// be evicted. That state must stay in memory while the producer's marker is only in the journal.
     pub(crate) fn has_undrained_markers(&self) -> bool {
         self.producers.has_undrained_markers()
     }
@@ -534,7 +553,8 @@ impl Log {
         self.segments.iter().filter(is_retained).map(|segment| segment.size).sum()
     }
 
-    /// Returns the core's `total` of stored bytes, with this log's previous share replaced by its current share.
+    /// Updates `total`, the bytes stored by all logs of this core, and returns the result. Subtracts this log's size as
+    /// of the previous call and adds its current size.
     pub(crate) fn recount_stored_bytes(&mut self, total: u64) -> u64 {
         let bytes = self.stored_bytes();
         total - std::mem::replace(&mut self.counted_bytes, bytes) + bytes
@@ -545,8 +565,10 @@ impl Log {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
     }
 
-    /// Returns how many record bytes below `offset` have become durable since the log was opened. Returns `None` if the
-    /// batch at `offset` is no longer in memory, or is too far from the log end to count cheaply
+    /// Returns the total bytes of records below `offset` that have become durable since the log was opened. A waiting
+    /// fetch compares two such totals to learn how much new data it can read.
+    ///
+    /// Returns `None` if the batch at `offset` is no longer in memory, or is too far from the log end to count cheaply
     /// (`MAX_COUNTED_CHUNKS`).
     pub(crate) fn received_before(&self, offset: i64) -> Option<u64> {
         let above = self.tail.bytes_from(offset, MAX_COUNTED_CHUNKS)? as u64;
@@ -584,7 +606,7 @@ impl Log {
         self.extent_bytes
     }
 
-    /// Called when the checkpoint with the state from the log's last flush has become durable.
+    /// Records that the state captured at the log's last flush is now in a durable checkpoint.
     pub(crate) fn on_checkpoint(&mut self) {
         self.segments.on_checkpoint();
         let flushed = std::mem::take(&mut self.flushed_extent_bytes);
@@ -679,13 +701,15 @@ impl Log {
         self.unremoved_bytes = self.unremoved_bytes.saturating_sub(bytes);
     }
 
-    /// Applies `change` to the receive time, in seconds, of every segment and of the batches held in memory.
+    /// Applies `change` to the time at which the broker received each segment and each in-memory batch. The times are
+    /// in seconds, and retention measures age from them.
     pub(in crate::log) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
         self.dirty |= self.segments.map_receive_times(&change);
         self.tail.map_receive_times(change);
     }
 
-    /// Sets the receive time of a segment whose checkpoint did not record one.
+    /// Sets the time at which the broker received the segment at `base_offset`, for use by retention. Needed because
+    /// older checkpoint formats did not store it.
     pub(in crate::log) fn note_age(&mut self, base_offset: i64, received_s: u32) {
         self.segments.set_receive_time(base_offset, received_s);
         self.dirty = true;
@@ -696,17 +720,19 @@ impl Log {
         self.config.compaction.is_some()
     }
 
-    /// Returns the offset below which compaction may have removed records from the segments. Capped at the end of the
-    /// segments, because a follower takes this offset from its leader and may not have written that far yet.
+    /// Returns the offset below which compaction may have removed records.
+    ///
+    /// The result never exceeds the end of this log's segments. A follower learns the offset from its leader, and may
+    /// not have written that far itself.
     pub(super) fn compacted_end(&self) -> i64 {
         self.bounds.decided.min(self.drained_end_offset)
     }
 
-    /// Records that compaction is about to remove records below `end`. This must happen before any record is removed
-    /// (rule K2 of the `compaction` model).
+    /// Records that compaction is about to remove records below `end`. Call this before removing any, as specified by
+    /// rule K2 in `engine/model/src/compaction.rs`.
     ///
-    /// The log must not be truncated below `end` afterwards: truncation would remove a key's latest record while
-    /// compaction removes its earlier ones.
+    /// The log must not be truncated below `end` afterwards. Otherwise a key could be lost: truncation would remove its
+    /// latest record while compaction removes its earlier ones.
     pub(in crate::log) fn raise_compaction_bounds(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: compaction must not go beyond the last stable offset", self.id);
         let mut holes = self.committed_end();
@@ -749,11 +775,11 @@ impl Log {
         self.segments.count_below_start(self.log_start_offset, self.drained_end_offset, self.is_draining())
     }
 
-    /// Avoids writing deleted records to a segment. If the log start offset has passed all records, those that are only
-    /// in the journal are treated as already written. No other task may be writing the segments.
+    /// Avoids copying deleted records from the journal to a segment. If every record is below the log start offset,
+    /// marks them all as already copied. No other task may be writing the segments.
     ///
-    /// If any record remains, all are written normally: as in Kafka, a deleted record can still determine the largest
-    /// timestamp.
+    /// Does nothing if the log still has a live record. The deleted ones are then copied too because, as in Kafka, they
+    /// can still determine the largest timestamp.
     pub(super) fn skip_draining_deleted(&mut self) {
         if self.log_start_offset < self.durable_end_offset {
             return;
@@ -780,9 +806,13 @@ impl Log {
         self.check_ends();
     }
 
-    /// Returns true if the background storage task must keep checking this log. That is the case while it has batches
-    /// to write to a segment, direct segment writes that are in progress or not yet checkpointed, segments to delete,
-    /// unwritable segments, or a running compaction or truncation.
+    /// Returns true if the background storage task must keep checking this log, which it must in any of these cases:
+    ///
+    /// - Batches are waiting to be written to a segment.
+    /// - A segment write that bypasses the journal is in progress or not yet checkpointed.
+    /// - Segments are waiting to be deleted.
+    /// - The segments cannot be written.
+    /// - A compaction or truncation is running.
     pub(crate) fn needs_housekeeping(&self) -> bool {
         let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
         let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.direct.is_open();
@@ -794,13 +824,14 @@ impl Log {
         self.in_dirty_sets[list as usize]
     }
 
-    /// Marks the log as a member of `list`. Returns true if it was not a member, so the caller must add it.
+    /// Flags this log as being in `list`, one of the core's lists of logs with pending background work. Returns true if
+    /// the flag was not set yet. The caller must then add the log to the list itself.
     pub(crate) fn join_list(&mut self, list: DirtyList) -> bool {
         !std::mem::replace(&mut self.in_dirty_sets[list as usize], true)
     }
 
-    /// Marks the log as removed from `list`, unless it still has background work pending. Returns true if the caller
-    /// must keep it in the list.
+    /// Returns true if this log must stay in `list`, one of the core's lists of logs with pending background work.
+    /// Otherwise clears the log's membership flag, and the caller must remove it from the list.
     pub(crate) fn retain_in_list(&mut self, list: DirtyList) -> bool {
         let has_work = match list {
             DirtyList::Housekeeping => self.needs_housekeeping(),
@@ -826,8 +857,8 @@ impl Log {
         }
     }
 
-    /// Returns how many of the log's journal entries were copied to a newer journal file since the log last received
-    /// data or wrote to a segment.
+    /// Returns how many of the log's journal entries have been copied to a newer journal file, so that an old file
+    /// could be reused. The count is reset when the log receives data or writes to a segment.
     pub(crate) fn forward_copies(&self) -> u32 {
         self.forward_copies
     }
@@ -843,8 +874,10 @@ impl Log {
         undrained.filter(|chunk| chunk.file_sequence < file_sequence).cloned().collect()
     }
 
-    /// Applies an entry that has become durable in journal file `file_sequence`. Returns its record batches, or empty
-    /// bytes if the entry has none or is obsolete.
+    /// Applies a journal entry to this log, after it has become durable in journal file `file_sequence`.
+    ///
+    /// Returns the entry's record batches. The result is empty if it has none, or if a later truncation or reset has
+    /// made it obsolete.
     pub(crate) fn on_durable(&mut self, entry: &Entry, bytes: Bytes, file_sequence: u64) -> Bytes {
         match entry.kind {
             // The log has been reset since this entry was appended.
@@ -938,7 +971,8 @@ impl Log {
         self.tail.batch_boundary(offset)
     }
 
-    /// Records that the files of a truncated segment have been shortened to the segment's size.
+    /// Records that the files of segment `name` no longer hold the bytes that a log truncation discarded. A truncation
+    /// changes only the segment's metadata, and the files are shortened later.
     pub(in crate::log) fn on_excess_removed(&mut self, name: SegmentName) {
         self.segments.clear_excess(name);
         self.dirty = true;
@@ -953,9 +987,11 @@ impl Log {
     /// Truncates the in-memory log to offset `at` and appends the truncation to the journal, which must have capacity.
     /// Returns the new log end offset.
     ///
-    /// `below` is required if records are removed from segments, which can be truncated only at the start of an index
-    /// entry. It holds the state at that boundary, and the batches between the boundary and `at`, which are appended to
-    /// the journal again.
+    /// `below` is required if the truncation reaches records that are already in segments. A segment can be cut only at
+    /// an index entry boundary, which may lie before `at`. `below` holds:
+    ///
+    /// - the log's state at that boundary;
+    /// - any batches between the boundary and `at`, which are appended to the journal again.
     pub(in crate::log) fn truncate_to(
         &mut self,
         journal: &Journal,
@@ -1062,8 +1098,10 @@ impl Log {
         self.rebuild_state_to(start);
     }
 
-    /// Applies batches that recovery found in an old journal and that the checkpointed segments do not hold. They are
-    /// appended to the new journal, and count as durable once that write completes.
+    /// Restores batches that startup recovery found in the previous run's journal, beyond the end of the checkpointed
+    /// segments.
+    ///
+    /// Each run has a new journal. The batches are appended to it, and count as durable once that write completes.
     pub(crate) fn replay(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
         for batch in batches(bytes) {
             let batch = batch.expect("recovery returns only complete batches");
@@ -1113,7 +1151,8 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Resumes accepting produce requests at the known log end, after an operator has accepted the possible data loss.
+    /// Resumes accepting produce requests, after an operator has accepted possible data loss. They were rejected
+    /// because recovery could not verify where the log ends. Appends continue at the last known log end offset.
     pub(crate) fn accept_loss(&mut self) {
         self.suspended = false;
         self.dirty = true;
@@ -1187,8 +1226,10 @@ impl Log {
         record
     }
 
-    /// Returns the size in bytes of the group of batches that ends at `end_offset`, if it keeps the buffer at addresses
-    /// `memory` from being freed: it lies in that buffer and is not yet in a segment.
+    /// Returns the size in bytes of the group of batches that ends at `end_offset`, if it prevents a buffer from being
+    /// freed. `memory` is the buffer's address range.
+    ///
+    /// Returns `None` if the batches are not in that buffer, or may be evicted because they are already in a segment.
     pub(super) fn pinned_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         self.tail.len_in(memory, end_offset).filter(|_| end_offset > self.drained_end_offset)
     }

@@ -1,8 +1,8 @@
-//! Limits the active segments that a core keeps open, by file descriptors and by memory for their indexes.
+//! Limits how many active segments a core keeps open, to bound file descriptors and the memory for indexes.
 //!
-//! A log needs a *slot* to open its active segment, and keeps the slot between drains. When none is free, the least
-//! recently written log that is not being drained or flushed loses its slot. Its segment is closed, and its next drain
-//! reopens it.
+//! A log needs a permit, called a *slot*, to open its active segment, and keeps it between writes. When no slot is
+//! free, the least recently written segment is closed, skipping any that is being written or flushed. Its log reopens
+//! it for the next write.
 //!
 //! Invariant: a segment is flushed before it is closed. A checkpoint flushes only open segments, and the kernel reports
 //! write errors only to descriptors that are open at the time.
@@ -32,17 +32,20 @@ struct Inner {
     /// Notified when a log finishes writing or flushing its segments.
     finished: Notify,
     next_sequence: Cell<u64>,
-    /// The logs that may keep their active segment open, least recently written first.
+    /// The logs that count against the core's limit on open active segments, least recently written first.
     occupied: RefCell<BTreeMap<u64, SlotHolder>>,
 }
 
-/// A log that may keep its active segment open, and when it was last written.
+/// A log that counts against the core's limit on open active segments, and when it was last written.
 struct SlotHolder {
     log: Weak<RefCell<Log>>,
     last_used: Instant,
 }
 
-/// A segment written more recently than this would soon be reopened, so it is closed only under higher memory pressure.
+/// The time without writes after which an open active segment counts as idle.
+///
+/// Idle segments are closed first to free the memory of their indexes. Others would soon be reopened, so they are
+/// closed only under higher memory pressure.
 const IDLE: Duration = Duration::from_secs(10);
 
 /// A log's permit to keep its active segment open. Dropping it frees the slot.
@@ -88,11 +91,14 @@ impl OpenFileSlots {
         }))
     }
 
-    /// Returns true if the indexes of the open active segments are within their memory limit.
+    /// Returns true if the indexes of the open active segments are within their memory limit. Otherwise a segment must
+    /// be closed before another is opened.
     ///
-    /// They borrow memory from the cache of recent batches, and may use half of what it can spare. That rises to three
-    /// quarters if every open segment was written recently, because a closed one would soon be reopened. The limit is
-    /// never below that for readers' indexes.
+    /// The memory is borrowed from the cache of recent batches. The limit is:
+    ///
+    /// - normally, half of what that cache can spare;
+    /// - three quarters if every open segment was written recently, because a closed one would soon be reopened;
+    /// - in any case, at least the memory allowed for indexes that are cached for reads.
     fn has_memory(&self, now: Instant) -> bool {
         let memory = &self.0.memory;
         let (reserved, min_limit) = (self.0.reserved.borrow().bytes(), memory.limit(Class::Indexes));
@@ -102,7 +108,7 @@ impl OpenFileSlots {
         reserved <= (limit / 2).max(min_limit) || reserved <= (limit / 4 * 3).max(min_limit) && !is_idle()
     }
 
-    /// Returns the number of logs that currently may keep their active segment open.
+    /// Returns the number of logs that currently count against the core's limit on open active segments.
     pub(crate) fn occupied(&self) -> usize {
         self.0.occupied.borrow().len()
     }
@@ -112,14 +118,14 @@ impl OpenFileSlots {
         &self.0.finished
     }
 
-    /// Obtains permission for `log` to keep its active segment open, and marks it as most recently used. The caller
-    /// must hold the lock on the log's segment files.
+    /// Gives `log` one of the core's limited permits to keep an active segment open, and marks it as most recently
+    /// used. The caller must hold the lock on the log's segment files.
     ///
-    /// At the limit, closes another log's segment. If all open segments are being written, waits for one of them. This
-    /// cannot deadlock, because those writers already have their permission.
+    /// If no permit is free, flushes and closes another log's segment. If all open segments are being written, waits
+    /// for one of them. This cannot deadlock, because those writers already have their permits.
     ///
     /// # Errors
-    /// If flushing the other log's segment fails. Such an error is not confined to one file.
+    /// If flushing the other log's segment fails. A failed flush is not confined to one file.
     pub(super) async fn acquire(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
         assert!(log.borrow().is_draining(), "a log must lock its segment files before opening its active segment");
         drop(log.borrow_mut().segments.slot.take());

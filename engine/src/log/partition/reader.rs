@@ -40,8 +40,10 @@ pub(crate) enum ReadOutcome {
 }
 
 impl ReadOutcome {
-    /// Wraps the batches selected from existing records. An empty selection means `TooLarge`, unless `at_least_one` is
-    /// set.
+    /// Builds the result of a read that found records. `chunks` holds the batches that fit its size limit.
+    ///
+    /// If none fit, returns `TooLarge`. A read with `at_least_one` never gets that result, because its first batch is
+    /// exempt from the limit.
     fn from_chunks(chunks: Vec<Bytes>, at_least_one: bool) -> ReadOutcome {
         if chunks.is_empty() && !at_least_one { ReadOutcome::TooLarge } else { ReadOutcome::Batches(chunks) }
     }
@@ -72,10 +74,10 @@ struct Cache {
     memory: MemoryBudget,
     opened: RefCell<VecDeque<Rc<CachedSegment>>>,
     reads_left: Cell<usize>,
-    /// Notified when a read releases its permit.
+    /// Notified when a disk read ends. Concurrent reads are limited, so others may be waiting to start.
     ended: Notify,
-    /// Serializes reads of batches larger than twice [`DISK_READ_BYTES`], for which the reader could not reserve memory
-    /// in advance.
+    /// Allows only one read of a very large batch at a time, because no memory was reserved for it in advance. Applies
+    /// to batches larger than twice [`DISK_READ_BYTES`].
     large_reads: FifoLock,
     /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
     /// window, and a producer can make both large.
@@ -114,14 +116,15 @@ impl OpenSegments {
         self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
     }
 
-    /// Waits for a permit to read from disk.
+    /// Waits until the core's limit on concurrent disk reads allows another read, and returns the permit for it.
     pub(in crate::log) async fn permit(&self) -> Permit {
         let left = || self.0.reads_left.get().checked_sub(1);
         self.0.reads_left.set(self.0.ended.wait_until(left).await);
         Permit(self.clone())
     }
 
-    /// Waits for a read permit and verifies that the log owns its directory.
+    /// Waits until the core's limit on concurrent disk reads allows another read. Then verifies that the directory at
+    /// the log's path belongs to its partition.
     ///
     /// # Errors
     /// See [`directory::check_ownership`].
@@ -159,7 +162,8 @@ impl OpenSegments {
 /// The result of reading one segment.
 enum SegmentRead {
     Found(ReadOutcome),
-    /// Compaction removed all records from the requested offset up to this one.
+    /// The read found nothing, because compaction removed the records at the requested offset. Holds the offset at
+    /// which the gap ends.
     Gap(i64),
 }
 
@@ -441,8 +445,10 @@ pub(crate) async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]
     Ok(ranges.iter().map(is_intact).collect())
 }
 
-/// Collects the batches of a verified range that end at or before `end_offset`. Returns true if the read should
-/// continue with the next range.
+/// Adds to `taken` the batches of `bytes` from `offset` up to `end_offset`. `bytes` is the already verified data that
+/// the index entry `range` covers.
+///
+/// Returns true if the read should continue with the next index entry.
 fn take_bounded(
     taken: &mut BatchCollector,
     bytes: &Bytes,

@@ -1,8 +1,8 @@
 //! Log operations for replication: reading batches for followers, and appending a leader's batches.
 //!
 //! Invariant: a follower appends contiguous offsets. Where compaction has left a gap in the leader's log, an empty
-//! filler batch covers the gap until the follower's own compaction removes it. The journal, the drain and recovery
-//! therefore never see gaps.
+//! filler batch covers the gap until the follower's own compaction removes it. Journal writes, segment writes and
+//! recovery therefore never see gaps.
 
 use std::ops::Range;
 
@@ -20,8 +20,10 @@ const CRC: Range<usize> = 17..21;
 const LAST_OFFSET_DELTA: Range<usize> = 23..27;
 
 impl Log {
-    /// Sets whether future appends are kept readable in memory before they are durable (replication R1: a leader may
-    /// send records before flushing them).
+    /// Sets whether future appends are kept readable in memory before they are durable.
+    ///
+    /// This lets a leader send records to its followers before flushing them, as rule R1 in
+    /// `engine/model/src/replication/mod.rs` allows.
     pub(crate) fn keep_unflushed(&mut self, enabled: bool) {
         self.unflushed = enabled.then(|| self.unflushed.take().unwrap_or_default());
     }
@@ -93,7 +95,8 @@ impl Log {
     }
 }
 
-/// Builds a batch without records that spans `offsets` offsets, capped at the maximum span of a batch.
+/// Builds an empty batch with which a follower covers an offset gap that compaction left in the leader's log. It spans
+/// `offsets` offsets, or as many as one batch can.
 pub(crate) fn filler(offsets: i64) -> Vec<u8> {
     assert!(offsets > 0, "a filler batch must span at least one offset");
     let mut batch = BatchBuilder::new().finish();

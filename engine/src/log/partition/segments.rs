@@ -15,7 +15,7 @@ use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outdated {
     No,
-    /// The checkpoint is outdated, but the one being written will be current.
+    /// The durable checkpoint still lists segments that the log has dropped, but the checkpoint being written does not.
     UntilCheckpoint,
     Yes,
 }
@@ -45,7 +45,8 @@ impl Segments {
         Segments { list, active: None, slot: None, outdated: Outdated::No }
     }
 
-    /// Closes the active segment's files without flushing, which lets another log open its segment.
+    /// Closes the active segment's files without flushing. The segment then no longer counts against the core's limit
+    /// on open segments.
     pub(super) fn close(&mut self) {
         (self.active, self.slot) = (None, None);
     }
@@ -63,7 +64,7 @@ impl Segments {
         self.list.clone()
     }
 
-    /// Called when the checkpoint with the list from the last `record` call has become durable.
+    /// Notes that the segment list last returned by `record` is now in a durable checkpoint.
     pub(super) fn on_checkpoint(&mut self) {
         if self.outdated == Outdated::UntilCheckpoint {
             self.outdated = Outdated::No;
@@ -95,9 +96,12 @@ impl Segments {
         self.outdated = Outdated::Yes;
     }
 
-    /// Counts the leading segments that lie entirely below `log_start_offset`. The active segment counts only if it is
-    /// not being written (`is_draining`) and the records written to segments (`drained_end_offset`) end at or before
-    /// that offset.
+    /// Counts the leading segments that can be deleted because they lie entirely below `log_start_offset`.
+    ///
+    /// The active segment counts only if both of these hold:
+    ///
+    /// - No write to it is in progress (`is_draining` is false).
+    /// - `drained_end_offset`, the end of the records written to segments, is at most `log_start_offset`.
     pub(super) fn count_below_start(&self, log_start_offset: i64, drained_end_offset: i64, is_draining: bool) -> usize {
         let ends = !is_draining && drained_end_offset <= log_start_offset;
         // Keep an empty last segment, because the log continues there.
@@ -129,13 +133,15 @@ impl Segments {
         self.outdated = Outdated::Yes;
     }
 
-    /// Records that the files of segment `name` have been truncated to the lengths in its metadata.
+    /// Records that the files of segment `name` have been shortened to the lengths in its metadata. A log truncation
+    /// changes only the metadata, and the files are shortened later.
     pub(super) fn clear_excess(&mut self, name: SegmentName) {
         let same = self.list.iter_mut().find(|known| known.name() == name);
         same.into_iter().for_each(|known| known.has_excess = false);
     }
 
-    /// Applies `change` to every segment's receive time. Returns true if any value changed.
+    /// Applies `change` to the time at which each segment last received a batch, from which retention measures its age.
+    /// Returns true if any value changed.
     pub(super) fn map_receive_times(&mut self, change: impl Fn(u32) -> u32) -> bool {
         let mut is_changed = false;
         for segment in &mut self.list {
@@ -149,7 +155,8 @@ impl Segments {
         is_changed
     }
 
-    /// Raises the receive time of the segment at `base_offset` to at least `received_s`.
+    /// Records that the segment at `base_offset` received a batch at `received_s`, unless it already has a later time.
+    /// Retention measures the segment's age from this time.
     pub(super) fn set_receive_time(&mut self, base_offset: i64, received_s: u32) {
         let active = self.active.iter_mut().map(|active| &mut active.segment);
         let same = self.list.iter_mut().chain(active).filter(|segment| segment.base_offset == base_offset);

@@ -41,8 +41,8 @@ impl Tail {
         }
     }
 
-    /// Returns the size in bytes of the group of batches that ends at `end_offset`, if it is stored in the buffer at
-    /// addresses `memory`.
+    /// Returns the size in bytes of the in-memory group of batches that ends at `end_offset`. Returns `None` if there
+    /// is no such group within the address range `memory`.
     pub(crate) fn len_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         let chunk = self.0.get(self.0.partition_point(|chunk| chunk.end_offset < end_offset))?;
         let is_match = chunk.end_offset == end_offset && memory.contains(&(chunk.bytes.as_ptr() as usize));
@@ -110,8 +110,10 @@ impl Tail {
         self.0.range(at..)
     }
 
-    /// Returns the size in bytes of the batches from `offset` onwards. Returns `None` if some have been evicted or they
-    /// span more than `max_chunks` chunks.
+    /// Returns the size in bytes of the batches from `offset` onwards.
+    ///
+    /// Returns `None` if some are no longer in memory, or if counting them would visit more than `max_chunks` groups of
+    /// batches.
     pub(crate) fn bytes_from(&self, offset: i64, max_chunks: usize) -> Option<usize> {
         let (mut bytes, mut chunks) = (0, self.from(offset));
         for chunk in chunks.by_ref().take(max_chunks) {
@@ -157,7 +159,8 @@ fn size_before(chunk: &Chunk, offset: i64) -> usize {
 /// whole buffer alive until the response is sent.
 pub(super) struct BatchCollector {
     chunks: Vec<Bytes>,
-    /// Copies of small slices. They follow everything in `chunks`.
+    /// The most recently collected small batches, copied so that they do not keep a large buffer alive. In the result
+    /// they come after everything in `chunks`.
     copied: BytesMut,
     bytes: usize,
     max_bytes: usize,

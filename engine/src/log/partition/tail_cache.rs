@@ -23,40 +23,47 @@ use crate::log::PartitionId;
 struct ChunkRef {
     id: PartitionId,
     end_offset: i64,
-    /// The address of the batches' own allocation, if they were copied out of a shared buffer.
+    /// The memory address of these batches, if they were copied out of a shared journal write buffer so that it could
+    /// be freed. `None` if they have not been copied.
     copy: Option<usize>,
 }
 
 impl ChunkRef {
-    /// Returns the size in bytes of these batches if they cannot be evicted, because they are not yet in a segment.
-    /// Returns `None` otherwise, or if they are no longer at the tracked address: their own copy, or else the buffer at
-    /// `memory`.
+    /// Returns the size in bytes of these batches if they must stay in memory because they are not yet in a segment,
+    /// and `None` otherwise.
+    ///
+    /// Also returns `None` if the log now holds them at a different address than expected. They are expected at
+    /// `self.copy` if that is set, and otherwise within `memory`.
     fn pinned(&self, log: &Log, memory: &Range<usize>) -> Option<usize> {
         let own = self.copy.map(|at| at..at + 1);
         log.pinned_in(own.as_ref().unwrap_or(memory), self.end_offset)
     }
 }
 
-/// A cached journal write buffer: its address range and the groups of batches that may still use it. If the range is
-/// empty, the batches have been copied into separate allocations.
+/// The buffer of a completed journal write, kept in memory to serve reads of recent batches.
+///
+/// Records the buffer's address range and the batches that may still point into it. The range is empty once those
+/// batches have been copied into separate allocations.
 struct CachedBuffer {
-    /// The entry's sequence number, which increases from the front of the queue to the back.
+    /// This buffer's sequence number in the cache's eviction queue. Numbers increase from front to back.
     number: u64,
     memory: Range<usize>,
     /// The bytes charged to the cache's budget.
     bytes: usize,
     chunks: Vec<ChunkRef>,
-    /// The largest group of batches that the last eviction attempt had to keep, because it was not yet in a segment.
-    /// Eviction skips the buffer while that remains so.
+    /// The largest group of batches that blocked the last attempt to evict this buffer, if any. Batches must stay in
+    /// memory until they are written to a segment, so eviction skips the buffer while this group is unwritten.
     largest: Option<ChunkRef>,
-    /// How often eviction has skipped this buffer since last trying to free it. Limited by `max_skips`, which doubles
-    /// with each attempt.
+    /// How many times cache eviction has skipped this buffer since it last failed to free it. It tries again after at
+    /// most `max_skips` skips, a limit that doubles with each failure.
     skips: u32,
     max_skips: u32,
 }
 
-/// The most times in a row that eviction skips a buffer while waiting for its largest batches to reach a segment.
-/// Without a limit, an idle partition could keep the whole buffer in memory for a long time.
+/// Maximum number of times in a row that cache eviction skips a buffer of recent batches.
+///
+/// A buffer is shared by many partitions, and is skipped while its largest group of batches waits to be written to a
+/// segment. Without a limit, one idle partition could keep the whole buffer in memory for a long time.
 const MAX_SKIPS: u32 = 64;
 
 impl CachedBuffer {
@@ -64,16 +71,20 @@ impl CachedBuffer {
         CachedBuffer { number: 0, memory, bytes, chunks, largest: None, skips: 0, max_skips: 0 }
     }
 
-    /// Returns true if eviction should skip this buffer for now, because the batches that blocked the last attempt are
-    /// still not in a segment. Counts the skip.
+    /// Returns true if cache eviction should skip this buffer for now, and counts the skip.
+    ///
+    /// Batches cannot be evicted before they are written to a segment. The buffer is skipped while those that blocked
+    /// the last attempt are still unwritten.
     fn should_skip(&mut self, log_of: &impl Fn(PartitionId) -> Option<SharedLog>) -> bool {
         let Some(largest) = self.largest.filter(|_| self.skips < self.max_skips) else { return false };
         self.skips += 1;
         log_of(largest.id).is_some_and(|log| largest.pinned(&log.borrow(), &self.memory).is_some())
     }
 
-    /// Postpones the next attempt to evict this buffer: remembers the `largest` group of batches that had to be kept,
-    /// and doubles how often the buffer may be skipped.
+    /// Applies exponential backoff after a failed attempt to evict this buffer: doubles the number of times that
+    /// eviction may skip it.
+    ///
+    /// `largest` is the largest group of batches that blocked the attempt because it is not in a segment yet.
     fn back_off(&mut self, largest: Option<ChunkRef>) {
         (self.largest, self.skips) = (largest, 0);
         self.max_skips = (2 * self.max_skips).clamp(1, MAX_SKIPS);
@@ -145,9 +156,11 @@ impl TailCache {
         before.saturating_sub(self.bytes)
     }
 
-    /// Removes the batches of deleted partitions from the cache, incrementally. Starts at buffer number `from` and
-    /// checks about `chunks` groups of batches. Returns the number at which to resume, or `None` when finished. Buffers
-    /// that eviction requeues between calls have already been checked.
+    /// Removes some batches of deleted partitions from the cache. Starts at the buffer numbered `from`, and checks
+    /// about `chunks` groups of batches. Returns the `from` for the next call, or `None` when finished.
+    ///
+    /// Between calls, eviction may move buffers to the back of the queue. That is safe, because those buffers have
+    /// already been checked.
     pub(crate) fn purge_deleted(
         &mut self,
         from: u64,

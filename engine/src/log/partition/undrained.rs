@@ -46,7 +46,10 @@ impl Undrained {
         self.bytes
     }
 
-    /// Sets whether the log's segments are unwritable, and moves its bytes to the matching total.
+    /// Sets whether the log's segments are unwritable.
+    ///
+    /// The core counts bytes that are not yet in a segment separately for writable and unwritable logs. This moves the
+    /// log's bytes to the matching counter.
     pub(super) fn set_broken(&mut self, is_broken: bool) {
         let total = self.total.clone();
         self.count_in(&total, is_broken);

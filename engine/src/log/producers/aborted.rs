@@ -14,11 +14,15 @@ pub(crate) struct AbortedTransaction {
 }
 
 impl AbortedTransaction {
-    /// The producer id of a placeholder entry, which marks offsets whose transaction outcomes were lost.
+    /// The producer id that marks a transaction index entry as a placeholder. Transactions in its offset range may have
+    /// committed or aborted: the batches that could hold their markers were lost.
     pub(crate) const UNKNOWN: i64 = -1;
 
-    /// Returns a placeholder for all transactions open from `first_offset` onwards, whose markers may have been in lost
-    /// batches below `end_offset`.
+    /// Returns a placeholder index entry, which says that the outcome of transactions in `first_offset..end_offset` is
+    /// unknown.
+    ///
+    /// Used when batches ending at `end_offset` were lost, because they may have held commit or abort markers.
+    /// `first_offset` is the start of the oldest transaction that was open.
     pub(in crate::log) fn unknown(first_offset: i64, end_offset: i64) -> AbortedTransaction {
         let (producer_id, last_offset) = (AbortedTransaction::UNKNOWN, end_offset - 1);
         AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset: first_offset }

@@ -1,11 +1,13 @@
 //! A per-core memory limit on producer state, with expiry and LRU eviction.
 //!
-//! All partitions of a core share the limit. It covers producers' appended batches, their permission to open a
-//! transaction, and their rejected appends. As in Kafka, a producer expires after being idle for
-//! `producer.id.expiration.ms`. It is evicted earlier only when memory is full, least recently used first. A linked
-//! list in order of last use makes both operations constant time.
+//! All partitions of a core share the limit. It covers what they remember about each producer: its latest batches, its
+//! transaction verification state, and its rejected appends.
 //!
-//! Invariant: a pinned producer, which must not be evicted, is counted but is not linked into the list.
+//! As in Kafka, a producer expires after being idle for `producer.id.expiration.ms`. It is evicted earlier only when
+//! memory is full, least recently used first. A linked list in order of last use makes both operations constant time.
+//!
+//! Invariant: a producer that must not be evicted, such as one with an open transaction, is *pinned*. It counts towards
+//! the limit but is not linked into the list.
 
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
@@ -46,7 +48,8 @@ pub(crate) trait ProducerStore {
 }
 
 impl ProducerMemory {
-    /// Creates a core's tracker, limited by the `Producers` class of its memory budget.
+    /// Creates the memory tracker for one core's producer state. Its limit is the part of `memory` assigned to
+    /// `Producers`.
     pub(crate) fn new(io: Io, memory: &MemoryBudget) -> ProducerMemory {
         let limit = memory.limit(Class::Producers);
         let core = CoreBudget { io, limit, reservation: RefCell::new(memory.empty_reservation(Class::Producers)) };
@@ -84,9 +87,9 @@ impl ProducerMemory {
 
     /// Evicts least recently used producers while memory use exceeds the limit.
     ///
-    /// Producers with open transactions cannot be evicted, and a follower must accept all that its leaders send, so
-    /// they could fill the whole limit. A further quarter of the limit is therefore allowed for other producers, whose
-    /// state is needed to recognize retried batches as duplicates.
+    /// Producers with open transactions cannot be evicted. They could fill the whole limit, because a follower cannot
+    /// reject the transactions that it replicates. The other producers may therefore use a further quarter of the
+    /// limit, since their state is needed to recognize retried batches as duplicates.
     pub(crate) fn evict_to_limit(&self) {
         let Some(core) = &self.0.core else { return };
         if planted!(ProducersWithoutBound) {
@@ -109,8 +112,8 @@ impl ProducerMemory {
         (0..max_count).all(|_| is_due() && self.evict_oldest())
     }
 
-    /// Returns true if no further producer may open a transaction. Such producers cannot be evicted, so they may use
-    /// only half of the memory limit.
+    /// Returns true if no further producer may open a transaction. A producer's state cannot be evicted while its
+    /// transaction is open, so producers with open transactions may use only half of the memory limit.
     pub(crate) fn is_pinned_limit_reached(&self) -> bool {
         self.0.core.as_ref().is_some_and(|core| (self.0.pinned.get() + 1) * PRODUCER_BYTES > core.limit / 2)
     }

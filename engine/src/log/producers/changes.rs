@@ -175,9 +175,11 @@ impl Producer {
 /// checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProducerChanges {
-    /// True if `known` is a full snapshot instead of a set of changes.
+    /// True if `known` holds all of the partition's producers; false if it holds only those changed since the previous
+    /// checkpoint.
     is_snapshot: bool,
-    /// The ids of producers removed since the previous checkpoint. An id that is also in `known` was added again.
+    /// The ids of producers removed since the previous checkpoint. A producer that was removed and then added again
+    /// appears both here and in the `known` map.
     removed: Vec<i64>,
     known: BTreeMap<i64, Arc<Producer>>,
 }

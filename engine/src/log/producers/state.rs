@@ -7,11 +7,11 @@
 //! There are two differences from Kafka. A batch is never treated as a duplicate of one in a transaction that has
 //! ended. All five batches survive a restart, whereas Kafka's snapshot keeps only the last.
 //!
-//! The state is derived solely from the log's batches; [`super::cache`] decides what to evict. Each producer
-//! is tracked as of the log end and, while that differs, as of the drained end, which is the state that checkpoints
-//! store.
+//! The state is derived solely from the log's batches; [`super::cache`] decides what to evict. The newest batches are
+//! only in the write-ahead journal, so a producer can have two states: one as of the log end, and one as of the last
+//! batch written to a segment. Checkpoints store the latter.
 //!
-//! Invariant: a producer is not evicted while a replay from the drained end could need it to determine which records
+//! Invariant: a producer is not evicted while a replay of those newest batches could need it to determine which records
 //! were aborted.
 
 use std::cell::RefCell;
@@ -89,13 +89,16 @@ pub(crate) struct ProducerStates {
     memory: ProducerMemory,
 }
 
-/// A partition's producer table, shared with `ProducerMemory` for eviction.
+/// The state of a partition's idempotent and transactional producers, by producer id. `ProducerMemory` also refers to
+/// the table, so that it can evict producers when they use too much memory.
 #[derive(Default)]
 struct ProducerTable {
     slots: BTreeMap<i64, Slot>,
-    /// Maps the first offset of each open transaction to its producer id. Derived from `slots`.
+    /// An index of the partition's open transactions: maps the first offset of each to its producer id. Derived from
+    /// the per-producer state in `slots`.
     open: BTreeMap<i64, i64>,
-    /// The ids of removed producers that the checkpoint still contains.
+    /// The ids of producers that were removed from memory but are still in the checkpoint on disk. The next checkpoint
+    /// must record their removal.
     removed: Vec<i64>,
 }
 
@@ -106,18 +109,22 @@ impl ProducerStore for RefCell<ProducerTable> {
 }
 
 struct Slot {
-    /// The producer's state as of the log end.
+    /// The producer's current state, which reflects all its batches up to the log end offset.
     newest: Arc<Producer>,
-    /// The producer's state counting only batches already written to segments, as checkpoints store it. Shared with
-    /// `newest` once all its batches are in segments; `None` if none is.
+    /// The producer's state as checkpoints store it: it reflects only the batches already written to segment files.
+    /// `None` if no batch of this producer is in a segment yet.
+    ///
+    /// Once all its batches are in segments, this is the same `Arc` as `newest`.
     drained: Option<Arc<Producer>>,
-    /// The offset of the producer's latest abort marker, until that marker is written to a segment.
+    /// The offset of the producer's latest abort marker, if that marker has not been written to a segment file yet.
+    /// Otherwise `None`.
     aborted_at: Option<i64>,
     saved: CheckpointStatus,
     lru_handle: LruHandle,
 }
 
-/// Whether the checkpointed state of a producer reflects all its batches that have been written to segments.
+/// Whether the checkpoint on disk has up-to-date state for a producer. Only batches already written to segment files
+/// count toward that state.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CheckpointStatus {
     Never,
@@ -126,12 +133,13 @@ enum CheckpointStatus {
 }
 
 impl Slot {
-    /// Returns true if the producer's state must not be evicted, because it is needed to tell which records were
-    /// aborted.
+    /// Returns true if the producer's state must stay in memory, because it is needed to tell which records were
+    /// aborted. That holds in any of these cases:
     ///
-    /// That is the case while it has a transaction open at the log end, or at the end of the segments, where crash
-    /// recovery starts. It also holds while an abort marker is not yet in a segment, because the next segment write may
-    /// include the records without the marker.
+    /// - The producer has an open transaction.
+    /// - It had one open at the offset where the segment files currently end. Crash recovery replays from there.
+    /// - Its latest abort marker is not in a segment file yet. The next segment write may include the aborted records
+    ///   without the marker.
     fn is_pinned(&self) -> bool {
         let is_open = |producer: &Arc<Producer>| producer.open_since.is_some();
         is_open(&self.newest) || self.drained.as_ref().is_some_and(is_open) || self.aborted_at.is_some()
@@ -144,8 +152,8 @@ impl Slot {
 }
 
 impl ProducerTable {
-    /// Removes the state of a producer, which no transaction may still need. Returns its LRU handle and its size in
-    /// bytes.
+    /// Removes a producer's state from the table. Returns its handle in the LRU list and its size in bytes. The caller
+    /// must first check that the state is not needed to track a transaction.
     fn evict(&mut self, producer_id: i64) -> (LruHandle, usize) {
         let slot = self.slots.remove(&producer_id).expect("an evicted producer is in the producer table");
         assert!(!slot.is_pinned(), "a producer with an open transaction must not be evicted");
@@ -210,7 +218,8 @@ impl ProducerStates {
         states
     }
 
-    /// Replaces all producer state with `known`, the state at an earlier log end. Used by truncation.
+    /// Rolls the producer state back after a log truncation. `known` is the state as of an earlier offset, and replaces
+    /// all current state.
     pub(in crate::log) fn reset_to(&mut self, known: ProducerChanges) {
         if planted!(TruncationKeepsProducers) {
             return;
@@ -229,7 +238,8 @@ impl ProducerStates {
         self.memory.evict_to_limit();
     }
 
-    /// Returns a full snapshot of the producer state, counting only batches already written to segments.
+    /// Returns a snapshot of every producer's state as of the last batch written to a segment file. Newer batches,
+    /// which are only in the journal, are not reflected.
     pub(in crate::log) fn at_drained_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
         for (id, slot) in &self.states.borrow().slots {
@@ -245,7 +255,8 @@ impl ProducerStates {
         known
     }
 
-    /// Moves the accounting of all producers to `memory`, evicting producers if it is over its limit.
+    /// Charges this partition's producer state to the budget `memory` instead of its current one. Evicts producers if
+    /// that puts `memory` over its limit.
     pub(in crate::log) fn count_in(&mut self, memory: &ProducerMemory) {
         for slot in self.states.borrow().slots.values() {
             self.memory.unregister(slot.lru_handle, slot.bytes());
@@ -257,7 +268,8 @@ impl ProducerStates {
         memory.evict_to_limit();
     }
 
-    /// Returns the memory that this state is charged to. The partition's other per-producer state uses it too.
+    /// Returns the memory budget that this producer state counts against. Other data that the partition keeps per
+    /// producer counts against the same budget.
     pub(crate) fn memory(&self) -> &ProducerMemory {
         &self.memory
     }
@@ -310,9 +322,11 @@ impl ProducerStates {
         SequenceCheck::Append
     }
 
-    /// Validates a transaction marker before it is appended. `bumped` means that the coordinator raised the producer
-    /// epoch for this marker (KIP-890); a marker with the open transaction's own epoch then belongs to an earlier
-    /// transaction.
+    /// Validates a transaction marker's producer epoch and coordinator epoch before it is appended.
+    ///
+    /// `bumped` is true if the coordinator increments the producer epoch when it ends a transaction (KIP-890). The
+    /// marker's epoch must then be higher than that of the open transaction. An equal epoch means that the marker
+    /// belongs to an earlier transaction.
     ///
     /// # Errors
     /// INVALID_PRODUCER_EPOCH or TRANSACTION_COORDINATOR_FENCED.
@@ -339,8 +353,8 @@ impl ProducerStates {
         states.newest(producer_id).is_some_and(|producer| producer.open_since.is_some() && producer.epoch == epoch)
     }
 
-    /// Returns true if some producer's state must stay in memory only because its transaction marker has not been
-    /// written to a segment yet.
+    /// Returns true if some producer has no open transaction but still cannot be evicted from memory. Eviction must
+    /// wait until its transaction marker has been written to a segment file.
     pub(in crate::log) fn has_undrained_markers(&self) -> bool {
         self.states.borrow().slots.values().any(|slot| slot.is_pinned() && slot.newest.open_since.is_none())
     }
@@ -350,8 +364,8 @@ impl ProducerStates {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
-    /// Returns true if producers with unfinished transactions have used up their share of the core's memory, so that no
-    /// new producer may open a transaction here.
+    /// Returns true if no further producer may open a transaction on this partition. The state of producers with
+    /// unfinished transactions cannot be evicted, so each core limits the memory that it may use.
     pub(crate) fn is_transaction_limit_reached(&self) -> bool {
         self.memory.is_pinned_limit_reached()
     }
@@ -386,8 +400,9 @@ impl ProducerStates {
         ended
     }
 
-    /// Applies a batch that has been written to a segment to the copy of the producer state that checkpoints store.
-    /// Ignores producers that were evicted since the append.
+    /// Updates the producer state for the next checkpoint, after `batch` has been written to a segment file. That state
+    /// is tracked separately, because checkpoints cover only batches in segment files. Does nothing if the producer has
+    /// been evicted since the append.
     pub(in crate::log) fn apply_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let Some(BatchProducer { producer_id, epoch, marker }) = BatchProducer::from_batch(batch) else { return };
         if !self.contains(producer_id) {
@@ -415,7 +430,8 @@ impl ProducerStates {
         self.memory.evict_to_limit();
     }
 
-    /// Runs `act`, then updates the producer's LRU position, its memory charge and whether it may be evicted.
+    /// Runs `act`, which modifies the state of `producer_id`, and then updates the bookkeeping for evicting that
+    /// producer: its LRU position, its memory use, and whether it may be evicted.
     fn with_slot<T>(&self, producer_id: i64, act: impl FnOnce(&mut ProducerTable) -> T) -> T {
         let mut states = self.states.borrow_mut();
         let before = states.slots.get(&producer_id).map_or(0, Slot::bytes);
@@ -425,7 +441,8 @@ impl ProducerStates {
         result
     }
 
-    /// Removes the producer's state unless a transaction still needs it.
+    /// Evicts the producer's state from memory. Does nothing if the state is still needed to track one of the
+    /// producer's transactions.
     pub(in crate::log) fn evict_unless_pinned(&mut self, producer_id: i64) {
         let mut states = self.states.borrow_mut();
         if states.slots.get(&producer_id).is_some_and(|slot| !slot.is_pinned()) {
@@ -434,9 +451,11 @@ impl ProducerStates {
         }
     }
 
-    /// Returns the producer state for a checkpoint, counting only batches already written to segments. Includes every
-    /// producer if `all_producers` is set, otherwise the changes since the last call. If the result does not reach a
-    /// checkpoint, the next call must request everything.
+    /// Returns the producer state to write to the next checkpoint. It reflects only batches already written to segment
+    /// files.
+    ///
+    /// With `all_producers`, every producer is included. Otherwise only the changes since the last call are. If the
+    /// caller fails to write the result, it must therefore set `all_producers` on the next call.
     pub(in crate::log) fn changes(&mut self, all_producers: bool) -> ProducerChanges {
         let states = &mut *self.states.borrow_mut();
         let removed = std::mem::take(&mut states.removed);
@@ -460,7 +479,8 @@ impl ProducerStates {
         changes
     }
 
-    /// Returns true if the checkpoint still contains a producer that has since been removed.
+    /// Returns true if the next checkpoint must record the removal of a producer. Such a producer is gone from memory
+    /// but is still in the checkpoint on disk.
     pub(in crate::log) fn has_removals(&self) -> bool {
         !self.states.borrow().removed.is_empty()
     }
@@ -471,8 +491,8 @@ impl ProducerStates {
         self.states.borrow().slots.len()
     }
 
-    /// Returns true if `batch` is the latest batch of a tracked producer. Replicas need that batch to learn the
-    /// producer's sequence and epoch.
+    /// Returns true if `batch` is its producer's latest batch, and the partition still has state for that producer.
+    /// Compaction checks this, because replicas need that batch to learn the producer's sequence number and epoch.
     pub(in crate::log) fn is_last_batch(&self, batch: &BatchView<'_>) -> bool {
         let states = self.states.borrow();
         let Some(producer) = states.newest(batch.producer_id()) else { return false };
@@ -494,7 +514,7 @@ impl Drop for ProducerStates {
     }
 }
 
-/// The producer that a batch belongs to, and the transaction marker if the batch is one.
+/// The producer id and epoch of a record batch. For a commit or abort marker, also holds the parsed marker.
 struct BatchProducer {
     producer_id: i64,
     epoch: i16,
@@ -502,7 +522,8 @@ struct BatchProducer {
 }
 
 impl BatchProducer {
-    /// Returns `None` for a batch without a producer id, and for control batches other than transaction markers.
+    /// Extracts the producer id, the epoch and any transaction marker from `batch`. Returns `None` if the batch has no
+    /// producer id, or is a control batch other than a transaction marker.
     fn from_batch(batch: &BatchView<'_>) -> Option<BatchProducer> {
         let (producer_id, epoch) = (batch.producer_id(), batch.producer_epoch());
         let is_control = batch.attributes().is_control();

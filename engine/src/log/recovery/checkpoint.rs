@@ -1,14 +1,16 @@
-//! Journal checkpoints: how much of each partition is in its segments, and the journal file at which replay starts.
+//! Checkpoints of the journal, a core's write-ahead log. A checkpoint records how much of each partition is in its
+//! segment files, and the journal file at which replay starts.
 //!
-//! A checkpoint *generation* is a pair of files (mirrors) with identical frames, so one corrupt block loses nothing.
-//! The first frame is a snapshot of every partition; later frames hold only the partitions that changed. Each frame
-//! carries its generation, its index and the checksum of the previous frame.
+//! A checkpoint is stored in two identical files, called *mirrors*, so one corrupt block loses nothing. Each new pair
+//! of files gets the next *generation* number. A file is a sequence of *frames*. The first frame is a snapshot of every
+//! partition, and later frames hold only the partitions that changed. Each frame carries the generation number, its own
+//! index and the checksum of the previous frame.
 //!
 //! The files have the suffix `.new` until the first frame is durable in both. An interrupted startup therefore leaves
-//! only `.new` files, and a renamed generation that is valid in neither mirror is corrupt.
+//! only `.new` files. If the files have their final names and neither is valid, they are corrupt.
 //!
-//! Invariants: a frame is written only after all data that it describes is flushed. Journal files are released only
-//! after the frame is durable in both mirrors.
+//! Invariants: a frame is written only after all data that it describes is flushed. Journal files are released for
+//! reuse only after the frame is durable in both mirrors.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,21 +37,21 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// - 6: each log's truncation count, and the location of the producer snapshots taken at segment boundaries.
 /// - 7: a replica's high watermark.
 const VERSION: u16 = 7;
-/// The format version of a checkpoint that holds no high watermark, so that a single-node broker keeps writing the
-/// older format.
+/// The format version written when a checkpoint contains no high watermark. Only high watermarks need the newer
+/// version. A single-node broker stores none, so it keeps writing this older format.
 const SINGLE_NODE_VERSION: u16 = 6;
-/// The oldest version that is still read.
+/// The oldest checkpoint format version that this build can read.
 const OLDEST_VERSION: u16 = 3;
 /// Checkpoint header flag that marks a clean shutdown. See [`ReplayStart::is_end`].
 const IS_END: u16 = 1;
 const HEADER_BYTES: usize = 40;
 /// Length of the header part that precedes the checksum and is covered by it.
 const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - 8;
-/// Limits the incremental updates appended to a checkpoint file. New files are started once it exceeds three times the
-/// size of its initial snapshot plus this many bytes.
+/// The fixed part of a checkpoint file's size limit, in bytes. The file starts with a full snapshot and grows as
+/// incremental updates are appended. It is replaced once it exceeds `3 * snapshot size + SLACK_BYTES`.
 const SLACK_BYTES: u64 = 1 << 20;
 
-/// Where the replay of a journal starts.
+/// The point from which recovery must replay the journal, as stored in a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReplayStart {
     /// The id of the journal that this checkpoint belongs to.
@@ -59,11 +61,11 @@ pub(crate) struct ReplayStart {
     /// Sequence number of the last journal write at checkpoint time. After a restart, numbering continues from at least
     /// this value.
     pub last_sequence: u64,
-    /// True after a clean shutdown, when file `file_sequence` has not been started yet. If false, a missing file means
-    /// data loss.
+    /// True if the checkpoint was written at a clean shutdown. Journal file number `file_sequence`, where replay
+    /// starts, is then not expected to exist yet. If false, the absence of that file means that data was lost.
     pub is_end: bool,
-    /// The last wall clock reading that was trusted, in seconds since the Unix epoch; 0 if there is none or it is
-    /// unknown.
+    /// The last wall-clock time that the broker considered correct, in seconds since the Unix epoch; 0 if unknown. The
+    /// next startup uses it to detect a wrong system clock.
     pub clock_s: u32,
 }
 
@@ -71,7 +73,7 @@ pub(crate) struct ReplayStart {
 const NO_JOURNAL: [u8; 16] = [0; 16];
 
 impl ReplayStart {
-    /// Returns true for the empty initial checkpoint written by [`Checkpoint::write_first`].
+    /// Returns true if this comes from the empty checkpoint that [`Checkpoint::write_first`] writes for a new journal.
     pub(crate) fn is_first(&self) -> bool {
         self.journal == NO_JOURNAL
     }
@@ -80,7 +82,8 @@ impl ReplayStart {
 /// The decoded contents of a checkpoint: its full snapshot with all later incremental updates applied.
 #[derive(Debug, Clone)]
 pub(crate) struct CheckpointContents {
-    /// The number in the checkpoint's file names, which increases with each full snapshot.
+    /// The checkpoint's sequence number, which is part of its file names. Each full snapshot starts new files with a
+    /// higher number.
     pub generation: u64,
     /// Where journal replay starts.
     pub start: ReplayStart,
@@ -96,7 +99,8 @@ pub(crate) struct Checkpoint {
     io: Io,
     dir: PathBuf,
     generation: u64,
-    /// The generation numbers of old checkpoint files to remove once the next full snapshot is durable.
+    /// The old checkpoints to delete once the next full snapshot is durable. Each is identified by the number in its
+    /// file names.
     superseded: Vec<u64>,
     files: Option<[File; 2]>,
     position: u64,
@@ -109,7 +113,8 @@ fn path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{}", ["a", "b"][mirror]))
 }
 
-/// Returns the temporary path that one of a checkpoint's two copies has until its snapshot is durable.
+/// Returns the temporary path of a checkpoint file, which is used until its initial snapshot is durable. Each
+/// checkpoint is stored in two copies, and `mirror` selects one.
 fn new_path(dir: &Path, generation: u64, mirror: usize) -> PathBuf {
     path(dir, generation, mirror).with_added_extension("new")
 }
@@ -130,8 +135,8 @@ impl Checkpoint {
         }
     }
 
-    /// Writes an empty checkpoint before the journal's first file is started. If this startup is interrupted, the next
-    /// one ignores and overwrites the files it left.
+    /// Writes the initial, empty checkpoint of a new journal, before any journal file is written. If this startup is
+    /// then interrupted, the next startup ignores and overwrites the journal files left behind.
     pub(crate) async fn write_first(&mut self, file_sequence: u64) -> io::Result<()> {
         let start = ReplayStart { journal: NO_JOURNAL, file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
         self.write_snapshot(start, std::iter::empty()).await?;
@@ -144,16 +149,16 @@ impl Checkpoint {
         self.files.is_none() || self.position > self.snapshot_bytes * 3 + SLACK_BYTES
     }
 
-    /// Closes the checkpoint files, so that the next write starts new files with a full snapshot. Required after a
-    /// failed write, because the end of the files can then be neither trusted nor appended to.
+    /// Closes the checkpoint files, so that the next write starts new files with a full snapshot. Call this after a
+    /// failed write: the files may end in invalid data, so appending to them is unsafe.
     pub(crate) fn close_generation(&mut self) {
         if self.files.take().is_some() {
             self.superseded.push(self.generation);
         }
     }
 
-    /// Writes a snapshot of every partition to a new pair of checkpoint files, then removes the older files once it is
-    /// durable.
+    /// Writes a new checkpoint with the full state of every partition, as two identical files. Deletes the older
+    /// checkpoint files once the new ones are durable.
     pub(crate) async fn write_snapshot<'a>(
         &mut self,
         start: ReplayStart,
@@ -201,7 +206,8 @@ impl Checkpoint {
         self.write(start, logs, &[]).await
     }
 
-    /// Appends an incremental update, with the changed and the removed partitions, to the checkpoint files.
+    /// Appends an incremental update to the checkpoint files. `logs` holds the state of the partitions that changed,
+    /// and `removed` lists the partitions that were removed.
     pub(crate) async fn write_changes<'a>(
         &mut self,
         start: ReplayStart,
@@ -276,32 +282,36 @@ impl Checkpoint {
         buffer.freeze()
     }
 
-    /// Returns false if an open checkpoint file has been unlinked. See [`crate::log::journal::Journal::files_exist`].
+    /// Returns true unless one of the open checkpoint files has been deleted from its directory. Data written to such a
+    /// file would be lost. See [`crate::log::journal::Journal::files_exist`].
     pub(crate) fn files_exist(&self) -> bool {
         self.files.iter().flatten().all(File::is_linked)
     }
 
-    /// Returns the size of the latest full snapshot in one of the checkpoint's two copies, in bytes.
+    /// Returns the size in bytes of the checkpoint's latest full snapshot. The snapshot is stored in two files but
+    /// counted once.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshot_bytes
     }
 
-    /// Returns the number in the current checkpoint's file names, which increases with each full snapshot.
+    /// Returns the current checkpoint's sequence number, which is part of its file names. Each full snapshot starts new
+    /// files with a higher number.
     pub(crate) fn generation(&self) -> u64 {
         self.generation
     }
 }
 
-/// Returns the path that a checkpoint's files are renamed to during removal. While it exists, recovery ignores that
-/// checkpoint.
+/// Returns the path that marks checkpoint number `generation` as obsolete. The checkpoint's files are renamed to this
+/// path before they are deleted. Recovery ignores the checkpoint while a file exists there.
 fn obsolete_path(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{OBSOLETE_SUFFIX}"))
 }
 
-/// Removes both copies of checkpoint number `generation`, keeping it marked as obsolete for as long as either exists.
+/// Deletes checkpoint number `generation`, which is stored as two identical files. A rename first marks it as obsolete,
+/// so that recovery ignores it until both files are gone.
 ///
-/// Without the mark, a crash could leave a single copy in use. If its newest update were corrupt, recovery would fall
-/// back to an older state that refers to journal files already reused.
+/// Otherwise a crash could leave one file behind, and recovery would use it. If the last update in that file were
+/// corrupt, recovery would fall back to an older state, whose journal files have already been overwritten.
 async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
     let obsolete = obsolete_path(dir, generation);
     for mirror in 0..2 {
@@ -324,7 +334,7 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Removes all checkpoint files in `dir` except those with the generation number `keep`.
+/// Deletes all checkpoints in `dir` except the one numbered `keep`. With `None`, deletes all of them.
 pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io::Result<()> {
     for generation in generations(io, dir).await?.into_keys() {
         if Some(generation) != keep {
@@ -334,7 +344,8 @@ pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io:
     Ok(())
 }
 
-/// Lists the generation numbers of the checkpoints in `dir`. The value is false for a checkpoint marked obsolete.
+/// Lists the checkpoints in `dir` by the number in their file names. Each number maps to true, or to false if that
+/// checkpoint is marked for deletion.
 async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     let mut found = BTreeMap::new();
     for entry in io.read_dir(dir).await? {
@@ -348,14 +359,14 @@ async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     Ok(found)
 }
 
-/// Loads the complete checkpoints in `dir`, newest first. Also returns the highest generation number in their file
-/// names.
+/// Loads the complete checkpoints in `dir`, newest first. Also returns the highest number used in a checkpoint file
+/// name. There is normally one checkpoint, but a crash during startup or while replacing it can leave several.
 ///
-/// Several exist only after a crash during startup or while one checkpoint was replacing another. Reading stops at an
-/// update that is invalid in both copies: it was still being written, so nothing depended on it.
+/// A checkpoint is a snapshot followed by incremental updates, and is stored in two copies. Reading stops at an update
+/// that is invalid in both. Such an update was still being written, so nothing depended on it.
 ///
 /// # Errors
-/// `InvalidData` if checkpoints exist under their final names but none is readable.
+/// `InvalidData` if fully created checkpoints exist but none is readable.
 pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointContents>, u64)> {
     let mut found = Vec::new();
     let numbers = generations(io, dir).await?;
@@ -382,13 +393,13 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointConte
     Ok((found, numbers.keys().last().copied().unwrap_or(0)))
 }
 
-/// Returns the generation numbers of the checkpoints that are not marked obsolete, newest first.
+/// Returns the numbers of the checkpoints in `generations` that are not marked for deletion, newest first.
 fn live_generations(generations: &BTreeMap<u64, bool>) -> impl Iterator<Item = u64> {
     generations.iter().rev().filter(|(_, is_live)| **is_live).map(|(generation, _)| *generation)
 }
 
-/// Reads one of a checkpoint's two copies, or returns `None` if the file does not exist. Unreadable blocks are returned
-/// as zeros, since the other copy may have them.
+/// Reads a whole checkpoint file, or returns `None` if it does not exist. Unreadable blocks are returned as zeros
+/// instead of causing an error. Each checkpoint is stored twice, so the other copy may have those blocks.
 async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
     match io.open(path, OpenMode::Read).await {
         Ok(file) => {
@@ -420,8 +431,9 @@ fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<CheckpointCon
     contents
 }
 
-/// Iterates over a checkpoint's frames: its snapshot, then its incremental updates. Takes each from any copy in
-/// `mirrors` in which it is valid, and stops at the first that is valid in none.
+/// Iterates over the contents of a checkpoint: first its full snapshot, then each incremental update. `mirrors` holds
+/// redundant copies of the checkpoint file. Each item comes from any copy in which it is valid. Iteration stops at the
+/// first item that is invalid in every copy.
 fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
     let (mut position, mut index, mut last_crc) = (0, 0, 0);
     std::iter::from_fn(move || {
@@ -433,11 +445,13 @@ fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterato
     })
 }
 
-/// Returns the paths of the newest checkpoint's corrupt copies. A copy is corrupt if it yields fewer valid updates than
-/// both copies together. The second copy may be one update short, because a crash can occur between the two writes.
+/// Checks the two redundant files of the newest checkpoint, and returns the paths of those that are corrupt.
+///
+/// A file is corrupt if fewer updates can be read from it alone than by combining both files. The second file may be
+/// one update behind, because a crash can occur between the writes to the two files.
 ///
 /// # Errors
-/// If the directory cannot be listed or a copy cannot be opened.
+/// If the directory cannot be listed or a file cannot be opened.
 pub(crate) async fn corrupt_mirrors(io: &Io, dir: &Path) -> io::Result<Vec<PathBuf>> {
     for generation in live_generations(&generations(io, dir).await?) {
         let paths = [0, 1].map(|mirror| path(dir, generation, mirror));
@@ -477,9 +491,12 @@ struct FrameHeader {
     flags: u16,
 }
 
-/// Parses the checkpoint snapshot or update at the start of `bytes`. Returns `None` unless it is intact and belongs at
-/// this position: its header must match the file's `generation`, its `index` in the file, and the preceding checksum
-/// `last_crc`.
+/// Parses one entry of a checkpoint file, a snapshot or an incremental update, from the start of `bytes`. Returns
+/// `None` if it is corrupt, or if its header differs from any of these expected values:
+///
+/// - `generation`: the number in the file's name.
+/// - `index`: the number of entries before this one.
+/// - `last_crc`: the checksum of the previous entry.
 fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc: u32) -> Option<Frame<'a>> {
     let mut header = bytes.get(..HEADER_BYTES)?;
     let checked = &bytes[..CHECKED_HEADER_BYTES];

@@ -2,27 +2,32 @@
 
 use bytes::{Buf, BufMut};
 
-/// Offsets that describe how far a log has been compacted. All are exclusive and start at 0.
+/// Offsets that describe how far a log has been compacted. Each is an exclusive upper bound, and is initially 0.
 ///
-/// The `compaction` model, which checks the protocol exhaustively, abbreviates them: H is `holes`, Q is `settled`, D is
-/// `tombstones_removed`, K is `decided` and C is `clean`.
+/// The model checker's specification of the protocol, `compaction`, uses one letter per field: H is `holes`, Q is
+/// `settled`, D is `tombstones_removed`, K is `decided` and C is `clean`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bounds {
-    /// Compaction has left no offset gaps at or above this offset.
+    /// The end of the part of the log in which compaction may have removed records. It has left no offset gaps at or
+    /// above this offset.
     pub holes: i64,
-    /// For every tombstone or abort marker below this offset, compaction has removed the records that it deletes.
+    /// The offset below which compaction has fully applied all tombstones and abort markers. For a tombstone, the older
+    /// records with its key are gone. For an abort marker, the aborted records are gone.
     pub settled: i64,
     /// One past the offset of the last tombstone or abort marker that compaction removed.
     pub tombstones_removed: i64,
-    /// Every transaction that began below this offset is committed or aborted.
+    /// The offset below which all transaction outcomes are known: every transaction that began below it is committed or
+    /// aborted.
     pub decided: i64,
     /// The first dirty offset, where the next compaction pass starts building its offset map.
     pub clean: i64,
 }
 
 impl Bounds {
-    /// Returns the compaction offsets to use after a restart. If compaction skipped a batch that was too large to
-    /// decompress, moves the first dirty offset back to that batch, because more memory may be available now.
+    /// Returns the compaction progress to resume from after a restart.
+    ///
+    /// Compaction skips batches that are too large to decompress. More memory may be available after a restart, so the
+    /// first dirty offset moves back to retry such a batch.
     pub(in crate::log) fn after_restart(self) -> Bounds {
         Bounds { clean: self.clean.min(self.settled), ..self }
     }

@@ -1,7 +1,8 @@
-//! Reads a journal file one window at a time, because a journal can be far larger than the available memory.
+//! Reads journal files during recovery. Only a part of a file is buffered at a time, because a journal can be far
+//! larger than the available memory.
 //!
-//! Invariants: at most one window per file is held in memory. A block that failed to read once stays unreadable, even
-//! if a later read succeeds. This module does not interpret journal entries.
+//! Invariants: each file has at most one buffer. A block that failed to read once is treated as unreadable from then
+//! on, even if a later read succeeds. This module does not interpret journal entries.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -16,8 +17,8 @@ use crate::io::{File, Io, OpenMode};
 use crate::limits::JOURNAL_READ_BYTES;
 use crate::log::journal::commit_group::{CommitGroup, FILE_GROUPS_START, FileHeader, Lineage};
 
-/// Pads `bytes` with zeros to a block boundary, so that a journal write can still be read if a shortened file has lost
-/// only its padding.
+/// Pads `bytes` with zeros to a multiple of the block size. Journal writes are padded the same way on disk. If a
+/// truncated file has lost only that padding, this makes its last write readable again.
 fn pad_to_blocks(bytes: Bytes) -> Bytes {
     if bytes.len().is_multiple_of(BLOCK) {
         return bytes;
@@ -32,8 +33,9 @@ pub(super) struct JournalFile {
     pub(super) name: String,
     pub(super) header: FileHeader,
     pub(super) reader: WindowedReader,
-    /// The sequence number of the latest journal write that this file records as flushed; see [`proven_synced`].
-    /// Computed on first use, because it requires a full scan.
+    /// Caches the sequence number up to which this file shows the journal to have been flushed. Each journal write
+    /// records how far flushing had got; see [`proven_synced`]. `None` until first needed, because computing it scans
+    /// the whole file.
     proven_synced: Cell<Option<u64>>,
 }
 
@@ -120,7 +122,8 @@ impl WindowedReader {
         Ok(file)
     }
 
-    /// Zeroes the blocks that failed to read earlier, so that a successful retry cannot change recovery's conclusions.
+    /// Returns `bytes`, read from `position`, with zeros in place of every block that failed an earlier read. Recovery
+    /// thus sees the same contents each time, even if a bad block is sometimes readable.
     fn zero_unreadable(&self, position: usize, bytes: Bytes) -> Bytes {
         let unreadable = self.unreadable.borrow();
         let mut blocks = unreadable.range(position..position + bytes.len()).peekable();
@@ -137,8 +140,10 @@ impl WindowedReader {
         self.unreadable.borrow().range(range).next().is_some()
     }
 
-    /// Returns the valid journal write (commit group) at `position`, if any. If `lineage` is given, ignores writes from
-    /// other uses of the recycled file.
+    /// Reads the journal write at byte `position`. Returns `None` if there is no valid write there.
+    ///
+    /// Journal files are reused, so they can contain stale writes. `lineage`, if given, identifies one use of the file,
+    /// and writes from any other use are ignored.
     pub(super) async fn group(&self, position: usize, lineage: Option<Lineage>) -> io::Result<Option<CommitGroup>> {
         let here = self.read_at(position, BLOCK).await?;
         let Some(total) = CommitGroup::declared_size(&here, lineage) else { return Ok(None) };
@@ -146,8 +151,8 @@ impl WindowedReader {
         Ok(CommitGroup::parse_any(&here).ok())
     }
 
-    /// Calls `visit` for each valid journal write (commit group) at or after `position`, passing its position in the
-    /// file.
+    /// Scans the journal file from byte `position` to its end, and calls `visit` with the position and contents of each
+    /// valid write.
     pub(super) async fn each_group(
         &self,
         position: usize,
@@ -174,8 +179,8 @@ impl JournalFile {
         JournalFile { name, header, reader, proven_synced: Cell::new(None) }
     }
 
-    /// Returns the valid journal write (commit group) at `position`, unless it is left over from before the file was
-    /// recycled.
+    /// Reads the journal write at byte `position`. Returns `None` if there is no valid write there. Journal files are
+    /// reused, and a stale write from an earlier use of this file does not count as valid.
     pub(super) async fn group(&self, position: usize) -> io::Result<Option<CommitGroup>> {
         let mut lineage = Some(self.header.lineage);
         if planted!(NoIncarnationGuard) {
@@ -184,8 +189,8 @@ impl JournalFile {
         self.reader.group(position, lineage).await
     }
 
-    /// Returns true if the file has been shortened and originally had bytes in `range`. The original length comes from
-    /// the header, but is at least enough for one journal write.
+    /// Returns true if some bytes in `range` are missing because the file is shorter than it should be. The expected
+    /// length comes from the file's header. It is always taken to be at least enough for one journal write.
     pub(super) fn is_truncated_in(&self, range: Range<usize>) -> bool {
         if planted!(ShortFileIsTornEnd) {
             return false;
@@ -195,7 +200,8 @@ impl JournalFile {
         range.start.max(self.reader.bytes) < end
     }
 
-    /// Counts the valid journal writes in the file, ignoring those left over from before it was recycled.
+    /// Counts the valid writes in this journal file. Journal files are reused, and stale writes from an earlier use are
+    /// not counted.
     pub(super) async fn count_groups(&self) -> io::Result<usize> {
         let mut groups = 0;
         self.reader.each_group(FILE_GROUPS_START as usize, Some(self.header.lineage), |_, _| groups += 1).await?;
@@ -203,8 +209,12 @@ impl JournalFile {
         Ok(groups)
     }
 
-    /// Scans the valid journal writes at or after `position`, to see what follows an invalid one. Returns the
-    /// lowest-numbered write above `sequence`, and the highest sequence number that any of them records as flushed.
+    /// Scans the file from `position` to its end, to find the valid journal writes that follow an invalid one. The
+    /// result holds:
+    ///
+    /// - The write with the lowest sequence number above `sequence`.
+    /// - The highest sequence number known to have been flushed. Each write records how far the journal had been
+    ///   flushed before it.
     pub(super) async fn lookahead(&self, position: usize, sequence: u64) -> io::Result<Lookahead> {
         let mut lookahead = Lookahead::default();
         let visit = |at, group: CommitGroup| {
@@ -231,22 +241,26 @@ impl JournalFile {
     }
 }
 
-/// The result of scanning the rest of a journal file for valid writes (commit groups).
+/// What recovery found by scanning past an invalid write in a journal file: the next valid write, and how far the
+/// journal had been flushed.
 #[derive(Default)]
 pub(super) struct Lookahead {
-    /// The next valid journal write by sequence number, and its position in the file. It need not be the first one
-    /// found, because the disk may have misdirected a later write to an earlier position.
+    /// The valid journal write that comes next by sequence number, with its byte position; `None` if the scan found
+    /// none. It need not come first in the file, because a faulty disk may have stored a later write at the wrong
+    /// position.
     pub(super) next: Option<(usize, CommitGroup)>,
-    /// The highest sequence number that any of the scanned journal writes records as already flushed.
+    /// The sequence number up to which journal writes are known to have been flushed. Each write records how far
+    /// flushing had got, and this is the highest value that the scan found.
     pub(super) synced_up_to: u64,
 }
 
-/// Returns the sequence number up to which the journal writes before `files` are known to have been flushed, according
-/// to `files`. An invalid write up to that number is corrupt, not merely interrupted by a crash.
+/// Returns the sequence number up to which the journal writes that precede `files` are known to have been flushed. The
+/// evidence comes from `files`, because each write records how far flushing had got. An invalid write up to that number
+/// is corrupt, not merely interrupted by a crash.
 ///
-/// After a restart, numbering resumes from the last recovered write, so higher numbers are reused for different writes.
-/// A file's evidence therefore counts only up to the lowest number from which it or an earlier one of `files`
-/// continued.
+/// A restart reuses the sequence numbers after the last recovered write, so a higher number in a later file may refer
+/// to a different write. Each file's header names the write that the file follows. A file's evidence is therefore
+/// capped at the lowest such number seen so far in `files`.
 pub(super) async fn proven_synced(files: &[JournalFile]) -> io::Result<u64> {
     let (mut branch, mut highest) = (u64::MAX, 0);
     for file in files {

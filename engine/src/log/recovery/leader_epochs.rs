@@ -53,8 +53,9 @@ impl LeaderEpochs {
         }
     }
 
-    /// Returns the offset up to which two logs, ending at `end` and `other_end`, are identical; 0 if they share no
-    /// epoch. Relies on each epoch having a single leader.
+    /// Compares the leader epochs of two replicas, and returns the offset up to which their logs are identical; 0 if
+    /// they share no epoch. `end` and `other_end` are their log end offsets. Comparing epochs is enough because each
+    /// epoch has a single leader.
     pub(crate) fn common_end(&self, end: i64, other: &LeaderEpochs, other_end: i64) -> i64 {
         let in_both = |&(epoch, start): &(i32, i64)| {
             let (found, other_epoch_end) = other.end_of(epoch, other_end);

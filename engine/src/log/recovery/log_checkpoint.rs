@@ -10,17 +10,22 @@ use crate::log::producers::changes::ProducerChanges;
 use crate::log::segment::Segment;
 use crate::protocol::Uuid;
 
-/// Flag bits of an encoded `LogCheckpoint`.
+/// A bit in the flags byte of an encoded `LogCheckpoint`. Set if the log rejects produce requests because recovery
+/// could not verify where it ends.
 const IS_SUSPENDED: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
 
-/// A replica's checkpointed high watermark. It may be lower than the actual one (rule R12 of the `replication` model).
+/// A replica's high watermark as saved in a checkpoint. It may be lower than the current high watermark.
+///
+/// The formal `replication` model states this as rule R12.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredWatermark {
     /// All offsets below this one are committed.
     pub high_watermark: i64,
-    /// The leader epoch of the latest unclean election known when the watermark was stored; -1 if none. A later unclean
-    /// election may discard committed records, and so invalidates the watermark (rule R22 of the `replication` model).
+    /// The leader epoch of the latest unclean election known when the high watermark was saved; -1 if none. A later
+    /// unclean election may discard committed records, so it makes the saved value invalid.
+    ///
+    /// The formal `replication` model states this as rule R22.
     pub unclean_epoch: i32,
 }
 
@@ -29,13 +34,15 @@ impl StoredWatermark {
     pub const NONE: StoredWatermark = StoredWatermark { high_watermark: 0, unclean_epoch: -1 };
 }
 
-/// The checkpointed state of one log: everything that replaying the journal after the checkpoint does not restore.
+/// The state of one partition's log as saved in a checkpoint. Recovery starts from this state, and restores later
+/// changes by replaying the journal.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct LogCheckpoint {
     /// The partition that the log belongs to.
     pub id: PartitionId,
-    /// A counter stamped on the partition's journal entries, by which recovery ignores those of earlier runs. It
-    /// increases each time the partition moves to another journal, which happens at every startup.
+    /// A counter that lets recovery ignore the partition's outdated journal entries. Every startup moves the partition
+    /// to a new journal and increases the counter. Each entry carries the value at the time it was written, so an entry
+    /// with a lower value is from an earlier run.
     pub owner_epoch: u64,
     /// The log's first readable offset.
     pub log_start_offset: i64,
@@ -55,8 +62,11 @@ pub(crate) struct LogCheckpoint {
     pub suspended: bool,
     /// How far the log has been compacted.
     pub bounds: Bounds,
-    /// The number of log truncations reflected in `segments`; recovery replays any later ones. It must be saved
-    /// together with the segments' end offset (rule T5 of the `truncation` model).
+    /// How many times the log had been truncated when `segments` was saved. Recovery replays any later truncations from
+    /// the journal.
+    ///
+    /// This count and the segments' end offset must be saved together. The formal `truncation` model states this as
+    /// rule T5.
     pub truncations: u32,
     /// The replica's high watermark at checkpoint time.
     pub committed: StoredWatermark,
@@ -110,7 +120,7 @@ impl LogCheckpoint {
         }
     }
 
-    /// Decodes the state from a checkpoint frame of format `version`. Returns `None` if it is malformed.
+    /// Decodes one log's state from checkpoint data in format `version`. Returns `None` if the data is malformed.
     pub(super) fn decode(bytes: &mut &[u8], version: u16) -> Option<LogCheckpoint> {
         let mut topic_id = [0; 16];
         bytes.try_copy_to_slice(&mut topic_id).ok()?;
@@ -157,7 +167,8 @@ impl LogCheckpoint {
         })
     }
 
-    /// Replaces this state with the one from a `later` checkpoint, merging the incremental producer changes.
+    /// Replaces this log state with the one from a `later` checkpoint update. Producer state is merged instead of
+    /// replaced, because an update may list only the producers that changed.
     pub(super) fn update(&mut self, mut later: LogCheckpoint) {
         let changed = std::mem::replace(&mut later.producers, std::mem::take(&mut self.producers));
         *self = later;

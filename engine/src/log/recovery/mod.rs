@@ -1,21 +1,25 @@
-//! Startup recovery: loads the checkpoints and replays the journals, without scanning segments.
+//! Startup recovery: loads the checkpoints and replays the journals, without scanning segments. A journal is the
+//! write-ahead log that a core's partitions share.
 //!
-//! An invalid commit group is *corrupt* if something later in the same journal shows that it had been synced, and
-//! *torn* otherwise.
+//! An invalid journal write is *corrupt* if later data in the same journal shows that it had been flushed. Otherwise it
+//! is *torn*: a crash interrupted it.
 //!
-//! - Nothing after a torn group was ever acknowledged. It is left in place, and the next file's header invalidates it.
-//! - A corrupt group's offsets are known from the following group. They are not reused, and fetches of them get
-//!   CORRUPT_MESSAGE.
-//! - If two consecutive groups are lost, each partition whose end cannot be verified is suspended: it rejects produce
+//! - Nothing after a torn write was ever acknowledged. That data is left in place, and the next file's header
+//!   invalidates it.
+//! - The offsets in a corrupt write are known, because the following write lists them too. They are not reused, and
+//!   fetches of them get CORRUPT_MESSAGE.
+//! - If two consecutive writes are lost, each partition whose end cannot be verified is suspended: it rejects produce
 //!   requests until an operator accepts the loss.
 //! - The same applies if the end of the journal is missing. That is detectable because each file's header records its
 //!   length and whether another file follows.
 //!
-//! Everything read is flushed before it is trusted, because after a kill it may exist only in the device's cache.
+//! Everything read is flushed before it is used, because after a process is killed its data may exist only in the
+//! device's cache.
 //!
-//! After a truncation (see [`crate::log::maintenance::truncation`]), earlier entries count only below the truncation
-//! offset. Copied-forward entries appear out of order, so an entry's truncation count decides this, not its position in
-//! the journal (rule T3 of the `truncation` model).
+//! After a log truncation (see [`crate::log::maintenance::truncation`]), older journal entries are valid only below the
+//! truncation offset. Journal order does not show which entries are older, because entries can be copied into newer
+//! files. Each entry therefore records how many times its log had been truncated. The formal `truncation` model states
+//! this as rule T3.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,7 +50,8 @@ pub(crate) mod leader_epochs;
 pub(crate) mod log_checkpoint;
 mod walk;
 
-/// Upper limit on the missing journal files to search for; far more than a journal ever has.
+/// The maximum number of missing journal files that recovery searches for when the file sequence numbers have a gap. It
+/// is far more files than a journal ever has.
 const MAX_MISSING_FILES: usize = 1 << 16;
 
 /// The recovered state of one log.
@@ -54,7 +59,7 @@ const MAX_MISSING_FILES: usize = 1 << 16;
 pub(crate) struct RecoveredLog {
     /// The state from the newest checkpoint, updated with later changes from the journal such as the log start offset.
     pub record: LogCheckpoint,
-    /// The operations that restore the part of the log that the checkpointed segments do not hold, in order.
+    /// The operations to apply, in order, to bring the log from its checkpointed state up to date with the journal.
     pub steps: Vec<ReplayStep>,
 }
 
@@ -66,33 +71,35 @@ pub(crate) enum ReplayStep {
     Truncate(i64),
     /// Append these batches, which were read from the journal.
     Bytes(Entry, Bytes),
-    /// Append batches that were written directly to a segment instead of the journal. They must be read back from that
-    /// segment, starting at the entry's base offset.
+    /// Append batches for which the journal holds only a location, because they were written directly to a segment
+    /// file. They must be read back from that file, starting at the journal entry's base offset.
     Extent(Entry, Extent),
-    /// Mark the offsets up to this one as assigned but lost to corruption.
+    /// Mark the offsets from the current log end up to this one as lost to corruption. They had been assigned to
+    /// records, so they must not be reused.
     Corrupt(i64),
 }
 
 /// The recovered state of one journal directory.
 #[derive(Debug, Clone)]
 pub(crate) struct RecoveredJournal {
-    /// The journal's number, which names its directory and the shard that wrote it.
+    /// The index of the core that wrote this journal. It is also the name of the journal's directory.
     pub number: usize,
     /// The journal's directory.
     pub dir: PathBuf,
-    /// The position at which writing resumes.
+    /// The journal id and sequence numbers with which writing to the journal resumes after recovery.
     pub start: JournalStart,
-    /// Names of the files that were replayed. They must not be reused before recovery has finished.
+    /// Names of the journal files that recovery replayed. Journal files are reused for new writes, but these must not
+    /// be overwritten until recovery has finished.
     pub needed: Vec<String>,
-    /// Names of the files that hold nothing needed and can be reused.
+    /// Names of the journal files that recovery does not need. They can be overwritten with new journal data.
     pub free: Vec<String>,
-    /// The highest generation number in the names of the journal's checkpoint files. Each full checkpoint gets a new
-    /// number.
+    /// The highest number used in the name of one of this journal's checkpoint files. Each full checkpoint is written
+    /// to new files with the next number.
     pub generation: u64,
-    /// True if an earlier startup finished recovery with this journal: it has a checkpoint other than the empty one
-    /// written at its creation.
+    /// True if the journal has a checkpoint, which shows that an earlier startup finished recovery. The empty
+    /// placeholder checkpoint written when a journal is created does not count.
     pub has_checkpoint: bool,
-    /// The number for the name of the next journal file.
+    /// The number to use in the file name when the next journal file is created.
     pub next_name: u32,
 }
 
@@ -101,27 +108,33 @@ pub(crate) struct RecoveredJournal {
 pub(crate) struct Recovered {
     /// Every partition found in a checkpoint or journal, including those of deleted topics.
     pub logs: BTreeMap<PartitionId, RecoveredLog>,
-    /// The journals, sorted by number. A number can occur twice after the data directories have changed.
+    /// The recovered journals, sorted by the index of the core that wrote them. Two journals can have the same index if
+    /// the broker's set of data directories has changed.
     pub journals: Vec<RecoveredJournal>,
     /// Total bytes read from journal files.
     pub bytes_read: u64,
-    /// The number of journal writes (commit groups) found to be corrupt.
+    /// The number of journal writes that recovery found to be corrupt.
     pub corrupt_groups: u64,
-    /// True if recovery cannot tell what a corrupt journal write held. It may have held a partition's first records, in
-    /// which case that partition is missing from `logs`.
+    /// True if a journal write is corrupt and recovery cannot tell which partitions it affected. `logs` may then be
+    /// incomplete: a partition whose first records were in that write may be missing from it.
     pub has_unknown_loss: bool,
-    /// The last wall clock reading that was trusted, in seconds since the Unix epoch; 0 if unknown.
+    /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
+    /// Used to detect a wrong system clock at startup.
     pub clock_s: u32,
 }
 
 impl Recovered {
-    /// Returns true if no journal has a checkpoint. Startup writes one before any topic can be created.
+    /// Returns true if no journal has a checkpoint. Startup writes a checkpoint before any topic can be created, so
+    /// either the broker has never held a topic or its checkpoints were lost.
     pub(crate) fn has_no_checkpoints(&self) -> bool {
         self.journals.iter().all(|journal| !journal.has_checkpoint)
     }
 
-    /// Returns true if the list of partition `id`'s segments may have been lost with a checkpoint: some journal has
-    /// data but no checkpoint, and no remaining checkpoint lists segments for the partition.
+    /// Returns true if the list of partition `id`'s segments may have been lost. That list is stored in a journal's
+    /// checkpoint, so a loss is possible when both of these hold:
+    ///
+    /// - Some journal has data but no checkpoint.
+    /// - No remaining checkpoint lists segments for the partition.
     pub(crate) fn may_have_lost_segments_of(&self, id: PartitionId) -> bool {
         let is_checkpoint_missing =
             self.journals.iter().any(|journal| !journal.has_checkpoint && !journal.needed.is_empty());
@@ -129,7 +142,8 @@ impl Recovered {
     }
 }
 
-/// A recovered journal entry with the journal and commit group that held it.
+/// A journal entry found during recovery. `journal` is the number of its journal, and `sequence` is the sequence number
+/// of the write that contained it.
 struct RecoveredEntry {
     journal: usize,
     sequence: u64,
@@ -137,23 +151,25 @@ struct RecoveredEntry {
     payload: Payload,
 }
 
-/// The state of a recovered entry's payload.
+/// The data of a journal entry found during recovery, or the reason why that data is not in memory.
 enum Payload {
     Intact(Bytes),
-    /// Not kept in memory, because the journal's own checkpoint shows that the batches are in a segment.
+    /// The journal entry's batches need no replay, so they are not kept in memory. The journal's checkpoint shows that
+    /// they are already in a segment file.
     InSegment,
-    /// Lost, because the journal write that held the payload is corrupt.
+    /// The journal entry's data is lost, because that part of the journal is corrupt.
     Corrupt,
 }
 
-/// Records that a partition may have lost entries, because its journal has corrupt writes with unknown contents.
-/// `last_unknown` is the sequence number of the last such write.
+/// A possible loss of a partition's data. Its journal has corrupt writes, and recovery cannot tell which partitions
+/// they affected. `last_unknown` is the sequence number of the last such write.
 #[derive(Clone, Copy)]
 struct Gap {
     journal: usize,
     last_unknown: u64,
-    /// The highest epoch that this journal recorded for the partition. A checkpoint with a higher epoch shows that the
-    /// partition has since moved to another journal, so the loss does not affect it.
+    /// The partition's highest owner epoch in the corrupt journal. The owner epoch is a counter that increases whenever
+    /// a partition moves to another journal. If a checkpoint has a higher value, the partition has since moved, and the
+    /// corruption does not affect it.
     owner_epoch: u64,
 }
 
@@ -172,7 +188,8 @@ impl JournalScan {
     }
 }
 
-/// Reads and combines every journal under `root`, regardless of the current core count.
+/// Reads every journal under `root` and merges the results. Each core writes its own journal, and all are read even if
+/// the broker now has fewer cores.
 #[cfg(test)]
 pub(crate) async fn recover(io: &Io, root: &Path, quarantine: &Path) -> io::Result<Recovered> {
     let mut scans = Vec::new();
@@ -182,16 +199,16 @@ pub(crate) async fn recover(io: &Io, root: &Path, quarantine: &Path) -> io::Resu
     Ok(combine(scans))
 }
 
-/// Returns the numbers of the journal directories under `root`.
+/// Lists the journals under `root` by number. Each journal is a subdirectory with its number as the name.
 pub(crate) async fn journals(io: &Io, root: &Path) -> io::Result<Vec<usize>> {
     let entries = io.read_dir(root).await?;
     Ok(entries.iter().filter(|entry| entry.is_dir).filter_map(|entry| entry.name.parse().ok()).collect())
 }
 
-/// Reads one journal and its checkpoints. Journals are independent, so any core may read any of them.
+/// Reads one journal and its checkpoints for recovery. Journals are independent, so any core may read any of them.
 ///
-/// A write that a crash seems to have interrupted is copied to the directory `quarantine`. If that is `None`, the
-/// journal is only inspected: nothing is locked, flushed or written.
+/// `quarantine` is the directory in which to save a copy of any write that a crash seems to have interrupted. Passing
+/// `None` selects read-only mode, in which nothing is locked, flushed or written.
 pub(crate) async fn read_journal(
     io: &Io,
     root: &Path,
@@ -257,17 +274,19 @@ pub(crate) fn combine(mut scans: Vec<JournalScan>) -> Recovered {
     recovered
 }
 
-/// A journal's files, classified for replay.
+/// The files of one journal, divided into those that recovery must replay and those that it does not need.
 struct ReplayFiles {
-    /// The files to replay, in sequence order.
+    /// The journal files that recovery must replay, ordered by sequence number.
     files: Vec<JournalFile>,
-    /// Names of the files that replay does not need.
+    /// Names of the journal files that recovery does not need to replay.
     free: Vec<String>,
-    /// The number for the name of the next journal file.
+    /// The number to use in the file name when the next journal file is created.
     next_name: u32,
-    /// True if the first file to replay is missing or cannot be distinguished from a free file.
+    /// True if the oldest journal file that recovery needs was not found. It is either missing, or so damaged that it
+    /// looks like an unused file.
     is_first_lost: bool,
-    /// True if the newest journal file is missing: the header of the last of `files` says that another file follows.
+    /// True if the newest journal file is missing. This is detectable because each file's header records whether
+    /// another file follows it.
     is_last_lost: bool,
 }
 
@@ -325,8 +344,8 @@ async fn read_files(
     Ok(ReplayFiles { files, free, next_name, is_first_lost, is_last_lost })
 }
 
-/// Opens a journal file for reading. Unless `read_only`, first locks and flushes it, so that its contents are durable
-/// and no write is pending.
+/// Opens a journal file for recovery to read. Unless `read_only` is set, the file is locked and flushed first. This
+/// ensures that the previous process has no write in flight, and that everything read is durable.
 async fn open_reader(io: &Io, path: PathBuf, read_only: bool) -> io::Result<WindowedReader> {
     if read_only {
         let len = io.open(&path, OpenMode::Read).await?.len().await?;
@@ -340,9 +359,10 @@ async fn open_reader(io: &Io, path: PathBuf, read_only: bool) -> io::Result<Wind
     Ok(WindowedReader::new(io, path, file.len().await?))
 }
 
-/// Resolves journal files that claim the same sequence number, by keeping the one with more valid writes under that
-/// number. This can happen if the disk misdirected a write to the start of another file. Returns the kept and the
-/// discarded files.
+/// Keeps one journal file per file sequence number. Returns the kept files and the discarded ones.
+///
+/// Two files can claim the same number if a faulty disk wrote one file's data over the start of another. The file with
+/// more valid writes that carry this number is kept.
 async fn remove_duplicates(files: Vec<JournalFile>) -> io::Result<(Vec<JournalFile>, Vec<(String, WindowedReader)>)> {
     let sequence = |file: &JournalFile| file.header.lineage.file_sequence;
     let mut seen = BTreeMap::new();
@@ -363,8 +383,8 @@ async fn remove_duplicates(files: Vec<JournalFile>) -> io::Result<(Vec<JournalFi
     Ok((kept, duplicates))
 }
 
-/// Returns the sequence numbers that are missing from `files`, which must be numbered consecutively from the
-/// checkpoint's replay start.
+/// Returns the sequence numbers of the journal files that recovery needs but that are not in `files`. Journal files are
+/// numbered consecutively, and the checkpoints in `contents` name the first one needed.
 fn missing(files: &[JournalFile], contents: &[CheckpointContents]) -> BTreeSet<u64> {
     let present: BTreeSet<u64> = files.iter().map(|file| file.header.lineage.file_sequence).collect();
     let is_end = present.is_empty() && matches!(contents, [only] if only.start.is_end);
@@ -375,8 +395,11 @@ fn missing(files: &[JournalFile], contents: &[CheckpointContents]) -> BTreeSet<u
     (needed_from..=last).filter(|sequence| !present.contains(sequence)).take(MAX_MISSING_FILES).collect()
 }
 
-/// Returns a journal file's header. If both stored copies are corrupt, or are outdated because the disk lost their
-/// update, reconstructs the header from the first write (commit group) in the file.
+/// Parses a journal file's header from `head`, the start of the file. Returns `None` if it finds no header that
+/// `is_own` accepts.
+///
+/// The header is stored twice. If both copies are corrupt, or stale because the disk lost an update, the header is
+/// reconstructed from the first journal write in the file.
 fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHeader> {
     let header = FileHeader::parse(head);
     let first = CommitGroup::parse_any(&head.slice(head.len().min(FILE_GROUPS_START as usize)..)).ok();
@@ -389,7 +412,8 @@ fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHead
         .max_by_key(|header| header.lineage.file_sequence)
 }
 
-/// Reconstructs a journal file's header from the header of the `first` write (commit group) in the file.
+/// Reconstructs a journal file's lost header. `first` is the header of the first write in that file, which repeats most
+/// of the same information.
 fn header_from_group(first: CommitGroupPosition) -> FileHeader {
     FileHeader {
         lineage: first.lineage,
@@ -400,8 +424,9 @@ fn header_from_group(first: CommitGroupPosition) -> FileHeader {
     }
 }
 
-/// Reconstructs the header of a journal file whose beginning is corrupt. Uses the earliest valid write in the file
-/// whose journal id and file sequence number pass `is_wanted`.
+/// Reconstructs the header of a journal file whose beginning is corrupt, from the earliest valid write in the file.
+/// Each write carries its journal id and file sequence number, and only writes for which `is_wanted` accepts these
+/// count. Returns `None` if there is no such write.
 async fn scan_for_header(
     reader: &WindowedReader,
     is_wanted: impl Fn(&Lineage) -> bool,
@@ -417,9 +442,10 @@ async fn scan_for_header(
     Ok(first.map(header_from_group))
 }
 
-/// Copies the invalid data at the end of the journal to the `quarantine` directory. Recovery treats it as an
-/// unacknowledged write that a crash interrupted. It is preserved because an acknowledged last write that was corrupted
-/// later looks the same.
+/// Saves a copy of the invalid data at the end of the journal in the `quarantine` directory.
+///
+/// Recovery discards that data, assuming that a crash interrupted the write before it was acknowledged. The copy is
+/// kept because the data could also be an acknowledged write that was corrupted later.
 async fn quarantine_tail(io: &Io, file: &JournalFile, position: usize, quarantine: &Path) -> io::Result<()> {
     let max_bytes = COMMIT_GROUP_BYTES + DIRECTORY_BYTES;
     let rest = file.reader.read_at(position, max_bytes).await?;
@@ -448,8 +474,8 @@ fn journal_start(io: &Io, contents: &[CheckpointContents], files: &[JournalFile]
     JournalStart { file_sequence: next_file, last_sequence, last_crc, ..JournalStart::new(io) }
 }
 
-/// If the journal has corrupt writes with unknown contents, records a possible loss in `gaps` for every partition known
-/// to have used that journal.
+/// Adds to `gaps` the partitions that may have lost data in this journal. If recovery cannot tell what a corrupt write
+/// contained, that is every partition known to have used the journal. Otherwise nothing is added.
 fn record_gaps(
     journal: usize,
     contents: &[CheckpointContents],
@@ -471,8 +497,9 @@ fn record_gaps(
     }
 }
 
-/// Selects each partition's most recent checkpointed state. The highest `owner_epoch`, which increases at every
-/// startup, wins; among equals, the newest checkpoint does. `contents` is ordered newest first.
+/// Merges the checkpoints in `contents`, given newest first, into `records`, keeping each partition's most recent
+/// state. States are compared by `owner_epoch`, a counter that increases at every startup. On a tie, the newer
+/// checkpoint wins.
 fn collect_records(contents: Vec<CheckpointContents>, records: &mut BTreeMap<PartitionId, LogCheckpoint>) {
     for (id, record) in contents.into_iter().flat_map(|contents| contents.logs) {
         match records.get(&id) {
@@ -500,8 +527,8 @@ fn collect_entries(journal: usize, walk: WalkResult, found: &mut BTreeMap<Partit
     }
 }
 
-/// Applies a partition's journal entries to its checkpointed state. Idempotent: data below the end already reached is
-/// skipped.
+/// Recovers one partition's log by applying its journal entries, `found`, to its checkpointed state, `record`. Offsets
+/// that the log already has are skipped, so duplicate entries are harmless.
 fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap]) -> RecoveredLog {
     found.retain(|found| {
         if planted!(OwnerEpochIgnored) {
@@ -590,7 +617,7 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
     RecoveredLog { record, steps }
 }
 
-/// The truncation entries recovered for one log.
+/// The truncations of one partition's log, as the journal entries that recovery found for them.
 struct TruncationHistory(Vec<Entry>);
 
 impl TruncationHistory {
@@ -602,8 +629,11 @@ impl TruncationHistory {
         TruncationHistory(found.iter().filter(is_truncation).map(|found| found.entry).collect())
     }
 
-    /// Returns the lowest offset that the log was truncated to after its first `truncations` truncations, or `i64::MAX`
-    /// if there were no more. Journal entries written at that count are valid only below this offset.
+    /// Returns the offset from which later log truncations have invalidated a journal entry's records. `truncations` is
+    /// the number of times that the log had been truncated when the entry was written.
+    ///
+    /// The result is the lowest offset that the log was truncated to since then, or `i64::MAX` if it was not truncated
+    /// again.
     fn entries_valid_end(&self, mut truncations: u32) -> i64 {
         if planted!(AppendKeepsTruncationCount) {
             truncations = truncations.saturating_sub(1);
@@ -616,8 +646,11 @@ impl TruncationHistory {
             .unwrap_or(i64::MAX)
     }
 
-    /// Returns the lowest offset that the segments were truncated to after the log's first `truncations` truncations,
-    /// or `i64::MAX` if there were no more. Segment data written at that count is valid only below this offset.
+    /// Returns the offset from which later log truncations have invalidated data in the segment files. `truncations` is
+    /// the number of times that the log had been truncated when the data was written.
+    ///
+    /// The result is the lowest offset that the segments were truncated to since then, or `i64::MAX` if the log was not
+    /// truncated again.
     fn segments_valid_end(&self, truncations: u32) -> i64 {
         self.0
             .iter()

@@ -1,8 +1,9 @@
-//! Walks a journal's files in order and decides which writes (commit groups) recovery accepts.
+//! Reads a journal's files in order and decides which writes recovery accepts.
 //!
-//! An invalid write is *corrupt* if something later in the same journal shows that it had been flushed. Otherwise it is
-//! *torn*: interrupted by a crash. Only batches that are not yet in a segment are kept in memory, because the rest can
-//! be as large as the journal.
+//! An invalid write is *corrupt* if later data in the same journal shows that it had been flushed. Otherwise it is
+//! *torn*: a crash interrupted it.
+//!
+//! Batches that are already in a segment file are not kept in memory, because they can make up the whole journal.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,15 +21,19 @@ use crate::limits::COMMIT_GROUP_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{CommitGroup, Entry, EntryKind, FILE_GROUPS_START};
 
-/// Bytes to allow for a journal write beyond its payload: its own entry list and its copy of the previous write's list.
+/// The allowance, in bytes, for the metadata in one journal write. Besides its record data, each write holds a list of
+/// its own entries and a copy of the previous write's list.
 pub(super) const DIRECTORY_BYTES: usize = 64 << 10;
 
-/// The offset at which each partition's segments end, according to the journal's own checkpoint. Batches below it need
-/// no replay.
+/// The end offset of each partition's segment files, according to the checkpoint of the journal being recovered.
+/// Batches below that offset are already in a segment, so they need no replay.
 pub(super) struct DrainedEnds(BTreeMap<PartitionId, DrainedEnd>);
 
-/// The checkpointed end offset of a log's segments, with the epoch and truncation count that tell which journal entries
-/// it applies to.
+/// The end offset of a partition's segment files, according to a checkpoint. Journal entries below it normally need no
+/// replay.
+///
+/// That does not hold for entries written after the partition moved to another journal or was truncated again. The
+/// counters `owner_epoch` and `truncations` detect those two cases.
 #[derive(Clone, Copy)]
 struct DrainedEnd {
     owner_epoch: u64,
@@ -74,23 +79,24 @@ impl DrainedEnds {
 }
 
 enum EntryStatus {
-    /// The entry is outdated: it was written before the partition last moved to another journal.
+    /// The journal entry is outdated and must be ignored. Each startup moves a partition to a new journal, and the
+    /// entry was written before the latest such move.
     Obsolete,
     InSegment,
     Needed,
 }
 
-/// The valid and the corrupt writes (commit groups) that recovery found in one journal.
+/// The valid writes and the corrupt writes that recovery found in one journal.
 #[derive(Default)]
 pub(super) struct WalkResult {
     /// The valid journal writes that have entries to replay.
     pub(super) groups: Vec<AcceptedGroup>,
-    /// Each partition's newest journal entry whose batches are already in a segment, with the sequence number of the
-    /// write that held it.
+    /// For each partition, the newest journal entry that needs no replay because its batches are already in a segment
+    /// file. The `u64` is the sequence number of the journal write that contained the entry.
     pub(super) in_segments: BTreeMap<PartitionId, (u64, Entry)>,
     pub(super) lost: Vec<LostEntry>,
-    /// Sequence numbers of corrupt journal writes whose contents cannot be determined. Of a consecutive series, only
-    /// the last ones are listed.
+    /// Sequence numbers of the corrupt journal writes for which recovery cannot tell what they contained. If many
+    /// consecutive writes are corrupt, the earlier ones are omitted, because only the last matters.
     pub(super) unknown: Vec<u64>,
     pub(super) corrupt_groups: u64,
     pub(super) last_sequence: u64,
@@ -98,24 +104,26 @@ pub(super) struct WalkResult {
 }
 
 impl WalkResult {
-    /// Records that the end of the journal is lost: writes with unknown contents may have followed the last valid one.
+    /// Records that the end of the journal is missing or unreadable. More writes may have followed the last valid one,
+    /// so this counts as one corrupt write with unknown contents.
     pub(super) fn mark_end_lost(&mut self) {
         self.unknown.push(self.last_sequence + 1);
         self.corrupt_groups += 1;
     }
 }
 
-/// A valid journal write (commit group), reduced to the entries that must be replayed.
+/// A journal write that recovery found to be valid. Holds only those of its entries that must be replayed.
 pub(super) struct AcceptedGroup {
     pub(super) sequence: u64,
     pub(super) entries: Vec<(Entry, Bytes)>,
 }
 
-/// An entry of a corrupt journal write. It is known because each write repeats the previous write's entry list.
+/// A journal entry that was part of a corrupt write. Its partition and offsets are still known, because each journal
+/// write also lists the entries of the previous write.
 pub(super) struct LostEntry {
     pub(super) sequence: u64,
     pub(super) entry: Entry,
-    /// The entry's payload, if it is intact because the corruption is elsewhere in the same journal write.
+    /// The entry's data, if it could be salvaged from the corrupt journal write. `None` if the data is lost.
     pub(super) bytes: Option<Bytes>,
 }
 
@@ -126,16 +134,17 @@ struct FileEnd<'a> {
     position: usize,
 }
 
-/// The state of a walk through a journal's files.
+/// The state that recovery keeps while it reads a journal's files in order and validates their writes.
 struct Walker<'a> {
     drained: &'a DrainedEnds,
     found: WalkResult,
-    /// Where the accepted writes end in the last journal file that was read. Later files may have been skipped.
+    /// The journal file that recovery read last, and the position just after its last valid write. Files that recovery
+    /// skips do not change this. `None` until a file has been read.
     end: Option<FileEnd<'a>>,
 }
 
-/// Reads the journal `files` in order and collects their valid writes. A write that a crash interrupted is copied to
-/// the directory `quarantine`, if that is given.
+/// Reads the journal `files` in order and collects their valid writes. If `quarantine` names a directory, a copy of any
+/// write that a crash left incomplete is saved there.
 pub(super) async fn walk(
     io: &Io,
     files: &[JournalFile],
@@ -183,8 +192,11 @@ pub(super) async fn walk(
 }
 
 impl<'a> Walker<'a> {
-    /// Moves recovery on to the first of `files`. Returns false if the file must be skipped because an earlier write
-    /// never completed. Writes are acknowledged in order, so nothing in this file was acknowledged.
+    /// Prepares to read the next journal file, `files[0]`, by checking that it continues from the writes recovered so
+    /// far.
+    ///
+    /// Returns false if a write before this file never completed. The file must then be skipped. That is safe because
+    /// writes are acknowledged in order, so nothing in it was acknowledged.
     async fn enter_file(&mut self, files: &[JournalFile]) -> io::Result<bool> {
         let header = &files[0].header;
         if header.last_sequence < self.found.last_sequence {
@@ -206,8 +218,8 @@ impl<'a> Walker<'a> {
         Ok(true)
     }
 
-    /// Collects the valid writes of one journal file. Returns the position of a write that a crash interrupted, if any:
-    /// one that was started, is invalid, and is not known to have been flushed.
+    /// Collects the valid writes of one journal file. Returns the position of a write that a crash left incomplete, or
+    /// `None` if there is none. An invalid write counts as incomplete unless later data shows that it had been flushed.
     async fn read_file(&mut self, file: &'a JournalFile, later: &[JournalFile]) -> io::Result<Option<usize>> {
         let mut position = FILE_GROUPS_START as usize;
         while position < file.reader.len() {
@@ -246,8 +258,9 @@ impl<'a> Walker<'a> {
         Ok(None)
     }
 
-    /// Returns true if acknowledged writes may be lost after `end`, because the blocks there are unreadable or missing
-    /// from the file. A write merely interrupted by a crash would have left readable blocks.
+    /// Returns true if acknowledged data may have been lost after `end`, the end of the last valid journal write. That
+    /// is the case if the blocks there are unreadable or missing from the file. A crash in the middle of a write would
+    /// have left readable blocks.
     async fn may_have_lost(&self, end: FileEnd<'_>) -> io::Result<bool> {
         let here = end.file.reader.read_at(end.position, BLOCK).await?;
         let begun = CommitGroup::declared_size_unchecked(&here, end.file.header.lineage);
@@ -283,9 +296,11 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Records the journal writes between the last accepted one and sequence number `next` as corrupt. `witness` is the
-    /// first valid write after them, which repeats its predecessor's entry list. `location` is where the first corrupt
-    /// write should start.
+    /// Records a run of journal writes as corrupt: those after the last valid write and before sequence number `next`.
+    ///
+    /// - `location` is where the first corrupt write should start, if known.
+    /// - `witness` is the first valid write after the run, if any. Each write also lists the entries of the previous
+    ///   one, so it shows what the last corrupt write contained.
     async fn record_corrupt_groups(
         &mut self,
         location: Option<FileEnd<'_>>,

@@ -13,11 +13,11 @@ use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::log::PartitionId;
 
-/// The location of large batches that were written directly to a segment file. The journal stores this in place of the
-/// batches.
+/// The location of record batches in a segment file. Large batches can be written directly to their segment instead of
+/// going through the journal. The journal then stores only this location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
-    /// The base offset of the segment.
+    /// The base offset of the segment that holds the batches.
     pub segment: i64,
     /// Byte position of the first batch in the segment's `.log` file.
     pub position: u64,

@@ -1,11 +1,12 @@
-//! Segment files: `<20-digit base offset>.log` in Kafka's format, each with an `.index` of checksum ranges.
+//! Segment files: `<20-digit base offset>.log` in Kafka's format. Each has an `.index` file with the offsets, position
+//! and CRC of each run of batches.
 //!
-//! A segment is appended to in whole blocks. Its last, partial block is kept in memory and rewritten together with the
+//! Appends write whole disk blocks. The last, partly filled block is kept in memory and rewritten together with the
 //! next data. A rewritten block always starts with the same bytes as before, so a torn write cannot corrupt existing
 //! data.
 //!
-//! The end of an unsealed segment is defined by the checkpoint and the journal, never by scanning the file. A sealed
-//! segment is truncated to its exact length.
+//! The end of the active segment is determined from the checkpoint and the journal, never by scanning the file. When a
+//! segment is sealed, meaning closed to appends, its file is truncated to its exact length.
 
 pub(crate) mod chunk;
 pub(crate) mod extent;
@@ -34,13 +35,15 @@ use chunk::Chunk;
 use offset_index::{ChecksumRange, ENTRY_BYTES};
 use transaction_index::{IndexWrite, LoadedTransactions};
 
-/// A segment preallocates at most the disk's free space divided by this number.
+/// Limits the preallocation of segment files: a segment preallocates at most the disk's free space divided by this
+/// number.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
-/// Upper limit on any segment's size: `segment.bytes` and a batch's length each fit in 31 bits.
+/// A size in bytes that no valid segment exceeds, used as a sanity check. The bound holds because `segment.bytes` and
+/// the length of a batch are each below 2 GiB.
 const MAX_PLAUSIBLE_BYTES: u64 = 1 << 33;
 
-/// Flag bits of a segment's checkpoint encoding.
+/// A bit in the flags byte that a checkpoint stores for each segment. Set if the segment accepts no more appends.
 const IS_SEALED: u8 = 1;
 const HAS_OPEN_RANGE: u8 = 2;
 const NO_PRODUCERS: u8 = 4;
@@ -67,10 +70,11 @@ pub(crate) struct Segment {
     /// The earliest delete horizon of the segment's tombstones and markers, in milliseconds since the Unix epoch;
     /// `i64::MAX` if compaction has set none.
     pub horizon_ms: i64,
-    /// The number of entries in the index file. Each covers consecutive batches with one CRC.
+    /// The number of entries in the segment's offset index file. Each entry describes a run of consecutive batches and
+    /// holds their CRC.
     pub ranges: u32,
-    /// The index entry for the newest batches. It still grows with each append, and reaches the index file only when it
-    /// is full or the segment is sealed.
+    /// The unfinished last entry of the offset index, or `None` if there is none. An entry covers a run of batches, and
+    /// each append extends this one. It is written to the index file only once it is full or the segment is rolled.
     pub open_range: Option<ChecksumRange>,
     /// The number of entries in the segment's transaction index.
     pub aborted: u32,
@@ -80,17 +84,19 @@ pub(crate) struct Segment {
     pub producers: SavedProducers,
     /// True once the segment is complete and accepts no more batches.
     pub sealed: bool,
-    /// True if the files still have stale data beyond the segment's end, because the log was truncated within it.
+    /// True if the segment's files still need to be shortened. The log was truncated to an offset within this segment,
+    /// and the discarded data is still in the files.
     pub has_excess: bool,
 }
 
 /// Whether and where a segment has a snapshot of the producer state at its base offset.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum SavedProducers {
-    /// No snapshot was saved. The state must be rebuilt from earlier segments.
+    /// The segment has no producer snapshot. The producer state at its base offset must be rebuilt from earlier
+    /// segments.
     #[default]
     NotSaved,
-    /// The log had no producer state, so no file is needed.
+    /// The producer state was empty at the segment's base offset, so no snapshot file is needed.
     None,
     /// The snapshot is in the segment's `.producers` file, which has this CRC-32C.
     InFile(u32),
@@ -123,7 +129,8 @@ impl Segment {
         }
     }
 
-    /// Returns the base offset and generation, which identify the segment's files in the partition directory.
+    /// Returns the values that the segment's files are named after: its base offset, and the number of times that
+    /// compaction has rewritten it.
     pub(crate) fn name(&self) -> SegmentName {
         SegmentName { base_offset: self.base_offset, generation: self.generation }
     }
@@ -181,7 +188,9 @@ impl Segment {
         }
     }
 
-    /// Decodes a segment from a checkpoint frame. `has_v5_fields` is true if the format includes the generation,
+    /// Decodes a segment's metadata from a checkpoint. Returns `None` if it is malformed.
+    ///
+    /// `has_v5_fields` is true for checkpoint format 5 and later. That format added the segment's compaction count,
     /// receive time and delete horizon.
     pub(super) fn decode(bytes: &mut &[u8], has_v5_fields: bool) -> Option<Segment> {
         let mut segment = Segment::new(bytes.try_get_i64_le().ok()?);
@@ -227,7 +236,7 @@ impl Segment {
 pub(crate) struct SegmentName {
     /// The segment's first offset. See [`Segment::base_offset`].
     pub base_offset: i64,
-    /// The segment's compaction generation. See [`Segment::generation`].
+    /// The number of times that compaction has rewritten the segment. See [`Segment::generation`].
     pub generation: u32,
 }
 
@@ -235,8 +244,8 @@ pub(crate) struct SegmentName {
 const NAME_DIGITS: usize = 20;
 
 impl SegmentName {
-    /// Returns the segment's file name with `extension`. Follows Kafka's naming; a non-zero generation goes after the
-    /// offset, so that Kafka's tools can still read the file.
+    /// Returns the segment's file name, `<base offset>.<extension>` as in Kafka. If compaction has rewritten the
+    /// segment `n` times, the name is `<base offset>.<n>.<extension>`, which Kafka's tools still accept.
     fn file(self, extension: &str) -> String {
         match self.generation {
             0 => format!("{:020}.{extension}", self.base_offset),
@@ -259,7 +268,8 @@ impl SegmentName {
 pub(crate) struct ActiveSegment {
     /// The segment's current metadata, as the next checkpoint will store it.
     pub segment: Segment,
-    /// The completed index entries, oldest first. Excludes the last entry while appends still extend it.
+    /// The finished entries of the segment's offset index, oldest first. Each covers a run of batches. The newest entry
+    /// is not included while appends can still add batches to it.
     pub ranges: Vec<ChecksumRange>,
     /// The transactions whose abort markers are in this segment, in marker order.
     pub aborted: Vec<AbortedTransaction>,
@@ -271,7 +281,8 @@ pub(crate) struct ActiveSegment {
     indexed: usize,
     /// The number of `aborted` entries already written to the transaction index file.
     aborted_written: usize,
-    /// The bytes of the last, incomplete block.
+    /// A copy of the data in the segment file's last, partly filled disk block. Writes cover whole blocks, so the next
+    /// append writes these bytes again.
     partial: Vec<u8>,
     allocated: u64,
 }
@@ -341,7 +352,8 @@ impl ActiveSegment {
         SegmentWrite { file: self.file.clone(), growth, position, bytes: buffer.freeze(), partial }
     }
 
-    /// Prepares a write that rewrites the last, partial block. Returns `None` if the segment ends on a block boundary.
+    /// Prepares a write that rewrites the segment file's last, partly filled disk block from its copy in memory.
+    /// Returns `None` if the segment ends on a block boundary.
     pub(crate) fn prepare_last_block(&self) -> Option<SegmentWrite> {
         (!self.partial.is_empty()).then(|| self.prepare_append(&[]))
     }
@@ -406,21 +418,23 @@ impl ActiveSegment {
         segment.max_timestamp = segment.max_timestamp.max(max_timestamp);
     }
 
-    /// Applies a repair of `bytes` at `position` to the in-memory copy of the segment's last block. Each append
-    /// rewrites that block from the copy, so a copy read while the block was corrupt would undo the repair.
+    /// Updates the in-memory copy of the segment's last disk block, after corruption in the file was repaired by
+    /// writing `bytes` at `position`. Each append rewrites that block from the copy, so a copy that still held the
+    /// corrupt bytes would undo the repair.
     pub(super) fn on_rewritten(&mut self, position: u64, bytes: &[u8]) {
         let start = self.segment.size - self.partial.len() as u64;
         let own = self.partial.iter_mut().skip(position.saturating_sub(start) as usize);
         own.zip(bytes.iter().skip(start.saturating_sub(position) as usize)).for_each(|(own, byte)| *own = *byte);
     }
 
-    /// Replaces the completed index entries after a repair restored batches that had no entry. The next flush rewrites
-    /// the index file.
+    /// Replaces the finished entries of the segment's offset index with `ranges`. Called after a repair has restored
+    /// corrupt batches that were missing from the index. The next flush rewrites the index file.
     pub(super) fn on_hole_filled(&mut self, ranges: Vec<ChecksumRange>) {
         (self.segment.ranges, self.ranges, self.indexed) = (ranges.len() as u32, ranges, 0);
     }
 
-    /// Extends the segment and its last index entry to `end_offset`, to cover trailing offsets that compaction removed.
+    /// Raises the end offset of the segment and of its last index entry to `end_offset`, without adding data. Used when
+    /// compaction has removed the segment's last records, so that it still covers their offsets.
     pub(super) fn extend_to(&mut self, end_offset: i64) {
         let last = self
             .segment
@@ -456,7 +470,8 @@ impl ActiveSegment {
         self.aborted_written < self.aborted.len()
     }
 
-    /// Prepares a flush of the current batches, completed index entries and aborted transactions.
+    /// Prepares a flush of the segment, which the caller then runs. It covers the batches written so far, the finished
+    /// offset index entries and the index of aborted transactions.
     pub(crate) fn prepare_sync(&self) -> SegmentSync {
         SegmentSync {
             file: self.file.clone(),
@@ -495,22 +510,23 @@ impl ActiveSegment {
         self.aborted_written == 0 && !self.aborted.is_empty()
     }
 
-    /// Records that `sync` has completed.
+    /// Records that the flush `sync` has completed, so that the index entries it wrote count as being on disk.
     pub(crate) fn synced(&mut self, sync: &SegmentSync) {
         self.indexed = sync.ranges;
         self.aborted_written = sync.aborted;
     }
 
-    /// Prepares the final flush, which also truncates the files to their exact lengths. No batch may be appended
-    /// afterwards. The seal becomes permanent when a checkpoint records it.
+    /// Prepares the last flush of a segment that is being rolled. The flush also truncates the files to their exact
+    /// lengths. No batch may be appended afterwards. The roll survives a restart only once a checkpoint records it.
     pub(crate) fn prepare_seal(&mut self) -> SegmentSync {
         self.close_range();
         let truncate_to = Some((self.segment.size, (self.ranges.len() * ENTRY_BYTES) as u64));
         SegmentSync { truncate_to, transactions: self.transactions_write(true), ..self.prepare_sync() }
     }
 
-    /// Returns the file and the length to truncate it to in order to release preallocated space, or `None` if there is
-    /// no such space. Kafka's tools can read the trimmed file.
+    /// Prepares to release the unused, preallocated space at the end of the segment file, which also makes the file
+    /// readable by Kafka's tools. Returns the file and the length to truncate it to, or `None` if there is no such
+    /// space.
     pub(super) fn prepare_trim(&mut self) -> Option<(File, u64)> {
         let has_spare = std::mem::replace(&mut self.allocated, self.segment.size) > self.segment.size;
         has_spare.then(|| (self.file.clone(), self.segment.size))
@@ -533,16 +549,17 @@ struct Preallocation {
     io: Io,
     dir: PathBuf,
     from: u64,
-    /// The file position at which the write ends.
+    /// The file position up to which space must be allocated: the end of the upcoming write.
     needed: u64,
-    /// The preferred end of the allocation, including space for later writes.
+    /// The file position up to which space is allocated if the disk has plenty free. Includes space for later writes.
     wanted: u64,
-    /// The end of the space actually allocated.
+    /// The file position up to which disk space was actually allocated.
     allocated: Cell<u64>,
 }
 
 impl Preallocation {
-    /// Allocates the space that the write needs. Allocates ahead only if the disk has plenty of free space.
+    /// Allocates disk space in `file` for the upcoming write. If the disk has plenty of free space, also preallocates
+    /// space for later writes.
     async fn allocate(&self, file: &File) -> io::Result<()> {
         let ahead = self.wanted - self.needed;
         let has_plenty = |space: DiskSpace| {
@@ -580,10 +597,10 @@ impl SegmentWrite {
         self.file.write_at(self.position, self.bytes.clone()).await
     }
 
-    /// Writes and flushes the batches.
+    /// Writes the batches to the segment file and flushes them, in one operation.
     ///
-    /// On failure, a plain write is tried to tell bad blocks in this file from a failed flush. An error is returned
-    /// even if that write succeeds.
+    /// If that fails, the write is repeated without the flush, only to find the cause: bad blocks in this file, or a
+    /// failed flush. An error is returned even if the second write succeeds.
     pub(crate) async fn run_durable(&self) -> io::Result<()> {
         self.allocate_space().await?;
         let Err(error) = self.file.write_durable_at(self.position, self.bytes.clone()).await else { return Ok(()) };
@@ -604,7 +621,8 @@ impl SegmentWrite {
     }
 }
 
-/// The outcome of writing a segment's indexes during a flush. Indexes can be rebuilt from the batches.
+/// The outcome of writing a segment's index files during a flush. A failure loses no data, because the indexes can be
+/// rebuilt from the batches.
 pub(crate) enum IndexWriteOutcome {
     /// The indexes are up to date on disk.
     Written,
@@ -675,15 +693,16 @@ async fn open_files(io: &Io, dir: &Path, segment: &Segment, mode: OpenMode) -> i
     Ok((file, open_exclusive(io, &segment.index_path(dir), OpenMode::Create).await?))
 }
 
-/// Opens a file for writing and waits for its lock. A killed process may still have a write in flight, whose zero
-/// padding would overwrite new data.
+/// Opens a file for writing and waits for an exclusive lock on it. The lock guards against a killed broker process that
+/// still has a write in flight. Writes are padded to whole blocks, so that write could overwrite new data with zeros.
 pub(super) async fn open_exclusive(io: &Io, path: &Path, mode: OpenMode) -> io::Result<File> {
     let file = io.open(path, mode).await?;
     journal::lock(io, &file).await?;
     Ok(file)
 }
 
-/// Reads the segment's last, partial block. Also returns whether the newest batches match the CRC in their index entry.
+/// Reads the data in the segment file's last, partly filled disk block. Also verifies the segment's newest batches
+/// against the CRC stored in their index entry; the returned flag is false on a mismatch.
 async fn load_last_block(file: &File, segment: &Segment) -> io::Result<(Vec<u8>, bool)> {
     let block_start = segment.size - segment.size % BLOCK as u64;
     let from = segment.open_range.map_or(block_start, |range| range.position.min(block_start));
@@ -717,9 +736,11 @@ pub(crate) async fn is_index_intact(io: &Io, dir: &Path, segment: &Segment) -> i
     Ok(is_intact(segment, &read_index(io, dir, segment).await?))
 }
 
-/// Returns true if the index `entries` are valid and cover the segment without gaps, up to the entry that is still
-/// growing. Even a gap left deliberately for corrupt batches counts, so that a rebuild finds them if they have been
-/// repaired since.
+/// Returns true if the `entries` read from a segment's index file are all valid and leave no part of the segment
+/// unindexed. The newest batches are exempt if their entry is not finished yet.
+///
+/// An index that deliberately omits corrupt batches also yields false. That triggers a rebuild, which finds those
+/// batches if they have been repaired since.
 fn is_intact(segment: &Segment, entries: &[Option<ChecksumRange>]) -> bool {
     let follow = |position, entry: &Option<ChecksumRange>| {
         entry.filter(|range| range.position == position).map(|range| range.end_position())
@@ -727,13 +748,14 @@ fn is_intact(segment: &Segment, entries: &[Option<ChecksumRange>]) -> bool {
     entries.iter().try_fold(0, follow) == Some(segment.end_of_closed_ranges())
 }
 
-/// Loads the entries of a segment's index file. Missing, corrupt or unreadable entries are rebuilt from the batches
-/// that pass their own CRC and are in offset order.
+/// Loads the entries of a segment's offset index file. Missing, corrupt or unreadable entries are rebuilt by scanning
+/// the segment. The scan indexes only batches that have a valid CRC and are in offset order.
 pub(crate) async fn load_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<ChecksumRange>> {
     load_or_rebuild_index(io, dir, segment).await.map(|(ranges, _)| ranges)
 }
 
-/// Like [`load_index`], and also returns whether the index file was intact.
+/// Loads a segment's offset index and rebuilds any damaged entries, like [`load_index`]. The returned flag is true if
+/// the index file was intact.
 async fn load_or_rebuild_index(io: &Io, dir: &Path, segment: &Segment) -> io::Result<(Vec<ChecksumRange>, bool)> {
     let ranges = read_index(io, dir, segment).await?;
     if is_intact(segment, &ranges) {
@@ -774,7 +796,8 @@ pub(super) async fn read_index(io: &Io, dir: &Path, segment: &Segment) -> io::Re
     Ok(ranges)
 }
 
-/// Rebuilds the missing parts of an index by scanning the batches between the valid entries in `known`.
+/// Rebuilds a segment's damaged offset index. `known` holds the entries from the index file, with `None` for corrupt
+/// ones. The valid entries are kept, and the rest are recreated by scanning the segment's batches.
 pub(super) async fn rebuild_index(
     io: &Io,
     dir: &Path,
@@ -802,11 +825,13 @@ pub(super) async fn rebuild_index(
     Ok(ranges)
 }
 
-/// Rebuilds the index entries for `hole`, a byte range of the segment that has none, and appends them to `ranges`.
-/// Stops at the first batch that is corrupt or out of offset order. `offset` is the first expected offset.
+/// Scans `hole`, a byte range of the segment file that is missing from the offset index, and appends index entries for
+/// its batches to `ranges`. `offset` is the first offset expected there. Stops at the first batch that is corrupt or
+/// out of offset order.
 ///
-/// Reads `DISK_READ_BYTES` at a time, or one batch if that is larger. With `has_gaps`, the entries also cover the
-/// offsets that compaction removed.
+/// `has_gaps` is true for a compacted segment. The new entries then also cover the offsets of the removed records.
+///
+/// Reads `DISK_READ_BYTES` at a time, or one batch if that is larger.
 async fn walk_hole(
     io: &Io,
     file: &File,
@@ -848,8 +873,9 @@ async fn walk_hole(
     Ok(())
 }
 
-/// Adds the batch at `position` to the last index entry in `ranges` if it fits, or else starts a new entry. The first
-/// `known` entries are never extended.
+/// Adds `batch`, stored at byte `position`, to the offset index being rebuilt in `ranges`. An index entry covers a run
+/// of batches of limited size. The batch extends the last entry if it fits, and starts a new entry otherwise. The first
+/// `known` entries predate the current scan and are never extended.
 fn add_to_ranges(
     ranges: &mut Vec<ChecksumRange>,
     known: usize,

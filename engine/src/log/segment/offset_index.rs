@@ -19,27 +19,27 @@ pub(crate) const ENTRY_BYTES: usize = 48;
 /// An index entry: about 64 KiB of consecutive, complete batches in a segment, covered by one CRC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ChecksumRange {
-    /// The first batch's base offset.
+    /// The base offset of the first batch that this index entry covers.
     pub base_offset: i64,
-    /// One past the last batch's last offset.
+    /// One past the last offset that this index entry covers.
     pub end_offset: i64,
-    /// Byte position of the first batch in the segment file.
+    /// The byte position in the segment file at which this index entry's batches start.
     pub position: u64,
-    /// Total length of the batches, in bytes.
+    /// Total length in bytes of the batches that this index entry covers.
     pub length: u32,
-    /// CRC-32C of all bytes in the range.
+    /// CRC-32C of all bytes of the batches that this index entry covers.
     pub crc: u32,
-    /// The largest timestamp of the range's batches, in milliseconds.
+    /// The largest timestamp of the batches that this index entry covers, in milliseconds.
     pub max_timestamp: i64,
 }
 
 impl ChecksumRange {
-    /// Returns the byte position just after the range.
+    /// Returns the byte position in the segment file just after this index entry's last batch.
     pub(crate) fn end_position(&self) -> u64 {
         self.position + u64::from(self.length)
     }
 
-    /// Returns this range extended by `batch`, which directly follows it.
+    /// Returns this index entry extended to also cover `batch`, which must be the next batch in the segment.
     pub(crate) fn extended(self, batch: &BatchView<'_>) -> ChecksumRange {
         ChecksumRange {
             length: self.length + batch.total_size() as u32,
@@ -84,7 +84,8 @@ impl ChecksumRange {
     }
 }
 
-/// Returns the index of the range that contains `offset`, or else of the first range after it.
+/// Returns the position in `ranges` of the index entry that covers `offset`. If none does, returns that of the first
+/// entry after `offset`.
 pub(crate) fn find(ranges: &[ChecksumRange], offset: i64) -> usize {
     if planted!(IndexOffByOneBatch) {
         return ranges.partition_point(|range| range.end_offset <= offset + 1);

@@ -4,9 +4,10 @@
 //! big-endian: version (i16, always 0), then producer id, first offset, marker offset and the last stable offset after
 //! the marker (i64 each).
 //!
-//! Kafka's format has no checksum, so the checkpoint stores one for each segment's entries: a flipped bit must not turn
-//! an aborted record into a committed one. A missing or mismatching file is rebuilt from the batches ([`rebuild`]).
-//! Entries above the drained end are rebuilt from the journal. This module does not track producer state.
+//! Kafka's format has no checksum, so a flipped bit could turn an aborted record into a committed one. The checkpoint
+//! therefore stores a checksum of each segment's entries. A missing or mismatching file is rebuilt from the batches
+//! ([`rebuild`]). Entries for markers that are not in a segment file yet are rebuilt from the journal. This module does
+//! not track producer state.
 
 pub(crate) mod rebuild;
 
@@ -48,7 +49,7 @@ impl AbortedTransaction {
     }
 }
 
-/// Extends `before`, the CRC-32C of the preceding entries, with `entries`.
+/// Returns the CRC-32C of a transaction index after `entries` are appended to it. `before` is its CRC-32C without them.
 pub(crate) fn checksum(before: u32, entries: &[AbortedTransaction]) -> u32 {
     let mut bytes = Vec::with_capacity(entries.len() * ENTRY_BYTES);
     entries.iter().for_each(|entry| entry.encode(&mut bytes));
@@ -61,13 +62,15 @@ pub(crate) struct IndexWrite {
     path: PathBuf,
     position: u64,
     bytes: Bytes,
-    /// The file's exact final length, if the segment is complete.
+    /// The length to truncate the index file to after the write, which removes its padding. `None` while the segment
+    /// still accepts appends.
     truncate_to: Option<u64>,
 }
 
 impl IndexWrite {
-    /// Prepares to append `entries[written..]` after the `written` entries already in the file. If `complete`, the file
-    /// is also truncated to its exact length.
+    /// Prepares a write that appends `entries[written..]` to the transaction index file. The first `written` entries
+    /// are already in it. Set `complete` for the segment's final write, which also truncates the file to remove its
+    /// padding.
     pub(crate) fn new(
         io: &Io,
         path: PathBuf,
@@ -80,7 +83,8 @@ impl IndexWrite {
         IndexWrite { io: io.clone(), path, position, bytes, truncate_to }
     }
 
-    /// Writes and flushes the entries. The caller must sync the directory.
+    /// Writes the entries to the transaction index file and flushes it. This may create the file, so the caller must
+    /// sync the directory.
     ///
     /// # Errors
     /// If the file cannot be opened, written or flushed.
@@ -96,7 +100,9 @@ impl IndexWrite {
     }
 }
 
-/// Returns the block-aligned position and bytes that append `entries[written..]` after the first `written` entries.
+/// Encodes a write that appends `entries[written..]` to a transaction index file, which already holds the first
+/// `written` entries. Returns the file position and the bytes to write. Both are aligned to disk blocks, so the bytes
+/// may repeat existing entries.
 fn write(entries: &[AbortedTransaction], written: usize) -> (u64, Bytes) {
     let position = round_down(written * ENTRY_BYTES);
     let first = position / ENTRY_BYTES;
@@ -116,9 +122,11 @@ pub(crate) struct LoadedTransactions {
     pub in_file: bool,
 }
 
-/// Loads the transaction index of the last of `segments`, or rebuilds it if the file is missing or corrupt. `segments`
-/// must be all of the log's segments up to that one. A sealed segment's file is rewritten if the rebuilt entries match
-/// the checkpoint.
+/// Loads the transaction index of the last of `segments`, or rebuilds it if the file is missing or corrupt. A rebuild
+/// may scan earlier segments, so `segments` must start at the log's first segment.
+///
+/// A rebuilt index is saved if the segment is no longer active and the entries match the count and checksum in the
+/// checkpoint.
 ///
 /// # Errors
 /// If neither the index file nor the segments can be read.
@@ -170,10 +178,11 @@ async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<AbortedT
     (0..segment.aborted).map(|_| AbortedTransaction::decode(&mut bytes)).collect::<Option<_>>().ok_or_else(corrupt)
 }
 
-/// Returns true if the segment's transaction index file matches the checkpoint.
+/// Returns true if the segment's transaction index file has the entry count and checksum that the checkpoint recorded
+/// for it.
 ///
 /// # Errors
-/// On resource exhaustion.
+/// On resource exhaustion, such as running out of file descriptors or memory.
 pub(crate) async fn is_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
     match load(io, dir, segment).await {
         Err(error) if is_loss(&error) => Ok(false),
@@ -181,12 +190,15 @@ pub(crate) async fn is_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Res
     }
 }
 
-/// Adds to `found` the aborted transactions that may have records in `from..to`. Returns true if no later entry can
-/// overlap that range.
+/// Adds to `found` the aborted transactions in `entries` that may have records in the offset range `from..to`. Returns
+/// true if the search can stop, because no later entry can overlap that range.
 ///
-/// `entries` must be in marker order. Entries that end before `known_to` are skipped, because they were collected from
-/// earlier segments. Placeholders for transactions whose outcome was lost are never skipped: only the segment with the
-/// missing markers lists them, and it may come long after their records.
+/// `entries` must be sorted by abort marker offset. Those with a marker below `known_to` are skipped, because the
+/// caller has collected them from earlier segments.
+///
+/// Where markers were lost to corruption, the index has a placeholder entry that means "outcome unknown". Placeholders
+/// are never skipped. Only the segment that lost the markers lists them, and it may come long after the affected
+/// records.
 pub(crate) fn collect<'a>(
     entries: impl IntoIterator<Item = &'a AbortedTransaction>,
     (from, known_to): (i64, i64),

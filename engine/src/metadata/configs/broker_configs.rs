@@ -455,14 +455,16 @@ const STRICTLY_ORDERED_PAIRS: &[(&str, &str)] = &[
     ("group.streams.heartbeat.interval.ms", "group.streams.session.timeout.ms"),
 ];
 
-/// List configs that must not be empty, each with the element that it must contain, if any.
+/// The list-valued broker configs that must not be empty. Each name is paired with an element that the list must
+/// contain, or with `None` if any element will do.
 const REQUIRED_ELEMENTS: &[(&str, Option<&str>)] = &[
     ("group.consumer.assignors", None),
     ("group.coordinator.rebalance.protocols", Some("classic")),
     ("group.share.assignors", None),
 ];
 
-/// Validates the constraints between static configs.
+/// Checks that the broker's startup configs are consistent with each other, for example that a minimum does not exceed
+/// its maximum.
 fn check_consistency(values: &BrokerValues<'_>) -> Result<(), String> {
     check_retention(values)?;
     check_addresses(values)?;
@@ -611,7 +613,7 @@ impl ConfigSource {
     }
 }
 
-/// The broker configs set at one level of precedence.
+/// The broker configs from one source: per-broker dynamic, cluster-wide dynamic, or static.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Level<'a> {
     /// The level: per-broker dynamic, cluster-wide dynamic or static.
@@ -620,7 +622,8 @@ pub(crate) struct Level<'a> {
     pub values: &'a BTreeMap<String, String>,
 }
 
-/// Resolves a broker's effective configs from its dynamic and static levels.
+/// A view of a broker's effective configs. A lookup tries the per-broker dynamic configs, then the cluster-wide dynamic
+/// configs, then the static ones.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BrokerValues<'a> {
     levels: [Option<Level<'a>>; 3],
@@ -643,8 +646,8 @@ impl<'a> BrokerValues<'a> {
         }
     }
 
-    /// Replaces this broker's dynamic configs with `values` if `is_own`, and the cluster-wide dynamic configs
-    /// otherwise.
+    /// Returns this view with one set of dynamic configs replaced by `values`: the per-broker set if `is_own` is true,
+    /// otherwise the cluster-wide set.
     pub(crate) fn with(mut self, is_own: bool, values: &'a BTreeMap<String, String>) -> BrokerValues<'a> {
         let source = if is_own { ConfigSource::DynamicBroker } else { ConfigSource::DynamicDefaultBroker };
         self.levels[usize::from(!is_own)] = Some(Level { source, values });

@@ -97,10 +97,11 @@ impl TopicConfig {
     }
 }
 
-/// Resolves the effective configs of many topics against one broker's values.
+/// Computes the effective configs of many topics, by combining each topic's overrides with the defaults from one
+/// broker's configs.
 pub(crate) struct TopicConfigResolver<'a> {
     broker: BrokerValues<'a>,
-    /// The cached result for a topic without overrides, which is the common case.
+    /// The effective configs of a topic without overrides. They are cached because that is the common case.
     inherited: TopicConfig,
 }
 
@@ -110,8 +111,7 @@ impl<'a> TopicConfigResolver<'a> {
         TopicConfigResolver { broker, inherited: TopicConfig::resolve(&BTreeMap::new(), &broker) }
     }
 
-    /// Returns true if the topic defaults that follow from `broker` differ from those that this resolver was created
-    /// with.
+    /// Returns true if the broker configs `broker` would give topics different defaults than this resolver does.
     pub(crate) fn differ_from(&self, broker: &BrokerValues<'_>) -> bool {
         self.inherited != TopicConfig::resolve(&BTreeMap::new(), broker)
     }

@@ -1,7 +1,8 @@
-//! Definitions and validation of the configs of groups and client metrics subscriptions.
+//! Definitions and validation of group configs and client metrics subscription configs.
 //!
-//! Such a resource exists once a config is set for it, and has the defaults until then. Broker configs limit the values
-//! of group configs. This module does not track groups; the coordinators read the stored values.
+//! A group or subscription needs no creation here. It exists as a config resource once a config is set for it, and has
+//! the defaults until then. Broker configs set the allowed range of group configs. This module does not track groups;
+//! the coordinators read the stored values.
 
 use std::collections::BTreeMap;
 
@@ -191,8 +192,8 @@ fn check_match(value: &str) -> Result<(), String> {
     }
 }
 
-/// Checks that one config is known and that its value is valid, regardless of other configs and broker limits. This is
-/// the only check made when a record from the metadata log is applied.
+/// Validates one group or client metrics config in isolation: its name must be known and its value valid. Other configs
+/// and the broker's limits are not considered. Configs read from the metadata log get only this check.
 ///
 /// # Errors
 /// Returns the error message for the client.

@@ -116,15 +116,15 @@ pub(crate) struct MetadataLog {
     directory: PathBuf,
     files: [File; 2],
     header: FileHeader,
-    /// The file nonce, sequence number and preceding CRC to store with the next batch, which will be written at byte
-    /// `position`.
+    /// The header fields for the next batch, which will be written at byte `position`. They tie the batch to this file
+    /// and to the previous batch, so that recovery can reject stale data.
     next: ChainLink,
     position: u64,
     next_index: i64,
     /// Bytes preallocated in both files, including by earlier runs. Tracked because on a full disk XFS can fail to
     /// allocate even a range that the file already has.
     allocated: u64,
-    /// After a failed compaction, the byte position that the log must reach before the next attempt.
+    /// The size in bytes that the log must reach before a failed attempt to replace it with a snapshot is retried.
     compact_from: u64,
     failed: bool,
 }
@@ -174,8 +174,8 @@ impl MetadataLog {
         Ok((log, recovered))
     }
 
-    /// Reads the log in `directory` without locking, repairing or flushing. Returns its batches and the names of the
-    /// mirrors that need repair.
+    /// Reads the log in `directory` without locking, repairing or flushing. The log is stored in two redundant files.
+    /// Returns its batches and the names of the files that need repair.
     ///
     /// # Errors
     /// As for [`MetadataLog::open`]. A missing log gives [`MetadataLogError::NoHeader`].
@@ -314,8 +314,8 @@ impl MetadataLog {
         }
     }
 
-    /// Preallocates both log files to at least `GROWTH_BYTES` beyond `end`, so that a topic deletion can still be
-    /// recorded on a full disk. Falls back to exactly `end` if space is short.
+    /// Preallocates both copies of the log to at least `end + GROWTH_BYTES` bytes, or to just `end` if disk space is
+    /// short. The spare space lets a topic deletion be recorded even on a full disk.
     async fn grow(&mut self, end: u64) -> io::Result<()> {
         match self.allocate((end + GROWTH_BYTES).next_multiple_of(GROWTH_BYTES)).await {
             Err(error) if DiskFault::exhausted(&error).is_some() => self.allocate(end).await,
@@ -398,8 +398,10 @@ impl MetadataLog {
     }
 }
 
-/// Reconstructs the log from all copies written by its latest compaction, including a `.new` file that has not been
-/// renamed yet.
+/// Reconstructs the metadata log from its redundant files.
+///
+/// Each snapshot rewrites the log into `.new` files (`pending`), which are then renamed to the final names (`finals`).
+/// All files of the latest rewrite are used, including one that has not been renamed yet.
 fn merge_mirrors(
     directory: &Path,
     finals: &[Option<(File, MirrorContents)>; 2],
@@ -415,9 +417,11 @@ fn merge_mirrors(
     Ok((header, merged))
 }
 
-/// Finds the file header after a crash during the log's creation, when only one of the two copies got its final name
-/// and that copy is corrupt. The header then comes from the other copy's `.new` file, which is safe because nothing was
-/// acknowledged yet. The case cannot arise later, when both final names exist.
+/// Returns the header of a `.new` file left by a crash during the log's creation, or `None` if there is none.
+///
+/// The log's two copies are created as `.new` files and then renamed. This fallback is needed if only one was renamed,
+/// and that one is corrupt. It is safe because nothing was acknowledged yet. The case cannot arise later, when both
+/// final names exist.
 fn first_generation_header(
     finals: &[Option<(File, MirrorContents)>; 2],
     pending: &[Option<(File, MirrorContents)>; 2],
@@ -442,8 +446,10 @@ async fn remove(io: &Io, path: &Path) -> Result<(), MetadataLogError> {
     }
 }
 
-/// Opens, locks and reads one copy of the log. Returns `None` if it does not exist. A killed process keeps the lock
-/// until its writes complete, so the file cannot change after it is read.
+/// Opens, locks and reads one of the metadata log's two copies. Returns `None` if the file does not exist.
+///
+/// The lock ensures that the file cannot change after it is read: even a killed process holds its lock until its
+/// pending writes complete.
 async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, MirrorContents)>, MetadataLogError> {
     let path = directory.join(name);
     let file = match io.open(&path, OpenMode::ReadWrite).await {
@@ -505,8 +511,8 @@ async fn lock(io: &Io, file: &File, path: &Path) -> Result<(), MetadataLogError>
     Ok(())
 }
 
-/// Durably creates and locks the `.new` file, holding `content`, that will replace copy `which` (0 or 1) of the log.
-/// Preallocates it to `capacity` bytes if the disk has space.
+/// Writes `content` durably to a temporary `.new` file, and returns the file locked. It will replace one of the log's
+/// two copies, selected by `which` (0 or 1). The file is preallocated to `capacity` bytes if the disk has space.
 async fn write_new(
     io: &Io,
     directory: &Path,
@@ -542,8 +548,10 @@ async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 
     Ok([write_new(io, directory, 0, content, 0).await?, write_new(io, directory, 1, content, 0).await?])
 }
 
-/// Completes a compaction after the first of the log's two files has been replaced. That cannot be undone, so each
-/// remaining operation is retried while disk space, file descriptors or memory are exhausted.
+/// Finishes replacing the log's two files with rewritten ones, by durably renaming the second into place.
+///
+/// The first has already been renamed, which cannot be undone. Each operation is therefore retried while disk space,
+/// file descriptors or memory are exhausted.
 async fn finish_renames(io: &Io, directory: &Path) -> io::Result<()> {
     let (from, to) = (directory.join(NEW_NAMES[1]), directory.join(NAMES[1]));
     let description = "compacting the metadata log";

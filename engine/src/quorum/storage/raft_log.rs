@@ -30,11 +30,12 @@ use crate::quorum::snapshot_batches;
 /// Maximum data size of one Raft entry, in bytes.
 pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 
-/// The value of the term field that marks a batch as holding `RaftLogRecord`s. Single-node batches have 0 and hold
-/// metadata records directly.
+/// Marks a metadata log batch as written in cluster mode, so that it holds `RaftLogRecord`s. It is stored in the
+/// batch's term field, but is not a real Raft term. Batches written in single-node mode have 0 there and hold metadata
+/// records directly.
 const RAFT_BATCH_TERM: i32 = 1;
-/// Limits the entries kept in memory after a snapshot, which let slightly lagging nodes catch up without it. The limit
-/// is the log growth in bytes that triggers a snapshot, divided by this number.
+/// Limits how many bytes of old Raft entries stay in memory after a snapshot: the snapshot interval in bytes, divided
+/// by this number. These entries let a slightly lagging node catch up without fetching the snapshot.
 const RETAINED_ENTRIES_DIVISOR: u64 = 4;
 /// Delay between attempts to write a snapshot that Raft requires in order to continue.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -44,8 +45,8 @@ pub(in crate::quorum) fn is_raft_log(batches: &[Batch]) -> bool {
     batches.first().is_some_and(|first| first.term == RAFT_BATCH_TERM)
 }
 
-/// Returns the encoded metadata records known to be committed in a single-node or Raft log, each chunk with its (index,
-/// term).
+/// Extracts the encoded metadata records that are known to be committed from the batches of a metadata log. Returns
+/// them in chunks, as `((index, term), records)`. Accepts logs from both single-node and cluster mode.
 ///
 /// # Errors
 /// If the log cannot be decoded, as when a newer version wrote it.
@@ -77,8 +78,8 @@ pub(in crate::quorum) enum RaftLogRecord {
     /// A snapshot replaces the entries up to this (index, term). Its contents follow as `Records`.
     Snapshot(u64, u64),
     Records(Bytes),
-    /// One random id for each `force-standalone` recovery in the cluster's history, oldest first. The stored bootstrap
-    /// record was created by the last.
+    /// One random id for each time that an operator recovered the cluster with `force-standalone`, oldest first. The
+    /// initial voters stored in this log were set by the last such recovery.
     ClusterEpochs(Vec<u32>),
     /// Too many initial voters are lost for the new cluster to ever reach a majority, so an operator may abort the
     /// bootstrap (rule F6 of the bootstrap model).
@@ -86,8 +87,10 @@ pub(in crate::quorum) enum RaftLogRecord {
     /// The last committed index that each other voter has reported as durable, by Raft id. Used to detect restored
     /// disks.
     PeerProgress(BTreeMap<u64, u64>),
-    /// One chunk of the metadata as of this offset, saved by the `mark-restored` command in case no other copy
-    /// survives. Only disaster recovery reads it, and the next snapshot drops it.
+    /// One chunk of a backup of the cluster metadata: `(metadata offset, encoded records)`.
+    ///
+    /// The `mark-restored` command discards a node's Raft entries, and writes this backup in case no other node's
+    /// metadata survives. Only disaster recovery reads it, and the next snapshot drops it.
     SavedImage(u64, Bytes),
 }
 variants!(RaftLogRecord {
@@ -138,7 +141,8 @@ pub(in crate::quorum) struct PersistentState {
     entries: Vec<Entry>,
     /// The encoded snapshot read at startup, until it is taken.
     snapshot: Vec<Bytes>,
-    /// The offset and contents of the image in [`RaftLogRecord::SavedImage`] records, until it is taken.
+    /// The metadata backup for disaster recovery, read from [`RaftLogRecord::SavedImage`] records: its metadata offset
+    /// and encoded chunks. Emptied by `take_saved_image`.
     saved_image: (u64, Vec<Bytes>),
     /// Size of the last snapshot in bytes. `grown_bytes` is the size of the entries appended since.
     snapshot_bytes: u64,
@@ -162,8 +166,9 @@ impl PersistentState {
         self.cluster_epochs.last().copied().unwrap_or(0)
     }
 
-    /// Returns the records with which a rewritten log begins: identity, bootstrap record, cluster epochs and
-    /// incarnations.
+    /// Returns the records that must be carried over to the start of a rewritten log. They hold the node's identity,
+    /// the cluster id and initial voters, the ids of past `force-standalone` recoveries, and the broker's incarnation
+    /// ids.
     fn header_records(&self) -> Vec<RaftLogRecord> {
         let mut log_records: Vec<RaftLogRecord> = self.identity.iter().cloned().map(RaftLogRecord::Identity).collect();
         log_records.extend(self.bootstrap.iter().cloned().map(RaftLogRecord::Bootstrap));
@@ -262,8 +267,10 @@ pub(in crate::quorum) struct RaftLog {
 }
 
 impl RaftLog {
-    /// Opens or creates the log in `directory`. For a single-node log, returns an empty Raft log together with the old
-    /// image, to pass to [`RaftLog::init_from_image`].
+    /// Opens or creates the Raft log in `directory`.
+    ///
+    /// If the directory holds a log from single-node mode, returns an empty Raft log and the old log's metadata image.
+    /// Pass that image to [`RaftLog::init_from_image`] to convert the log. Otherwise the image is `None`.
     ///
     /// # Errors
     /// If the log cannot be opened or decoded. The message is meant for the operator.
@@ -302,8 +309,8 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Discards the Raft vote and all entries, in order to rejoin the cluster after an operator ran `force-standalone`
-    /// on another node.
+    /// Discards the Raft vote and all entries, so that this node can rejoin the cluster after a disaster recovery. In
+    /// that recovery, an operator made another node the only voter with `force-standalone`.
     pub(in crate::quorum) async fn join_cluster_epoch(
         &mut self,
         bootstrap: BootstrapRecord,
@@ -360,7 +367,8 @@ impl RaftLog {
         image_of(self.persistent.last_index(), snapshot.into_iter().chain(entries))
     }
 
-    /// Takes the image saved by `mark-restored`, if there is one.
+    /// Takes the metadata backup that the `mark-restored` command saved in this log for disaster recovery. Returns
+    /// `None` if there is none.
     pub(in crate::quorum) fn take_saved_image(&mut self) -> io::Result<Option<MetadataImage>> {
         let (offset, records) = std::mem::take(&mut self.persistent.saved_image);
         image_of(offset, records.into_iter())
@@ -393,13 +401,16 @@ impl RaftLog {
             .collect()
     }
 
-    /// Returns true if a snapshot is due: the entries since the last one exceed `bytes` plus twice its size.
+    /// Returns true if the log has grown enough for a new snapshot. The growth since the last snapshot must exceed
+    /// `bytes + 2 * snapshot size`.
     pub(in crate::quorum) fn has_grown_by(&self, bytes: u64) -> bool {
         self.persistent.grown_bytes > bytes + 2 * self.persistent.snapshot_bytes
     }
 
-    /// Replaces the entries up to the offset of `image` with a snapshot. The log must contain that entry, whose term is
-    /// `term`. A non-fatal failure is retried after the log has grown by `bytes` again.
+    /// Replaces the entries up to index `image.offset` with a snapshot of `image`. The entry at that index must be in
+    /// the log, and `term` is its term.
+    ///
+    /// After a non-fatal failure, the next attempt waits until the log has grown by `bytes` again.
     pub(in crate::quorum) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
         let indexes = self.base_index()..=self.persistent.last_index();
         assert!(indexes.contains(&(image.offset as u64)), "snapshot {} is outside the log {indexes:?}", image.offset);

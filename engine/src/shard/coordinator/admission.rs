@@ -16,7 +16,7 @@ use crate::io::local::Notify;
 use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
 
-/// FIFO queue of requests that wait for the same condition.
+/// FIFO queue of coordinator requests that all wait for the same condition, such as space in the journal.
 #[derive(Default)]
 pub(super) struct WaitQueue {
     queue: RefCell<VecDeque<QueuedRequest>>,
@@ -34,17 +34,19 @@ impl WaitQueue {
     }
 }
 
-/// Subscription regexes waiting to be resolved to topics.
+/// Consumer group subscription regexes that are waiting to be matched against the topic names.
 #[derive(Default)]
 pub(super) struct RegexLookups {
-    /// Heartbeats that are blocked until their regex is resolved.
+    /// Consumer group heartbeats that wait until their subscription regex has been matched against the topic names.
     blocking: RefCell<VecDeque<QueuedRequest>>,
-    /// Regexes to resolve again in the background. Their groups use the previously matched topics until then.
+    /// Subscription regexes to match against the topic names again, in the background. Until then, their consumer
+    /// groups use the topics that matched before.
     background: RefCell<VecDeque<(PartitionId, RegexLookup)>>,
     notify: Notify,
 }
 
-/// A regex to resolve, either for a blocked heartbeat or as a background refresh.
+/// A job that finds the topics matching a consumer group's subscription regex. Either a heartbeat is waiting for the
+/// result, or the job refreshes an earlier result in the background.
 enum LookupJob {
     Blocking(QueuedRequest),
     Background(PartitionId, RegexLookup),
@@ -68,7 +70,8 @@ impl RegexLookups {
 }
 
 impl Coordinators {
-    /// Returns the regex lookup that the request needs, if any, and whether the request must wait for it.
+    /// Checks whether a request's subscription regex must be matched against the topic names. If so, returns that
+    /// lookup and whether the request must wait for its result. Returns `None` otherwise.
     fn lookup(&self, queued: &QueuedRequest, now_ms: u64) -> Option<(RegexLookup, LookupMode)> {
         match &mut self.slots.borrow_mut().get_mut(&queued.id)?.state {
             SlotState::Active(machine) => machine.regex_lookup(now_ms, &queued.request),
@@ -76,9 +79,10 @@ impl Coordinators {
         }
     }
 
-    /// Decides whether to process a request now. Returns the request, and whether the journal has space for a record,
-    /// if it is ready or further waiting is pointless. Otherwise parks the request to be requeued later and returns
-    /// `None`.
+    /// Decides whether a coordinator request is processed now or must wait, for example for journal space.
+    ///
+    /// If the request is ready, or waiting longer is pointless, it is returned with a flag that is true if the journal
+    /// has space for a record. Otherwise the request is queued for a later attempt and `None` is returned.
     pub(super) fn admit(&self, mut queued: QueuedRequest) -> Option<(QueuedRequest, bool)> {
         let now = self.context.io.now();
         match self.lookup(&queued, now.ms()) {
@@ -106,8 +110,10 @@ impl Coordinators {
         None
     }
 
-    /// Task that waits for journal space and then requeues the parked requests. After a timeout, new requests do not
-    /// wait until space has become available again. Never returns.
+    /// Task that resubmits the coordinator requests that are blocked on a full journal, once there is space or the wait
+    /// times out. Never returns.
+    ///
+    /// After a timeout, new requests skip the wait. They go back to waiting only after the journal has had space again.
     pub(in crate::shard) async fn wait_for_coordinator_space(self: Rc<Self>) {
         loop {
             let first = || self.awaiting_space.queue.borrow().front().map(|queued| queued.space_deadline);

@@ -23,12 +23,13 @@ use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a loading coordinator retries a failed read of its log.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Number of failed reads after which a loading coordinator skips a segment whose file is missing, so that the
-/// remaining groups or transactions become available.
+/// How many times a coordinator that is loading its log tries to read a segment whose file is missing. It then skips
+/// the segment, so that the remaining groups or transactions become available.
 const MAX_LOAD_ATTEMPTS: usize = 3;
 
 impl Coordinators {
-    /// Spawns a task that replays the partition's log into a new state machine and installs it in the slot.
+    /// Starts loading the coordinator of partition `id`. A spawned task rebuilds the coordinator's state from the
+    /// partition's log and stores it in `slot`.
     pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: CoordinatorKind, mut slot: CoordinatorSlot) {
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
@@ -47,7 +48,8 @@ impl Coordinators {
         });
     }
 
-    /// Discards a state machine whose records could not be appended, and reloads it from the log.
+    /// Discards a coordinator's in-memory state and reloads it from the log. Called when the coordinator's records
+    /// could not be appended, which leaves its state ahead of the log.
     pub(super) fn reload_coordinator(self: &Rc<Self>, id: PartitionId) {
         let Some(mut slot) = self.slots.borrow_mut().remove(&id) else { return };
         slot.reject_tickets(ErrorCode::CoordinatorNotAvailable);
@@ -83,8 +85,8 @@ impl Coordinators {
         self.push(Input::TopicsChanged(id, None));
     }
 
-    /// Replays the whole log into a new state machine, reading a limited amount at a time. Returns `None` if this load
-    /// was superseded or the coordinator was unloaded.
+    /// Rebuilds a coordinator's state by replaying its partition's whole log, a limited amount at a time. Returns
+    /// `None` if the coordinator was unloaded meanwhile, or a newer attempt to load it has started.
     async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> StateMachine) -> Option<StateMachine> {
         let mut replay = Replay { id, machine: empty(), scratch: Scratch::new(), decompressed: Vec::new(), offset: 0 };
         let (began, mut tries) = (self.context.io.now(), 0);
@@ -159,7 +161,7 @@ impl Coordinators {
     }
 }
 
-/// Progress of replaying a log into a state machine.
+/// Progress of rebuilding a coordinator's state from its log.
 struct Replay {
     id: PartitionId,
     machine: StateMachine,
@@ -180,7 +182,7 @@ impl Replay {
         }
     }
 
-    /// Skips the unreadable records before `end` and reports the loss to the state machine.
+    /// Skips the unreadable records before offset `end`, and tells the coordinator being loaded that records were lost.
     fn skip_lost(&mut self, end: i64) {
         self.machine.replay_loss();
         self.offset = end;

@@ -14,15 +14,15 @@ use crate::shard::context::ShardContext;
 use crate::shard::message::{EndTransactionMarker, MarkerPart, PartitionId, Reply, Request};
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
-/// Initial backoff before rejected markers are retried. Doubles after each attempt.
+/// Delay before the first retry of a rejected transaction marker write. Doubles after each attempt.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
-/// Maximum backoff between marker retries.
+/// Maximum delay between retries of a transaction marker write.
 const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// A topic name and partition index.
 type NamedPartition = (String, i32);
 
-/// Delivery of markers from this core's transaction coordinators to the partitions.
+/// Sends commit and abort markers to a transaction's partitions on behalf of this core's transaction coordinators.
 pub(crate) struct MarkerSender {
     context: Rc<ShardContext>,
     coordinators: Rc<Coordinators>,
@@ -83,7 +83,8 @@ impl MarkerSender {
         }
     }
 
-    /// Sends the marker to each partition once, and returns the partitions that need a retry.
+    /// Makes one attempt to write a transaction's commit or abort marker to each partition in `remaining`. Returns the
+    /// partitions that need a retry.
     async fn try_deliver_markers(
         self: &Rc<Self>,
         coordinator_epoch: i32,

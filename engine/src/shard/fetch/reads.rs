@@ -13,8 +13,8 @@ use crate::record::batches;
 use crate::shard::message::{Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
 use crate::shard::purgatory::PendingAwait;
 
-/// Limits wasted disk reads in a fetch. Once this many partitions had a first batch too large for the space left in the
-/// response, the remaining partitions return no records.
+/// Maximum number of wasted partition reads in one fetch. A read is wasted if even its first batch does not fit into
+/// the rest of the response. Once the limit is reached, the remaining partitions return no records.
 const MAX_MISSES: usize = 4;
 
 /// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which
@@ -125,8 +125,9 @@ impl Fetcher {
         }
     }
 
-    /// Returns an error if a read that began in `epoch` is no longer valid. After an epoch change, an unclean election
-    /// may have truncated the log.
+    /// Checks that the result of a log read may still be used, and returns `None` if so. Returns an error if the
+    /// records were deleted during the read, or if the leader epoch is no longer `epoch`. The epoch matters because an
+    /// unclean election may have truncated the log.
     fn check_read_still_valid(&self, log: &SharedLog, epoch: Option<i32>, offset: i64) -> Option<ErrorCode> {
         let epoch_changed =
             self.context.partitions.borrow().get(&log.borrow().id).is_some_and(|it| it.epoch_if_readable() != epoch);

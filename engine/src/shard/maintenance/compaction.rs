@@ -59,8 +59,8 @@ impl Compactor {
         }
     }
 
-    /// Counts `bytes` appended to a compacted log. Compaction normally slows down in favor of producers, and uses this
-    /// count to stop doing so when it cannot keep up with them.
+    /// Adds `bytes` to the total appended to compacted logs. Compaction normally throttles itself in favor of
+    /// producers. It lifts that throttle when this total shows that it is falling behind.
     pub(in crate::shard) fn record_dirtied(&self, bytes: u64) {
         self.dirtied_bytes.set(self.dirtied_bytes.get() + bytes);
     }
@@ -206,9 +206,9 @@ impl Compactor {
         }
     }
 
-    /// Deletes the files of segments that compaction has replaced, so that a pass needs little more than one segment of
-    /// extra disk space. Compaction pauses for one round of deletion; any remaining files are deleted in the
-    /// background.
+    /// Deletes the files of segments that compaction has replaced. Doing so during compaction keeps the extra disk
+    /// space needed to little more than one segment. Only a limited time is spent on deleting; any remaining files are
+    /// deleted in the background.
     async fn delete_replaced_segments(&self, log: &SharedLog) {
         self.on_compaction_change(log);
         // Also delete segments that retention has expired meanwhile: housekeeping may not get to them before the next

@@ -30,8 +30,8 @@ impl RecordDeleter {
         RecordDeleter { context: context.clone(), store: store.clone(), housekeeper: housekeeper.clone() }
     }
 
-    /// Advances the log start offsets of the requested partitions. All are written to the journal first, so they wait
-    /// for stable storage together.
+    /// Handles DeleteRecords by advancing the log start offsets of the requested partitions. Writes all new offsets to
+    /// the journal before waiting for any to become durable, so that the waits overlap.
     pub(in crate::shard) async fn delete_records(&self, request: DeleteRecords) -> Vec<DeletedRecords> {
         let mut pending = Vec::with_capacity(request.parts.len());
         let yield_budget = YieldBudget::new(&self.context.io);
@@ -70,7 +70,8 @@ impl RecordDeleter {
         }
     }
 
-    /// Writes a new log start offset to the journal. Returns the log and the start offset to wait for.
+    /// Starts deleting a partition's oldest records by writing its new log start offset to the journal. Returns the log
+    /// and that offset, so that the caller can wait for the change to take effect.
     async fn begin_delete(
         &self,
         id: PartitionId,

@@ -37,16 +37,18 @@ const RATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval while waiting for readers to finish with a moved log's old directory, or for obsolete files to be
 /// deleted.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How many times a log directory move polls for the log's obsolete files to be deleted, which happens after the next
-/// checkpoint. After that, the move copies those files too.
+/// How many times a log directory move checks whether the log's obsolete segment files have been deleted. The move
+/// waits for this to avoid copying them; they are deleted after the next checkpoint. If the limit is reached, it copies
+/// them anyway.
 const MAX_OBSOLETE_FILE_POLLS: usize = 100;
-/// How many times a move may postpone switching a log to its new directory because too much new data remains to be
-/// copied. After that, the log is paused for as long as the remaining copy takes.
+/// How many times a log directory move may postpone its final phase, which pauses the log while the last data is
+/// copied. That phase is postponed if too much data remains. Once the limit is reached, it runs however long the pause
+/// will be.
 const MAX_POSTPONEMENTS: usize = 5;
 
 /// A requested move of a partition to another data directory.
 struct PendingMove {
-    /// Distinguishes this request from earlier ones for the same partition.
+    /// An id that distinguishes this move request from earlier ones for the same partition.
     number: u64,
     /// Index of the destination data directory.
     to: usize,
@@ -64,9 +66,11 @@ pub(crate) struct Moves {
     pending: RefCell<BTreeMap<PartitionId, PendingMove>>,
     notify: Notify,
     last_number: Cell<u64>,
-    /// The partition being copied and its destination directory. Only the move task may touch that copy.
+    /// The partition now being copied to another data directory, and the index of that directory. `None` if no copy is
+    /// running. Only the task that performs moves may touch the copied files.
     copying: Cell<Option<(PartitionId, usize)>>,
-    /// The partition whose log is paused while its last data is copied and it switches to the new directory.
+    /// The partition, if any, that is in the final phase of a move to another data directory. In that phase its log is
+    /// paused while the last data is copied and the directory is switched.
     finishing: Cell<Option<PartitionId>>,
     max_disk: Option<MaxDisk>,
 }
@@ -231,7 +235,8 @@ impl Moves {
         }
     }
 
-    /// Records the outcome of a move attempt, scheduling a retry if it failed. Returns true if the move is abandoned.
+    /// Records the outcome of an attempt to move a partition to another data directory. After a failure, schedules a
+    /// retry unless the destination is out of space. In that case, abandons the move and returns true.
     fn finish_move_attempt(&self, id: PartitionId, number: u64, error: Option<io::Error>) -> bool {
         if !self.is_pending(id, number) {
             return false;
@@ -297,7 +302,8 @@ impl Moves {
         Ok(())
     }
 
-    /// Copies the log until little remains, the move is cancelled, or the shard shuts down.
+    /// Copies most of a log to the data directory that it is moving to. Stops when little data remains, the move is
+    /// cancelled, or the shard shuts down.
     async fn copy_bulk(
         &self,
         relocation: &mut Relocation<'_>,

@@ -17,9 +17,11 @@ use crate::log::maintenance::retention;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::housekeeping::Housekeeper;
 
-/// Upper limit on how long the wall clock must run without a jump before it is used to expire data. The period is
-/// normally one retention check interval. It is capped so that a long interval does not delay compaction, which needs a
-/// reliable clock too.
+/// Upper limit on how long the broker watches the wall clock for jumps before trusting it.
+///
+/// A wrong clock could delete recent records, so nothing expires by age until the clock has run steadily for one
+/// retention check interval. Compaction also waits for a trusted clock. This limit keeps a long interval from delaying
+/// it.
 const MAX_STABILITY_PERIOD: Duration = Duration::from_mins(5);
 
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.

@@ -21,7 +21,8 @@ use crate::shard::storage::LogStore;
 /// The corrupt offset ranges found by the latest background checksum verification of each partition.
 type CorruptRanges = BTreeMap<PartitionId, Vec<Range<i64>>>;
 
-/// Pause after a read error, and interval between config checks while scrubbing is disabled.
+/// How long background checksum verification pauses after a read error. While verification is disabled, this is also
+/// how often its config is checked.
 const PAUSE: Duration = Duration::from_mins(1);
 
 /// Verifies the checksums of stored segments in the background and requests the repair of corrupt ranges.

@@ -19,27 +19,32 @@ use crate::shard::Shard;
 use crate::shard::message::{DiskRequest, Request};
 use crate::shard::storage::data_dirs::DirAssignment;
 
-/// How often queued requests are checked for timeouts while the head of the queue is blocked.
+/// How often queued produce requests are checked for timeouts while the request ahead of them waits for disk space or
+/// memory.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// With several data directories, how long a batch waits for its shard to be granted more disk space. Short, because
-/// the wait also blocks writes to the other disks. After a timeout, batches for that directory are rejected immediately
-/// until space is granted.
+/// How long a batch waits when its shard has used up its share of a disk's free space. Applies only with several data
+/// directories.
+///
+/// The timeout is short because the wait also blocks writes to the other disks. After a timeout, batches for that
+/// directory are rejected immediately until the shard is given more space.
 const QUOTA_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Tracks how long appends have been timing out for want of disk space or memory, so that further batches fail
-/// immediately once the shortage has lasted too long.
+/// Tracks how long a shortage of disk space or memory has been making appends time out. Once it has lasted too long,
+/// further batches fail without waiting.
 #[derive(Default)]
 pub(crate) struct Backpressure {
-    /// The start of the current streak of timed-out waits for space, and the time of the latest timeout.
+    /// When the current shortage of disk space or memory began, and when it last made an append time out. `None` if the
+    /// latest wait for space did not time out.
     starved: Cell<Option<(Instant, Instant)>>,
 }
 
 impl Shard {
-    /// Waits for the disk space and memory to append a produced batch, like [`Shard::wait_for_capacity`]. In a cluster,
-    /// batches are rejected without waiting once the shortage has lasted `replica.lag.time.max.ms`. A rejection counts
-    /// as a disk problem, which makes the leader hand over to a replica that has space (replication R24: a leader that
-    /// cannot store may hand over).
+    /// Waits for the disk space and memory to append a produced batch, like [`Shard::wait_for_capacity`].
+    ///
+    /// In a cluster, batches are rejected without waiting once the shortage has lasted `replica.lag.time.max.ms`. Such
+    /// a rejection counts as a disk problem, so leadership moves to a replica that has space. Rule R24 of the
+    /// replication model allows this handover.
     pub(super) async fn wait_as_leader(
         self: &Rc<Shard>,
         id: PartitionId,
@@ -117,14 +122,15 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns true if this shard's share of the free space in the partition's data directory covers `size` bytes, or
-    /// if the partition does not exist.
+    /// Returns true if this shard may append `size` more bytes to the partition's data directory. Each shard may use
+    /// only its allotted share of the free space. Also returns true if the partition does not exist.
     pub(super) fn has_disk_quota(&self, id: PartitionId, size: usize) -> bool {
         self.context.with_data_dir(id, |assignment| assignment.has_quota(size)).unwrap_or(true)
     }
 
-    /// Waits for the `space` future, failing at the deadline or when the partition stops accepting appends. Meanwhile
-    /// expires queued requests whose own deadlines pass.
+    /// Waits for `space`, a future that completes when there is capacity to append a batch. Fails at `deadline`, or
+    /// when the partition stops accepting appends. While waiting, it also times out the produce requests queued behind
+    /// this one as their deadlines pass.
     async fn wait_or_reject(
         &self,
         id: PartitionId,

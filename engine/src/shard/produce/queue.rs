@@ -1,9 +1,11 @@
-//! The produce queue and its slow path.
+//! The queue of produce requests, and a second queue for expensive batches, called the slow path.
 //!
 //! Batches are validated and appended one at a time, in arrival order. A batch moves to the slow path, where others can
-//! overtake it, if its validation exceeds one time slice (because it decompresses to a large size) or if it needs a
-//! dedicated journal file. The slow path validates one batch at a time to limit memory use, and serves connections
-//! round-robin.
+//! overtake it, in either of these cases:
+//! - Its validation takes more than about a millisecond, because it decompresses to a large size.
+//! - It is so large that it needs a journal file of its own.
+//!
+//! The slow path validates one batch at a time to limit memory use, and serves connections round-robin.
 //!
 //! Invariant: batches from one connection enter a partition in arrival order. While a batch is on the slow path, later
 //! batches from the same connection to the same partition queue behind it.
@@ -38,7 +40,7 @@ pub(super) struct InFlightProduce {
     reply: Cell<Option<ReplyTo>>,
     results: RefCell<Vec<Option<Appended>>>,
     remaining: Cell<usize>,
-    /// When the request left the queue.
+    /// When the produce request was taken from the shard's queue for processing.
     started_at: Instant,
 }
 
@@ -83,7 +85,7 @@ pub(crate) struct ProduceQueue {
 #[derive(Default)]
 pub(crate) struct SlowPath {
     queues: RefCell<BTreeMap<Origin, VecDeque<SlowBatch>>>,
-    /// Number of batches queued here or being processed, per connection and partition.
+    /// Number of batches that were set aside as large or slow and are not finished yet, per connection and partition.
     waiting: RefCell<BTreeMap<(Origin, PartitionId), usize>>,
     notify: Notify,
     scratch: RefCell<Option<Scratch>>,
@@ -111,7 +113,8 @@ impl SlowPath {
         self.notify.notify();
     }
 
-    /// Pops the oldest batch of the connection that follows `last` in round-robin order.
+    /// Takes the next batch from the queues of large or slow batches, or returns `None` if all are empty. Connections
+    /// take turns, each giving its oldest batch. `last` is the connection served most recently.
     fn next(&self, last: Origin) -> Option<SlowBatch> {
         let mut queues = self.queues.borrow_mut();
         let following = queues.range((Bound::Excluded(last), Bound::Unbounded)).next();
@@ -169,8 +172,9 @@ impl Shard {
     }
 
     /// Validates and appends one partition's batch, or moves it to the separate queue for large or slow batches.
-    /// Returns the extra CPU work done, such as decompression, which the caller counts to decide when to yield. The
-    /// caller has already counted the batch's wire size.
+    ///
+    /// Returns the CPU cost of extra work such as decompression. The caller adds up costs to decide when to yield, and
+    /// has already counted a base cost for the batch's wire size.
     async fn process_part(self: &Rc<Shard>, request: &Rc<InFlightProduce>, part: usize) -> usize {
         let input = &request.produce.parts[part];
         if self.slow_path.contains(request.produce.origin, input.id) {
@@ -220,8 +224,8 @@ impl Shard {
         }
     }
 
-    /// Task that validates and appends the batches that were too large or too slow to validate for the main produce
-    /// queue. Never returns.
+    /// Task that validates and appends produced batches that are very large or slow to validate. They have their own
+    /// queue, so that they do not delay other batches. Never returns.
     pub(in crate::shard) async fn run_slow_path(self: Rc<Shard>) {
         let mut last = Origin::default();
         loop {
@@ -260,7 +264,7 @@ impl Shard {
         }
     }
 
-    /// Runs a validation to completion. Returns `None` if it times out.
+    /// Awaits `check`, the validation of a produced batch. Returns `None` if it times out.
     async fn validate_with_timeout(
         &self,
         request: &InFlightProduce,
@@ -274,8 +278,8 @@ impl Shard {
         future::or(async { Some(check.await) }, timeout).await
     }
 
-    /// Fails with `REQUEST_TIMED_OUT` all queued produce requests whose deadline has passed, including batches set
-    /// aside as large or slow.
+    /// Fails every queued produce request whose deadline has passed, with `REQUEST_TIMED_OUT`. Covers both the main
+    /// queue and the separate queue for batches that are large or slow to validate.
     pub(super) fn expire_queued(&self) {
         if planted!(QueueWaitsForItsHead) {
             return;

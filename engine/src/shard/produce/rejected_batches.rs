@@ -19,8 +19,9 @@ use crate::log::producers::state::IncomingBatch;
 use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
 
-/// After a producer's batch is rejected, this many of its following batches get a retriable error. Further ones get
-/// `OUT_OF_ORDER_SEQUENCE_NUMBER`, because the sequence gap may then mean that the log really lost records.
+/// How many out-of-order batches of a producer get a retriable error after one of its batches was rejected. Batches
+/// already in flight behind the rejected one are expected to be out of order. Beyond this number, the log may really
+/// have lost records, so the error becomes `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 const MAX_HELD_BACK: u8 = 4;
 
 /// Tracks, per producer, the first batch that a partition rejected with a retriable error, so that later batches cannot
@@ -30,8 +31,12 @@ pub(crate) struct Rejections {
     memory: ProducerMemory,
 }
 
-/// Maps a producer id to its epoch, the lowest rejected sequence, the number of later batches seen since, and its
-/// handle in the LRU list that limits producer state memory.
+/// The rejected batch that each producer must resend before its later batches are accepted, by producer id. Each value
+/// holds:
+/// - the producer epoch;
+/// - the lowest rejected sequence number;
+/// - the number of later batches seen since the rejection;
+/// - the entry's handle in the LRU list that limits the memory for producer state.
 #[derive(Default)]
 struct RejectedSequences(BTreeMap<i64, (i16, i32, u8, LruHandle)>);
 
@@ -44,12 +49,14 @@ impl ProducerStore for RefCell<RejectedSequences> {
 }
 
 impl Rejections {
-    /// Creates an empty tracker. Entries are charged to `memory` and may be evicted when it is full.
+    /// Creates an empty tracker of rejected batches. Its entries count towards `memory`, the budget for producer state,
+    /// and may be evicted when that is used up.
     pub(crate) fn new(memory: ProducerMemory) -> Rejections {
         Rejections { rejected: Rc::default(), memory }
     }
 
-    /// Records a rejected batch that the producer will resend.
+    /// Records that a batch was rejected and will be resent, so that the producer's later batches are not appended
+    /// ahead of it.
     pub(crate) fn record(&mut self, producer_id: i64, epoch: i16, first_sequence: i32) {
         if producer_id < 0 || first_sequence == NO_SEQUENCE {
             return;
@@ -70,7 +77,8 @@ impl Rejections {
         self.memory.evict_to_limit();
     }
 
-    /// Returns the error for `batch` if it would overtake a rejected batch of the same producer, otherwise `None`.
+    /// Checks whether `batch` must be refused because the producer has yet to resend an earlier, rejected batch.
+    /// Returns the error to respond with, or `None` if `batch` may proceed.
     pub(crate) fn hold_back(&mut self, batch: &IncomingBatch) -> Option<ErrorCode> {
         let mut rejected = self.rejected.borrow_mut();
         let (epoch, sequence, held_back, _) = rejected.0.get_mut(&batch.producer_id)?;
@@ -86,7 +94,7 @@ impl Rejections {
         })
     }
 
-    /// Clears the producer's entry after one of its batches was accepted.
+    /// Forgets that the producer has a rejected batch to resend. Called when one of its batches is accepted.
     pub(crate) fn clear(&mut self, producer_id: i64) {
         if let Some((.., slot)) = self.rejected.borrow_mut().0.remove(&producer_id) {
             self.memory.unregister(slot, PRODUCER_ADMISSION_BYTES);

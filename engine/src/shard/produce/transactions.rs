@@ -51,8 +51,8 @@ impl Shard {
         }
     }
 
-    /// Appends one marker, waiting for journal space if needed. Returns the position that must be committed before
-    /// replying.
+    /// Appends one transaction marker, waiting for journal space if needed. Returns the log position that must be
+    /// committed before replying.
     async fn append_marker(&self, part: &MarkerPart) -> Result<CommitTarget, ErrorCode> {
         loop {
             self.context.leads_in(part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
@@ -82,9 +82,11 @@ impl Shard {
     }
 }
 
-/// How long a marker waits for journal space before rechecking leadership and disk state.
+/// How long the write of a transaction marker waits for journal space at a time. Between waits, it checks that this
+/// broker is still the leader and that the disk still accepts appends.
 const MARKER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Poll interval of a marker that is waiting for a coordinator to finish appending to the same partition.
+/// Delay between attempts to append a transaction marker while a coordinator is appending its own records to the same
+/// partition.
 const APPENDING_PAUSE: Duration = Duration::from_millis(1);
 
 fn markers_reply(results: Vec<Produced>) -> Reply {

@@ -17,7 +17,8 @@ use crate::shard::message::{VerificationGuard, VerifyTransaction};
 struct Entry {
     guard: VerificationGuard,
     epoch: i16,
-    /// The lowest sequence number for which verification was requested. Later batches must not overtake that one.
+    /// The lowest sequence number among the producer's batches that requested transaction verification (KIP-890). The
+    /// batch with this number must be appended first.
     lowest_sequence: i32,
     bumps_epoch: bool,
     slot: LruHandle,
@@ -40,7 +41,8 @@ pub(crate) struct Verifications {
     entries: Rc<RefCell<Entries>>,
     memory: ProducerMemory,
     issued: u64,
-    /// Number of guards issued in earlier leader epochs. Guards up to this number are stale.
+    /// Number of transaction verification guards (KIP-890) issued in earlier leader epochs. Guards are numbered
+    /// consecutively, so any guard with this number or a lower one is stale.
     issued_before_epoch: u64,
 }
 
@@ -51,12 +53,14 @@ impl Drop for Verifications {
 }
 
 impl Verifications {
-    /// Creates an empty set of guards. Entries are charged to `memory` and may be evicted when it is full.
+    /// Creates an empty set of transaction verification guards (KIP-890). Guards count towards `memory`, the budget for
+    /// producer state, and may be evicted when that is used up.
     pub(crate) fn new(memory: ProducerMemory) -> Verifications {
         Verifications { entries: Rc::default(), memory, issued: 0, issued_before_epoch: 0 }
     }
 
-    /// Returns the producer's guard, issuing one if needed. Concurrent requests of a producer share the same guard.
+    /// Returns the producer's verification guard, issuing one if needed. The guard is a token that lets a batch open a
+    /// transaction in this partition (KIP-890). Concurrent requests of a producer share the same guard.
     pub(crate) fn begin(&mut self, request: &VerifyTransaction) -> VerificationGuard {
         let id = request.producer_id;
         if self.entries.borrow().0.get(&id).is_some_and(|entry| entry.epoch < request.epoch) {
@@ -100,9 +104,11 @@ impl Verifications {
         }
     }
 
-    /// Checks that a batch that would open a transaction has a valid verification guard and has not overtaken an
-    /// earlier batch. The order check is skipped if the partition already has state for the producer (`known`), because
-    /// the regular sequence check has then covered it.
+    /// Checks that a batch may open a transaction. It must carry a valid verification guard (KIP-890), and must not
+    /// have overtaken an earlier batch of its producer.
+    ///
+    /// `known` is true if the partition already has state for the producer. The order is then not checked here, because
+    /// the regular sequence number check covers it.
     ///
     /// # Errors
     /// - `NOT_LEADER_OR_FOLLOWER` (retriable) for a guard from an earlier leader epoch.
@@ -134,9 +140,12 @@ impl Verifications {
         self.remove(producer_id);
     }
 
-    /// Invalidates the producer's verification guard after a commit or abort marker, so that a delayed batch cannot
-    /// reopen the transaction. A guard for a later transaction is kept: one with a higher epoch than the marker, or
-    /// with the same epoch if the marker `bumped` it.
+    /// Invalidates the producer's verification guard (KIP-890) after a commit or abort marker, so that a delayed batch
+    /// cannot reopen the transaction.
+    ///
+    /// The guard belongs to a later transaction, and is kept, in either of these cases:
+    /// - Its producer epoch is higher than `marker_epoch`.
+    /// - The epochs are equal and `bumped` is true, meaning that the epoch was incremented for the marker.
     pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
         let has_ended = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
         if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| has_ended(entry.epoch)) {

@@ -20,12 +20,12 @@ use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 
-/// The next step in handling an append from the leader.
+/// What a follower does next after trying to append the batches that its leader sent.
 enum NextStep {
     Done,
-    /// Evaluate the append again, since the log has changed.
+    /// Process the leader's append request again from the start, because the follower's log has changed.
     Again,
-    /// Wait until there is space for this many bytes, then evaluate the append again.
+    /// Wait until the follower has disk space and memory for this many bytes, then retry the leader's append request.
     Wait(usize),
     Respond(AppendResponse),
 }
@@ -192,9 +192,11 @@ impl Shard {
         }
     }
 
-    /// Advances this follower's log start offset to the leader's, but not past its own high watermark (replication R19:
-    /// log start <= high watermark). While it is still below the leader's, appends without records are rejected, so
-    /// that the leader sends its start offset again.
+    /// Advances this follower's log start offset towards the leader's. It stops at the follower's high watermark, which
+    /// a log start offset must never exceed (rule R19 of the replication model).
+    ///
+    /// If the leader's start offset is not reached and `append` has no records, `append` is rejected. This makes the
+    /// leader send its start offset again.
     fn follow_log_start(&self, partition: &Partition, append: &Append) -> NextStep {
         let mut log = partition.log.borrow_mut();
         self.delete_before(&mut log, append.log_start);

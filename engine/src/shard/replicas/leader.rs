@@ -1,9 +1,10 @@
 //! The leader side of replication: pushing batches to followers.
 //!
-//! Batches still in memory are sent immediately, even before the leader's own flush. Concurrently, followers that are
-//! catching up are served from segments, one piece at a time.
+//! Batches still in memory are sent immediately, even before the leader has flushed them. Concurrently, followers that
+//! are catching up are served from segment files, a limited amount at a time.
 //!
-//! Invariant: at most two frames are buffered for a follower, however slow it is. Everything else stays in the log.
+//! Invariant: at most two replication messages are buffered for a follower, however slow it is. Everything else stays
+//! in the log.
 
 use std::cell::Cell;
 use std::io;
@@ -29,15 +30,15 @@ use crate::shard::Shard;
 const FRAME_BYTES: usize = 1 << 20;
 /// Estimated per-partition overhead in a replication message, in bytes, on top of the batches.
 const APPEND_OVERHEAD_BYTES: usize = 128;
-/// Bytes read from a segment at a time for a follower that is catching up. A read starts only when less than this is
-/// queued.
+/// Size in bytes of each segment read for a follower that is catching up. The next read starts only when fewer bytes
+/// than this are waiting to be sent to the follower.
 const CATCH_UP_READ_BYTES: usize = 512 << 10;
 /// Delay before a failed log read for a follower is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Sizes the reads for a throttled follower: each reads as many bytes as the throttle rate allows in this time, and at
-/// least one batch.
+/// Determines how much is read at a time for a throttled follower. The read size is the throttle rate multiplied by
+/// this duration, but at least one batch.
 const THROTTLE_STEP: Duration = Duration::from_millis(250);
-/// Maximum pause after a throttled send, however low the rate.
+/// Maximum pause between sends to a throttled follower, however low the replication throttle rate is.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
@@ -46,7 +47,8 @@ type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
 pub(super) struct FollowerLink {
     pub link: Rc<Link>,
     throttles: Throttles,
-    /// This partition's contribution to the link's lag metric, in offsets.
+    /// The number of offsets by which the follower trails in this partition. The connection's lag metric is the sum of
+    /// these values over its partitions.
     lag: Cell<i64>,
 }
 
@@ -67,7 +69,7 @@ impl Drop for FollowerLink {
     }
 }
 
-/// The outcome of trying to send a partition's next batches from memory.
+/// The outcome of trying to send a follower the next batches of a partition from memory, without reading the disk.
 enum SendOutcome {
     Nothing,
     Bytes(usize),
@@ -125,9 +127,10 @@ impl Shard {
         ))
     }
 
-    /// Adds the batches in `chunks` to the outgoing `appends` for a follower. They must be the first batches of
-    /// `offsets`, the range just returned by [`Shard::to_send`]. Returns their size in bytes, or `None` if batches are
-    /// missing.
+    /// Adds the batches in `chunks` to `appends`, the message being built for a follower. Returns their size in bytes,
+    /// or `None` if `chunks` is missing batches that must be sent.
+    ///
+    /// `offsets` is the range just returned by [`Shard::to_send`]. `chunks` must hold the first batches of that range.
     fn add_append(
         &self,
         link: &Link,
@@ -162,7 +165,8 @@ impl Shard {
         }
     }
 
-    /// Sends batches from segments for partitions whose follower is catching up, for as long as the connection lasts.
+    /// Reads batches from segment files and sends them over `link`, for the partitions in which the follower is
+    /// catching up. Runs for as long as the connection lasts.
     pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
         loop {
             link.catching_up.wait_non_empty().await;
@@ -218,7 +222,9 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns each applicable throttle's state and this link's share of its rate, in bytes per second.
+    /// Returns a rate limiter and a rate, in bytes per second, for each replication throttle that applies to the
+    /// connection `link`. Throttle rates are configured per broker, so the returned rate is only this connection's
+    /// share.
     fn rate_limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
         let image = self.context.image();
         let rate = |broker, name, links: usize| {

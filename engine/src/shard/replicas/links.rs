@@ -33,7 +33,8 @@ use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::PeerStats;
 
-/// A follower stops reading appends and sending keep-alives while this many bytes of its responses are unsent.
+/// Limit on the bytes of responses that a follower queues for its leader. At the limit, the follower stops reading the
+/// leader's appends and stops sending keep-alives.
 const MAX_UNSENT_RESPONSE_BYTES: usize = 1 << 20;
 /// How long a live broker must be unreachable before a warning is logged. The warning repeats every `WARNING_INTERVAL`.
 const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(10);
@@ -85,8 +86,8 @@ pub(super) struct Link {
     /// Makes the tasks that wait for space in the send queue proceed in FIFO order.
     senders: FifoLock,
     pub stats: Arc<PeerStats>,
-    /// Leader partitions that may have something to send from memory. The next field holds those that must read from
-    /// segments.
+    /// Partitions that may have in-memory batches to send to the follower on this connection. Partitions whose batches
+    /// must be read from segment files are in `catching_up`.
     pub due: PartitionQueue,
     pub catching_up: PartitionQueue,
     /// Rate limiter for the remote broker's `follower.replication.throttled.rate`.
@@ -95,7 +96,8 @@ pub(super) struct Link {
     last_correlation_id: Cell<u64>,
 }
 
-/// The registered incarnation, address and shard count of a remote broker.
+/// The remote broker to connect to, as registered in the metadata: its address, shard count and incarnation id. That id
+/// identifies one run of the broker's process.
 #[derive(Clone, PartialEq, Eq)]
 struct Target {
     incarnation: Uuid,
@@ -139,8 +141,9 @@ pub(super) struct LeaderLink {
     from: Sender,
     route: Route,
     pub stats: Arc<PeerStats>,
-    /// Until this time, replicated batches are rejected immediately if this follower has no disk space or memory for
-    /// them. Set after a wait for space times out, because waiting blocks every partition on the connection.
+    /// The time until which this follower does not wait for disk space or memory. Batches from the leader that do not
+    /// fit are rejected immediately instead. Set after such a wait times out, because waiting blocks every partition on
+    /// the connection.
     pub no_wait_until: Cell<Instant>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
@@ -153,8 +156,8 @@ impl LeaderLink {
         self.from.node_id
     }
 
-    /// Queues a response, to be sent in one frame with any others queued before the next yield. Dropped if the
-    /// connection is closed.
+    /// Queues this follower's response to an append from the leader. All responses queued before the current task
+    /// yields are sent in one message. The response is dropped if the connection is closed.
     pub(super) fn response(&self, id: PartitionId, response: AppendResponse) {
         if !self.is_replaced.get() {
             self.responses.borrow_mut().push((id, response));
@@ -212,9 +215,10 @@ impl Shard {
         Some(link)
     }
 
-    /// Updates the outgoing connections to match the broker registrations in `image`. A connection to a fenced broker
-    /// is also reopened if it has outstanding requests. That fails the requests, which might never get a response, so
-    /// that they can be retried at the new leaders.
+    /// Updates the outgoing connections to match the broker registrations in `image`.
+    ///
+    /// Also reconnects to any fenced broker that has unanswered requests, since it might never respond. Reconnecting
+    /// fails those requests, so that they can be retried at the new partition leaders.
     pub(in crate::shard) fn retarget_links(&self, image: &MetadataImage) {
         self.cluster().links.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
@@ -348,8 +352,8 @@ impl Shard {
         or(read, or(send, link.outbox.write_to(&self.context.io, &stream.0, || own))).await
     }
 
-    /// Marks the link as connected and probes the follower's position for each partition on it, because appends in
-    /// flight on the previous connection may have been lost.
+    /// Marks `link` as connected, and asks the follower where its log ends for each partition replicated over it. This
+    /// is needed because batches sent on the previous connection may have been lost.
     async fn probe_all(&self, link: &Rc<Link>) {
         assert!(!link.is_up.get(), "a link must have at most one connection");
         link.is_up.set(true);
@@ -424,9 +428,10 @@ impl Shard {
         cluster.leader_links.borrow_mut().retain(|_, other| !Rc::ptr_eq(other, &leader_link));
     }
 
-    /// Sends this follower's queued responses and periodic keep-alives to the leader. Queued responses always go first:
-    /// one may tell the leader that it has been replaced, and a keep-alive arriving before it would let that leader
-    /// keep serving.
+    /// Sends this follower's queued responses and periodic keep-alives to the leader.
+    ///
+    /// A keep-alive never overtakes a queued response. The leader takes a keep-alive as a sign that it may keep
+    /// serving, whereas the response may tell it that a new leader exists.
     async fn send_responses(&self, leader_link: &LeaderLink) -> io::Result<()> {
         let (cluster, push) =
             (self.cluster(), |message| leader_link.outbox.push(self.cluster().own, &Frame::Replication(message)));

@@ -1,5 +1,5 @@
-//! Prepares a follower's log that cannot accept the leader's next append: truncates it, empties it, or adopts the
-//! leader's compaction offsets.
+//! Adjusts a follower's log when it cannot accept the leader's next batches. The follower truncates the log, empties
+//! it, or copies the offsets that record how far the leader has compacted.
 //!
 //! These operations wait for the disk, so they run in a separate task while the leader is asked to retry.
 //!
@@ -26,7 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A change that a follower must make to its log before it can continue replicating.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum LogReset {
-    /// Truncate the log to `at`. If that fails and the log may be discarded, empty it and restart at `fallback_start`.
+    /// Truncate the follower's log to offset `at`. If that fails, empty the log and restart it at offset
+    /// `fallback_start`, provided that the replication protocol allows this replica to discard its records.
     Truncate {
         at: i64,
         fallback_start: i64,

@@ -28,10 +28,10 @@ use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// How long to wait for another replica to send its copy of the corrupt batches.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum time that a reader waits for a repair.
+/// Maximum time that a log read waits for corrupt batches to be repaired from another replica.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an internal reader (a coordinator or share partition) waits for other replicas to return and repair a
-/// corrupt range. After that it skips the range permanently.
+/// How long a coordinator or share partition that reads corrupt records waits for them to be repaired. A repair needs
+/// another replica, which may have to come back online first. After this time, the records are skipped permanently.
 pub(in crate::shard) const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 /// Maximum number of queued repairs. A disk with more corrupt ranges than this should be replaced.
 const MAX_PENDING_REPAIRS: usize = 1_000;
@@ -156,8 +156,8 @@ impl Repairs {
         partition.replicated.as_ref().filter(|it| it.is_assigned && !it.is_resetting).map(|_| partition.log.clone())
     }
 
-    /// Reads the batches that another replica needs for a repair. If they are corrupt here too, no local repair is
-    /// started, because each replica would then wait for the other's copy.
+    /// Reads the batches that another replica has requested to replace its corrupt copy. If the local copy is corrupt
+    /// too, this replica does not request a repair itself. The two replicas would otherwise wait for each other.
     pub(in crate::shard) async fn copy_range(
         &self,
         RepairRange { id, base_offset, end_offset, bytes }: RepairRange,

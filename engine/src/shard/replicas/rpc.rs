@@ -85,9 +85,11 @@ impl RpcRequest {
         }
     }
 
-    /// Converts to a shard request. Returns `None` for an AddPartitions request that names a partition not yet in this
-    /// broker's metadata `image`. If it were accepted, the transaction coordinator would consider that partition
-    /// deleted and write no marker to it.
+    /// Converts a request received from another broker into a shard request.
+    ///
+    /// Returns `None` if the request adds a partition to a transaction and this broker's metadata `image` does not have
+    /// that partition yet. The transaction coordinator would mistake the partition for a deleted one, and write no
+    /// commit or abort marker to it.
     pub(super) fn into_request(self, image: &MetadataImage) -> Option<Request> {
         Some(match self {
             RpcRequest::WriteMarkers(parts) => Request::WriteMarkers(parts),

@@ -14,8 +14,9 @@ pub(super) struct Throttles {
     pub follower_side: bool,
 }
 
-/// Caches the parsed throttle lists of the most recently queried topic. The lists can have thousands of entries, and a
-/// topic's partitions are queried consecutively.
+/// Caches one topic's parsed `leader.replication.throttled.replicas` and `follower.replication.throttled.replicas`
+/// configs, which can have thousands of entries. Keeping only the most recent topic is enough, because a topic's
+/// partitions are looked up consecutively.
 #[derive(Default)]
 pub(super) struct ThrottledReplicas {
     topic: Weak<Topic>,

@@ -23,8 +23,11 @@ const NOT_LOADED: ShareRejection = ShareRejection(
 const NOT_AVAILABLE: ShareRejection =
     ShareRejection(ErrorCode::CoordinatorNotAvailable, "The share coordinator is not available.");
 
-/// A request's effect on one share partition: the state to persist, `None` if nothing changed, or an error. The `u64`
-/// identifies the loaded instance of the share partition, to detect a reload before the write.
+/// The result of acknowledging or releasing records in one share partition: the state to persist, `None` if nothing
+/// changed, or an error.
+///
+/// The `u64` is an id that changes each time the share partition is loaded into memory. It reveals whether a reload
+/// happened before the state is written.
 type Change = (PartitionId, Result<Option<(u64, StateWrite)>, ShareRejection>);
 
 impl Shares {
@@ -70,12 +73,14 @@ impl Shares {
         self.persist_all(&targets.group, changes).await
     }
 
-    /// Unloads share partitions whose persisted state was changed elsewhere, so that they are reloaded on next use.
+    /// Drops the in-memory state of the given share partitions, so that it is reloaded on next use. Called when
+    /// something other than this shard has changed their state in the share coordinator.
     pub(in crate::shard) fn invalidate_shares(&self, targets: &SharePartitionIds) {
         targets.ids.iter().for_each(|id| self.unload(*id, &targets.group));
     }
 
-    /// Persists all `changes` concurrently and returns their results in order.
+    /// Writes the share partition state `changes` to the share coordinator, all concurrently. Returns their results in
+    /// order.
     async fn persist_all(self: &Rc<Self>, group: &str, changes: Vec<Change>) -> Vec<Result<(), ShareRejection>> {
         let start = |(id, change): Change| {
             change.map(|write| write.map(|(load, write)| self.start_persisting(id, group.to_owned(), load, write)))

@@ -14,7 +14,8 @@ use crate::shard::purgatory::PendingAwait;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 use crate::sharing::partition::{FetchedBatches, SharePartitionConfig, Span};
 
-/// Maximum reads of one share partition per request, when the next offsets turn out to be deleted or corrupt.
+/// Maximum number of log reads for one share partition in one request. A read is repeated when the offsets that it
+/// asked for turn out to be deleted or corrupt.
 const MAX_READ_ATTEMPTS: usize = 16;
 
 impl Shares {
@@ -118,8 +119,9 @@ impl Shares {
         self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_TIMEOUT)
     }
 
-    /// Returns the id of the share partition's loaded instance (which changes on reload) and its next fetch offset, or
-    /// `None` if nothing can be acquired now. Starts loading the share partition on first use.
+    /// Returns `(load id, next offset to fetch)` for a share partition, or `None` if no records can be acquired now.
+    /// Starts loading the share partition's state on first use. The load id changes on every load, so that the caller
+    /// can detect a reload.
     fn share_offset(
         self: &Rc<Self>,
         id: PartitionId,
@@ -222,8 +224,8 @@ impl Shares {
         }
     }
 
-    /// Registers `pending` to wait for a record at or above `offset`. Returns false if one is already visible or the
-    /// partition cannot be read.
+    /// Makes the share fetch `pending` wait for a record at or above `offset`. Returns false, without starting the
+    /// wait, if such a record is already visible or the partition cannot be read.
     fn wait_for_offset(&self, id: PartitionId, offset: i64, read_committed: bool, pending: &Rc<PendingAwait>) -> bool {
         let mut partitions = self.context.partitions.borrow_mut();
         let Some(partition) = partitions.get_mut(&id) else { return false };
@@ -235,11 +237,11 @@ impl Shares {
 /// Batches read from a share partition's log, not yet acquired.
 #[derive(Default)]
 struct ShareLogRead {
-    /// Identifies the loaded instance of the share partition, so that this read is discarded if the share partition is
-    /// reloaded meanwhile.
+    /// An id that changes each time the share partition's state is loaded into memory. If it has changed since this
+    /// read began, the read is discarded.
     load: u64,
     offset: i64,
-    /// True if the size limit ended the read before the visible end of the log.
+    /// True if the read stopped at its size limit although more records were available.
     has_more: bool,
     records: Vec<Bytes>,
     batches: Vec<Span>,
@@ -295,7 +297,7 @@ fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, 
     found
 }
 
-/// Returns the parts of `chunks` whose batches overlap `range`.
+/// Trims the buffers in `chunks` to the record batches that overlap the offsets in `range`.
 fn slice(chunks: Vec<Bytes>, range: Span) -> Vec<Bytes> {
     let mut kept = Vec::with_capacity(chunks.len());
     for chunk in chunks {

@@ -1,5 +1,5 @@
-//! Adoption: at startup, records that recovery found beyond the end of a log's segments are copied into the new
-//! journal.
+//! Copies recovered records into new journal files at startup, which is called adoption. This applies to records that
+//! crash recovery found but that are not yet part of their log's segments.
 
 use std::io;
 use std::rc::Rc;
@@ -28,8 +28,9 @@ impl Adopter {
         Adopter { context: context.clone(), store: store.clone() }
     }
 
-    /// Replays into partition `id` what startup recovery found beyond the end of its segments: batches, truncations and
-    /// corrupt ranges. The batches are copied into the new journal.
+    /// At startup, applies to partition `id` the recovered changes that its segments do not reflect yet. Each of
+    /// `pieces` appends batches, truncates the log or marks offsets as corrupt. Startup begins new journal files, and
+    /// the batches are copied into them.
     pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
         for piece in pieces {
             match piece {
@@ -81,8 +82,9 @@ impl Adopter {
         Ok(())
     }
 
-    /// At startup, marks the offsets from the end of the log's durable records up to `end` as corrupt. First waits for
-    /// the records already replayed to become durable, so that they are not marked too.
+    /// At startup, marks as corrupt the offsets whose records could not be recovered. They run from the end of the
+    /// log's durable records up to `end`. First waits for the records recovered so far to become durable, so that they
+    /// are not marked too.
     async fn adopt_corruption(&self, id: PartitionId, end: i64) {
         self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         self.with_log(id, |log| {
@@ -92,8 +94,8 @@ impl Adopter {
         });
     }
 
-    /// Appends recovered batches to the journal. They are appended one at a time if together they exceed a journal
-    /// file, which happens when the old journal had larger files.
+    /// At startup, appends recovered batches to the journal. If they do not fit into one journal file together, they
+    /// are appended one at a time. That can happen if journal files were larger before the restart.
     async fn adopt_bytes(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
         if bytes.len() <= self.context.max_batch_bytes {
             return self.adopt_whole(id, entry, bytes).await;

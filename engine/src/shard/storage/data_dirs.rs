@@ -30,9 +30,11 @@ struct DataDir {
     free_bytes: Cell<u64>,
     /// Bytes that producers may still append to this directory through this shard.
     quota: Cell<u64>,
-    /// Size of the largest batch that is waiting for this shard to be granted more space in the directory, in bytes.
+    /// Size in bytes of the largest batch that is waiting for space in this directory. Each shard is allotted a share
+    /// of the free space, and a batch waits if it does not fit into that share.
     requested_bytes: Cell<u64>,
-    /// True if a batch has timed out waiting for disk space, and this shard has been granted none since.
+    /// True if a batch timed out waiting for space in this directory, and this shard's share of the free space has not
+    /// been raised since.
     is_starved: Cell<bool>,
     /// True if the disk has no free space and none is about to be freed.
     is_full: Cell<bool>,
@@ -41,7 +43,8 @@ struct DataDir {
 /// A shard's view of all data directories, in configuration order.
 pub(crate) struct DataDirs {
     all: Vec<Rc<DataDir>>,
-    /// Number of leading entries of `all` that accept new partitions. The remaining directories are being evacuated.
+    /// Number of data directories that accept new partitions. They come first in `all`. The others are being emptied by
+    /// moving their partitions away.
     active_count: usize,
     /// Index of the directory that this shard chooses for a new partition when several are equally loaded. It varies by
     /// shard, so that the shards' first partitions land in different directories.
@@ -75,21 +78,22 @@ impl DirAssignment {
         self.dir.quota.get() >= size as u64
     }
 
-    /// Asks for this shard to be granted disk space for `size` bytes. Returns true if the caller should not wait for
-    /// it, because an earlier wait timed out and nothing has been granted since.
+    /// Returns true if a batch of `size` bytes should be rejected rather than wait for disk space. That is the case if
+    /// an earlier wait timed out and this shard's share of the free space has not been raised since. In either case,
+    /// also requests a share large enough for the batch.
     pub(crate) fn is_starved_for(&self, size: usize) -> bool {
         self.request_quota(size);
         self.dir.is_starved.get()
     }
 
-    /// Records that a batch timed out waiting for space in this directory, so that later batches fail immediately until
-    /// more is granted.
+    /// Records that a batch timed out waiting for space in this directory. Later batches then fail without waiting,
+    /// until this shard's share of the free space is raised.
     pub(crate) fn mark_starved(&self) {
         self.dir.is_starved.set(true);
     }
 
-    /// Asks for this shard to be granted disk space for a batch of `size` bytes. Other batches may use up the grant, so
-    /// a caller that is still waiting must repeat the request.
+    /// Requests that this shard's share of the free disk space be raised to fit a batch of `size` bytes. Other batches
+    /// may use the added space first, so a caller that is still waiting must repeat the request.
     pub(crate) fn request_quota(&self, size: usize) {
         self.dir.requested_bytes.update(|requested_bytes| requested_bytes.max(size as u64));
     }
@@ -168,9 +172,11 @@ impl DataDirs {
         self.assign(least_loaded.expect("at least one data directory must accept partitions"))
     }
 
-    /// Chooses the destination for a partition of `bytes` whose disk is being evacuated: the same as for a new
-    /// partition, or the directory with the most free space if it might not fit there. The bytes count as used until
-    /// free space is next measured.
+    /// Chooses a new data directory for a partition of size `bytes` that must leave its current disk.
+    ///
+    /// Prefers the directory with the most free space per partition. If the partition might not fit there, takes the
+    /// one with the most free space overall. `bytes` is deducted from that directory's free space until it is next
+    /// measured.
     pub(crate) fn least_loaded_for(&self, bytes: u64) -> DirAssignment {
         let free = |number: &usize| self.all[*number].free_bytes.get();
         let mut assignment = self.least_loaded();
@@ -183,8 +189,8 @@ impl DataDirs {
         assignment
     }
 
-    /// Checks that a partition of `bytes` fits into directory `number` without the disk usage limit forcing any
-    /// deletion.
+    /// Checks that a partition of size `bytes` fits into the data directory with index `number`. Usage must also stay
+    /// below the level at which the disk usage `limit` causes old segments to be deleted.
     ///
     /// # Errors
     /// `ENOSPC` if it does not fit, or the error from querying the free space.
@@ -214,9 +220,9 @@ impl DataDirs {
         }
     }
 
-    /// Gives back half of this shard's quota (the bytes it may still append) in each directory, so that it can be
-    /// redistributed among the shards. Returns, per directory, the remaining quota and the size of the largest waiting
-    /// batch.
+    /// Halves this shard's quota in each data directory, so that the other half can be redistributed among the shards.
+    /// The quota is the number of bytes that the shard may still append. Returns, per directory, the remaining quota
+    /// and the size of the largest batch waiting for space.
     pub(super) fn release_quota(&self) -> Vec<DirUsage> {
         let of_dir = |dir: &Rc<DataDir>| {
             dir.quota.update(|quota| quota / 2);
@@ -225,8 +231,8 @@ impl DataDirs {
         self.all.iter().map(of_dir).collect()
     }
 
-    /// Raises the bytes that this shard may append to each directory by the granted amount. Returns true if any
-    /// directory has just become full.
+    /// Adds `grants` to this shard's quotas, the bytes that it may still append to each data directory. A grant also
+    /// says whether the directory's disk is full. Returns true if any directory has just become full.
     pub(super) fn add_quota(&self, grants: &[QuotaGrant]) -> bool {
         assert_eq!(grants.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut became_full = false;

@@ -1,9 +1,9 @@
-//! Tracks the logs that need background work, so that its cost depends on how many logs changed rather than on the
-//! partition count.
+//! Tracks which logs need background work, so that this work does not have to scan every partition.
 //!
-//! Invariant: a log with records not yet written to segments is in the `busy` list, and a log with changes missing from
-//! the checkpoint is in the `changed` list. Appends cause such changes only when a record becomes durable, or when it
-//! is later written to its segment.
+//! Invariants:
+//! - A log with records not yet written to segments is in the `busy` list.
+//! - A log with changes that no checkpoint has recorded is in the `changed` list. An appended record counts as a change
+//!   only when it becomes durable, and again when it is written to its segment.
 
 use std::cell::{Cell, RefCell};
 
@@ -24,7 +24,7 @@ pub(crate) struct DirtyLogs {
 }
 
 impl DirtyLogs {
-    /// Starts tracking a log whose current state is in no checkpoint yet.
+    /// Starts tracking a log. It is marked as changed, because no checkpoint has recorded its current state yet.
     pub(crate) fn add(&self, shared: &SharedLog) {
         self.mark_dirty(shared, &mut shared.borrow_mut());
     }
@@ -51,7 +51,7 @@ impl DirtyLogs {
         busy.clone()
     }
 
-    /// Updates the log's contribution to the total segment bytes.
+    /// Updates the total size of the shard's segments to reflect the current size of `log`.
     pub(crate) fn update_size(&self, log: &mut Log) {
         self.bytes.set(log.recount_stored_bytes(self.bytes.get()));
     }
@@ -67,8 +67,8 @@ impl DirtyLogs {
         changed.iter().filter(|log| log.borrow().is_dirty() && !log.borrow().is_deleted()).cloned().collect()
     }
 
-    /// Called when a checkpoint is durable. Removes from the `changed` list the logs that have no changes beyond that
-    /// checkpoint.
+    /// Removes from the `changed` list every log whose state the latest checkpoint fully records. Called when that
+    /// checkpoint is durable.
     pub(super) fn on_checkpoint(&self) {
         self.changed.borrow_mut().retain(|log| log.borrow_mut().retain_in_list(DirtyList::Checkpoint));
     }

@@ -20,8 +20,9 @@ use crate::shard::context::ShardContext;
 
 /// Delay before retrying after a full disk or an unwritable segment file.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Delay before retrying after running out of file descriptors or memory. Short, because such shortages pass quickly,
-/// and producers may be blocked on a full journal until its records are written to segments.
+/// Delay before retrying a disk operation that ran out of file descriptors or memory. It is short because such
+/// shortages pass quickly. Producers may also be waiting for the retry, since a full journal blocks them until its
+/// records are written to segments.
 const SHORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Minimum interval between log messages about ongoing resource exhaustion.
 const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
@@ -37,7 +38,7 @@ pub(crate) struct DiskHealth {
     disk_full: Cell<bool>,
     /// Notified when a disk fills up or the shard stops, so that waiting appends can be rejected.
     notify: Notify,
-    /// Disk space that is set aside for the next startup.
+    /// Disk space set aside so that the broker can restart even if the disk is full.
     reserve: StartupReserve,
     /// When exhaustion of file descriptors or memory was last logged.
     exhaustion_logged_at: Cell<Option<Instant>>,
@@ -61,7 +62,7 @@ impl DiskHealth {
         self.disk_full.get()
     }
 
-    /// The disk space that is set aside for the next startup.
+    /// Returns the disk space set aside so that the broker can restart even if the disk is full.
     pub(super) fn reserve(&self) -> &StartupReserve {
         &self.reserve
     }
@@ -77,19 +78,24 @@ impl DiskHealth {
         !self.disk_full.get() && !self.context.failure.is_set() && !self.context.stopping.get()
     }
 
-    /// Returns true if internal records, such as committed offsets, may be appended. They are accepted even on a full
-    /// disk, since the journal files are already allocated, provided that a restart would still have enough space. On a
-    /// full disk, records pile up in memory because they cannot be written to segments. Producers may already have
-    /// reached the limit on that memory, so internal records may go up to twice the limit.
+    /// Returns true if the broker's own records, such as committed offsets, may be appended.
+    ///
+    /// Journal files are preallocated, so these records are accepted even on a full disk, as long as both of these
+    /// hold:
+    /// - A restart would still have enough disk space.
+    /// - The records waiting in memory to be written to segments use less than twice their normal limit. The limit is
+    ///   doubled because on a full disk, producers may already have reached it.
     pub(in crate::shard) fn accepts_internal_appends(&self) -> bool {
         let is_running = !self.context.failure.is_set() && !self.context.stopping.get();
         let has_memory = self.store.tails.undrained() < 2 * self.store.tails.undrained_limit();
         is_running && (!self.disk_full.get() || self.has_space_to_restart() && has_memory)
     }
 
-    /// Handles the result of a background disk operation. Resource exhaustion causes a pause before the retry, and
-    /// produce requests are rejected while the disk is full. Any other error fails the shard. Success clears the
-    /// disk-full state once there is enough space.
+    /// Handles the result of a background disk operation:
+    /// - If it ran out of disk space, file descriptors or memory, pauses before the caller retries. Produce requests
+    ///   are rejected while the disk is full.
+    /// - Any other error stops the shard permanently.
+    /// - On success, a disk marked as full is marked as usable again if it has enough space.
     pub(super) async fn handle_io_error(&self, operation: &str, result: io::Result<()>) {
         let Err(error) = result else {
             if self.disk_full.get() && self.ensure_startup_reserve().await && self.has_space_to_drain().await {
@@ -108,8 +114,8 @@ impl DiskHealth {
         }
     }
 
-    /// Reserves disk space for the next startup and returns true on success. On failure the disk is marked full,
-    /// because further writes could prevent the broker from restarting.
+    /// Sets aside the disk space that the broker needs to restart, and returns true on success. On failure the disk is
+    /// marked full, because further writes could make a restart impossible.
     pub(crate) async fn ensure_startup_reserve(&self) -> bool {
         let kept = self.reserve.replenish().await;
         if let Err(error) = &kept {
@@ -124,15 +130,17 @@ impl DiskHealth {
         self.reserve.reserve_inodes().await;
     }
 
-    /// Returns true if the disk space set aside for startup would suffice for a restart now. Startup copies all records
-    /// not yet in segments into new journal files. Their size is doubled here, because large batches can leave each
-    /// file half empty.
+    /// Returns true if the disk space set aside for startup would suffice for a restart now.
+    ///
+    /// Startup needs space to copy all records not yet in segments into new journal files. The estimate uses twice the
+    /// size of those records, because large batches can leave each file half empty.
     fn has_space_to_restart(&self) -> bool {
         let undrained = self.store.tails.undrained_total().bytes();
         self.reserve.held() >= startup_bytes(2 * undrained as u64, self.context.journal.file_bytes())
     }
 
-    /// Returns true if the disk has less space than all cores together need for the next startup.
+    /// Returns true if the disk has too little space for the journal files that all cores together must write at the
+    /// next startup.
     pub(crate) async fn is_startup_space_low(&self) -> io::Result<bool> {
         self.reserve.is_scarce(self.context.shards).await
     }

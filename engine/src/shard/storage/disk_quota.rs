@@ -57,19 +57,20 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Returns the bytes of this disk that producers may not use.
+    /// Returns the bytes of this disk that the broker keeps free for its own writes. Producers may not use them.
     pub(super) fn reserved_bytes(&self) -> u64 {
         disk_full_threshold(self.space.bytes)
     }
 
-    /// Returns the free bytes available to producers, ignoring `--max-disk`. Excludes pending writes and a safety
-    /// margin kept for the broker's own use. Negative if other writers have used part of that margin.
+    /// Returns how many bytes producers can still write to this disk, ignoring `--max-disk`. This is the free space,
+    /// minus pending writes, minus a safety margin kept for the broker's own use. The result is negative if part of
+    /// that margin is already used.
     fn available_to_producers(&self) -> i64 {
         self.space.bytes_available as i64 - self.pending_writes as i64 - self.reserved_bytes() as i64
     }
 
-    /// Returns how many bytes to delete from a nearly full disk. The goal is to give producers as much free space as
-    /// the safety margin that the broker keeps for its own use.
+    /// Returns how many bytes of old segments to delete from a nearly full disk. The broker keeps a safety margin of
+    /// free space for its own use. Deletion aims to make the same amount available to producers, on top of that margin.
     pub(super) fn shortfall(&self) -> u64 {
         (self.reserved_bytes() as i64 - self.available_to_producers().max(0)).max(0) as u64
     }
@@ -141,9 +142,11 @@ impl DiskQuota {
         }
     }
 
-    /// Divides the free disk space among the shards. Each gets enough for its waiting batch, or an even share of half
-    /// the free space if that is more; the other half is held back for later requests. Nothing is granted on a full
-    /// disk. Returns false if a waiting batch could not be given enough.
+    /// Divides the free disk space among the shards, as quotas of bytes that they may append. Returns false if a batch
+    /// that is waiting for space could not be given enough.
+    ///
+    /// Half of the free space is split evenly, and the other half is kept for later requests. A shard gets more than
+    /// its even share if its waiting batch needs that. Nothing is granted on a full disk.
     async fn distribute_quota(
         &self,
         disks: &[Disk],

@@ -35,14 +35,16 @@ use crate::shard::context::{ShardContext, logs};
 
 /// Interval between checks that the journal and metadata log files have not been deleted externally.
 pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// When an old journal file is to be reused, a log with fewer than this many bytes not yet in segments has them copied
-/// to the current journal file instead of written to its segment. That costs one write for many logs, rather than two
-/// writes and a flush for each.
+/// Size below which a log's records are copied to the current journal file instead of being written to their segment.
+/// It is compared with the log's bytes that are not in segments yet.
+///
+/// Records must be moved out of an old journal file before it can be reused. Copying within the journal costs one write
+/// for many logs. Writing to segments costs two writes and a flush for each log.
 const COPY_FORWARD_BYTES: usize = 16 << 10;
 /// Interval between scans for expired producers. One eighth of `producer.id.expiration.ms` is used if that is shorter.
 const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
-/// How long to spend deleting old files before returning to other background work. Incoming records accumulate in the
-/// journal meanwhile.
+/// Maximum time spent deleting old segment files in one go. The same task also writes records from the journal to
+/// segments, so the journal fills up during this time.
 const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
 
 /// Writes records from the journal to their segments, writes checkpoints, and releases the files that a checkpoint
@@ -57,16 +59,16 @@ pub(crate) struct Housekeeper {
     notify: Notify,
     /// True while the housekeeping task is writing segments, writing a checkpoint or deleting files.
     is_busy: Cell<bool>,
-    /// The checkpoint files. `None` while a checkpoint is being written.
+    /// The files to which checkpoints are written. `None` while a write in progress has taken ownership of them.
     checkpoint: RefCell<Option<Checkpoint>>,
     /// Total bytes that the journal had written when the last checkpoint started.
     checkpointed: Cell<u64>,
-    /// Sequence number of the last checkpoint started. The next two fields hold the numbers of the last durable
-    /// checkpoint and of the last requested one.
+    /// Sequence number of the last checkpoint started. `last_durable` and `last_requested` use the same numbering.
     last_started: Cell<u64>,
     last_durable: Cell<u64>,
     last_requested: Cell<u64>,
-    /// The first journal file that recovery from the last checkpoint replays. Earlier files may have been reused.
+    /// Sequence number of the journal file at which crash recovery would start, according to the last checkpoint.
+    /// Earlier files are no longer needed and may have been overwritten.
     replay_from: Cell<u64>,
     /// A checkpoint is forced after this many bytes are written to the journal. This limits memory use in crash
     /// recovery, which loads everything written since the last checkpoint.
@@ -200,8 +202,10 @@ impl Housekeeper {
         }
     }
 
-    /// Attempts a checkpoint and returns true if it was written. `frees_space` means that it will allow old segments to
-    /// be deleted, so on a full disk it may use the space set aside for startup.
+    /// Tries to write a checkpoint and returns true on success.
+    ///
+    /// Set `frees_space` if the checkpoint will allow old segments to be deleted. On a full disk, such a checkpoint may
+    /// use the space that is otherwise reserved for restarting the broker.
     async fn try_checkpoint(self: &Rc<Self>, frees_space: bool) -> bool {
         let made = self.make_checkpoint(frees_space).await;
         let is_made = made.is_ok();
@@ -226,7 +230,8 @@ impl Housekeeper {
         futures_lite::future::or(written, async { Err(io::Error::other(self.context.failure.wait().await)) }).await
     }
 
-    /// Drops the segments below each log's start offset from its segment list. Returns the logs that had any.
+    /// Removes from each log's in-memory segment list the segments below its start offset, without deleting their
+    /// files. Returns the logs that had such segments.
     pub(in crate::shard) fn forget_old_segments(&self) -> Vec<SharedLog> {
         let mut logs = self.store.dirty_logs.busy();
         logs.retain(|log| {
@@ -243,14 +248,14 @@ impl Housekeeper {
         logs
     }
 
-    /// Returns the logs with dropped segments whose files may still exist.
+    /// Returns the logs that may have obsolete segment files still waiting to be deleted.
     pub(super) fn deleting(&self) -> BTreeMap<PartitionId, SharedLog> {
         let (outdated, deleting) = (self.outdated.borrow(), self.deleting.borrow());
         outdated.iter().chain(deleting.iter()).map(|log| (log.borrow().id, log.clone())).collect()
     }
 
-    /// Deletes the files made obsolete by the last checkpoint, for at most `time_slice`. The next round continues with
-    /// the rest.
+    /// Deletes the segment files that are no longer needed since the last checkpoint. Stops after `time_slice`; the
+    /// next call deletes the rest.
     async fn remove_outdated(&self, time_slice: Duration) {
         let (deleting, until) = (self.outdated.take(), self.context.io.now() + time_slice);
         assert!(self.deleting.borrow().is_empty(), "two rounds of file deletion must not overlap");
@@ -294,7 +299,7 @@ impl Housekeeper {
         })
     }
 
-    /// Deletes obsolete files left over from before the last restart.
+    /// Deletes obsolete segment files that the broker had not yet deleted when it last stopped.
     pub(in crate::shard) async fn remove_leftovers(self: Rc<Self>) {
         let yield_budget = YieldBudget::new(&self.context.io);
         let all = logs(&self.context.partitions.borrow());
@@ -308,9 +313,10 @@ impl Housekeeper {
         }
     }
 
-    /// Writes journaled records to segments for the logs that have accumulated many, a few logs at a time. If the
-    /// memory for transaction state is full, also does so for logs with transaction markers not yet in a segment, which
-    /// frees memory for new transactions.
+    /// Writes records from the journal to segments for each log with a large backlog, a few logs at a time.
+    ///
+    /// If the memory for transaction state is used up, logs whose backlog contains transaction markers are included
+    /// too. Writing a marker to its segment frees memory for new transactions.
     async fn drain_large(self: &Rc<Self>) {
         let (is_due, is_full) = (self.is_broken_retry_due(), self.store.producers.is_pinned_limit_reached());
         let needs_drain = |log: &SharedLog| {
@@ -323,8 +329,8 @@ impl Housekeeper {
         self.health.handle_io_error("writing records from the journal to a segment file", result).await;
     }
 
-    /// Writes to segments the records that have been only in the journal for longer than the segment roll time, because
-    /// compaction and retention work only on segments.
+    /// Writes records from the journal to their segments if they have waited longer than the segment roll time.
+    /// Compaction and retention work only on segments, so they would otherwise miss these records.
     pub(in crate::shard) async fn drain_overdue(self: &Rc<Self>) {
         let now_s = self.context.io.wall_clock_s();
         let is_overdue = |log: &SharedLog| log.borrow().is_drain_overdue(now_s);
@@ -337,8 +343,8 @@ impl Housekeeper {
         }
     }
 
-    /// Frees memory when too much is held by records that are not in segments yet, by writing out the logs that have
-    /// the most.
+    /// Frees memory by writing records to their segments, starting with the logs that have the largest backlog. Records
+    /// stay in memory until they are in a segment. Does nothing unless they use too much memory.
     async fn drain_for_memory(self: &Rc<Self>) {
         if self.store.tails.undrained_total().waiting() <= self.store.tails.undrained_limit() / 2 {
             return;
@@ -375,8 +381,8 @@ impl Housekeeper {
         }
     }
 
-    /// Returns true if it is time to retry the logs whose segment files were unwritable, and then schedules the next
-    /// retry.
+    /// Returns true if it is time to retry writing to the segment files that were unwritable. If so, also sets the time
+    /// of the next retry.
     fn is_broken_retry_due(&self) -> bool {
         let is_due = self.context.io.now() >= self.broken_retry_at.get();
         if is_due {
@@ -386,7 +392,7 @@ impl Housekeeper {
     }
 
     /// Writes the given logs' records from the journal to their segments, a few logs at a time. Returns the first error
-    /// that is not confined to a single log.
+    /// that affects the whole shard. Errors that affect only one log's files are handled here.
     async fn drain_all(self: &Rc<Self>, list: Vec<SharedLog>) -> io::Result<()> {
         let drain = |this: Rc<Self>, log: SharedLog| async move {
             let result = drain::drain(&this.context.io, &log, &this.store.open_files).await;
@@ -427,11 +433,13 @@ impl Housekeeper {
         results.take().into_values().collect()
     }
 
-    /// Frees the journal files before the current one: moves their remaining records to segments or to the current
-    /// file, writes a checkpoint, and releases the files. If a full disk prevents the segment writes, the checkpoint is
-    /// still written, because it allows old segments to be deleted.
+    /// Writes a checkpoint, so that all journal files before the current one can be reused. Records that exist only in
+    /// those files are first written to segments or copied to the current journal file.
     ///
-    /// The outer result is the checkpoint's; the inner result is that of the segment writes.
+    /// If a full disk prevents the segment writes, the checkpoint is still written, because it allows old segments to
+    /// be deleted.
+    ///
+    /// The outer result says whether the checkpoint succeeded, and the inner one whether the segment writes did.
     async fn make_checkpoint(self: &Rc<Self>, frees_space: bool) -> io::Result<io::Result<()>> {
         let target = self.context.journal.current_file_sequence();
         let behind = |log: &SharedLog| log.borrow().oldest_journal_file().is_some_and(|oldest| oldest < target);
@@ -472,16 +480,17 @@ impl Housekeeper {
         Ok(drained)
     }
 
-    /// Returns the sequence number of the oldest journal file with data that is not yet in a segment. Also counts
-    /// journal writes still in flight, and records appended since the latest segment writes.
+    /// Returns the sequence number of the oldest journal file with data that is not yet in a segment, or `None` if
+    /// there is no such file. This includes newly appended records and journal writes still in flight.
     fn oldest_needed_file(&self) -> Option<u64> {
         let logs = self.store.dirty_logs.busy();
         let needed = logs.iter().filter_map(|log| log.borrow().oldest_journal_file());
         needed.chain(self.context.journal.oldest_unapplied_file()).min()
     }
 
-    /// Copies the records that the `small` logs still have in journal files before `target` to the end of the journal,
-    /// so that those files can be reused. Returns the logs that did not fit.
+    /// Copies records from old journal files to the end of the journal, so that the old files can be reused. Files with
+    /// a sequence number below `target` count as old. `small` lists the logs whose records to copy. Returns the logs
+    /// whose records did not all fit.
     async fn copy_forward(&self, small: Vec<SharedLog>, target: u64) -> Vec<SharedLog> {
         let mut not_copied = Vec::new();
         // Copy at most one file's worth. Otherwise many slowly growing logs would be copied over and over.
@@ -510,9 +519,11 @@ impl Housekeeper {
         not_copied
     }
 
-    /// Returns true if `len` bytes of the log can be copied from an old journal file to the end of the journal. A log
-    /// with an unwritable segment waits longer and may use extra journal files. Its records have nowhere else to go,
-    /// and would keep the old file and all later ones from being reused.
+    /// Waits briefly for journal space to copy `len` bytes of the log out of an old journal file, so that the file can
+    /// be reused. Returns true if there is space.
+    ///
+    /// If the log's segment is unwritable, waits longer and may use extra journal files. Copying is then the only way
+    /// to move the records, which would otherwise block the reuse of the old file and all later ones.
     async fn has_space_to_copy(&self, log: &SharedLog, len: usize) -> bool {
         let mut is_broken = log.borrow().is_broken();
         if planted!(UnwritablePartitionPinsJournal) {
@@ -657,8 +668,8 @@ impl Housekeeper {
         self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
     }
 
-    /// Waits until the journal has space for `len` bytes, even if the disk is full. Returns false on timeout or disk
-    /// failure.
+    /// Waits until the journal has space for `len` bytes. Returns false on timeout or disk failure. A full disk does
+    /// not end the wait, since journal files are preallocated.
     pub(in crate::shard) async fn wait_for_journal_space(&self, len: usize, deadline: Instant) -> bool {
         self.notify.notify();
         let space = async {

@@ -25,7 +25,7 @@ pub(crate) struct JournalBypass {
     max_bytes: u64,
     /// Bytes written directly to segments, bypassing the journal, since the last checkpoint.
     bytes: Cell<u64>,
-    /// Number of logs with a direct segment write in progress.
+    /// Number of logs that are now writing batches directly to a segment file, bypassing the journal.
     writers: Cell<usize>,
 }
 
@@ -48,18 +48,19 @@ impl JournalBypass {
         }
     }
 
-    /// True if a batch of `size` bytes should be written directly to its segment: it is large enough, and the limit on
-    /// such writes between checkpoints is not reached.
+    /// Returns true if a batch of `size` bytes should bypass the journal and be written directly to its segment. Only
+    /// large batches do so, and only up to a limited total size between two checkpoints.
     pub(in crate::shard) fn accepts_batch(&self, size: usize) -> bool {
         size >= self.min_batch_bytes && self.can_bypass_journal()
     }
 
-    /// Counts `bytes` written directly to a segment towards the limit on such writes between checkpoints.
+    /// Records that `bytes` were written directly to a segment, bypassing the journal. Only a limited number of bytes
+    /// may be written this way between two checkpoints.
     pub(in crate::shard) fn record_bypassed(&self, bytes: u64) {
         self.bytes.set(self.bytes.get() + bytes);
     }
 
-    /// True if no log has a direct segment write in progress.
+    /// Returns true if no log is now bypassing the journal to write batches directly to a segment file.
     pub(in crate::shard) fn is_idle(&self) -> bool {
         self.writers.get() == 0
     }
@@ -101,8 +102,10 @@ impl JournalBypass {
         self.bytes.get() < self.max_bytes
     }
 
-    /// Recounts the bytes written directly to segments since the last checkpoint, all of which crash recovery would
-    /// have to read. Returns true once they reach a quarter of their limit, meaning that a checkpoint is due.
+    /// Returns true if a checkpoint is due because much data has bypassed the journal.
+    ///
+    /// Crash recovery must read all bytes written directly to segments since the last checkpoint, so their total is
+    /// limited. This function updates that total and checks whether it has reached a quarter of the limit.
     pub(super) fn has_many_extents(&self) -> bool {
         let bytes: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
         self.bytes.set(bytes);

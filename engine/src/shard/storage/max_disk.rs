@@ -27,8 +27,8 @@ pub enum MaxDisk {
 }
 
 impl MaxDisk {
-    /// Checks that the limit leaves space for records in addition to the journals. Otherwise every deletable record
-    /// would be deleted.
+    /// Checks that the `--max-disk` limit leaves space for segments beyond the `journal_bytes` that the journals
+    /// occupy. With a smaller limit, the broker would delete every record that it can in trying to meet it.
     ///
     /// # Errors
     /// A message for the operator if the limit is too small.
@@ -54,14 +54,16 @@ impl MaxDisk {
     }
 }
 
-/// Old segments are deleted when usage exceeds this percentage of the limit.
+/// The percentage of the disk usage limit (`--max-disk`) above which old segments are deleted.
 const LOW_WATER_PERCENT: u64 = 90;
-/// The limit counts as reached when no more than this percentage of it remains.
+/// The disk usage limit (`--max-disk`) counts as reached when at most this percentage of it is still unused.
 const FULL_PERCENT: u64 = 1;
-/// Pause between deletions on a disk, because a filesystem may be slow to report freed space.
+/// How long to wait after deleting old segments from a disk before deleting more. A filesystem may be slow to report
+/// the freed space.
 const DELETION_COOLDOWN: Duration = Duration::from_secs(10);
 
-/// State kept between disk usage checks: one entry for the broker-wide limit, followed by one per disk.
+/// For each disk usage limit, whether it is reached and when segments may next be deleted for it. Kept between usage
+/// checks. The first entry is for the broker-wide limit, followed by one per disk.
 #[derive(Default)]
 pub(super) struct LimitStates(Vec<LimitState>);
 
@@ -75,7 +77,7 @@ struct LimitState {
 struct LimitUsage<'a> {
     used: u64,
     limit: u64,
-    /// The part of `used` that is already pending deletion.
+    /// Bytes of deleted segments whose files have not been removed yet. They are included in `used`.
     pending_deletion: u64,
     /// The disk that the limit applies to. `None` for the broker-wide limit.
     disk: Option<&'a Disk>,
@@ -94,7 +96,7 @@ impl LimitUsage<'_> {
     }
 }
 
-/// A segment that may be deleted to stay within the limit.
+/// A segment that may be deleted to keep disk usage within `--max-disk`.
 struct Candidate {
     received_s: u32,
     bytes: u64,
@@ -129,8 +131,9 @@ impl MaxDiskEnforcer {
         }
     }
 
-    /// Deletes old segments where the limit or a disk's capacity is nearly reached. Returns the bytes that may still be
-    /// granted to producers under a byte limit, and for each data directory whether it is full.
+    /// Deletes old segments if usage is close to the `--max-disk` limit or to a disk's capacity. Returns:
+    /// - how many more bytes producers may be allowed to append, if `--max-disk` is given in bytes;
+    /// - for each data directory, whether it is full.
     pub(super) async fn enforce_disk_limits(
         &self,
         states: &mut LimitStates,
@@ -154,8 +157,11 @@ impl MaxDiskEnforcer {
         (limit.saturating_sub(used).saturating_sub(granted), are_full)
     }
 
-    /// Enforces one limit, and returns true if it deleted segments. Deletes nothing if `already_deleted` is set,
-    /// because the space just freed for another limit has not been measured yet.
+    /// Deletes old segments as needed to stay within one disk usage limit, either the broker's or a single disk's.
+    /// Returns true if it deleted any.
+    ///
+    /// `already_deleted` means that segments were just deleted for another limit. Nothing is deleted then, because
+    /// `usage` does not reflect the freed space yet.
     async fn enforce_disk_limit(&self, usage: &LimitUsage<'_>, state: &mut LimitState, already_deleted: bool) -> bool {
         let LimitUsage { used, limit, pending_deletion, disk } = *usage;
         let excess = used.saturating_sub(pending_deletion).saturating_sub(limit / 100 * LOW_WATER_PERCENT);
@@ -235,14 +241,14 @@ impl MaxDiskEnforcer {
         has_any
     }
 
-    /// Returns the last append time of this shard's oldest deletable segment in `data_dirs`, in seconds since the Unix
-    /// epoch.
+    /// Returns when this shard's oldest deletable segment in `data_dirs` received its last record, in seconds since the
+    /// Unix epoch. Returns `None` if no segment may be deleted.
     pub(super) async fn oldest_segment_time(&self, data_dirs: &[usize]) -> Option<u32> {
         self.candidates(data_dirs).await.into_iter().map(|candidate| candidate.received_s).min()
     }
 
-    /// Deletes this shard's oldest segments in `data_dirs` until `bytes` are released, sparing those with records
-    /// received after `newest_s`. Returns the bytes released.
+    /// Deletes this shard's oldest segments in `data_dirs` until `bytes` are freed, and returns the bytes freed. Keeps
+    /// any segment that received records after `newest_s`, a time in seconds since the Unix epoch.
     pub(super) async fn delete_segments_in(&self, data_dirs: &[usize], newest_s: u32, bytes: u64) -> u64 {
         let mut candidates = self.candidates(data_dirs).await;
         candidates.retain(|candidate| candidate.received_s <= newest_s);
@@ -278,7 +284,8 @@ impl MaxDiskEnforcer {
         found
     }
 
-    /// Advances log start offsets past `candidates` until at least `bytes` are released. Returns the bytes released.
+    /// Deletes segments from `candidates` until at least `bytes` are freed, and returns the bytes freed. A segment is
+    /// deleted by advancing its log's start offset past it.
     async fn delete_candidates(&self, candidates: Vec<Candidate>, bytes: u64) -> u64 {
         let mut released = 0;
         for Candidate { received_s, bytes: segment_bytes, end_offset, log } in candidates {

@@ -43,14 +43,15 @@ const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 pub(crate) struct Removal {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    /// Removed partitions that the latest checkpoint still lists.
+    /// Deleted partitions whose deletion has not been recorded in a checkpoint yet.
     removed: RefCell<Vec<PartitionId>>,
     /// True if the in-memory cache of recent batches may still hold batches of removed partitions.
     has_stale_tails: Cell<bool>,
-    /// Names of topics whose directories are being renamed.
+    /// Names of deleted topics whose partition directories are being renamed. A directory is renamed before it is
+    /// deleted, so that a new topic can use its name.
     renaming: RefCell<BTreeSet<String>>,
     rename_done: Notify,
-    /// Directories to be unlinked.
+    /// Directories of deleted partitions that are waiting to be removed from disk.
     to_delete: RefCell<VecDeque<PathBuf>>,
     notify: Notify,
 }
@@ -69,24 +70,28 @@ impl Removal {
         }
     }
 
-    /// The deleted partitions that the next checkpoint must record, oldest first.
+    /// Returns the partitions whose deletion has not been recorded in a checkpoint yet, oldest first.
     pub(super) fn uncheckpointed(&self) -> Vec<PartitionId> {
         self.removed.borrow().clone()
     }
 
-    /// Forgets the first `count` entries of [`Self::uncheckpointed`], which a durable checkpoint now records.
+    /// Removes the first `count` deleted partitions from [`Self::uncheckpointed`]. Called once a durable checkpoint has
+    /// recorded their deletion.
     pub(super) fn mark_checkpointed(&self, count: usize) {
         self.removed.borrow_mut().drain(..count);
     }
 
-    /// True if a partition was deleted since the last call. Its batches may still be cached in memory.
+    /// Returns true if a partition was deleted since the last call. This tells the caller that the in-memory cache may
+    /// still hold batches of deleted partitions.
     pub(super) fn take_deletion_flag(&self) -> bool {
         self.has_stale_tails.take()
     }
 
-    /// Renames the directories of `logs`, which belong to the deleted `topics`, and queues them for deletion.
+    /// Queues the directories of `logs`, which belong to the deleted `topics`, for deletion. They are renamed first, so
+    /// that new topics can use their names.
     ///
-    /// With a `max_wait`, the renames continue in the background after that time, and an error fails the shard.
+    /// If `max_wait` is set, waits at most that long for the renames, which then continue in the background. In that
+    /// mode, a rename error stops the shard instead of being returned.
     pub(in crate::shard) async fn remove_logs(
         self: &Rc<Self>,
         topics: &[Uuid],
@@ -112,7 +117,8 @@ impl Removal {
         Ok(())
     }
 
-    /// Waits until no directory of a deleted topic still uses the name of one of `topics`.
+    /// Waits until the directory names for the new `topics` are free. A deleted topic of the same name occupies them
+    /// until its directories have been renamed for deletion.
     pub(in crate::shard) async fn wait_for_free_names(
         &self,
         topics: impl Iterator<Item = &Arc<Topic>>,
@@ -176,8 +182,8 @@ impl Removal {
         Ok(())
     }
 
-    /// Task that unlinks renamed directories. A failure only wastes space and is retried at the next startup. Never
-    /// returns.
+    /// Task that removes the directories of deleted partitions from disk, after they have been renamed to free their
+    /// names. A failure only wastes space, and the removal is retried at the next startup. Never returns.
     pub(in crate::shard) async fn delete_pending(self: Rc<Self>) {
         loop {
             let dir: PathBuf = self.notify.wait_until(|| self.to_delete.borrow_mut().pop_front()).await;
@@ -188,7 +194,8 @@ impl Removal {
         }
     }
 
-    /// Runs `work`, retrying on resource exhaustion; see [`retry_on_exhaustion`].
+    /// Runs `work`, retrying if it runs out of a resource such as file descriptors or memory; see
+    /// [`retry_on_exhaustion`].
     async fn retry_on_exhaustion<T>(&self, work: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
         retry_on_exhaustion(&self.context.io, "removing the directory of a deleted partition", work).await
     }
@@ -220,8 +227,8 @@ pub(crate) async fn remove_partition_dir(io: &Io, data_dir: &Path, dir: &Path) -
     }
 }
 
-/// Deletes a renamed directory. Makes the rename durable first, so that a crash cannot bring back a partial directory
-/// under the old name.
+/// Deletes a partition directory that was renamed to mark it for deletion. Makes the rename durable first, so that a
+/// crash cannot bring back a half-deleted directory under its original name.
 pub(crate) async fn delete_renamed(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
     io.sync_dir(data_dir).await?;
     directory::remove(io, dir).await

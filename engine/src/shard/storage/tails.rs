@@ -24,7 +24,8 @@ const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 pub(crate) struct Tails {
     context: Rc<ShardContext>,
     cache: RefCell<TailCache>,
-    /// Total bytes not yet written to segments. Appends wait once this reaches [`Tails::max_undrained`].
+    /// Total bytes of records that are held in memory until they are written to segments. Appends wait once this
+    /// reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
     max_undrained: usize,
     /// Two memory reservations: one for batches not yet written to segments, one for the other cached batches.
@@ -59,8 +60,8 @@ impl Tails {
         self.cache.borrow().bytes()
     }
 
-    /// Adds a buffer of batches that have just become durable to the read cache. `ends` lists the partition and end
-    /// offset of each entry in the buffer.
+    /// Adds `buffer` to the read cache once its batches have become durable. The buffer can hold batches of several
+    /// partitions. `ends` gives the partition and end offset for each run of batches in it.
     pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, ends: Vec<(PartitionId, i64)>) {
         self.cache.borrow_mut().insert(buffer, ends);
     }
@@ -77,8 +78,8 @@ impl Tails {
         self.update_tail_memory();
     }
 
-    /// Calls [`Self::evict`] repeatedly, yielding in between, until the cache is within budget or all buffers were
-    /// examined.
+    /// Shrinks the cache of recent batches to its memory budget by calling [`Self::evict`] repeatedly, yielding in
+    /// between. Gives up once every cached buffer has been examined.
     pub(super) async fn evict_all(&self) {
         let mut left = self.cache.borrow().len();
         while left > 0 {
@@ -114,26 +115,30 @@ impl Tails {
         cache_memory.force_resize(self.cache.borrow().bytes().saturating_sub(undrained));
     }
 
-    /// Returns true if the records waiting to be written to segments are within their memory limit, so that more may be
-    /// appended. Records of logs with an unwritable segment may additionally use the read cache's budget.
+    /// Returns true if there is memory to append more records. Records stay in memory until they are written to
+    /// segments, and that memory is limited. Records that are stuck because their segment is unwritable may also use
+    /// the read cache's memory.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
         undrained < self.max_undrained || undrained == 0
     }
 
-    /// Returns the bytes waiting to be written to segments that count towards the memory limit checked by
-    /// [`Tails::has_memory`].
+    /// Returns the bytes of records held in memory until they are written to segments. [`Tails::has_memory`] compares
+    /// this value with its limit. Records whose segment is unwritable count only as far as they exceed the read cache's
+    /// budget.
     pub(super) fn undrained(&self) -> usize {
         let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
         self.undrained.waiting() + self.undrained.direct() + beyond_cache
     }
 }
 
-/// Returns how many bytes of recent batches may be kept in memory. This is the read cache's limit, plus the limit for
-/// records not yet in segments, plus a share of the core's unused memory.
+/// Returns how many bytes of recent batches may be kept in memory. This is the sum of:
+/// - the read cache's limit;
+/// - the limit for records not yet written to segments;
+/// - a share of the core's unused memory, at most as large as the read cache's limit.
 ///
-/// That share is capped at the read cache's limit. On a core with very little memory, only that limit is scaled down,
-/// so the unused memory computed from the other limits may not really exist.
+/// The share is capped because unused memory is computed from the core's other memory limits. Unlike the read cache's
+/// limit, those are not scaled down on a core with very little memory, so they can overstate what is free.
 fn tail_budget(memory_budget: &MemoryBudget) -> usize {
     let own = memory_budget.limit(Memory::TailCache);
     own + memory_budget.limit(Memory::Undrained) + (memory_budget.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own)

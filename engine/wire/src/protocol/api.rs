@@ -39,7 +39,7 @@ impl ApiKey {
         self.info().name
     }
 
-    /// The versions this codec reads and writes.
+    /// Returns the versions of this API that this crate can decode and encode.
     pub fn versions(self) -> RangeInclusive<i16> {
         self.info().min..=self.info().max
     }

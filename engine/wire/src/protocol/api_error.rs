@@ -2,7 +2,7 @@
 
 use super::ErrorCode;
 
-/// The error code and message with which one item of a request is rejected.
+/// The error code and message returned for one rejected item of a request, such as a topic or partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
     /// The Kafka error code. Never `NONE`.

@@ -30,7 +30,7 @@ pub enum DecodeError {
     /// Bytes are left over after the message.
     #[error("{0} unexpected bytes after the end of the message")]
     TrailingBytes(usize),
-    /// A length below −1.
+    /// A length prefix is below −1. The only valid negative length is −1, which means null.
     #[error("negative length {0}")]
     NegativeLength(i64),
     /// An array claims more elements than its bytes can hold.
@@ -282,8 +282,8 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// Reads the header of a tagged field. Returns the tag, and the field's end for [`Decoder::skip_to`] and
-    /// [`Decoder::expect_at`].
+    /// Reads the tag and size of a tagged field. Returns the tag and the position where the field ends. Pass that
+    /// position to [`Decoder::skip_to`] or [`Decoder::expect_at`].
     pub(crate) fn tag(&mut self) -> Decoded<(u32, TaggedEnd)> {
         let tag = self.uvarint()?;
         let size = self.uvarint()? as usize;

@@ -33,11 +33,15 @@ pub enum EncodeError {
     },
 }
 
-/// Initial size of the buffer for non-record data. Most responses fit without reallocation.
+/// Initial size in bytes of the encoder's output buffer. Most responses fit without reallocation, because record
+/// batches are kept outside this buffer.
 const INITIAL_CAPACITY: usize = 256;
 
-/// An array that occurs several times in a message is copied at each occurrence if it encodes to at most this many
-/// bytes. Larger arrays are shared as a separate output buffer, which for small ones would cost as much as the copy.
+/// Maximum encoded size in bytes at which an array that is repeated within a message is simply copied for each
+/// occurrence.
+///
+/// A larger array gets its own buffer, which all occurrences reference. For a small array, that would cost as much as
+/// copying.
 const MAX_COPIED_ARRAY_BYTES: usize = 512;
 
 /// Error messages are truncated to this many bytes, well below the protocol's string limit of 32,767.
@@ -51,10 +55,11 @@ const FRAME_PREFIX: usize = 4;
 /// The `flexible` argument of its methods selects the compact encoding, with varint lengths (KIP-482).
 #[derive(Debug)]
 pub struct Encoder {
-    /// The encoded output, except for record batches and large repeated arrays, which are referenced in `spliced`
-    /// instead of being copied.
+    /// The main output buffer. It holds everything except record batches and large arrays that occur repeatedly in the
+    /// message. Those are referenced in `spliced`, to avoid copying them.
     small: BytesMut,
-    /// The zero-copy chunks, each with the position in `small` at which it is inserted.
+    /// Parts of the output that are referenced instead of copied, such as record batches. Each comes with the position
+    /// at which it belongs in the main output buffer, `small`.
     spliced: Vec<(usize, Bytes)>,
     framed: bool,
     /// Minimum value written to a response's `ThrottleTimeMs` field.
@@ -78,12 +83,14 @@ impl Encoder {
         encoder
     }
 
-    /// Sets the minimum `ThrottleTimeMs` of responses encoded from now on.
+    /// Sets the throttle time to report to the client. Responses encoded from now on have at least this value in their
+    /// `ThrottleTimeMs` field.
     pub fn throttle(&mut self, time_ms: i32) {
         self.throttle_time_ms = time_ms;
     }
 
-    /// Writes a response's `ThrottleTimeMs` field, raised to the minimum set with `throttle`.
+    /// Writes a response's `ThrottleTimeMs` field. The value is `time_ms`, or the time set earlier with `throttle` if
+    /// that is greater.
     pub(super) fn throttle_time(&mut self, time_ms: i32) {
         self.i32(if self.throttle_time_ms > 0 { time_ms.max(self.throttle_time_ms) } else { time_ms });
     }
@@ -136,7 +143,7 @@ impl Encoder {
         known
     }
 
-    /// Records an error because the non-nullable `field` is null.
+    /// Marks the encoding as failed because `field` is null but not nullable.
     pub(super) fn refuse_null(&mut self, field: &'static str) {
         self.fail(EncodeError::UnexpectedNull(field));
     }

@@ -41,7 +41,7 @@ impl<'a> RequestHeader<'a> {
         Ok(header)
     }
 
-    /// Returns true if the codec supports the request's API version.
+    /// Returns true if this crate can decode the request's API version.
     pub fn is_supported_version(&self) -> bool {
         self.api_key.versions().contains(&self.api_version)
     }
@@ -58,7 +58,7 @@ impl<'a> RequestHeader<'a> {
     }
 }
 
-/// The header of a response. Its form follows the request's API and version, see
+/// The header of a response. Its layout depends on the request's API and version; see
 /// [`ApiKey::response_header_version`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResponseHeader {

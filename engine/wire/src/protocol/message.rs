@@ -9,7 +9,8 @@ use super::api::ApiKey;
 use super::decoder::{DecodeError, Decoder};
 use super::encoder::Encoder;
 
-/// A top-level message: a request, a response, or data kept in records.
+/// A complete, versioned Kafka message that can be encoded and decoded. It is a request, a response, or a structure
+/// stored in a record's key or value.
 pub trait Message<'a>: Sized {
     /// Kafka's name of the message.
     const NAME: &'static str;
@@ -34,9 +35,10 @@ pub trait Request<'a>: Message<'a> {
     type Response<'r>: Message<'r>;
 }
 
-/// The key or the value of a record in a coordinator's internal topic.
+/// The key or the value of a record that a coordinator stores in an internal topic, such as `__consumer_offsets`.
 pub trait RecordData<'a>: Message<'a> {
-    /// The int16 that the record's key begins with.
+    /// The number that identifies this type of record in a coordinator's internal topic. It is stored as an int16 at
+    /// the start of the record's key.
     const RECORD_TYPE: i16;
 }
 

@@ -120,7 +120,7 @@ pub struct Shared<T>(Arc<SharedElements<T>>);
 
 struct SharedElements<T> {
     elements: Vec<T>,
-    /// The cached encoding, with the message version that it is for.
+    /// The array's cached wire encoding, and the message version in which it was encoded.
     encoded: OnceLock<(i16, Bytes)>,
 }
 
@@ -130,8 +130,10 @@ impl<T> Shared<T> {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Returns the array's encoding, calling `write` on first use. Returns `None` if `write` fails or the cached
-    /// encoding is for another version.
+    /// Returns the array's wire encoding in message version `version`. The first call produces it with `write` and
+    /// caches it.
+    ///
+    /// Returns `None` if `write` fails or the cached encoding is for another version.
     pub(super) fn encoded(&self, version: i16, write: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         if let Some((known, encoded)) = self.0.encoded.get() {
             return (*known == version).then(|| encoded.clone());

@@ -8,15 +8,17 @@ use super::decoder::{DecodeError, Decoder};
 use super::encoder::{EncodeError, Encoder};
 use super::message::{Message, RecordData};
 
-/// The message version used for all keys.
+/// The schema version of every record key that a coordinator stores in its internal topic.
 const KEY_VERSION: i16 = 0;
 
-/// Encodes a record key, prefixed with its record type.
+/// Encodes the key of a record for a coordinator's internal topic. The result starts with an int16 that identifies the
+/// record type.
 pub fn encode_key<'a, K: RecordData<'a>>(key: &K) -> Result<Bytes, EncodeError> {
     encode(K::RECORD_TYPE, key, KEY_VERSION)
 }
 
-/// Encodes a record value or consumer protocol payload, prefixed with `version`.
+/// Encodes `value` in schema version `version`, prefixed with that version. This format is used for record values in a
+/// coordinator's internal topic and for consumer protocol payloads.
 pub fn encode_value<'a, V: Message<'a>>(value: &V, version: i16) -> Result<Bytes, EncodeError> {
     encode(version, value, version)
 }
@@ -28,12 +30,14 @@ fn encode<'a, M: Message<'a>>(prefix: i16, data: &M, version: i16) -> Result<Byt
     e.finish_contiguous()
 }
 
-/// Returns the record type of an encoded key, which determines the type to use with [`decode_key`].
+/// Reads the record type from the start of a key in a coordinator's internal topic. It tells the caller which Rust type
+/// to use with [`decode_key`].
 pub fn record_type(key: &[u8]) -> Result<i16, DecodeError> {
     Decoder::new(key).i16()
 }
 
-/// Decodes a record key. The caller must have checked that its [`record_type`] matches `K`.
+/// Decodes the key of a record from a coordinator's internal topic. The caller must have checked that its
+/// [`record_type`] matches `K`.
 pub fn decode_key<'a, K: RecordData<'a>>(key: &'a [u8]) -> Result<K, DecodeError> {
     let mut d = Decoder::new(key);
     let found = d.i16()?;
@@ -41,7 +45,8 @@ pub fn decode_key<'a, K: RecordData<'a>>(key: &'a [u8]) -> Result<K, DecodeError
     decode_whole(d, KEY_VERSION)
 }
 
-/// Decodes a record value, using the version in its prefix.
+/// Decodes the value of a record from a coordinator's internal topic. The value starts with an int16 that gives its
+/// schema version.
 pub fn decode_value<'a, V: Message<'a>>(value: &'a [u8]) -> Result<V, DecodeError> {
     let mut d = Decoder::new(value);
     let version = d.i16()?;

@@ -25,7 +25,8 @@ use super::record::{Records, next_record};
 
 /// Size of the batch header in bytes.
 pub const HEADER_SIZE: usize = 61;
-/// Bytes of base offset and length, which the length field does not count (Kafka: LOG_OVERHEAD).
+/// Size in bytes of a batch's first two fields, the base offset and the length. The batch's declared length excludes
+/// them. Kafka uses the same name.
 pub const LOG_OVERHEAD: usize = 12;
 /// The only supported record format version. Kafka 4.0 removed versions 0 and 1 (KIP-724).
 pub const MAGIC: i8 = 2;
@@ -44,7 +45,8 @@ pub(super) const BATCH_LENGTH: usize = 8;
 pub(super) const PARTITION_LEADER_EPOCH: usize = 12;
 pub(super) const MAGIC_AT: usize = 16;
 pub(super) const CRC: usize = 17;
-/// Below this size in bytes, recomputing a CRC is faster than combining existing CRCs.
+/// Minimum data size in bytes at which it pays to derive a CRC from the known CRCs of the data's parts. For less data,
+/// recomputing the CRC from the bytes is faster.
 pub const MIN_CRC_COMBINE_BYTES: usize = 2048;
 pub(super) const ATTRIBUTES: usize = 21;
 pub(super) const LAST_OFFSET_DELTA: usize = 23;
@@ -195,7 +197,8 @@ impl<'a> BatchView<'a> {
         self.bytes.len()
     }
 
-    /// Offset of the first record the batch was built with; compaction may have removed it.
+    /// Returns the offset of the first record that the batch originally contained. Compaction may have removed that
+    /// record since.
     pub fn base_offset(&self) -> i64 {
         i64::from_be_bytes(array(self.bytes, BASE_OFFSET))
     }
@@ -206,7 +209,7 @@ impl<'a> BatchView<'a> {
         self.base_offset().wrapping_add(i64::from(self.last_offset_delta()))
     }
 
-    /// Epoch of the leader that appended the batch, or -1 from a producer.
+    /// Returns the epoch of the leader that appended the batch. It is -1 in a batch as sent by a producer.
     pub fn partition_leader_epoch(&self) -> i32 {
         i32::from_be_bytes(array(self.bytes, PARTITION_LEADER_EPOCH))
     }
@@ -243,14 +246,16 @@ impl<'a> BatchView<'a> {
         i32::from_be_bytes(array(self.bytes, LAST_OFFSET_DELTA))
     }
 
-    /// The time that the records' timestamp deltas count from, in ms since 1970; or, if attribute bit 6
-    /// is set, the delete horizon (KIP-534).
+    /// Returns the Unix time in milliseconds to which the records' timestamp deltas are relative.
+    ///
+    /// If attribute bit 6 is set, this field holds the delete horizon, the time after which compaction may remove
+    /// tombstones (KIP-534).
     pub fn base_timestamp(&self) -> i64 {
         i64::from_be_bytes(array(self.bytes, BASE_TIMESTAMP))
     }
 
-    /// Returns the Unix time in milliseconds after which the batch's tombstones or marker may be removed, or `None` if
-    /// compaction has not set it yet.
+    /// Returns the Unix time in milliseconds after which compaction may remove the batch's tombstones or transaction
+    /// marker. Returns `None` if compaction has not set that time yet.
     pub fn delete_horizon_ms(&self) -> Option<i64> {
         self.attributes().has_delete_horizon().then(|| self.base_timestamp())
     }
@@ -318,9 +323,11 @@ impl<'a> BatchView<'a> {
         Ok(Records::new(section, self.record_count()))
     }
 
-    /// Returns the first (timestamp, offset) pair in the batch that satisfies `predicate`, or `None` if there is none
-    /// or the batch is unreadable. Streams the records through a fixed-size buffer. `on_progress` is called with each
-    /// increment of bytes processed, and may yield.
+    /// Finds the first record whose timestamp and offset satisfy `predicate`, and returns `(timestamp, offset)`.
+    /// Returns `None` if no record matches or the batch is unreadable.
+    ///
+    /// The records are streamed through a fixed-size buffer. `on_progress` is called periodically with the number of
+    /// newly processed bytes, and may yield to other tasks.
     pub async fn first_record(
         &self,
         scratch: &mut Scratch,
@@ -361,7 +368,8 @@ pub struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// Position after the last batch yielded; where the failing bytes start, after an error.
+    /// Returns the byte position just after the last batch that the iterator yielded. After an error, this is where the
+    /// invalid data starts.
     #[cfg(test)]
     pub fn position(&self) -> usize {
         self.at.min(self.bytes.len())
@@ -405,14 +413,14 @@ pub(crate) fn set_max_timestamp_and_type(batch: &mut [u8], timestamp_type: Times
     set_crc(batch);
 }
 
-/// Sets length and CRC from the bytes of a batch whose other fields are complete.
+/// Computes the batch's length and CRC and writes them into its header. All other fields must already be filled in.
 pub(super) fn seal(batch: &mut [u8]) {
     let length = i32::try_from(batch.len() - LOG_OVERHEAD).expect("a batch's length must fit in an int32");
     put(batch, BATCH_LENGTH, length.to_be_bytes());
     set_crc(batch);
 }
 
-/// Writes one header field.
+/// Writes `value` into the batch header at byte position `at`.
 pub(super) fn put<const N: usize>(batch: &mut [u8], at: usize, value: [u8; N]) {
     batch[at..at + N].copy_from_slice(&value);
 }

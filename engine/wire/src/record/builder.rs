@@ -77,7 +77,7 @@ impl BatchBuilder {
         self.codec_level(codec, codec.default_level())
     }
 
-    /// Compresses with `codec` at `level`, see [`compress`].
+    /// Sets the codec and level with which the batch will be compressed; see [`compress`].
     #[must_use]
     pub(crate) fn codec_level(mut self, codec: Codec, level: i32) -> Self {
         self.codec = codec;
@@ -205,7 +205,8 @@ impl BatchBuilder {
         out
     }
 
-    /// Like [`BatchBuilder::finish`], but reports compression work in bytes to `on_progress`, which may yield.
+    /// Encodes and returns the batch like [`BatchBuilder::finish`], but lets other tasks run during compression. It
+    /// periodically awaits `on_progress` with the amount of work done, in bytes.
     pub(super) async fn finish_yielding(&self, on_progress: &impl AsyncFn(usize)) -> Vec<u8> {
         let mut out = vec![0; HEADER_SIZE];
         compress_yielding(self.codec, self.level, &self.records, &mut out, on_progress).await;

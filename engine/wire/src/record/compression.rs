@@ -27,7 +27,7 @@ pub enum Codec {
     None,
     /// gzip (RFC 1952).
     Gzip,
-    /// Snappy blocks in xerial framing.
+    /// Snappy, in the framing of the snappy-java ("xerial") library.
     Snappy,
     /// The LZ4 frame format.
     Lz4,
@@ -80,36 +80,42 @@ pub enum CompressionError {
     /// The compressed data is invalid, truncated or followed by trailing bytes.
     #[error("failed to decompress {} data", .0.name())]
     Corrupt(Codec),
-    /// More output than the caller's cap, in bytes.
+    /// The decompressed data exceeds the caller's size limit. Holds that limit in bytes.
     #[error("records exceed {0} bytes when decompressed")]
     TooLarge(usize),
 }
 
-/// Maximum number of bytes produced by one decompression step.
+/// Size in bytes of the output buffer for streaming decompression. At most this much is produced at a time.
 const WINDOW: usize = 32 * 1024;
-/// Maximum size of a buffer that is kept for reuse between batches. Larger buffers are freed.
+/// Maximum size of a decompression buffer that is kept for reuse with the next batch. Larger buffers are freed.
 const MAX_RETAINED_BYTES: usize = 1024 * 1024;
 /// Maximum size of a zstd context that is kept for reuse between batches. Large enough for the common compression
 /// levels.
 const MAX_RETAINED_CONTEXT_BYTES: usize = 16 * 1024 * 1024;
-/// Maximum decompressed size of a Snappy block, which must be decompressed in one step. Xerial chunks hold 32 KiB, but
-/// a raw block holds an entire batch.
+/// Maximum decompressed size of a Snappy block, in bytes. A block cannot be streamed, so it must be decompressed all at
+/// once.
+///
+/// With snappy-java ("xerial") framing a block holds 32 KiB, but without framing one block holds an entire batch.
 const MAX_SNAPPY_BLOCK: usize = 64 * 1024 * 1024;
 /// Snappy's maximum expansion ratio: a 3-byte element can produce 64 bytes.
 const SNAPPY_MAX_EXPANSION: usize = 22;
 
-/// The highest zstd level at which the encoder may choose its own table sizes, which then total tens of MB.
+/// The highest zstd compression level at which the compressor's memory use is not capped. Up to this level, zstd
+/// chooses the sizes of its internal tables, which total tens of MB.
 const ZSTD_MAX_UNCAPPED_LEVEL: i32 = 9;
-/// Caps zstd's window and table sizes at high compression levels, as a base-2 logarithm. Without the cap, zstd uses up
-/// to 800 MB when the input size is unknown. A batch larger than the window just compresses slightly worse.
+/// Base-2 logarithm of the maximum window and table sizes that zstd may use at high compression levels.
+///
+/// Without this cap, zstd uses up to 800 MB when the input size is unknown. A batch larger than the window just
+/// compresses slightly worse.
 const ZSTD_MAX_TABLE_LOG: u32 = 20;
 
 const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 const XERIAL_HEADER: usize = 16;
-/// Bytes that one xerial chunk holds uncompressed (snappy-java's default block size).
+/// Uncompressed size in bytes of each block when compressing with Snappy. This is the default of the snappy-java
+/// ("xerial") library.
 const XERIAL_BLOCK: usize = 32 * 1024;
 
-/// Buffers and contexts that decompression reuses: one for each core.
+/// Buffers and decoder state that are reused to decompress one batch after another. Each core has its own instance.
 #[derive(Default)]
 pub struct Scratch {
     window: Vec<u8>,
@@ -123,14 +129,14 @@ impl Scratch {
         Self::default()
     }
 
-    /// Returns the total capacity of the retained buffers in bytes.
+    /// Returns the total capacity in bytes of the decompression buffers that are kept for reuse.
     #[cfg(test)]
     pub(super) fn retained(&self) -> usize {
         self.window.capacity() + self.block.capacity()
     }
 
-    /// Starts decompressing `input`, with an output limit of `cap` bytes. The output is also written to `copy`, if
-    /// given.
+    /// Returns a stream that decompresses `input` to at most `cap` bytes. If `copy` is given, the decompressed data is
+    /// also fed to that compressor, to recompress it.
     pub(super) fn stream<'a>(
         &'a mut self,
         codec: Codec,
@@ -186,7 +192,8 @@ pub fn decompress(
     Ok(())
 }
 
-/// Like [`decompress`], but reports the bytes produced by each step to `on_progress`, which may yield.
+/// Decompresses `input` like [`decompress`], but lets other tasks run in between. After each chunk of output, it awaits
+/// `on_progress` with the chunk's size in bytes.
 pub(super) async fn decompress_yielding(
     codec: Codec,
     input: &[u8],
@@ -215,7 +222,8 @@ pub fn compress(codec: Codec, level: i32, input: &[u8], out: &mut Vec<u8>) {
     *out = encoder.finish().expect("the compressed output exceeded a size limit although none was set");
 }
 
-/// Like [`compress`], but reports the work of each step, in bytes, to `on_progress`, which may yield.
+/// Compresses `input` like [`compress`], but lets other tasks run in between. After each chunk of input, it awaits
+/// `on_progress` with the amount of work done, in bytes.
 pub(super) async fn compress_yielding(
     codec: Codec,
     level: i32,
@@ -371,7 +379,8 @@ pub(super) struct Stream<'a> {
     filled: usize,
     produced: usize,
     cap: usize,
-    /// An encoder that receives all decompressed output, for recompression.
+    /// A compressor that receives all decompressed data, to convert the batch to another codec. `None` if the batch is
+    /// not being recompressed.
     copy: Option<Encoder>,
 }
 
@@ -400,18 +409,20 @@ impl Stream<'_> {
         Ok(self.filled > 0)
     }
 
-    /// Returns true if all output has been consumed. Reaching the end also verifies the codec's trailer.
+    /// Returns true if all decompressed data has been read. Reaching the end also verifies the trailer of the
+    /// compressed data.
     pub(super) fn at_end(&mut self) -> Result<bool, CompressionError> {
         Ok(self.at == self.filled && !self.fill()?)
     }
 
-    /// Returns the encoder that received a copy of the decompressed output.
+    /// Ends decompression and returns the compressor that was recompressing the stream's output. Returns `None` if the
+    /// stream was created without one.
     pub(super) fn into_copy(self) -> Option<Encoder> {
         self.copy
     }
 
-    /// Skips up to `n` of the buffered decompressed bytes, refilling the buffer first if it is empty. Returns the
-    /// number of bytes left to skip.
+    /// Skips up to `n` decompressed bytes, stopping at the end of the output buffer. An empty buffer is refilled first.
+    /// Returns how many of the `n` bytes are still to be skipped.
     pub(super) fn skip_buffered(&mut self, n: u64) -> Result<u64, StreamError> {
         if self.at == self.filled {
             self.refill()?;
@@ -435,8 +446,8 @@ pub(super) enum StreamError {
     Compression(#[from] CompressionError),
 }
 
-/// Skips keys, values and headers instead of collecting them, so parsing needs no memory beyond the fixed-size
-/// decompression buffer.
+/// Lets the record parser read from a decompressing stream. Keys, values and headers are skipped rather than returned,
+/// so parsing needs no memory beyond the fixed-size decompression buffer.
 impl Source for Stream<'_> {
     type Bytes = ();
     type Error = StreamError;
@@ -498,7 +509,8 @@ pub(super) fn invalid() -> io::Error {
     ErrorKind::InvalidData.into()
 }
 
-/// Decompresses xerial-framed Snappy (blocks with big-endian length prefixes) or a single raw block.
+/// Decompresses Snappy data. The input is either a single raw block or in snappy-java ("xerial") framing, where each
+/// block has a big-endian length prefix.
 struct SnappyReader<'a> {
     input: &'a [u8],
     framed: bool,

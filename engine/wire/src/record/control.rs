@@ -11,7 +11,7 @@ use super::builder::BatchBuilder;
 use super::compression::Codec;
 use super::record::{Malformed, Records};
 
-/// Bytes of the batch that [`end_transaction_marker`] builds.
+/// Size in bytes of a transaction marker batch, as built by [`end_transaction_marker`].
 pub const MARKER_SIZE: usize = 78;
 
 const VERSION: i16 = 0;
@@ -53,7 +53,8 @@ pub struct EndTransactionMarker {
     pub committed: bool,
     /// The transaction's producer.
     pub producer_id: i64,
-    /// The producer epoch. With transaction version 2 it is one higher than the epoch of the data (KIP-890).
+    /// The producer epoch. With transaction version 2 (KIP-890), it is one higher than the epoch in the transaction's
+    /// data batches.
     pub producer_epoch: i16,
     /// Epoch of the coordinator that ended the transaction, used to fence older coordinators.
     pub coordinator_epoch: i32,
@@ -71,7 +72,7 @@ pub enum ControlError {
     /// The record does not parse.
     #[error(transparent)]
     Record(#[from] Malformed),
-    /// A key or value that is missing, too short, or of a negative version.
+    /// The control record's key or value is missing, is too short, or has a negative version number.
     #[error("malformed control record")]
     Schema,
 }
@@ -105,10 +106,11 @@ pub(crate) fn control_record_type(batch: &BatchView<'_>) -> Result<ControlRecord
     control_record(batch).map(|(kind, _)| kind)
 }
 
-/// The marker that a control batch holds; `None` if it is a control record of another type.
+/// Parses the transaction commit or abort marker in a control batch. Returns `None` if the batch holds another type of
+/// control record.
 ///
 /// # Errors
-/// See [`control_record_type`]; also a marker whose value is malformed.
+/// Fails in the same cases as [`control_record_type`], or if the marker's value is malformed.
 pub fn parse_marker(batch: &BatchView<'_>) -> Result<Option<EndTransactionMarker>, ControlError> {
     let (kind, value) = control_record(batch)?;
     let committed = match kind {
@@ -152,8 +154,8 @@ fn control_record<'a>(batch: &BatchView<'a>) -> Result<ControlRecord<'a>, Contro
     Ok((ControlRecordType::from_id(kind), record.value))
 }
 
-/// Reads an int16 and returns it with the remaining bytes. Trailing bytes are allowed, because later versions may
-/// append fields.
+/// Reads an int16 from the start of a control record's key or value, and returns it with the remaining bytes. Trailing
+/// bytes are allowed, because later format versions may append fields.
 fn read_i16(bytes: &[u8]) -> Result<(i16, &[u8]), ControlError> {
     let (first, rest) = bytes.split_first_chunk().ok_or(ControlError::Schema)?;
     Ok((i16::from_be_bytes(*first), rest))

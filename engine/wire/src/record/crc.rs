@@ -7,7 +7,7 @@
 //! Polynomials are bit-reflected, as in the CRC itself: the highest bit is the coefficient of x⁰ (RFC 3720, appendix
 //! B.4).
 
-/// The CRC-32C polynomial (Castagnoli) without its x³².
+/// The CRC-32C (Castagnoli) generator polynomial in bit-reflected form, with the leading x³² term omitted.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 /// The polynomial 1 (x⁰) in bit-reflected form.
 const ONE: u32 = 1 << 31;

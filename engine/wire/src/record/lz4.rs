@@ -12,7 +12,8 @@ use twox_hash::XxHash32;
 use super::compression::invalid;
 
 const MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
-/// The frame flag bits for format version 1. The other permitted flags follow.
+/// The bits in the flags byte of an LZ4 frame header that indicate format version 1. The constants below are the other
+/// flags that a frame may set.
 const VERSION: u8 = 0b0100_0000;
 const INDEPENDENT_BLOCKS: u8 = 0b0010_0000;
 const BLOCK_CHECKSUMS: u8 = 0b0001_0000;
@@ -23,13 +24,16 @@ const IS_PLAIN: u32 = 1 << 31;
 
 /// LZ4's maximum expansion ratio: one input byte can produce 255 bytes.
 const MAX_EXPANSION: usize = 255;
-/// Minimum number of literal bytes at the end of a block.
+/// The LZ4 format requires a block to end with at least this many literal (uncompressed) bytes.
 const LAST_LITERALS: usize = 5;
 /// The LZ4 format requires the last match (back-reference) of a full block to start at least this many bytes before the
 /// block's end.
 const MATCH_LIMIT: usize = 12;
-/// Minimum number of bytes that must follow any run of literal bytes but the last in an LZ4 block: a 2-byte match
-/// offset, the next sequence's token byte and the block's final literals.
+/// Minimum number of bytes that must remain in an LZ4 block after a run of literal bytes, unless that run ends the
+/// block.
+///
+/// The rest of the block must hold a 2-byte back-reference offset, the byte that starts the next run, and the final
+/// literal bytes.
 const MIN_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
 
@@ -95,7 +99,8 @@ impl<'a> Lz4Reader<'a> {
         if self.plain.is_empty() { self.block } else { self.plain }
     }
 
-    /// Decompresses the next block. At the end mark, verifies the content size and checksum and that no input remains.
+    /// Decompresses the next block of the LZ4 frame. At the end of the frame, it instead verifies the total size and
+    /// checksum, and checks that no input remains.
     fn next_block(&mut self) -> io::Result<()> {
         (self.at, self.plain) = (0, &[]);
         self.block.clear();
@@ -157,8 +162,10 @@ fn take<const N: usize>(input: &mut &[u8]) -> io::Result<[u8; N]> {
     Ok(*bytes)
 }
 
-/// Returns a block's decompressed size, or `None` if liblz4 would reject it with an output buffer of `max_block_size`
-/// bytes. Match offsets are not checked.
+/// Computes the decompressed size of an LZ4 block without decompressing it.
+///
+/// Returns `None` if the reference decoder, liblz4, would reject the block given an output buffer of `max_block_size`
+/// bytes. The offsets of back-references are not checked.
 fn decompressed_size(block: &[u8], max_block_size: usize) -> Option<usize> {
     let (mut at, mut size) = (0, 0);
     loop {
@@ -180,8 +187,11 @@ fn decompressed_size(block: &[u8], max_block_size: usize) -> Option<usize> {
     }
 }
 
-/// Reads the length of an LZ4 literal run or match. `in_token` is the 4-bit length from the sequence's first byte; 15
-/// means that more length bytes follow at `at`.
+/// Decodes the length of a run of literal bytes or of a back-reference in an LZ4 block. Returns `None` if the length is
+/// truncated or impossibly large.
+///
+/// LZ4 stores a length as a 4-bit value, passed as `in_token`. The value 15 means that more length bytes follow, at
+/// position `at`.
 fn length(block: &[u8], at: &mut usize, in_token: u8) -> Option<usize> {
     let mut length = usize::from(in_token);
     if in_token == 15 {

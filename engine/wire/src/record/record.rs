@@ -16,7 +16,7 @@ use super::compression::{Stream, StreamError};
 /// A format error in the records section of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Malformed {
-    /// The section ends inside a record, or before as many records as the header counts.
+    /// The batch's data ends in the middle of a record, or holds fewer records than the batch header declares.
     #[error("Incorrect declared batch size, premature EOF reached")]
     Truncated,
     /// Bytes follow the last record.
@@ -25,10 +25,10 @@ pub enum Malformed {
     /// A varint is too large for its type.
     #[error("Variable length integer is too long")]
     Varint,
-    /// A negative record length, or a field that passes its record's end.
+    /// A record's length is negative, or one of its fields extends past the end of the record.
     #[error("Invalid length of a field in a record")]
     FieldLength,
-    /// A negative header count, or one that the record cannot hold.
+    /// A record's header count is negative, or too large for the headers to fit in the record.
     #[error("Invalid number of record headers")]
     HeaderCount,
     /// A header whose key is null.
@@ -39,7 +39,7 @@ pub enum Malformed {
     RecordSize,
 }
 
-/// One record; its slices point into the records section.
+/// One parsed record. Its key, value and headers borrow from the uncompressed data of its batch.
 #[derive(Debug, Clone, Copy)]
 pub struct Record<'a> {
     /// Attribute bits; none is defined.
@@ -134,9 +134,11 @@ impl<'a> Iterator for Records<'a> {
 
 /// An input for the record parser: a slice or a decompressing stream.
 pub(super) trait Source {
-    /// The result of [`Source::take`]: a subslice, or `()` if the bytes are skipped.
+    /// The type in which [`Source::take`] returns bytes. It is a slice for in-memory input, and `()` for a
+    /// decompressing stream, which skips the bytes.
     type Bytes;
-    /// Covers [`Malformed`] and any errors of the source itself.
+    /// The error type for reading records from this input. It represents both [`Malformed`] records and failures of the
+    /// input itself, such as decompression errors.
     type Error: From<Malformed>;
 
     /// Reads the next byte.
@@ -145,10 +147,10 @@ pub(super) trait Source {
     fn take(&mut self, n: u64) -> Result<Self::Bytes, Self::Error>;
     /// Returns the number of bytes consumed so far.
     fn position(&self) -> u64;
-    /// The bytes from an earlier position to the present one.
+    /// Returns the bytes consumed between the earlier read position `position` and the current one.
     fn since(&self, position: u64) -> Self::Bytes;
 
-    /// A zig-zag varint of at most 5 bytes.
+    /// Reads an `i32` encoded as a zig-zag varint of at most 5 bytes.
     fn varint(&mut self) -> Result<i32, Self::Error> {
         let first = self.byte()?;
         if first < 0x80 {
@@ -157,13 +159,13 @@ pub(super) trait Source {
         self.varint_rest(first, 32).map(|value| value as i32)
     }
 
-    /// A zig-zag varint of at most 10 bytes.
+    /// Reads an `i64` encoded as a zig-zag varint of at most 10 bytes.
     fn varlong(&mut self) -> Result<i64, Self::Error> {
         let first = self.byte()?;
         self.varint_rest(first, 64)
     }
 
-    /// Continues a varint of at most `bits` bits from its first byte.
+    /// Reads the rest of a zig-zag varint whose `first` byte has already been read. The value must fit in `bits` bits.
     fn varint_rest(&mut self, first: u8, bits: u32) -> Result<i64, Self::Error> {
         let mut value = u64::from(first & 0x7f);
         let mut last = first;
@@ -196,7 +198,7 @@ pub(super) struct Parsed<B> {
     header_count: i32,
 }
 
-/// Reads one record and checks that its fields fill it.
+/// Reads one record and checks that its fields add up to exactly its declared length.
 pub(super) fn read_record<S: Source>(source: &mut S) -> Result<Parsed<S::Bytes>, S::Error> {
     let end = read_end(source)?;
     read_fields(source, end)
@@ -244,11 +246,13 @@ fn check_header_count(count: i32, headers_at: u64, end: u64) -> Result<(), Malfo
     }
 }
 
-/// Records up to this size in bytes are parsed without yielding.
+/// Maximum size in bytes of a record that is parsed in one go, without yielding to other tasks.
 const SHORT_RECORD: u64 = 64 * 1024;
 
-/// Reads the next record from `stream`, periodically calling `on_progress`, which may yield. `reported` is the stream
-/// position up to which progress has been reported.
+/// Reads the next record from the decompressing `stream`.
+///
+/// It periodically passes the number of newly read bytes to `on_progress`, which may yield to other tasks. `reported`
+/// tracks how many bytes of the stream have been reported that way.
 pub(super) async fn next_record(
     stream: &mut Stream<'_>,
     reported: &mut u64,
@@ -268,8 +272,9 @@ pub(super) async fn next_record(
     Ok(record)
 }
 
-/// Like [`read_fields`], but lets other tasks run while it skips field contents. A malicious batch can decompress to
-/// one huge record, so yielding only between records could stall the core.
+/// Parses a large record like [`read_fields`], but lets other tasks run while it skips over the key, value and headers.
+///
+/// A malicious batch can decompress to one huge record, so yielding only between records could stall the core.
 async fn skip_fields(
     stream: &mut Stream<'_>,
     end: u64,
@@ -310,8 +315,10 @@ async fn skip_nullable(
     Ok(Some(()))
 }
 
-/// Extra bytes of work reported for each record field, so that the parser still yields to other tasks while reading a
-/// record with millions of empty fields.
+/// Fixed cost, in bytes, added to the parser's count of processed bytes for each record field.
+///
+/// That count decides when the parser yields to other tasks. The fixed cost makes it yield even in a record with
+/// millions of empty fields.
 const FIELD_COST_BYTES: usize = 8;
 
 type Header<B> = (B, Option<B>);

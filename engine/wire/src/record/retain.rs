@@ -9,14 +9,14 @@ use super::builder::BatchBuilder;
 use super::compression::{Codec, CompressionError, Scratch, decompress_yielding};
 use super::record::{Malformed, Record, Records};
 
-/// The result of filtering a batch.
+/// What remains of a batch after log compaction has filtered its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Retained {
-    /// The batch is unchanged.
+    /// Compaction kept every record and left the batch unchanged.
     Whole,
-    /// The batch was rewritten; this is its new encoding.
+    /// Compaction rewrote the batch. Holds the new batch, with the records that were kept.
     Part(Vec<u8>),
-    /// No records remain.
+    /// Compaction kept none of the batch's records.
     Nothing,
 }
 
@@ -31,8 +31,10 @@ pub enum Unreadable {
     Record(#[from] Malformed),
 }
 
-/// Reusable buffers for scanning and filtering batches. Its methods call `on_progress` with each increment of bytes
-/// processed, so that the caller can yield.
+/// Scans and filters the records of batches for log compaction, reusing its buffers between batches.
+///
+/// Its methods periodically pass the number of newly processed bytes to an `on_progress` callback, so that the caller
+/// can yield to other tasks.
 #[derive(Debug, Default)]
 pub struct BatchFilter {
     scratch: Scratch,
@@ -42,7 +44,8 @@ pub struct BatchFilter {
 /// Number of record bytes processed between calls to the progress callback, which may yield to other tasks.
 const STEP_BYTES: usize = 32 << 10;
 
-/// Counts the record bytes processed since the progress callback was last called.
+/// The number of record bytes that compaction has processed since it last called its progress callback. That callback
+/// lets the caller yield to other tasks.
 #[derive(Default)]
 struct UnreportedBytes(usize);
 
@@ -101,8 +104,10 @@ impl BatchFilter {
         Ok(Records::new(section, batch.record_count()))
     }
 
-    /// Keeps the records for which `keep` returns true. Sets the batch's delete horizon to `horizon_ms`, unless it
-    /// already has one.
+    /// Filters `batch` for log compaction, keeping the records for which `keep` returns true.
+    ///
+    /// If `horizon_ms` is given, it becomes the batch's delete horizon, the time after which tombstones may be removed.
+    /// An existing delete horizon is never replaced.
     ///
     /// # Errors
     /// See [`BatchFilter::for_each`].
@@ -147,8 +152,10 @@ pub fn without_records(batch: &BatchView<'_>) -> Vec<u8> {
     restore_header(batch, bytes)
 }
 
-/// Copies the last offset, and where needed the maximum timestamp, from the original `batch` to its rebuilt form, and
-/// updates the length and CRC.
+/// Completes the header of `bytes`, a batch that compaction rebuilt from the original `batch`.
+///
+/// It copies the original's last offset and updates the length and CRC. If the rebuilt batch is empty or uses
+/// LogAppendTime, it also copies the original's maximum timestamp.
 fn restore_header(batch: &BatchView<'_>, mut bytes: Vec<u8>) -> Vec<u8> {
     batch::put(&mut bytes, batch::LAST_OFFSET_DELTA, batch.last_offset_delta().to_be_bytes());
     let is_empty = bytes.len() == HEADER_SIZE;

@@ -28,7 +28,8 @@ const FIRST_VERSION_WITH_ZSTD: i16 = 7;
 /// be larger than the request.
 pub(crate) const MAX_RECORD_ERRORS: usize = 100;
 
-/// Default size limit for decompressing a whole batch into memory. Validation streams instead and is not subject to it.
+/// Default limit in bytes for decompressing a whole batch into memory. It does not apply to the validation of produced
+/// batches, which decompresses them piece by piece.
 pub const DEFAULT_MAX_DECOMPRESSED_BYTES: usize = 64 * 1024 * 1024;
 
 /// The topic configs that govern the validation of a produced batch.
@@ -70,14 +71,16 @@ impl Default for TopicRules {
 pub enum Origin {
     /// A client's Produce request.
     Client {
-        /// The request's version.
+        /// The API version of the Produce request that carried the batch.
         produce_version: i16,
     },
-    /// A coordinator of this cluster, which may write control batches.
+    /// The batch comes from one of the cluster's coordinators, such as the transaction coordinator. Unlike a client, a
+    /// coordinator may write control batches.
     Coordinator,
 }
 
-/// The context in which a batch is validated for appending.
+/// The details of an append that batch validation needs: who wrote the batch, the current time and the partition's
+/// name.
 #[derive(Clone, Copy)]
 pub struct Append<'a> {
     /// Whether a client or a coordinator wrote the batch.
@@ -118,7 +121,7 @@ pub struct Validated<'a> {
     pub is_control: bool,
 }
 
-/// A validation result that does not borrow the input bytes.
+/// The result of validating a produced batch, in a form that does not borrow the batch's bytes.
 #[derive(Debug, Clone)]
 pub struct DetachedValidated {
     validated: Validated<'static>,
@@ -127,7 +130,8 @@ pub struct DetachedValidated {
 }
 
 impl Validated<'_> {
-    /// Releases the borrow of the input bytes. Use `attach` to restore it.
+    /// Converts this validation result to a form that does not borrow the batch's bytes. To convert it back, call
+    /// `attach` with the same bytes.
     pub fn detach(self) -> DetachedValidated {
         let size = self.batch.len();
         let validated = self.with_batch(|batch| match batch {
@@ -153,7 +157,8 @@ impl Validated<'_> {
 }
 
 impl DetachedValidated {
-    /// Rebuilds the validation result. `records` must be the bytes that were validated.
+    /// Reverses `detach`: combines this validation result with the batch's bytes again. `records` must be the bytes
+    /// that were validated.
     pub fn attach(self, records: &[u8]) -> Validated<'_> {
         self.validated.with_batch(|batch| match batch {
             Cow::Borrowed(_) => Cow::Borrowed(&records[..self.size]),
@@ -169,7 +174,7 @@ pub struct ProducerBatch {
     pub id: i64,
     /// The producer epoch.
     pub epoch: i16,
-    /// Sequence number of the first record; -1 in a marker.
+    /// Sequence number of the batch's first record; -1 if the batch is a transaction marker.
     pub base_sequence: i32,
     /// Sequence number of the last record. Sequences wrap from 2³¹−1 to 0.
     pub last_sequence: i32,
@@ -178,9 +183,9 @@ pub struct ProducerBatch {
 /// The Kafka error with which a batch is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectReason {
-    /// CORRUPT_MESSAGE; clients retry it.
+    /// CORRUPT_MESSAGE: the batch is corrupt. Clients retry after this error.
     CorruptMessage,
-    /// MESSAGE_TOO_LARGE; clients split the batch and retry.
+    /// MESSAGE_TOO_LARGE: the batch exceeds the size limit. Clients split the batch and retry.
     MessageTooLarge,
     /// RECORD_LIST_TOO_LARGE: the batch exceeds `segment.bytes`.
     RecordListTooLarge,
@@ -226,18 +231,19 @@ pub struct Rejected {
     pub message: Option<String>,
     /// The response's recordErrors, limited to the first [`MAX_RECORD_ERRORS`].
     pub record_errors: Vec<RecordError>,
-    /// Whether the response includes the log start offset rather than -1. In Kafka this depends on which layer rejects
-    /// the batch.
+    /// Whether the Produce error response reports the partition's log start offset, rather than -1. This mirrors Kafka,
+    /// where it depends on which validation layer rejects the batch.
     pub includes_log_start: bool,
 }
 
 impl Rejected {
-    /// Creates a rejection whose response omits the log start offset.
+    /// Creates a batch rejection for which the Produce response reports -1 instead of the partition's log start offset.
     fn without_log_start(reason: RejectReason, detail: &'static str) -> Self {
         Self { reason, detail, message: None, record_errors: Vec::new(), includes_log_start: false }
     }
 
-    /// Creates a rejection whose response includes the log start offset, as when Kafka's log layer rejects a batch.
+    /// Creates a batch rejection for which the Produce response reports the partition's log start offset, rather than
+    /// -1. Kafka does the same for errors that its log layer detects.
     fn with_log_start(reason: RejectReason, detail: &'static str) -> Self {
         Self { includes_log_start: true, ..Self::without_log_start(reason, detail) }
     }
@@ -393,9 +399,10 @@ fn parse_single_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, R
     }
 }
 
-/// The data after a partition's first batch, classified as by Kafka's `ByteBufferLogInputStream`.
+/// What follows the first batch in the records that a Produce request holds for one partition. The cases match those of
+/// Kafka's `ByteBufferLogInputStream`.
 enum TrailingData {
-    /// No data, or an incomplete batch, which is ignored.
+    /// Nothing follows the first produced batch, or only an incomplete batch, which is ignored.
     Nothing,
     Batch,
     Garbage,
@@ -404,7 +411,7 @@ enum TrailingData {
 fn classify_trailing_data(rest: &[u8]) -> TrailingData {
     /// Minimum size of a record in Kafka's v0 message format.
     const MIN_V0_RECORD_SIZE: i32 = 14;
-    /// Size of the base offset and length fields.
+    /// Size in bytes of the base offset and length fields that start every batch.
     const PREFIX: usize = 12;
     const MAGIC_AT: usize = 16;
     let Some(size) = rest.get(8..PREFIX) else { return TrailingData::Nothing };
@@ -451,7 +458,8 @@ fn check_client_header(batch: &BatchView<'_>) -> Result<(), Rejected> {
     Ok(())
 }
 
-/// Corrects the batch's timestamp type and maxTimestamp if necessary, and builds the validation result.
+/// Completes the validation of a batch and returns the result. If necessary, it first rewrites the batch header with
+/// the topic's timestamp type and the correct maxTimestamp.
 fn apply_timestamp<'a>(
     source: &BatchView<'a>,
     mut bytes: Cow<'a, [u8]>,
@@ -515,7 +523,8 @@ struct RecordValidator<'r> {
     append: &'r Append<'r>,
     count: i32,
     base_timestamp: i64,
-    /// The batch's maxTimestamp if the client marked the batch as LogAppendTime, which only a broker should do.
+    /// The append time that the client claimed by marking its batch as LogAppendTime, taken from the batch's
+    /// maxTimestamp. Normally `None`, because only a broker should mark a batch that way.
     client_append_time: Option<i64>,
     consecutive: bool,
     newest: MaxTimestamp,
@@ -583,8 +592,10 @@ impl<'r> RecordValidator<'r> {
         }
     }
 
-    /// Applies Kafka's timestamp rule. On a CreateTime topic, a record's timestamp must be in the allowed range. If it
-    /// has none, or the topic uses LogAppendTime, the client must not have set LogAppendTime.
+    /// Returns true if Kafka would accept a record with this `timestamp`:
+    /// - If the topic uses CreateTime and the record has a timestamp, it must be within the topic's allowed distance
+    ///   from the current time.
+    /// - Otherwise the record is accepted unless the client marked the batch as LogAppendTime.
     #[inline]
     fn is_valid_timestamp(&self, timestamp: i64) -> bool {
         if !self.has_create_time(timestamp) {
@@ -626,7 +637,8 @@ impl<'r> RecordValidator<'r> {
         });
     }
 
-    /// Returns the maximum timestamp, or a rejection if any record was invalid.
+    /// Finishes validating the batch's records. Returns their maximum timestamp, or a rejection if any record was
+    /// invalid.
     fn finish(self) -> Result<MaxTimestamp, Rejected> {
         // A coordinator's batches may have any increasing deltas.
         if !self.consecutive && self.append.origin != Origin::Coordinator {

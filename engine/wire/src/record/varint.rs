@@ -1,12 +1,13 @@
-//! Writing of the zig-zag variable-length integers of the v2 record format (those of Protocol
-//! Buffers). They are read in [`super::record`], where their source may be a stream.
+//! Encodes the zig-zag varints of the v2 record format, which are the same as in Protocol Buffers.
+//!
+//! Decoding is in [`super::record`], which can also read them from a decompressing stream.
 
-/// Appends `value` in 1 to 5 bytes.
+/// Appends `value` to `out` as a zig-zag varint of 1 to 5 bytes.
 pub(super) fn put_varint(out: &mut Vec<u8>, value: i32) {
     put_varlong(out, i64::from(value));
 }
 
-/// Appends `value` in 1 to 10 bytes.
+/// Appends `value` to `out` as a zig-zag varint of 1 to 10 bytes.
 pub(super) fn put_varlong(out: &mut Vec<u8>, value: i64) {
     let mut rest = zigzag(value);
     while rest >= 0x80 {
@@ -16,7 +17,8 @@ pub(super) fn put_varlong(out: &mut Vec<u8>, value: i64) {
     out.push(rest as u8);
 }
 
-/// How many bytes [`put_varlong`] (or [`put_varint`], for a value in its range) appends.
+/// Returns the size in bytes of `value` as encoded by [`put_varlong`]. For a value that fits in an `i32`,
+/// [`put_varint`] produces the same size.
 pub(super) fn varlong_size(value: i64) -> usize {
     let bits = 64 - (zigzag(value) | 1).leading_zeros() as usize;
     bits.div_ceil(7)

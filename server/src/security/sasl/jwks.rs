@@ -21,8 +21,8 @@ use crate::security::stores::{MAX_FILE_BYTES, Stores, read_file};
 
 /// Maximum number of keys kept from a JWKS.
 const MAX_KEYS: usize = 256;
-/// Maximum number of keys tried for a token without a key id. Limits the CPU time that an unauthenticated client can
-/// consume.
+/// Maximum number of signing keys tried to verify an OAuth token that has no key id. Limits the CPU time that an
+/// unauthenticated client can consume.
 const MAX_KEYS_TRIED: usize = 8;
 /// Timeout for fetching the JWKS over HTTP.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,9 +30,9 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A listener's cached token signing keys and their source. Shared by all cores.
 pub struct Jwks {
     source: Source,
-    /// Interval between regular refreshes.
+    /// Interval between regular reloads of the OAuth signing keys.
     pub refresh: Duration,
-    /// The initial and maximum retry delay after a failed fetch.
+    /// The initial and maximum retry delay after a failure to load the OAuth signing keys.
     pub backoff: (Duration, Duration),
     keys: Mutex<Arc<[Key]>>,
     needs_refresh: AtomicBool,
@@ -91,17 +91,19 @@ impl Jwks {
         matches!(self.source, Source::File(_))
     }
 
-    /// Returns true if the keys come from a remote host over plain HTTP, where an attacker could replace them.
+    /// Returns true if the OAuth signing keys come from a remote host over plain HTTP, where an attacker could replace
+    /// them.
     pub fn is_insecure(&self) -> bool {
         matches!(&self.source, Source::Url(url, _) if url.scheme_str() == Some("http") && !is_local(url))
     }
 
-    /// Returns true if a token has referred to an unknown key since the last call.
+    /// Returns true if the OAuth signing keys should be reloaded early, and clears that flag. The flag is set when a
+    /// client's token refers to an unknown key.
     pub fn take_refresh_request(&self) -> bool {
         self.needs_refresh.swap(false, Ordering::Relaxed)
     }
 
-    /// Fetches and installs the keys. Blocks the calling thread.
+    /// Loads the OAuth signing keys from their file or URL, replacing the cached ones. Blocks the calling thread.
     ///
     /// # Errors
     /// If the source cannot be read or is not a JWKS. The previous keys stay in use.

@@ -140,7 +140,8 @@ pub(super) fn authenticate(
     })
 }
 
-/// Extracts the authorization id and the bearer token from an initial response, ignoring extensions.
+/// Parses a client's first OAUTHBEARER message into the optional authorization id and the bearer token. Ignores SASL
+/// extensions. Returns `None` if the message is malformed.
 fn parse(message: &[u8]) -> Option<(Option<String>, &str)> {
     let (authorization_id, pairs) = parse_gs2_header(str::from_utf8(message).ok()?)?;
     let mut auth = None;

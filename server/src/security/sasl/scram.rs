@@ -129,8 +129,8 @@ fn text(message: &[u8]) -> Option<&str> {
     str::from_utf8(message).ok().filter(|text| text.len() <= MAX_MESSAGE_BYTES)
 }
 
-/// Parses a client-first message into the name, the nonce, and whether the name is a token id. Unknown extensions are
-/// ignored, as in Kafka.
+/// Parses a SCRAM client-first message into `(name, nonce, is_token)`, or `None` if it is malformed. `is_token` means
+/// that the name is a delegation token id rather than a user. Unknown extensions are ignored, as in Kafka.
 fn parse_first(first: &str) -> Option<(String, &str, bool)> {
     let mut attributes = first.split(',').peekable();
     attributes.next_if(|attribute| attribute.starts_with("m="));
@@ -188,7 +188,8 @@ pub struct Login {
 }
 
 impl Login {
-    /// Starts an exchange for a user name or, with `is_token`, a delegation token id. `nonce` must be unpredictable.
+    /// Starts the client side of a SCRAM exchange. `name` is a user name, or a delegation token id if `is_token` is
+    /// set. `nonce` must be unpredictable.
     pub fn new(mechanism: ScramMechanism, name: &str, is_token: bool, nonce: &str) -> Login {
         let (name, extension) =
             (name.replace('=', "=3D").replace(',', "=2C"), if is_token { ",tokenauth=true" } else { "" });

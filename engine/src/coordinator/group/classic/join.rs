@@ -14,8 +14,11 @@ use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
-/// Minimum time in milliseconds by which the join phase is extended when only static members remain and none has
-/// rejoined, so that no leader can be elected. Their rebalance timeout is used instead if it is longer.
+/// The minimum extra time, in milliseconds, that a rebalance waits for JoinGroup requests when it cannot elect a group
+/// leader.
+///
+/// This happens when only static members remain and none of them has rejoined. If their rebalance timeout is longer, it
+/// is used instead.
 const MIN_JOIN_WAIT_MS: u64 = 1_000;
 
 impl ClassicGroup {
@@ -140,8 +143,8 @@ impl ClassicGroup {
         self.rebalance_or_complete(cx);
     }
 
-    /// Stores the member's latest protocols and timeouts and its pending JoinGroup. An earlier pending JoinGroup fails
-    /// with REBALANCE_IN_PROGRESS.
+    /// Records that the member is waiting for a JoinGroup response, and stores the protocols and timeouts from its
+    /// request. If an earlier JoinGroup of this member is still waiting, that one fails with REBALANCE_IN_PROGRESS.
     fn register_join(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
@@ -243,7 +246,8 @@ impl ClassicGroup {
         self.join_deadline = Some(JoinDeadline::Final { at: now_ms + timeout_ms });
     }
 
-    /// Completes the join phase if all members have joined. A new group always waits for the initial rebalance delay.
+    /// Completes the JoinGroup phase of a rebalance if all members have joined. Does nothing for a new group, which
+    /// always waits for the full `group.initial.rebalance.delay.ms`.
     pub(super) fn complete_join_if_ready(&mut self, cx: &mut GroupContext<'_, '_>) {
         if self.state == ClassicGroupState::PreparingRebalance
             && self.previous != ClassicGroupState::Empty

@@ -98,7 +98,8 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Returns true if the joining member is a consumer that shares a protocol with all classic members.
+    /// Returns true if the sender of a JoinGroup request is compatible with the group. It must use the `consumer`
+    /// protocol type, and offer an assignment protocol that all existing classic-protocol members support.
     fn supports(&self, request: &JoinGroupRequest<'_>) -> bool {
         let classic = self.members.values().filter_map(|member| member.metadata.classic.as_ref());
         let common = classic::common_protocols(classic.map(|member| &member.protocols[..]));
@@ -215,7 +216,8 @@ impl ConsumerGroup {
         ErrorCode::None
     }
 
-    /// Returns true if all target partitions that the member does not have yet are still owned by other members.
+    /// Returns true if the member cannot be given more partitions until other members revoke them. That is, every
+    /// partition still missing from its target assignment is owned by another member.
     fn waits_for_others(&self, member_id: &str, current: &CurrentAssignment) -> bool {
         let is_missing = |topic: &Uuid, partition: &i32| {
             !current.assigned.get(topic).is_some_and(|assigned| assigned.contains(partition))
@@ -229,7 +231,8 @@ impl ConsumerGroup {
             .all(|(topic, partition)| is_held(topic, partition))
     }
 
-    /// Starts the rebalance timer of a member that was told to rejoin, unless it is already running.
+    /// Sets the deadline by which a classic-protocol member that was told to rejoin must send JoinGroup. An existing
+    /// deadline is kept.
     fn expect_join(&mut self, cx: &GroupContext<'_, '_>, member_id: &str) {
         let member = self.members.get_mut(member_id).expect("the validated member exists");
         let deadline = cx.context.now_ms + millis(member.metadata.rebalance_timeout_ms);
@@ -265,8 +268,10 @@ impl ConsumerGroup {
             && self.classic_record_bytes(cx) <= cx.context.max_record_bytes
     }
 
-    /// Estimates the size in bytes of the single record that would store this group as a classic group. If that record
-    /// is too large, members could join but never get an assignment.
+    /// Estimates the size in bytes of this group's log record if it were converted to a classic group.
+    ///
+    /// A classic group is stored in a single record. If that record were too large to write, members could join but
+    /// would never get an assignment.
     fn classic_record_bytes(&self, cx: &GroupContext<'_, '_>) -> usize {
         let name_bytes = |id: &Uuid| cx.context.topics.name(*id).map_or(0, str::len);
         let members = self.members.iter().map(|(id, member)| {
@@ -281,8 +286,8 @@ impl ConsumerGroup {
         members.sum::<usize>() + self.id.len() + classic::GROUP_RECORD_OVERHEAD_BYTES
     }
 
-    /// Downgrades to a classic group. Starts a rebalance unless `keep_assignments` is set and all members are fully
-    /// reconciled.
+    /// Converts this KIP-848 consumer group to a classic group. The new group starts a rebalance, unless
+    /// `keep_assignments` is set and every member has reached its target assignment.
     pub(crate) fn into_classic(mut self, cx: &mut GroupContext<'_, '_>, keep_assignments: bool) -> ClassicGroup {
         let is_stable = keep_assignments
             && self.epoch == self.assignment_epoch
@@ -434,7 +439,8 @@ fn parse_assignment(bytes: &[u8]) -> Option<ConsumerProtocolAssignment<'_>> {
     ConsumerProtocolAssignment::decode(&mut decoder, version.min(newest)).ok()
 }
 
-/// Serializes an assignment as a classic leader would, using the version of the member's subscription.
+/// Serializes an assignment for the SyncGroup response to a classic-protocol member. `metadata` is the member's
+/// serialized subscription, which determines the format version to use.
 fn assignment_bytes(assigned: &Assignment, metadata: &[u8], topics: &Topics) -> Vec<u8> {
     let newest = *ConsumerProtocolAssignment::VERSIONS.end();
     let version = Decoder::new(metadata).i16().unwrap_or(0).clamp(0, newest);

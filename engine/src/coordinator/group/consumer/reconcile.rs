@@ -10,8 +10,11 @@
 use super::{Assignment, CurrentAssignment, MemberState};
 use crate::protocol::Uuid;
 
-/// Returns the member's next assignment on the way to `target`, or `None` if nothing changes. `owned` holds the
-/// partitions that the member reports, if any. `is_free` returns true for a partition without an owner.
+/// Computes a consumer group member's next assignment on the way from `current` to `target`. Returns `None` if nothing
+/// changes.
+///
+/// `owned` holds the partitions that the member reports owning, if its request lists them. `is_free` returns true for a
+/// partition that no member owns.
 pub(crate) fn next(
     current: &CurrentAssignment,
     target_epoch: i32,

@@ -45,12 +45,13 @@ impl_change_codec! {
     specific: ConsumerChange,
 }
 
-/// The state changes that only consumer groups have.
+/// A persisted change of group state that exists for consumer groups but not for share groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ConsumerChange {
-    /// Sets the topics that match a regex, with the time of resolution in milliseconds since the Unix epoch.
+    /// Stores which topics match a subscription regex. Holds the regex, the topic names, and the time of matching in
+    /// milliseconds since the Unix epoch.
     Regex(String, BTreeSet<String>, i64),
-    /// Deletes a regex that no member uses.
+    /// Deletes the stored topic list of a subscription regex that no member uses any more.
     RegexTombstone(String),
 }
 
@@ -214,9 +215,11 @@ impl ConsumerGroup {
         }
     }
 
-    /// Adds records that restate the group's whole state (a snapshot) to `step`: first the group-level records, then
-    /// the members in id order. Resumes after member `after`, if given. Returns the last member written if the size
-    /// limit in `chunk` was reached, or `None` when the group is complete.
+    /// Writes the group's whole state to the log again, so that its older records can be deleted. The records are
+    /// queued in `step`: first the group-level ones, then the members in id order.
+    ///
+    /// A large group takes several calls, because `chunk` limits how much one call writes. Returns the id of the last
+    /// member written, to be passed as `after` in the next call. Returns `None` when the group is complete.
     pub(in crate::coordinator) fn write_snapshot(
         &self,
         after: Option<&str>,

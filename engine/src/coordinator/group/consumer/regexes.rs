@@ -30,23 +30,24 @@ pub(super) struct RegexEntry {
     refresh: RefreshState,
 }
 
-/// The progress of matching a subscription regex against the topic names again, in the background.
+/// The status of the background job that updates the list of topics matching a subscription regex.
 #[derive(Debug, Clone)]
 enum RefreshState {
     Idle,
     InProgress,
-    /// Matching the regex has finished. The next heartbeat applies the new topic list to the group.
+    /// The background search for topics that match the subscription regex has finished. The next heartbeat applies the
+    /// new topic list to the group.
     Done(ResolvedRegex),
 }
 
 impl RegexEntry {
-    /// Creates an entry from the stored topics of a regex. The next heartbeat matches the regex against the topic names
-    /// again.
+    /// Creates the cache entry for a subscription regex from the `topics` known to match it. The entry starts out
+    /// stale, so the next heartbeat triggers a refresh.
     pub(super) fn new(topics: BTreeSet<String>) -> RegexEntry {
         RegexEntry { topics, resolved_at_ms: None, refresh: RefreshState::Idle }
     }
 
-    /// Marks the result as stale because topic metadata has changed.
+    /// Marks the cached list of topics that match the regex as stale. Called when the cluster's topics change.
     pub(super) fn expire(&mut self) {
         self.resolved_at_ms = None;
     }
@@ -55,17 +56,20 @@ impl RegexEntry {
 /// Whether a heartbeat waits while its subscription regex is matched against the topic names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LookupMode {
-    /// The regex has not been resolved before, so the heartbeat waits for the result.
+    /// The heartbeat waits while its subscription regex is matched against the topic names. Used when the group has no
+    /// earlier result for that regex.
     Blocking,
-    /// The heartbeat uses the previous result while the lookup runs in the background.
+    /// The subscription regex is matched against the topic names in the background. The heartbeat does not wait, and
+    /// uses the topics that matched last time.
     Background,
 }
 
-/// An incremental match of a subscription regex against all topic names.
+/// A search for the topics that match a consumer's subscription regex. It tests one topic name at a time, so that other
+/// work can run in between.
 pub(crate) struct RegexLookup {
     pattern: Option<Pattern>,
     visible: VisibleTopics,
-    /// The last topic name tested.
+    /// The last topic name tested against the regex. The search continues with the next name in sort order.
     last: String,
     found: ResolvedRegex,
 }
@@ -75,10 +79,11 @@ pub(crate) struct RegexLookup {
 pub struct ResolvedRegex {
     group: String,
     regex: String,
-    /// The visible topics that match, including internal topics, or the reason why the regex was rejected.
+    /// The topics that match the regex, or the reason why the regex was rejected. Contains only topics that the client
+    /// is authorized to see, which may include internal topics.
     topics: Result<BTreeSet<String>, String>,
-    /// The value of [`Topics::change_count`] when matching started. A different value later means that the result may
-    /// be out of date.
+    /// The value of [`Topics::change_count`] when the search for matching topics started. If that counter has increased
+    /// since, topics have changed and this result may be out of date.
     changes: u64,
 }
 
@@ -89,7 +94,8 @@ impl RegexLookup {
         RegexLookup { pattern: None, visible: visible.clone(), last: String::new(), found }
     }
 
-    /// Compiles the regex on the first call, and tests one topic on each later call. Returns false when finished.
+    /// Continues the search for topics that match the regex. The first call compiles the regex, and each later call
+    /// tests one topic name. Returns false when the search is finished.
     pub(crate) fn advance(&mut self, topics: &Topics) -> bool {
         let Ok(matching) = &mut self.found.topics else { return false };
         let Some(pattern) = &self.pattern else {
@@ -109,27 +115,29 @@ impl RegexLookup {
         true
     }
 
-    /// Fails the lookup because it has taken too long.
+    /// Ends the search for matching topics with an error that says it took too long.
     pub(crate) fn time_out(&mut self) {
         self.found.topics = Err("matching the regex against all topic names takes too long".to_owned());
     }
 
-    /// Returns the result of a finished lookup.
+    /// Returns the outcome of the finished search: the topics that match the regex, or an error.
     pub(crate) fn finish(self) -> ResolvedRegex {
         self.found
     }
 }
 
 impl ResolvedRegex {
-    /// Returns the id of the group that requested the lookup.
+    /// Returns the id of the consumer group whose subscription regex was matched.
     pub(crate) fn group(&self) -> &str {
         &self.group
     }
 }
 
 impl ConsumerGroup {
-    /// Handles a member's regex changing from `before` to `after`, and applies any finished lookup. Returns true if the
-    /// subscribed topics may have changed.
+    /// Updates the group's regex subscriptions for a member whose regex was `before` and is now `after`. `None` means
+    /// no regex. If a search for the topics that match `after` has finished, stores its result.
+    ///
+    /// Returns true if the group's subscribed topics may have changed.
     pub(super) fn update_regex(
         &mut self,
         cx: &mut GroupContext<'_, '_>,
@@ -150,9 +158,10 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Decides whether a heartbeat needs `regex` matched against the topic names, and whether it must wait for the
-    /// result. Returns `None` if the stored result is recent or is already being refreshed. Marks a new background
-    /// refresh as in progress.
+    /// Decides whether a heartbeat must start a search for the topics that match its subscription `regex`. Returns:
+    /// - `Blocking` if the regex is new to the group. The heartbeat must wait for the result.
+    /// - `Background` if the cached result is stale. The refresh is then marked as in progress.
+    /// - `None` if the cached result is recent or is already being refreshed.
     pub(crate) fn begin_regex_lookup(&mut self, regex: &str, now_ms: u64, refresh_ms: u64) -> Option<LookupMode> {
         let Some(entry) = self.regexes.get_mut(regex) else { return Some(LookupMode::Blocking) };
         let is_due = entry.resolved_at_ms.is_none_or(|at| now_ms >= at.saturating_add(refresh_ms));
@@ -182,7 +191,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Applies and persists a lookup result. Returns true if the matching topics changed.
+    /// Updates and persists the group's list of topics that match a subscription regex. Returns true if the list
+    /// changed.
     fn apply_resolved_regex(&mut self, cx: &mut GroupContext<'_, '_>, resolved_regex: &ResolvedRegex) -> bool {
         let ResolvedRegex { regex, topics, changes, .. } = resolved_regex;
         let topics = match topics {
@@ -213,7 +223,7 @@ impl ConsumerGroup {
         changed
     }
 
-    /// Deletes the entry of `regex` if no member uses it any more.
+    /// Deletes the stored list of topics that match `regex`, if no member subscribes with that regex any more.
     pub(super) fn drop_regex(&mut self, cx: &mut GroupContext<'_, '_>, regex: &str) {
         let is_used = self.members.values().any(|member| member.metadata.regex.as_deref() == Some(regex));
         if !is_used && self.regexes.contains_key(regex) {
@@ -222,7 +232,8 @@ impl ConsumerGroup {
     }
 }
 
-/// Checks that the regex lookup for a heartbeat, if there was one, succeeded.
+/// Fails if a heartbeat's subscription regex could not be matched against the topic names. `None` means that no
+/// matching was needed, and is accepted.
 ///
 /// # Errors
 /// INVALID_REGULAR_EXPRESSION, with the reason.

@@ -1,8 +1,10 @@
-//! The `simple` assignor for share groups (KIP-932).
+//! The `simple` partition assignor for share groups (KIP-932).
 //!
-//! It is a pure function of each member's eligible partitions and the current targets. Each member first gets one
-//! partition chosen by the hash of its id. The other partitions stay with their current members up to an even share,
-//! and the rest go to the least loaded members.
+//! It is a pure function of the current target assignments and of the partitions that each member may be given, called
+//! its *eligible* partitions.
+//!
+//! Each member first gets one partition chosen by the hash of its id. Members then keep their current partitions, up to
+//! an even share of the total. The remaining partitions go to the least loaded members.
 //!
 //! Invariants: every eligible partition is assigned, and every member with an eligible partition gets at least one.
 

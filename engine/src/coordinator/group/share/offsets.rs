@@ -1,8 +1,8 @@
-//! Tracks which of a share group's partitions have state in the share coordinator.
+//! Tracks for which partitions the share coordinator stores a share group's delivery state.
 //!
-//! Creating or deleting that state takes three steps: the group records its intent, the driver calls the share
-//! coordinators, and the group records the result. Each partition is marked as initializing, initialized or being
-//! deleted, so that an interrupted operation can be retried.
+//! To create or delete that state, the group first records its intent. The caller then contacts the share coordinators,
+//! and finally the group records the result. Each partition is marked as initializing, initialized or being deleted, so
+//! that an interrupted operation can be retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +16,8 @@ use crate::protocol::messages::alter_share_group_offsets::{
 use crate::protocol::messages::delete_share_group_offsets::DeleteShareGroupOffsetsResponseTopic;
 use crate::protocol::{ErrorCode, Uuid};
 
-/// How long partitions may stay initializing before the initialization is retried, in milliseconds. As in Kafka, this
-/// is twice `offsets.commit.timeout.ms`.
+/// How long a share group waits for the share coordinator to create a partition's delivery state before it asks again,
+/// in milliseconds. As in Kafka, this is twice `offsets.commit.timeout.ms`.
 const INITIALIZE_RETRY_MS: u64 = 10_000;
 /// Kafka's error message for an unknown topic or partition.
 const NOT_HOSTED: &str = "This server does not host this topic-partition.";
@@ -29,44 +29,49 @@ pub(crate) struct TopicPartitions {
     pub name: String,
     /// The partition indexes.
     pub partitions: BTreeSet<i32>,
-    /// Monotonic time at which initialization started. Not persisted: after replay it is `None`, which allows an
-    /// immediate retry.
+    /// Monotonic time at which the share coordinator was asked to create the delivery state of these partitions. Used
+    /// to decide when to ask again.
+    ///
+    /// It is not persisted. After log replay it is `None`, which allows an immediate retry.
     pub since_ms: Option<u64>,
 }
 
-/// A share group's partitions, by the status of their state in the share coordinator.
+/// Tracks for which partitions the share coordinator stores a share group's delivery state. Partitions are grouped by
+/// whether that state is being created, exists or is being deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct StatePartitions {
-    /// Partitions whose initialization was requested but is not confirmed.
+    /// Partitions whose delivery state the share coordinator was asked to create, with no confirmation yet.
     pub initializing: BTreeMap<Uuid, TopicPartitions>,
-    /// Partitions whose state exists in the share coordinator.
+    /// Partitions whose delivery state the share coordinator has created for this share group.
     pub initialized: BTreeMap<Uuid, TopicPartitions>,
-    /// Ids and names of the topics whose state is being deleted.
+    /// Ids and names of the topics for which the share coordinator is deleting this share group's delivery state.
     pub deleting: BTreeMap<Uuid, String>,
 }
 
-/// The share partitions whose state the share coordinator must initialize.
+/// A request for the share coordinator to initialize a share group's delivery state for some partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Initialization {
-    /// The state epoch to give the partitions. The share coordinator uses it to reject outdated requests.
+    /// The epoch to store with the partitions' new delivery state. The share coordinator uses it to reject outdated
+    /// requests.
     pub state_epoch: i32,
-    /// Start offsets by topic id and partition. −1 lets the partition leader choose.
+    /// The offset at which the share group starts consuming, by topic id and partition. −1 leaves the choice to the
+    /// partition leader.
     pub partitions: BTreeMap<Uuid, BTreeMap<i32, i64>>,
 }
 
-/// The share partitions whose state the share coordinator must delete.
+/// A request for the share coordinator to delete a share group's delivery state for some partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StateDeletion {
-    /// The group epoch when the deletion started. If members join afterwards and initialize the partitions again, that
-    /// state has a higher epoch and is not deleted.
+    /// The share group's epoch when the deletion started. The share coordinator does not delete delivery state with a
+    /// higher epoch. This protects state that is created again for members who join in the meantime.
     pub epoch: i32,
-    /// The partitions whose state is deleted.
+    /// The partitions whose delivery state the share coordinator must delete.
     pub partitions: Assignment,
 }
 
 impl StatePartitions {
-    /// Returns the partitions of the topics in `names` whose state exists in the share coordinator. Only these may be
-    /// assigned to members.
+    /// Returns the partitions of the topics in `names` that may be assigned to share group members. A partition may be
+    /// assigned once the share coordinator has created its delivery state.
     pub(crate) fn assignable(&self, names: &BTreeSet<&str>, topics: &Topics) -> Assignment {
         let wanted = self.initialized.iter().filter_map(|(id, known)| {
             let name = topics.name(*id)?;
@@ -75,7 +80,8 @@ impl StatePartitions {
         wanted.collect()
     }
 
-    /// Returns a copy without deleted topics, or `None` if all topics still exist.
+    /// Returns a copy of these partition lists without the topics that no longer exist in `topics`. Returns `None` if
+    /// there is nothing to remove.
     pub(crate) fn without_missing(&self, topics: &Topics) -> Option<StatePartitions> {
         let exists = |id: &Uuid| topics.name(*id).is_some();
         let mut left = self.clone();
@@ -103,10 +109,10 @@ fn remove(from: &mut BTreeMap<Uuid, TopicPartitions>, topic: Uuid, partitions: &
     }
 }
 
-/// Initialization of share partition state.
+/// Methods that start and track the creation of the group's per-partition delivery state in the share coordinator.
 impl ShareGroup {
-    /// Marks subscribed partitions that have no share state as initializing, and returns them. Returns `None` if there
-    /// are none.
+    /// Returns the subscribed partitions whose delivery state the share coordinator still has to create, and marks them
+    /// as initializing. Returns `None` if there are none.
     pub(super) fn initialize_new(&mut self, cx: &mut GroupContext<'_, '_>) -> Option<Initialization> {
         let now_ms = cx.context.now_ms;
         let mut after = self.partitions.clone().unwrap_or_default();
@@ -134,7 +140,8 @@ impl ShareGroup {
         Some(Initialization { state_epoch: self.epoch, partitions })
     }
 
-    /// Records the result of initializing `partitions`. After a failure, a later heartbeat retries.
+    /// Records whether the share coordinator succeeded in creating the delivery state of `partitions`. After a failure,
+    /// a later heartbeat triggers another attempt.
     pub(crate) fn initialized(&mut self, cx: &mut GroupContext<'_, '_>, partitions: &Assignment, succeeded: bool) {
         let Some(mut after) = self.partitions.clone() else { return };
         for (topic, partitions) in partitions {
@@ -156,14 +163,14 @@ impl ShareGroup {
         }
     }
 
-    /// Returns the partitions whose state exists in the share coordinator.
+    /// Returns the partitions for which the share coordinator has created this group's delivery state.
     pub(crate) fn initialized_partitions(&self) -> Assignment {
         let known = self.partitions.iter().flat_map(|known| &known.initialized);
         known.map(|(topic, known)| (*topic, known.partitions.clone())).collect()
     }
 
-    /// Starts AlterShareGroupOffsets. Returns the response to send on success and the initialization for the share
-    /// coordinator.
+    /// Starts handling AlterShareGroupOffsets. Returns the response, and the new start offsets that the share
+    /// coordinator must store before that response is sent.
     ///
     /// # Errors
     /// NON_EMPTY_GROUP if the group has members.
@@ -213,10 +220,11 @@ impl ShareGroup {
     }
 }
 
-/// Deletion of share partition state.
+/// Methods that start and track the deletion of the group's per-partition delivery state from the share coordinator.
 impl ShareGroup {
-    /// Starts DeleteShareGroupOffsets. Returns error responses for topics without offsets, and the state that the share
-    /// coordinator must delete.
+    /// Starts handling DeleteShareGroupOffsets. Returns two values:
+    /// - an error entry for each requested topic that has no offsets to delete;
+    /// - the partitions whose delivery state the share coordinator must now delete.
     ///
     /// # Errors
     /// NON_EMPTY_GROUP if the group has members.
@@ -259,7 +267,8 @@ impl ShareGroup {
         Ok((rejected, StateDeletion { epoch: self.epoch, partitions: to_delete }))
     }
 
-    /// Records that the share coordinator has deleted the state of `topics`.
+    /// Completes DeleteShareGroupOffsets by recording that the share coordinator has deleted the group's delivery state
+    /// for `topics`.
     pub(crate) fn finish_delete_offsets(&mut self, cx: &mut GroupContext<'_, '_>, topics: &BTreeSet<Uuid>) {
         let Some(mut after) = self.partitions.clone() else { return };
         after.deleting.retain(|id, _| !topics.contains(id));
@@ -268,7 +277,8 @@ impl ShareGroup {
         }
     }
 
-    /// Starts deleting the group. Returns the state that the share coordinator must delete first.
+    /// Starts deleting the share group. Returns the partitions whose delivery state the share coordinator must delete
+    /// before the group itself can be removed.
     ///
     /// # Errors
     /// NON_EMPTY_GROUP if the group has members.

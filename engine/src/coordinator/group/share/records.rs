@@ -44,12 +44,12 @@ impl_change_codec! {
     specific: ShareChange,
 }
 
-/// The state changes that only share groups have.
+/// A persisted change of group state that exists for share groups but not for consumer groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ShareChange {
-    /// Sets the list of partitions that have state in the share coordinator.
+    /// Sets the group's list of partitions for which the share coordinator stores delivery state.
     Partitions(StatePartitions),
-    /// Deletes the list of partitions that have state in the share coordinator.
+    /// Deletes the group's list of partitions for which the share coordinator stores delivery state.
     PartitionsTombstone,
 }
 
@@ -153,11 +153,13 @@ fn partitions_of(value: &ShareGroupStatePartitionMetadataValue<'_>) -> StatePart
     }
 }
 
-/// Snapshots.
+/// Methods for snapshots, which write the group's whole state to the log again so that older records can be deleted.
 impl ShareGroup {
-    /// Adds records that restate the group's whole state (a snapshot) to `step`: first the group-level records, then
-    /// the members in id order. Resumes after member `after`, if given. Returns the last member written if the size
-    /// limit in `chunk` was reached, or `None` when the group is complete.
+    /// Writes the group's whole state to the log again, so that its older records can be deleted. The records are
+    /// queued in `step`: first the group-level ones, then the members in id order.
+    ///
+    /// A large group takes several calls, because `chunk` limits how much one call writes. Returns the id of the last
+    /// member written, to be passed as `after` in the next call. Returns `None` when the group is complete.
     pub(in crate::coordinator) fn write_snapshot(
         &self,
         after: Option<&str>,

@@ -30,16 +30,16 @@ pub enum ShareGroupRequest {
     },
     /// ShareGroupDescribe for these group ids. The reply keeps their order.
     Describe(Vec<String>),
-    /// Reports the result of initializing partitions in the share coordinators.
+    /// Tells a share group whether the share coordinators succeeded in creating its delivery state for some partitions.
     Initialized {
         /// The group id.
         group: String,
-        /// The partitions whose initialization was attempted.
+        /// The partitions whose delivery state the share coordinators were asked to create.
         partitions: Assignment,
-        /// Whether the initialization succeeded.
+        /// Whether the share coordinators created the partitions' delivery state.
         succeeded: bool,
     },
-    /// Lists the initialized partitions of the group with this id.
+    /// Lists the partitions for which the share coordinators store a group's delivery state. Holds the group id.
     Partitions(String),
     /// Starts AlterShareGroupOffsets, which sets new start offsets for an empty group.
     AlterOffsets {
@@ -55,35 +55,39 @@ pub enum ShareGroupRequest {
         /// The names of the topics whose offsets are deleted.
         topics: Vec<String>,
     },
-    /// Reports that the share coordinators have deleted the state of these topics.
+    /// Completes DeleteShareGroupOffsets. Tells the group that the share coordinators have deleted its delivery state
+    /// for the given topics.
     FinishDeleteOffsets {
         /// The group id.
         group: String,
-        /// The ids of the topics whose state was deleted.
+        /// The ids of the topics for which the share coordinators have deleted the group's delivery state.
         topics: BTreeSet<Uuid>,
     },
-    /// Starts DeleteGroups by finding the share coordinator state that must be deleted for each of these groups.
-    /// Unknown groups and other group types have none.
+    /// Starts DeleteGroups for these group ids. The reply lists, for each group, the partitions whose delivery state
+    /// the share coordinators must delete first. The list is empty for a group that is unknown or is not a share group.
     BeginDelete(Vec<String>),
 }
 
 /// The reply to a `ShareGroupRequest`.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ShareGroupReply {
-    /// The heartbeat response, and any partitions that the share coordinators must initialize.
+    /// The ShareGroupHeartbeat response, and any partitions whose delivery state the share coordinators must create
+    /// before they can be assigned.
     Heartbeat(ShareGroupHeartbeatResponse<'static>, Option<Initialization>),
     /// One description per requested group.
     Describe(Vec<DescribedGroup<'static>>),
-    /// The result reported by `Initialized` or `FinishDeleteOffsets` was recorded.
+    /// Acknowledges an `Initialized` or `FinishDeleteOffsets` request. These requests return no data.
     Done,
-    /// The group's initialized partitions.
+    /// The partitions for which the share coordinators store the group's delivery state.
     Partitions(Assignment),
-    /// The AlterShareGroupOffsets response to send on success, and the start offsets that the share coordinators must
-    /// store first.
+    /// The AlterShareGroupOffsets response and the group's new start offsets. The caller sends the response after the
+    /// share coordinators have stored those offsets.
     AlterOffsets(Result<(Vec<AlterShareGroupOffsetsResponseTopic<'static>>, Initialization), GroupError>),
-    /// Error responses for topics without offsets, and the state that the share coordinators must delete.
+    /// The result of starting DeleteShareGroupOffsets. The first value has an error entry for each topic with no
+    /// offsets to delete. The second lists the partitions whose delivery state the share coordinators must now delete.
     BeginDeleteOffsets(Result<(Vec<DeleteShareGroupOffsetsResponseTopic<'static>>, StateDeletion), GroupError>),
-    /// For each group, the state that the share coordinators must delete.
+    /// The result of starting DeleteGroups. For each group, lists the partitions whose delivery state the share
+    /// coordinators must delete first.
     BeginDelete(Vec<Result<StateDeletion, ErrorCode>>),
 }
 
@@ -155,7 +159,8 @@ impl GroupCoordinator {
         }
     }
 
-    /// Adds error messages to the result of a share group operation. `None` becomes GROUP_ID_NOT_FOUND.
+    /// Adds a message for the client to the error code of a failed share group operation. A `result` of `None` means
+    /// that there is no share group `id`, and becomes GROUP_ID_NOT_FOUND.
     fn with_error_message<T>(&self, id: &str, result: Option<Result<T, ErrorCode>>) -> Result<T, GroupError> {
         match result {
             Some(result) => result.map_err(|error| GroupError(error, "The group is not empty.".to_owned())),

@@ -11,7 +11,7 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 use crate::io::Io;
 use crate::memory::Reservation;
 
-/// Minimum number of slots in the initial table.
+/// Minimum initial capacity, in entries, of the hash table that maps record keys to offsets for compaction.
 const MIN_SLOTS: usize = 1024;
 /// Slots migrated from the old table on each insert. Rehashing is incremental so that no insert blocks the core, and it
 /// finishes long before the next resize.
@@ -54,7 +54,7 @@ pub(super) struct OffsetMap {
     old_table: Table,
     moved: usize,
     used: usize,
-    /// The memory reserved for both tables.
+    /// The memory reserved for the hash table, and for the previous table while a resize is in progress.
     reservation: Reservation,
     max_bytes: usize,
 }
@@ -116,7 +116,7 @@ impl OffsetMap {
         }
     }
 
-    /// Grows the table if necessary. Returns false if another key does not fit.
+    /// Grows the hash table if one more key requires it. Returns false if the table is full and cannot grow.
     fn ensure_capacity(&mut self) -> bool {
         let (used, slots) = (self.used + 1, self.table.0.len());
         used * 4 <= slots * 3 || self.grow() || used * 8 <= slots * 7

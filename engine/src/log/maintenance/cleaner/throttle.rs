@@ -1,11 +1,13 @@
 //! Throttles compaction to `log.cleaner.io.max.bytes.per.second` and gives producers priority.
 //!
-//! The scheduler's shares divide a core's CPU time but not its disk bandwidth. A pass therefore pauses after each chunk
-//! of I/O during which the journal was written. The pause is proportional to the time the chunk took, and so grows with
-//! the disk queue. The shares also do not cover the kernel threads that complete journal writes on the same CPU, so the
-//! next chunk is processed in small steps with a pause after each.
+//! The task scheduler limits compaction's CPU time, but two kinds of contention remain:
 //!
-//! A pass does not pause while compacted logs grow faster than it cleans them, because they would fill the disk.
+//! - Disk bandwidth. Compaction pauses after each read or write during which producers wrote to the journal. The pause
+//!   is proportional to the time that the I/O took, and so grows with the disk queue.
+//! - The kernel threads that complete journal writes on the same CPU. To let them run, compaction then processes its
+//!   next batches in small portions, with a pause after each.
+//!
+//! Compaction does not pause while compacted logs grow faster than it cleans them, because they would fill the disk.
 
 use std::io;
 use std::time::Duration;
@@ -16,9 +18,13 @@ use crate::io::{Instant, Io, RateLimiter};
 const RATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Ratio of pause time to the preceding work time. While producers are writing, compaction gets one eighth of the time.
 const PAUSE_TO_WORK_RATIO: u32 = 7;
-/// Upper limit on a pause, because the preceding work time may include waiting for a checkpoint or a stalled disk.
+/// The longest that compaction pauses at a time to give producers priority.
+///
+/// A pause is proportional to the duration of the preceding work. It needs a cap because that duration may include
+/// waiting for a checkpoint or a stalled disk.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
-/// Bytes of batches processed between pauses: about 0.2 ms of work with small records.
+/// Bytes of batches that compaction processes before it may pause to give producers priority: about 0.2 ms of work with
+/// small records.
 const STEP_BYTES: usize = 48 << 10;
 /// Bytes of I/O that compaction must do to keep up with one byte appended to a compacted log. At the default dirty
 /// ratio, it reads and writes about four bytes per new byte. The value is twice that, to allow for logs that take
@@ -44,18 +50,23 @@ pub(super) struct Throttle<'a> {
     traffic: &'a dyn Fn() -> ThrottleInputs,
     /// Counts the bytes read and written since the configured rate last changed.
     limiter: RateLimiter,
-    /// The configured rate when `limiter` was started; 0 before the first transfer.
+    /// The compaction I/O rate that `limiter` enforces, kept to detect a configuration change. 0 before the first read
+    /// or write.
     bytes_per_second: f64,
     /// The rate limit and write counters as sampled after compaction's previous read or write.
     seen: ThrottleInputs,
-    /// True if compaction should pause: producers wrote during its previous read or write, and it is keeping up with
-    /// them.
+    /// True if compaction should pause to give producers priority. Both of these must hold:
+    ///
+    /// - Producers wrote during compaction's previous read or write.
+    /// - Compaction is keeping up with the growth of the compacted logs.
     should_pause: bool,
-    /// When the last pause or rate-limit wait ended.
+    /// When compaction last resumed work after a pause or a rate-limit wait. The next pause is proportional to the time
+    /// since then.
     work_began: Instant,
     /// Bytes of batches compacted since the last opportunity to pause, which comes every `STEP_BYTES`.
     step_bytes: usize,
-    /// Bytes that compaction must read or write to catch up before it may pause again.
+    /// Compaction's backlog in bytes of I/O. It grows with appends to compacted logs, and shrinks as compaction reads
+    /// and writes. Compaction pauses for producers only while this is zero.
     owed_bytes: u64,
 }
 
@@ -75,10 +86,11 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    /// Accounts for a chunk of `bytes` read or written, and waits until the pass may continue.
+    /// Records that compaction read or wrote `bytes`. Then waits as long as needed to obey the rate limit and give
+    /// producers priority.
     ///
     /// # Errors
-    /// If the pass has been cancelled.
+    /// If the compaction pass has been cancelled.
     pub(super) async fn admit(&mut self, bytes: usize) -> io::Result<()> {
         self.yield_to_producers(bytes as u64).await;
         self.enforce_rate(bytes as u64).await?;
@@ -86,7 +98,8 @@ impl<'a> Throttle<'a> {
         Ok(())
     }
 
-    /// Counts one compacted batch of `bytes`. After every `STEP_BYTES`, pauses if producers currently have priority.
+    /// Records that compaction processed a batch of `bytes`. After every `STEP_BYTES`, it may pause so that it does not
+    /// delay producers that are writing.
     pub(super) async fn step(&mut self, bytes: usize) {
         self.step_bytes += bytes;
         if self.step_bytes >= STEP_BYTES {

@@ -1,11 +1,13 @@
 //! Rebuilds a missing or corrupt transaction index from the log's batches.
 //!
-//! A transaction can start in an earlier segment than its marker, so scanning one segment may not be enough. The scan
-//! is repeated from progressively earlier segments until the result matches the checksum in the checkpoint. If it never
-//! does, because earlier records are deleted or corrupt, the result of scanning the whole log is used.
+//! A transaction can start in an earlier segment than its marker, so scanning one segment may not be enough. The
+//! checkpoint stores the checksum of the original index. The scan is repeated from progressively earlier segments until
+//! its result matches that checksum. It may never match if earlier records are deleted or corrupt. The result of
+//! scanning the whole log is then used.
 //!
-//! Invariant: unknown outcomes are never silently omitted. Lost batches get an [`AbortedTransaction::UNKNOWN`] entry
-//! that starts at the first transaction open at that point, and `read_committed` fetches fail on such an entry.
+//! Invariant: a transaction whose outcome is unknown is never silently omitted. Lost batches may have held markers, so
+//! the index gets an [`AbortedTransaction::UNKNOWN`] entry for them. It starts at the oldest transaction open at that
+//! point. `read_committed` fetches fail on such an entry.
 
 use std::io;
 use std::ops::Range;
@@ -44,25 +46,27 @@ pub(crate) async fn rebuild(io: &Io, dir: &Path, segments: &[Segment]) -> io::Re
     }
 }
 
-/// Returns true if `entries` match the count and checksum that the checkpoint stores for `segment`.
+/// Returns true if `entries` match the segment's original transaction index, judging by the entry count and checksum
+/// saved in the checkpoint.
 pub(crate) fn matches_checkpoint(segment: &Segment, entries: &[AbortedTransaction]) -> bool {
     entries.len() == segment.aborted as usize && checksum(0, entries) == segment.aborted_crc
 }
 
-/// Durably rewrites a sealed segment's transaction index file. A crash during the write only causes another rebuild.
+/// Writes the rebuilt transaction index of a rolled segment to its file, and flushes it. A crash during the write is
+/// harmless, because the index is then rebuilt again.
 pub(crate) async fn store(io: &Io, dir: &Path, segment: &Segment, entries: &[AbortedTransaction]) -> io::Result<()> {
     IndexWrite::new(io, segment.transaction_index_path(dir), entries, 0, true).run().await?;
     io.sync_dir(dir).await
 }
 
-/// How a scan treats offsets that have no readable batch.
+/// How the rebuild of a transaction index treats offsets whose batches are missing or corrupt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GapPolicy {
-    /// Skip the unreadable offsets. This is safe because the rebuilt index is then used only if it matches the
-    /// original's checksum.
+    /// Skip unreadable batches while rebuilding the transaction index. This is safe because the result is used only if
+    /// it matches the saved checksum of the original index.
     Ignore,
-    /// Add an entry that marks transaction outcomes as unknown, because any open transaction may have ended at the
-    /// unreadable offsets.
+    /// For unreadable batches, add an "outcome unknown" entry to the rebuilt transaction index. Those batches may have
+    /// held the commit or abort marker of any open transaction.
     MarkUnknown,
 }
 
@@ -75,7 +79,8 @@ struct TransactionScan {
     gaps: GapPolicy,
 }
 
-/// Scans `segments` and returns the transaction index entries of the last one.
+/// Rebuilds the transaction index entries of the last of `segments` by scanning all of them. The earlier segments are
+/// needed because a transaction may have started there.
 async fn walk(io: &Io, dir: &Path, segments: &[Segment], gaps: GapPolicy) -> io::Result<Vec<AbortedTransaction>> {
     let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(Vec::new()) };
     let mut walk =
@@ -113,8 +118,10 @@ async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File
 }
 
 impl TransactionScan {
-    /// Collects aborted transactions from a segment, skipping the batches of any index entry in `ranges` whose CRC does
-    /// not match. With `has_gaps`, missing offsets within an entry are due to compaction, not loss.
+    /// Scans a segment file for aborted transactions. `ranges` is its offset index, in which each entry holds the CRC
+    /// of a run of batches. A run that fails its CRC check is skipped.
+    ///
+    /// `has_gaps` is true for a compacted segment. Offsets missing within a run then do not count as lost data.
     async fn scan_segment(&mut self, io: &Io, file: &File, ranges: &[ChecksumRange], has_gaps: bool) -> io::Result<()> {
         for range in ranges {
             let start = range.position - range.position % BLOCK as u64;
@@ -145,8 +152,9 @@ impl TransactionScan {
         covered.into_iter().for_each(|covered| self.offset = self.offset.max(covered.end));
     }
 
-    /// Moves the scan to `offset`. With `MarkUnknown`, records that transaction outcomes are unknown for any skipped
-    /// offsets.
+    /// Handles any unreadable batches between the scan's position and `offset`. They may have held transaction markers.
+    /// Under the `MarkUnknown` policy, this adds an "outcome unknown" entry for them and advances the scan to `offset`.
+    /// Otherwise it does nothing.
     fn skip_to(&mut self, offset: i64) {
         if offset <= self.offset || self.gaps == GapPolicy::Ignore {
             return;

@@ -26,13 +26,14 @@ const CRC_FROM: usize = 8;
 /// The header of a metadata log file, identical in both copies of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileHeader {
-    /// Increases by one with each compaction.
+    /// A counter that increases by one each time the log is rewritten from a snapshot. It tells which of two files is
+    /// newer.
     pub(super) generation: u64,
     /// A random number repeated in every frame of the file, so that leftover frames of an earlier file are not
     /// accepted.
     pub(super) nonce: u64,
-    /// Byte position at which the snapshot's frames end. Everything before it was durable before the file got its final
-    /// name.
+    /// Byte position of the end of the snapshot with which the file begins. Everything before it was flushed before the
+    /// file was renamed into place.
     pub(super) snapshot_end: u64,
     /// The index of the last record that the snapshot covers; −1 for none.
     pub(super) snapshot_index: i64,
@@ -72,7 +73,8 @@ impl FileHeader {
         })
     }
 
-    /// Returns the nonce, sequence number and preceding CRC that the file's first frame must carry.
+    /// Returns the header fields that mark a stored batch as the first of this file: the file's nonce, with 0 as the
+    /// sequence number and previous CRC.
     pub(super) fn first_frame(&self) -> ChainLink {
         ChainLink { nonce: self.nonce, sequence: 0, previous_crc: 0 }
     }
@@ -82,7 +84,8 @@ impl FileHeader {
 /// misplaced data is detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ChainLink {
-    /// The nonce from the file header.
+    /// The random number that identifies the log file, copied from its header. Data left from another file has a
+    /// different one.
     pub(super) nonce: u64,
     /// The frame's index within the file, starting at 0.
     pub(super) sequence: u64,
@@ -91,7 +94,8 @@ pub(super) struct ChainLink {
 }
 
 impl ChainLink {
-    /// Returns the nonce, sequence number and preceding CRC that the next frame must carry, given this frame's `crc`.
+    /// Returns the header fields that tie the next stored batch to this one, whose checksum is `crc`. The file's nonce
+    /// stays the same, and the sequence number increases by one.
     pub(super) fn after(&self, crc: u32) -> ChainLink {
         ChainLink { nonce: self.nonce, sequence: self.sequence + 1, previous_crc: crc }
     }
@@ -110,7 +114,7 @@ pub(crate) struct Batch {
     pub payload: Bytes,
 }
 
-/// A decoded frame with a valid checksum.
+/// One batch read from a metadata log file, with its header fields. Its checksum has been verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) link: ChainLink,

@@ -1,8 +1,10 @@
-//! Reconstructs the metadata log from its mirrors. This module does no I/O.
+//! Reconstructs the metadata log from its two redundant files. This module does no I/O.
 //!
-//! Each frame is taken from any mirror in which it is intact, and the log ends at the first frame that is intact in
-//! none. If no later frame exists, that frame was an unacknowledged append, because an acknowledged one is complete in
-//! both mirrors. If a later frame does exist, acknowledged records are lost and recovery fails.
+//! Each batch is taken from any file in which it is intact. The log ends at the first batch that is intact in neither:
+//!
+//! - If no later batch exists, this one was never acknowledged, because an acknowledged batch is complete in both
+//!   files.
+//! - If a later batch exists, acknowledged records are lost and recovery fails.
 
 use super::MetadataLogError;
 use super::frame::{self, Batch, ChainLink, FRAMES_START, FileHeader};
@@ -36,7 +38,8 @@ pub(super) struct MergedLog {
     pub(super) content: Vec<u8>,
     /// The snapshot's batches, followed by the batches appended since.
     pub(super) batches: Vec<Batch>,
-    /// The nonce, sequence number and preceding CRC that the next appended frame must carry.
+    /// The header fields that the next batch must have in order to continue this log: the file's nonce, the next
+    /// sequence number and the previous batch's CRC.
     pub(super) next: ChainLink,
     /// The index of the next record.
     pub(super) next_index: i64,
@@ -65,7 +68,8 @@ pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result
 }
 
 impl MergedLog {
-    /// Appends the next expected frame from `copy`. Returns false if `copy` does not have it intact.
+    /// Extends the reconstructed log by its next batch, read from `copy`, one of the log's redundant files. Returns
+    /// false if the batch is missing or corrupt there.
     fn take_frame(&mut self, header: &FileHeader, copy: &MirrorContents) -> bool {
         let position = self.content.len();
         let Some(found) = copy.bytes.get(position..).and_then(frame::decode) else { return false };
@@ -85,8 +89,8 @@ impl MergedLog {
         true
     }
 
-    /// Returns true if `copy` has a valid frame of this log at or beyond the point where recovery stopped. Recovery
-    /// then stopped at corruption, not at the true end of the log.
+    /// Returns true if the file `copy` has a valid batch of this log at or beyond the point where recovery stopped. If
+    /// so, recovery stopped at corruption and not at the true end of the log.
     fn has_later_frame(&self, copy: &MirrorContents) -> bool {
         (self.content.len()..copy.bytes.len()).step_by(BLOCK).any(|position| {
             let found = frame::decode(&copy.bytes[position..]);

@@ -8,8 +8,8 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 # CI builds a clean checkout once, so incremental state would never be reused.
 export CARGO_INCREMENTAL=0
-# Fewer codegen units duplicate less code, which saves CPU time on a small machine.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=4
+# One codegen unit avoids compiling code twice, and the simulations repay the higher optimization level.
+export CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_OPT_LEVEL=2
 
 step_packages() {
   install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \

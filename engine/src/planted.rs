@@ -607,3 +607,11 @@ pub fn plant(bug: Option<Bug>) {
 pub fn is(bug: Bug) -> bool {
     PLANTED.get() == Some(bug)
 }
+
+/// Returns the number of failing runs after which a test stops trying further seeds.
+///
+/// One failure proves that the enabled bug is detected. There is no limit if no bug is enabled on this thread, or if
+/// the environment variable `COUNT_ALL` is set in order to measure the detection rate.
+pub fn max_detections() -> usize {
+    if PLANTED.get().is_some() && std::env::var_os("COUNT_ALL").is_none() { 1 } else { usize::MAX }
+}

@@ -53,9 +53,10 @@ fn assert_found(bugs: &[engine::planted::Bug], seeds: Range<u64>, run_seed: fn(u
     let mut missed: Vec<&engine::planted::Bug> = Vec::new();
     for bug in bugs.iter().filter(|bug| std::env::var("BUG").ok().is_none_or(|only| only == format!("{bug:?}"))) {
         engine::planted::plant(Some(*bug));
-        let found: Vec<u64> = failing_seeds(seeds.clone(), run_seed).collect();
         let seen: Vec<_> =
             scenarios.iter().filter(|(_, run)| catch_unwind(run).is_err()).map(|(name, _)| name).collect();
+        let wanted = engine::planted::max_detections().saturating_sub(seen.len());
+        let found: Vec<u64> = failing_seeds(seeds.clone(), run_seed).take(wanted).collect();
         engine::planted::plant(None);
         println!("{bug:?}: {} of {} seeds, first {:?}; {seen:?}", found.len(), seeds.end - seeds.start, found.first());
         missed.extend((found.is_empty() && seen.is_empty()).then_some(bug));

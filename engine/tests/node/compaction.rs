@@ -428,7 +428,8 @@ fn planted_bugs_are_found() {
         Bug::AbortOutlivesMarker,
     ] {
         plant(Some(bug));
-        let found = (0..20).filter(|seed| std::panic::catch_unwind(|| run_seed(*seed)).is_err()).count()
+        let failing = (0..20).filter(|seed| std::panic::catch_unwind(|| run_seed(*seed)).is_err());
+        let found = failing.take(engine::planted::max_detections()).count()
             + usize::from(std::panic::catch_unwind(commit_after_compacted_abort_takes_effect).is_err());
         plant(None);
         println!("{bug:?}: {found} of 20");

@@ -636,7 +636,7 @@ async fn create_topic(core: &Core, rules: CleanupRules) {
 fn found(bug: engine::planted::Bug, seeds: u64) -> Vec<u64> {
     engine::planted::plant(Some(bug));
     let sees = |seed: &u64| std::panic::catch_unwind(|| run_seed(*seed, 8)).is_err();
-    let found = (0..seeds).filter(sees).collect();
+    let found = (0..seeds).filter(sees).take(engine::planted::max_detections()).collect();
     engine::planted::plant(None);
     found
 }

@@ -513,6 +513,10 @@ fn run_jobs<J: Sync + std::fmt::Debug>(
                     if let Err(description) = result.unwrap_or_else(|_| Err(format!("{job:?}: panicked"))) {
                         failures.lock().expect("the lock is not poisoned").push(description);
                     }
+                    #[cfg(feature = "planted")]
+                    if failures.lock().expect("the lock is not poisoned").len() >= engine::planted::max_detections() {
+                        break;
+                    }
                 }
             });
         }

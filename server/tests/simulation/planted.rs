@@ -1,5 +1,5 @@
-//! Checks that the simulation detects deliberately planted bugs. Each bug runs with many seeds; the output shows the
-//! first seed that detects it and how many do.
+//! Checks that the simulation detects deliberately planted bugs. Each bug runs until a seed detects it. With
+//! `COUNT_ALL=1` every seed runs, and the output shows how many detect the bug.
 //!
 //! Run `cargo test -p corelog --features planted --test simulation planted --
 //! --nocapture`. `SEEDS` sets the seeds per bug (default 200) and `BUG` selects one bug.
@@ -7,7 +7,7 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use engine::planted::{Bug, plant};
+use engine::planted::{Bug, max_detections, plant};
 
 use crate::replicated::{commit_empty_txn_at_isolated_coordinator, compacted, resume_deposed_coordinator};
 use crate::report::{WorkloadSpec, check_seed, panic_message};
@@ -71,6 +71,9 @@ fn detecting_seeds(kind: WorkloadSpec, bug: Option<Bug>, seeds: u64, threads: us
                 while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < seeds) {
                     if let Err(failures) = check_seed(kind, seed) {
                         found.lock().expect("the lock is not poisoned").push((seed, failures[0].clone()));
+                    }
+                    if found.lock().expect("the lock is not poisoned").len() >= max_detections() {
+                        break;
                     }
                 }
             });

@@ -503,7 +503,7 @@ pub(crate) fn detecting_seeds(bug: engine::planted::Bug, seeds: u64) -> (Vec<u64
         Ok(failures) => failures.into_iter().next().map(|description| (seed, description)),
         Err(_) => Some((seed, "panicked".to_owned())),
     });
-    let (detecting_seeds, mut description): (Vec<_>, Vec<_>) = failures.unzip();
+    let (detecting_seeds, mut description): (Vec<_>, Vec<_>) = failures.take(engine::planted::max_detections()).unzip();
     engine::planted::plant(None);
     (detecting_seeds, if description.is_empty() { String::new() } else { description.swap_remove(0) })
 }

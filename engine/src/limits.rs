@@ -7,22 +7,23 @@ use std::time::Duration;
 pub const MIN_MEMORY_PER_CORE: u64 = 32 << 20;
 
 /// The measured memory use of one idle partition, in bytes, including its entries in the in-memory cluster metadata. A
-/// core with 1 GiB of memory is allowed 67,000 partitions.
+/// broker's partition limit is the memory available for partitions divided by this value.
 pub(crate) const PARTITION_BYTES: usize = 2_750;
 
-/// Limits the memory for configs, ACLs, quotas and credentials to 1/16 of the broker's memory. A broker with 1 GiB can
-/// hold 130,000 such entries.
+/// The broker's memory divided by this number is the memory limit for settings: configs, ACLs, client quotas and
+/// credentials.
 ///
-/// This memory comes from the broker-wide part of `--memory`, not from the per-core budgets.
+/// This memory is accounted for the broker as a whole, not per core.
 pub(crate) const SETTINGS_MEMORY_DIVISOR: u64 = 16;
 
 /// The part of a broker's partition limit reserved for internal topics, which groups and transactions require.
 pub(crate) const INTERNAL_PARTITIONS: usize = 200;
 
-/// Maximum number of concurrent writes to one core's write-ahead journal.
+/// Maximum number of group commits in flight per core. A group commit is one durable write to the core's write-ahead
+/// journal.
 ///
-/// In measurements, 8 concurrent durable writes of 4 KiB reached 37,000 commits/s, using a fifth of the CPU of serial
-/// writes. More only add latency.
+/// In measurements with 4 KiB writes, 8 in flight reached 37,000 commits/s and used a fifth of the CPU of serial
+/// writes. A higher limit only adds latency.
 pub(crate) const GROUPS_IN_FLIGHT: usize = 8;
 
 /// Maximum bytes of batches combined into one write to the write-ahead journal. Larger writes hold memory longer and
@@ -40,48 +41,63 @@ pub(crate) const JOURNAL_FILE_STEP: u64 = 64 << 10;
 /// the default maximum size (see `max_ordinary_batch_bytes`).
 pub const MIN_JOURNAL_BYTES: u64 = JOURNAL_FILES as u64 * (4 << 20);
 
-/// Returns the size of the largest batch stored in regular journal files of `file_bytes`; a larger batch gets a
-/// dedicated file. The limit is half a file, because a batch that does not fit in the current file leaves the rest of
-/// that file unused.
+/// Returns the size of the largest record batch that may be stored in an ordinary journal file, whose size is
+/// `file_bytes`. A larger batch gets a journal file of its own.
+///
+/// The limit is half a file, to bound wasted space: when a batch does not fit in the current file, the rest of that
+/// file stays unused.
 pub(crate) const fn max_ordinary_batch_bytes(file_bytes: u64) -> usize {
     (file_bytes / 2) as usize
 }
 
-/// Bytes preallocated in each of the metadata log's two files, so that the broker can record its registration at
-/// startup. On a nearly full disk, the journal files created earlier in startup would otherwise take that space.
+/// Bytes of disk space preallocated for appends to the metadata log at startup, in each of the log's two redundant
+/// files.
+///
+/// This lets the broker record its registration even on a nearly full disk. Without it, new write-ahead journal files
+/// could take the last free space first.
 pub(crate) const METADATA_START_BYTES: u64 = 64 << 10;
 
-/// Disk space set aside so that the broker can start on a full disk. It covers the metadata log appends at startup, and
-/// both copies of a checkpoint of roughly ten thousand partitions.
+/// Bytes of disk space set aside so that the broker can start on a full disk. Startup needs space to write:
+///
+/// - a checkpoint of all partitions' state, in two copies (4 MiB is enough for roughly ten thousand partitions);
+/// - a few records in the metadata log.
 pub const CHECKPOINT_RESERVE_BYTES: u64 = (4 << 20) + 4 * METADATA_START_BYTES;
 
-/// Bytes of a journal file that recovery reads at a time. This is four times a full journal write, so that few writes
-/// straddle two reads and must be read again.
+/// Bytes of a journal file that recovery reads at a time.
+///
+/// The journal is written in units of up to about 1 MiB, and a unit that is cut off by the end of a read must be read
+/// again. Larger reads make that rare.
 pub(crate) const JOURNAL_READ_BYTES: usize = 4 << 20;
 
-/// Idle time after which the journal makes an empty write, to record that the previous write completed. Recovery can
-/// then tell later corruption of that write from an interruption by a crash.
+/// How long the journal may be idle before it seals its last write. Sealing appends an empty write, which proves that
+/// the write before it completed.
+///
+/// If a sealed write is later found damaged, recovery knows that the cause is corruption and not a crash during the
+/// write.
 pub(crate) const SEAL_AFTER: Duration = Duration::from_millis(50);
 
-/// A partition's batches are written to its segment file once this many bytes of them are stored only in the
-/// write-ahead journal.
+/// Bytes of batches that a partition accumulates in the write-ahead journal before they are drained, that is, written
+/// to the partition's segment file.
 pub(crate) const DRAIN_BYTES: usize = 512 << 10;
 
-/// Maximum number of times that a low-traffic partition's batches are copied from one journal file to the next.
+/// Maximum number of times that a low-traffic partition's batches are copied forward to a newer file of the write-ahead
+/// journal. After that, they are written to the partition's segment.
 ///
-/// Copying a few batches frees the old journal file without a segment write. At this limit they are written to a
-/// segment instead, so that they are not copied forever.
+/// An old journal file can be reused only once its batches are stored elsewhere. For a few batches, copying is cheaper
+/// than a segment write. The limit keeps them from being copied forever.
 pub(crate) const MAX_FORWARD_COPIES: u32 = 2;
 
-/// Maximum number of low-traffic partitions that one checkpoint forces to write their batches to segments. Each needs
-/// files opened and flushed.
+/// Maximum number of nearly idle partitions that are drained per checkpoint. Draining writes a partition's batches from
+/// the write-ahead journal to its segment, which requires opening and flushing files.
 ///
-/// Normally their few batches are just copied to a newer journal file, to free the old one. The segment write is forced
-/// after `MAX_FORWARD_COPIES` such copies.
+/// To avoid that cost, such a partition's few batches are normally copied to a newer journal file instead. They are
+/// drained only after `MAX_FORWARD_COPIES` such copies.
 pub(crate) const MAX_IDLE_DRAINS_PER_CHECKPOINT: usize = 256;
 
-/// Connection limit per core. Each connection has a read in flight. The core's io_uring is sized for somewhat more,
-/// because connections are assigned round-robin and may close unevenly.
+/// Maximum number of connections per core.
+///
+/// This also determines the size of the core's io_uring, because each connection has a read in flight. The ring has
+/// spare capacity, since connections can end up unevenly spread over the cores.
 pub const CONNECTIONS_PER_CORE: usize = 20_000;
 
 /// Measured memory of an idle plaintext connection in bytes, including the pending read for its next request.
@@ -90,14 +106,17 @@ pub const CONNECTION_BYTES: usize = 11 << 10;
 /// Memory of an idle TLS connection in bytes, including keys, peer certificates and a ciphertext read buffer.
 pub const TLS_CONNECTION_BYTES: usize = 32 << 10;
 
-/// How many buffers in the cache of recent batches are examined for eviction after each journal write: enough to keep
-/// up with appends, yet cheap when most buffers cannot be evicted.
+/// How many cached buffers are examined for eviction after each journal write. The cache holds the tail of each log:
+/// its most recent batches.
+///
+/// The value is high enough to keep up with appends, and low enough to be cheap when little can be evicted.
 pub(crate) const TAIL_EVICTION_BATCH: usize = 64;
 
-/// Sets how much of a core's unused memory the cache of recent batches may borrow: 2 means half.
+/// Limits how much of a core's unused memory may be borrowed to cache log tails, the most recent batches of each log.
+/// The unused memory is divided by this number, so 2 means half.
 ///
-/// The rest stays free, so that other components can allocate before the cache has shrunk. Shrinking takes at most one
-/// journal write.
+/// The rest stays free for other components, because the cache may not return borrowed memory until the next journal
+/// write.
 pub(crate) const TAIL_IDLE_MEMORY_DIVISOR: usize = 2;
 
 /// Limits a core's pool of reusable buffers: idle buffers may take at most `1 / POOL_SHARE` of the core's memory.
@@ -106,56 +125,68 @@ pub(crate) const POOL_SHARE: u64 = 16;
 /// How often a core frees the pooled buffers that it has not used.
 pub(crate) const POOL_TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum number of segment rolls that `segment.ms` and `segment.index.bytes` may cause in one round of writing a
-/// partition's batches to segments. Both settings are ignored for the rest of that round.
+/// Maximum number of early segment rolls each time a partition's pending batches are written to segments. An early roll
+/// is one caused by `segment.ms` or `segment.index.bytes`. At the limit, both settings are ignored for the remaining
+/// batches.
 ///
-/// They can demand a roll per batch. Creating and flushing that many files could stall all producers on the core.
+/// Very low settings would otherwise roll a segment for every batch. Creating and flushing that many files could stall
+/// all producers on the core.
 pub(crate) const MAX_EARLY_ROLLS: usize = 16;
 
 /// Maximum bytes in one segment write, unless a single batch is larger.
 pub(crate) const SEGMENT_WRITE_BYTES: usize = 1 << 20;
 
-/// When batches are written directly to a segment, the journal stores only their location (an extent). Consecutive
-/// batches share one such entry up to this many bytes, which recovery reads and replays together.
+/// Maximum bytes of consecutive batches that are combined into one extent.
+///
+/// An extent is a byte range of a segment file whose batches bypassed the write-ahead journal. The journal stores only
+/// the extent's location. Recovery reads each extent back as a unit.
 pub(crate) const EXTENT_BYTES: usize = 64 << 10;
 
-/// Bytes of journal space needed for one segment write that bypasses the journal.
+/// Bytes of write-ahead journal space needed to record the extents of one direct write to a segment.
 ///
-/// Large batches are written directly to their segment, and journal entries of 85 bytes record only their locations.
-/// Any two adjacent entries describe more than [`EXTENT_BYTES`] of batches, so a 1 MiB write needs at most 33 entries.
+/// Large batches are written directly to their segment. The journal stores only their locations, called extents, at 85
+/// bytes each. Extents average at least 32 KiB of batches, half of [`EXTENT_BYTES`]. A 1 MiB write thus has at most 33
+/// extents, which take under 3 KiB.
 pub(crate) const EXTENTS_JOURNAL_BYTES: usize = 4 << 10;
 
-/// Size limit in bytes of a partition's queue of large batches waiting to be written directly to the segment. Appends
-/// wait while the queue is full.
+/// Maximum bytes of batches that one partition may queue for direct writes. A direct write puts large batches straight
+/// into the segment file, bypassing the write-ahead journal. Appends wait while the queue is full.
 pub(crate) const DIRECT_QUEUE_BYTES: usize = 4 << 20;
 
-/// Maximum number of partitions for which one core concurrently writes journaled batches to segment files.
+/// Maximum number of partitions that one core drains at once. Draining writes a partition's batches from the
+/// write-ahead journal to its segment files.
 pub(crate) const MAX_CONCURRENT_DRAINS: usize = 8;
 
 /// Maximum number of segments that one core flushes concurrently. The file system combines concurrent flushes, so
 /// flushing a thousand partitions takes only tens of file system commits.
 pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 32;
 
-/// Maximum bytes of consecutive batches covered by one checksum in a segment's offset index. A larger batch gets a
-/// checksum of its own.
+/// Maximum bytes of a segment that one checksum covers. Each entry of the segment's offset index stores a checksum for
+/// a range of consecutive batches. A batch larger than this limit forms a range by itself.
 pub(crate) const CHECKSUM_RANGE_BYTES: usize = 64 << 10;
 
 /// Maximum bytes read from one partition's segment at a time, unless a single batch is larger.
 pub(crate) const DISK_READ_BYTES: usize = 1 << 20;
 
-/// Slices up to this size are copied into a response, so that they do not keep a 1 MiB buffer alive until it is sent.
-/// The copy is also cheaper than another element in a vectored write.
+/// Maximum size in bytes of a slice of record data that is copied into a response. Larger slices are passed by
+/// reference.
+///
+/// A reference keeps the whole underlying 1 MiB buffer allocated until the response is sent. For a small slice, copying
+/// is also cheaper than an extra element in the vectored socket write.
 pub(crate) const COPIED_SLICE_BYTES: usize = 4 << 10;
 
-/// Bytes of a log that the background corruption check verifies at a time, keeping the files open meanwhile.
+/// Bytes of a log that are scrubbed at a time. Scrubbing reads stored records in the background to detect corruption.
+/// The files stay open while this many bytes are checked.
 pub(crate) const SCRUB_BYTES: u64 = 16 << 20;
 
-/// Minimum rate of the background corruption check, in bytes per second per core, so that a broker with little data
-/// finishes quickly.
+/// Minimum scrub rate, in bytes per second per core. Scrubbing reads stored records in the background to detect
+/// corruption. The minimum lets a broker with little data finish quickly.
 pub(crate) const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
 
-/// Compaction can always process batches up to this decompressed size in bytes. More memory raises the limit; batches
-/// above it are left uncompacted.
+/// The decompressed batch size, in bytes, that the log cleaner can compact however little memory the broker has.
+///
+/// The cleaner leaves batches above a size limit uncompacted. That limit grows with memory, and this is its lowest
+/// value.
 pub(crate) const MIN_CLEANED_BATCH_BYTES: usize = 8 << 20;
 
 /// Upper limit on the decompressed batch size that compaction processes, in bytes, regardless of memory.
@@ -165,8 +196,10 @@ pub(crate) const MAX_CLEANED_BATCH_BYTES: usize = 64 << 20;
 /// in size instead. Preallocation does not delay produce acknowledgements.
 pub(crate) const SEGMENT_STEP: u64 = 1 << 20;
 
-/// Returns the free space below which a disk of `bytes` counts as full for producers. The margin lets the broker still
-/// write already journaled batches to segments, and write its own records.
+/// Returns the free space in bytes below which a disk counts as full for producers. `bytes` is the disk's total size.
+///
+/// The remaining space is kept for the broker's own records, and for moving accepted batches from the write-ahead
+/// journal to segments.
 pub(crate) fn disk_full_threshold(bytes: u64) -> u64 {
     (256 << 20).min(bytes / 50)
 }
@@ -177,18 +210,20 @@ pub(crate) const MIN_SEGMENT_ALLOCATION: u64 = 16 << 10;
 /// Maximum number of rolled (no longer active) segments whose offset indexes one core caches.
 pub(crate) const CACHED_INDEXES: usize = 256;
 
-/// File descriptors reserved for uses other than logs and connections: io_uring instances, eventfds, standard streams
-/// and directory listings. Counted once for the process and once per core.
+/// File descriptors reserved for the runtime: io_uring instances, eventfds, standard streams and directory listings.
+/// The process reserves this many for itself, and the same number again for each core.
 pub const RUNTIME_DESCRIPTORS: usize = 16;
 
-/// Returns the share of the process's `descriptors` reserved for logs: half. An excess connection only waits for
-/// another to close, whereas a log that cannot open a file must reject writes.
+/// Returns how many file descriptors are reserved for log files: half of `descriptors`, the process's limit.
+///
+/// The reservation keeps connections from using them all. Without a free descriptor, a new connection merely waits, but
+/// a log must reject writes.
 pub const fn log_descriptors(descriptors: usize) -> usize {
     descriptors / 2
 }
 
-/// Returns how many connections the inter-node port keeps from peers not yet identified as cluster members.
-/// `descriptors` is the process's file descriptor limit.
+/// Returns the maximum number of open connections on the inter-node port whose peers have not yet been identified as
+/// nodes of this cluster. `descriptors` is the process's file descriptor limit.
 pub fn max_unauthenticated_peers(descriptors: usize) -> usize {
     (descriptors / 64).clamp(4, 64)
 }
@@ -197,25 +232,25 @@ pub fn max_unauthenticated_peers(descriptors: usize) -> usize {
 /// deducted before the descriptors for partition logs are divided among the cores.
 pub const METADATA_DESCRIPTORS: usize = 16;
 
-/// File descriptors that each core reserves for these files:
+/// File descriptors that each core reserves for its write-ahead journal and a few other files:
 ///
-/// - its journal files, plus one being created;
+/// - the journal files, plus one being created;
 /// - the old and new checkpoint files;
-/// - the file that reserves disk space for the next startup;
+/// - the placeholder file that holds disk space for the next startup;
 /// - the segments that compaction reads and writes.
 pub const JOURNAL_DESCRIPTORS: usize = JOURNAL_FILES + 13;
 
 /// Limits on a core's segment I/O, derived from its share of file descriptors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentDescriptors {
-    /// Maximum open active segments, at two descriptors each.
+    /// Maximum number of active segments that a core keeps open for appending. Each uses two file descriptors.
     pub active: usize,
     /// Maximum rolled (no longer active) segments kept open for reading, at one descriptor each.
     pub cached: usize,
-    /// Maximum concurrent disk reads, at two descriptors each.
+    /// Maximum number of concurrent segment reads on a core. Each uses two file descriptors.
     pub reads: usize,
-    /// Maximum number of partitions that copy batches from the journal to segments at once. Each needs one extra file
-    /// descriptor, for an index file or a directory.
+    /// Maximum number of concurrent drains. A drain writes one partition's batches from the write-ahead journal to its
+    /// segments. Each needs one extra file descriptor, for an index file or a directory.
     pub drains: usize,
     /// Maximum number of concurrent segment flushes. Each needs one extra file descriptor, to sync the partition
     /// directory.
@@ -240,16 +275,16 @@ pub(crate) fn segment_descriptors(descriptors: Option<usize>, shards: usize) -> 
 /// Maximum size in bytes of a record batch that a coordinator appends to its internal topic, unless a single record is
 /// larger.
 ///
-/// Before each operation, a coordinator waits until the write-ahead journal can accept this many bytes. Most operations
-/// write only one record of a few hundred bytes.
+/// Kept small, because a coordinator waits for this much free space in the write-ahead journal before each operation.
+/// Most operations write only a few hundred bytes.
 pub(crate) const COORDINATOR_BATCH_BYTES: usize = 64 << 10;
 
-/// Bytes of records appended to a coordinator's log before it writes a new snapshot of its state. This limits load
-/// time: fifty coordinators on one core read about 100 MB, which takes half a second.
+/// Bytes of records that a coordinator appends to its log before it writes a new snapshot of its state. Snapshots allow
+/// older records to be deleted, so this limits the time needed to load the coordinator from its log.
 pub(crate) const COORDINATOR_SNAPSHOT_BYTES: u64 = 1 << 20;
 
-/// A coordinator writes a snapshot of its state incrementally, this many bytes of records at a time. Less than
-/// [`COORDINATOR_BATCH_BYTES`], so that each increment is normally one batch.
+/// Bytes of records that a coordinator writes per step while it incrementally writes a snapshot of its state. The value
+/// is below the batch size limit, [`COORDINATOR_BATCH_BYTES`], so that a step normally fits in one record batch.
 pub(crate) const SNAPSHOT_STEP_BYTES: usize = 48 << 10;
 
 /// How many offsets, members or transactional ids a coordinator visits at a time while writing a snapshot of its state:
@@ -259,44 +294,57 @@ pub(crate) const SNAPSHOT_STEP_ITEMS: usize = 4_096;
 /// Bytes of a coordinator's log held in memory at a time while its state is loaded.
 pub(crate) const COORDINATOR_LOAD_BYTES: usize = 1 << 20;
 
-/// Regular expressions that a core matches against topic names concurrently, so that an expensive one delays few
-/// others. Each may take 16 MiB when compiled.
+/// Maximum number of regular expressions that a core matches against topic names at once.
+///
+/// Allowing several keeps one expensive expression from delaying all others. The limit is low because each may take 16
+/// MiB when compiled.
 pub(crate) const MAX_CONCURRENT_REGEX_LOOKUPS: usize = 3;
 
-/// Maximum total size in bytes of the committed offsets returned for the partitions that one request lists explicitly.
-/// No real client needs this much, but a request that repeats one partition could otherwise exhaust memory.
+/// Maximum total bytes of committed offsets returned for one request that names the partitions it wants.
+///
+/// No real client needs this much. Without the limit, a request that names the same partition many times could exhaust
+/// memory.
 pub const NAMED_OFFSETS_BYTES: usize = 64 << 20;
 
-/// Memory charged per transactional id in bytes, in addition to twice its record's size. Ids of clients that generate a
-/// new one at every start expire after `transactional.id.expiration.ms`.
+/// Fixed memory overhead of one transactional id in the transaction coordinator, in bytes. The id's total memory use is
+/// estimated as this plus twice the size of its log record.
+///
+/// Unused ids are freed after `transactional.id.expiration.ms`.
 pub(crate) const TRANSACTIONAL_ID_BYTES: usize = 400;
 
-/// Memory charged per group member in bytes, in addition to twice the size of its ids, protocols and assignment.
+/// Fixed memory overhead of one consumer group member in the coordinator, in bytes. The member's total memory use is
+/// estimated as this plus twice the size of its ids, protocols and assignment.
 pub(crate) const MEMBER_OVERHEAD_BYTES: usize = 800;
 
-/// Memory charged for each topic in which a group has committed offsets, in bytes, in addition to twice the size of the
-/// offset records.
+/// Fixed memory overhead, in bytes, of each topic for which a consumer group has committed offsets. The offsets
+/// themselves are counted separately, at twice the size of their log records.
 pub(crate) const GROUP_TOPIC_BYTES: usize = 1_000;
 
 /// Batches remembered per producer to detect duplicates. Matches Kafka, whose idempotent producers keep at most five
 /// requests in flight.
 pub(crate) const BATCHES_PER_PRODUCER: usize = 5;
 
-/// Memory charged per producer and partition, in bytes: the state with five batches, plus entries in the partition's
-/// map and the core's LRU list, which may be only half full.
+/// Estimated bytes of memory for one producer's state in one partition. It covers:
+///
+/// - the state itself, including the metadata of the last five batches;
+/// - the producer's entries in the partition's map and the core's LRU list, allowing for both collections being half
+///   empty.
 pub(crate) const PRODUCER_BYTES: usize = 400;
 
-/// Bytes of memory charged for a second copy of a producer's state in one partition.
+/// Estimated bytes of memory for an extra, older copy of a producer's state in one partition.
 ///
-/// Checkpoints store the state as of the last batch written to a segment. That copy is kept while the producer has
-/// newer batches that are only in the journal.
+/// Batches go to the write-ahead journal first and reach the segment files later. A checkpoint must save the producer
+/// state that matches the segment files. That older state is therefore kept until the segments catch up.
 pub(crate) const PRODUCER_COPY_BYTES: usize = 256;
 
 /// How many idle producers are expired at a time: about a millisecond of work.
 pub(crate) const PRODUCER_EXPIRY_BATCH: usize = 4_096;
 
-/// Bytes of memory charged for a partition's entry about a producer whose batch it has not accepted yet. The entry
-/// records either a request to open a transaction or a rejected batch.
+/// Estimated bytes of memory for one entry that a partition uses to decide whether to admit a producer's next batch. An
+/// entry is one of these:
+///
+/// - a verification guard, which allows the producer to open a transaction (KIP-890);
+/// - the sequence number of a rejected batch, which the producer must resend before any later batch.
 pub(crate) const PRODUCER_ADMISSION_BYTES: usize = 200;
 
 /// Measured memory per partition of a fetch session in bytes, excluding the topic name.
@@ -305,8 +353,8 @@ pub(crate) const FETCH_SESSION_PARTITION_BYTES: usize = 256;
 /// Memory per partition of a share session in bytes, covering its entries in two maps.
 pub(crate) const SHARE_SESSION_PARTITION_BYTES: usize = 160;
 
-/// Measured memory per partition of a request that waits for new records, in bytes, summed over the connection's and
-/// the partition's core.
+/// Bytes of memory that a long-polling request uses for each partition on which it waits for new records. The value was
+/// measured. It includes the memory on both the core that serves the connection and the core that owns the partition.
 pub const WAITER_BYTES: usize = 450;
 
 /// Delay before a share partition's leader retries a request to a share coordinator that was not ready.
@@ -316,30 +364,34 @@ pub(crate) const SHARE_COORDINATOR_RETRY: Duration = Duration::from_millis(50);
 pub(crate) const SHARE_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of offset ranges that a share partition tracks. A range is a run of offsets with the same delivery
-/// state, and takes roughly a hundred bytes. A share consumer's acknowledgement is rejected if it would exceed the
-/// limit.
+/// state, and takes roughly a hundred bytes. A share consumer's acknowledgement is rejected if it would create too many
+/// ranges.
 ///
-/// Even the highest `group.share.partition.max.record.locks` needs only 10,000 ranges, unless single batches hold far
-/// more records than that.
+/// The limit is rarely reached, because `group.share.partition.max.record.locks` allows at most 10,000 records in
+/// flight. Only a very large batch can take a partition far beyond that.
 pub(crate) const MAX_SHARE_RANGES: usize = 20_000;
 
-/// Maximum number of state batches persisted for a share partition. A state batch is an offset range with one delivery
-/// state, and takes 20 bytes.
+/// Maximum number of state batches that the share coordinator persists for one share partition. A state batch is an
+/// offset range with one delivery state, and takes 20 bytes.
 ///
-/// All of them must fit in one record batch, even with a journal of only [`MIN_JOURNAL_BYTES`].
+/// The value must meet two constraints:
 ///
-/// The limit exceeds the partition leader's in-memory limit, [`MAX_SHARE_RANGES`]. The persisted state can lag behind,
-/// and so hold ranges that the leader has dropped.
+/// - The whole state must fit in one record batch, even with the smallest write-ahead journal, [`MIN_JOURNAL_BYTES`].
+/// - It must exceed [`MAX_SHARE_RANGES`], the number of ranges that the partition leader may track. The persisted state
+///   lags behind the leader's, so it can still hold ranges that the leader has dropped.
 pub(crate) const SHARE_STATE_BATCHES: usize = 40_000;
 
 /// Memory that a share coordinator charges per share partition in bytes, excluding the group id and the state batches.
 pub(crate) const SHARE_STATE_BYTES: usize = 200;
 
-/// Upper limit on the size of one share partition's persisted state in bytes: 24 per state batch, plus the group id.
+/// Upper bound on the size of one share partition's persisted state, in bytes. It allows 24 bytes for each state batch
+/// (an offset range with its delivery state), and 64 KiB for the group id.
 pub(crate) const MAX_SHARE_STATE_BYTES: usize = 24 * SHARE_STATE_BATCHES + (64 << 10);
 
-/// Maximum number of records redelivered to a share consumer from one offset range at a time, unless it asked for more.
-/// Applies to records that were released one by one instead of as a whole batch.
+/// Maximum number of consecutive records redelivered to a share consumer at a time, unless the consumer asked for more.
+///
+/// Applies only where delivery state is tracked per record, because a consumer released individual records instead of a
+/// whole batch.
 pub(crate) const SHARE_REDELIVERY_BATCH: i64 = 10_000;
 
 /// Maximum number of share partitions whose state the broker queries concurrently while it serves one request.
@@ -348,16 +400,17 @@ pub(crate) const MAX_CONCURRENT_SHARE_STATES: usize = 1_000;
 /// How long a share partition's load failure is remembered. After that, the next request loads it again.
 pub(crate) const SHARE_LOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Idle time after which a share partition without acquired records is evicted from memory. It takes about a hundred
-/// bytes, plus as much for each in-flight offset range.
+/// Idle time after which a share partition is evicted from memory, provided that no consumer holds acquired records
+/// from it. Eviction frees about 100 bytes, plus 100 for each in-flight offset range.
 pub(crate) const SHARE_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How often idle and failed share partitions are checked for eviction.
 pub(crate) const SHARE_EVICTION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Memory limit in bytes for compiling a client's regular expression and matching it against all names once. The limit
-/// is generous: a pattern such as `name1|name2|...` that fills the protocol's maximum string length needs only about 4
-/// MiB, even if case-insensitive.
+/// Memory limit in bytes for compiling and running one regular expression supplied by a client.
+///
+/// The limit is generous. The longest `name1|name2|...` pattern that fits in a request needs only about 4 MiB, even if
+/// case-insensitive.
 pub(crate) const PATTERN_BYTES: usize = 16 << 20;
 
 /// Time limit for matching a client's regular expression against all names. For 10,000 names an ordinary pattern takes

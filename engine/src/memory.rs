@@ -40,13 +40,14 @@ pub enum Class {
     ResponsesSmall,
     /// Memory for responses too large for `ResponsesSmall`, held until they are written to the connection.
     Responses,
-    /// Memory for responses that are already built but do not fit in their regular budget yet. They are counted here
-    /// until `ResponsesSmall` or `Responses` has enough free.
+    /// Memory for finished responses that are waiting because their regular budget, `ResponsesSmall` or `Responses`, is
+    /// full. They already occupy memory, so they are counted here in the meantime.
     ResponsesWaiting,
-    /// Memory for batches that have been appended to a log but not yet written to a segment file.
+    /// Memory for appended batches that have not been *drained* yet: written from the write-ahead journal to their
+    /// segment file.
     Undrained,
-    /// Memory for the cache of recent batches, which serves consumers that read near the end of a log. These batches
-    /// are already in a segment file.
+    /// Memory for caching the newest batches of each log (its tail), so that consumers can read them without disk I/O.
+    /// Counts only batches that have already been written to a segment file.
     TailCache,
     /// Per-partition state of idempotent and transactional producers.
     Producers,
@@ -103,9 +104,11 @@ impl Class {
         self as usize
     }
 
-    /// Returns true if this memory category may grow beyond its own budget by borrowing from the cache of recent
-    /// batches. A smaller cache costs only performance. The categories that may borrow hold state that cannot be
-    /// evicted, or do work that briefly needs a lot of memory.
+    /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
+    /// batches.
+    ///
+    /// This is allowed for state that cannot be evicted, and for work that briefly needs a lot of memory. The cache is
+    /// the lender because shrinking it costs only performance.
     fn may_borrow(self) -> bool {
         matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
     }
@@ -115,8 +118,8 @@ impl Class {
 /// are given in these shares.
 const TOTAL_SHARES: u64 = 64;
 
-/// Returns the budget of the memory category `class`, in 64ths of a core's memory. Memory assigned to no category goes
-/// to the pool of buffers kept for reuse; see [`crate::limits::POOL_SHARE`].
+/// Returns the number of shares of a core's memory that the category `class` may use. One share is 1/64 of that memory.
+/// Unassigned shares go to the pool of reusable buffers; see [`crate::limits::POOL_SHARE`].
 const fn class_shares(class: Class) -> u64 {
     match class {
         // At the minimum memory per core: sixteen 64 KiB requests, or thousands of heartbeats.
@@ -171,8 +174,8 @@ pub(crate) fn max_partitions(memory_bytes: u64, cores: usize) -> usize {
 /// Returns the maximum number of connections for a core: as many as fit in half of `memory_bytes`, at
 /// `connection_bytes` each.
 ///
-/// This overcommits memory, because that half is also budgeted for other uses. Workloads with so many connections leave
-/// most of those budgets largely unused.
+/// That half is not set aside for connections, so memory is overcommitted. This is acceptable because workloads with so
+/// many connections use little memory for most other purposes.
 pub fn max_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
     memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 2 / connection_bytes
 }
@@ -200,19 +203,21 @@ struct ClassBudget {
     holders: Cell<usize>,
     /// The reservations waiting for memory.
     queue: WaitQueue,
-    /// True while some reservation is allowed to exceed this budget's limit. One reservation at a time may do so.
-    /// Otherwise tasks could deadlock, each waiting for memory that the others hold.
+    /// True while a reservation holds the *overdraft*: the right to exceed this memory budget's limit. Only one can
+    /// hold it at a time. It lets one task proceed when all would otherwise wait for each other's memory.
     overdraft_taken: Cell<bool>,
-    /// The size in bytes of the reservation that may currently exceed this budget's limit; 0 if there is none. One
-    /// reservation at a time may do so, so that tasks waiting for each other's memory cannot deadlock.
+    /// The total size in bytes of the reservation that holds the *overdraft*, or 0 if none does. The overdraft is the
+    /// right to exceed this memory budget's limit. It lets one task proceed when all would otherwise wait for each
+    /// other's memory.
     overdraft_bytes: Cell<usize>,
 }
 
 impl MemoryBudget {
-    /// Creates a core's memory budget by dividing `memory_bytes` among the categories of use.
+    /// Creates a core's memory budget by dividing `memory_bytes` among categories such as requests and responses.
     ///
-    /// Most limits are computed as if the core had at least [`MIN_MEMORY_PER_CORE`]. Two always use the actual value:
-    /// the limit for cached batches, and the limit for batches not yet written to a segment.
+    /// A value below [`MIN_MEMORY_PER_CORE`] is raised to that minimum, except when sizing these two categories:
+    /// - cached record batches
+    /// - batches waiting to be written to a segment file
     pub fn new(memory_bytes: u64) -> MemoryBudget {
         let limits = Class::ALL.map(|class| {
             let memory = match class {
@@ -245,8 +250,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Returns how many bytes of the budget for caching recent batches are lent to other memory categories. Bytes lent
-    /// to the category `excluded`, if given, are not counted.
+    /// Returns how many bytes the record batch cache has lent from its budget to other memory categories. Loans to the
+    /// category `excluded`, if given, are not counted.
     fn lent(&self, excluded: Option<Class>) -> usize {
         let states = Class::ALL.into_iter().filter(|class| class.may_borrow() && Some(*class) != excluded);
         let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
@@ -270,9 +275,11 @@ impl MemoryBudget {
         self.limit(class).saturating_sub(self.used(class))
     }
 
-    /// Returns the unused budget, in bytes, of the memory categories for requests, responses and similar uses. The
-    /// cache of recent batches may borrow some of it. The cache's own budget is not counted, nor is the budget for
-    /// batches not yet written to a segment.
+    /// Returns how many bytes are budgeted for requests, responses and similar uses, but currently unused. The record
+    /// batch cache may borrow some of this idle memory.
+    ///
+    /// The budgets for record batches themselves, whether cached or waiting to be written to a segment, are not
+    /// included.
     pub(crate) fn idle_bytes(&self) -> usize {
         let is_other = |class: &Class| {
             !matches!(
@@ -294,11 +301,12 @@ impl MemoryBudget {
         !self.of(class).queue.is_empty()
     }
 
-    /// Returns the memory categories that [`Reservation::force_resize`] has pushed over their limit. Two other kinds of
-    /// excess are allowed by design, and are not reported:
+    /// Returns the memory categories that are over their limit, which [`Reservation::force_resize`] can cause.
     ///
-    /// - A reservation may be of any size while it is the only one in its category.
-    /// - One reservation per category may exceed the limit to prevent deadlock.
+    /// A category is not reported if its excess is allowed, as it is in these cases:
+    /// - The category has only one reservation, which may then be of any size.
+    /// - The excess comes from the one reservation that is exempt from the limit. That exemption keeps tasks from
+    ///   deadlocking on each other's memory.
     pub fn exceeded(&self) -> Vec<Class> {
         Class::ALL.into_iter().filter(|class| !self.of(*class).is_within(self.limit(*class))).collect()
     }
@@ -367,11 +375,11 @@ pub struct Reservation {
     budget: MemoryBudget,
     class: Class,
     bytes: usize,
-    /// True while this reservation may exceed the limit of its memory category. One reservation at a time may do so, so
-    /// that tasks waiting for each other's memory cannot deadlock.
+    /// True while this reservation holds the *overdraft*: the right to exceed the limit of its memory category. Only
+    /// one reservation can hold it at a time. It lets one task proceed when all would otherwise wait for each other's
+    /// memory.
     ///
-    /// The exemption ends when the reservation is dropped, or when it shrinks and the category is within its limit
-    /// again.
+    /// The right ends when the reservation is dropped, or shrinks enough to bring the category within its limit.
     has_overdraft: bool,
 }
 
@@ -463,8 +471,8 @@ impl Reservation {
 
     /// Shrinks the reservation to `bytes`, releasing the rest.
     ///
-    /// To prevent deadlock, one reservation per memory category may exceed the category's limit. If this is that
-    /// reservation and usage is now within the limit, its exemption ends.
+    /// One reservation at a time can be exempt from its memory category's limit, to prevent deadlock. An exempt
+    /// reservation loses that status if shrinking leaves the category within its limit.
     ///
     /// # Panics
     /// If the reservation holds fewer than `bytes`.

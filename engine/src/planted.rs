@@ -5,412 +5,601 @@
 
 use std::cell::Cell;
 
-/// A deliberate defect that a test can enable. Each variant describes the incorrect behaviour. Names in parentheses
-/// refer to the equivalent bug in a model.
+/// A deliberate bug that a test can enable, to prove that the test detects it.
+///
+/// Each variant describes the incorrect behaviour. Some also name the same bug in the protocol model checker,
+/// `engine/model`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A journal write is treated as durable as soon as it is submitted.
+    /// Deliberate bug: a journal write is treated as durable as soon as it is submitted.
     AcknowledgeBeforeFlush,
-    /// The first matching allow ACL grants access before deny ACLs on other patterns are checked.
+    /// Deliberate bug: the first matching allow ACL grants access before deny ACLs on other patterns are checked.
     DenyAfterAllow,
-    /// A client stays authorized for an operation after the ACLs change.
+    /// Deliberate bug: a client stays authorized for an operation after the ACLs change.
     DecisionOutlivesChange,
-    /// An expired delegation token is accepted.
+    /// Deliberate bug: an expired delegation token is accepted.
     TokenAfterExpiry,
-    /// A client keeps its principal after failing re-authentication.
+    /// Deliberate bug: a client keeps its principal after failing re-authentication.
     IdentityOutlivesFailure,
-    /// A lagging follower keeps its log although the leader has compacted away tombstones that the follower never
-    /// received. It thus keeps deleted values (`catch-up-across` in the `compaction` model).
+    /// Deliberate bug: a lagging follower keeps its log although the leader has compacted away tombstones that the
+    /// follower never received. It thus keeps deleted values.
+    ///
+    /// The compaction model in `engine/model` calls it `catch-up-across`.
     CatchUpPastTombstones,
-    /// A leader declares that the data it sends to a follower starts at the first batch's base offset, instead of where
-    /// the previous send ended. The two differ if compaction left an offset gap (model bug `frame-by-base`).
+    /// Deliberate bug: a leader sends a follower the wrong start offset for replicated data. It uses the first batch's
+    /// base offset instead of the end of the previous send. The two differ if compaction left an offset gap.
+    ///
+    /// The compaction model in `engine/model` calls it `frame-by-base`.
     AppendByBase,
-    /// A follower that is copying a compacted log from scratch needlessly starts over when the leader has removed
-    /// tombstones beyond the follower's log end. That check is meant only for a follower catching up with an existing
-    /// log (model bug `restart-as-proposed`).
+    /// Deliberate bug: a follower that is rebuilding a compacted log from scratch needlessly starts over. It does so
+    /// whenever the leader has removed tombstones beyond the follower's log end. Only a follower that is catching up
+    /// with an existing log needs that rule.
+    ///
+    /// The compaction model in `engine/model` calls it `restart-as-proposed`.
     RebuildAsCatchUp,
-    /// A follower that is copying a compacted log from scratch continues after a leader change, without checking how
-    /// far the new leader has compacted. It can then miss a tombstone (model bug `rebuild-mixed`).
+    /// Deliberate bug: a follower that is rebuilding a compacted log from scratch mixes data from two leaders. After a
+    /// leader change, it continues without checking how far the new leader has compacted. It can then miss a tombstone.
+    ///
+    /// The compaction model in `engine/model` calls it `rebuild-mixed`.
     RebuildMixed,
-    /// A follower that copies a compacted log from scratch does not record the offset up to which the leader had
-    /// removed tombstones (model bug `gone-not-inherited`).
+    /// Deliberate bug: a follower that copies a compacted log from scratch does not record the offset up to which the
+    /// leader had removed tombstones.
+    ///
+    /// The compaction model in `engine/model` calls it `gone-not-inherited`.
     TombstoneRemovalNotInherited,
-    /// A follower wrongly assumes that its log no longer has the values that its tombstones delete. This happens when a
-    /// leader change interrupts its copying of a compacted log: it keeps the former leader's compaction progress, the
-    /// `settled` offset (model bug `settled-kept`).
+    /// Deliberate bug: a follower keeps the former leader's `settled` offset when the leader changes while it is
+    /// copying a compacted log. That offset promises that the values deleted by earlier tombstones are gone. The data
+    /// from the new leader may still contain them.
+    ///
+    /// The compaction model in `engine/model` calls it `settled-kept`.
     SettledKept,
-    /// A follower that copies compacted batches does not record the offset below which the leader's compaction may have
-    /// removed records (model bug `holes-not-inherited`).
+    /// Deliberate bug: a follower that copies compacted batches does not record how far their holes extend. Holes are
+    /// the offset gaps left by the leader's compaction.
+    ///
+    /// The compaction model in `engine/model` calls it `holes-not-inherited`.
     HolesNotInherited,
-    /// A follower underestimates the offset below which the leader's compaction may have removed records. It uses the
-    /// leader's `settled` offset instead, up to which tombstones are fully applied and which can be lower (model bug
-    /// `holes-as-settled`).
+    /// Deliberate bug: a follower underestimates how far the holes in its log extend. Holes are the offset gaps left by
+    /// the leader's compaction. The follower assumes that they end at the leader's `settled` offset, which only says
+    /// how far tombstones have been applied and can be lower.
+    ///
+    /// The compaction model in `engine/model` calls it `holes-as-settled`.
     HolesAsSettled,
-    /// A follower serves reads from a compacted log too early. The leader has removed a key's old record, and the
-    /// follower has not received the newer one yet (model bug `serve-below-holes`).
+    /// Deliberate bug: a follower serves reads before it has caught up past the holes (offset gaps) left by the
+    /// leader's compaction. A key can then appear to be missing: its old record was removed, and the newer one has not
+    /// arrived yet.
+    ///
+    /// The compaction model in `engine/model` calls it `serve-below-holes`.
     ServesBelowHoles,
-    /// A follower compacts its log too early. The leader has removed a key's old record, and the follower has not
-    /// received the newer one yet (model bug `clean-below-holes`).
+    /// Deliberate bug: a follower compacts its log before it has caught up past the holes (offset gaps) left by the
+    /// leader's compaction. Until then, its log may have neither a key's old record nor the newer one.
+    ///
+    /// The compaction model in `engine/model` calls it `clean-below-holes`.
     CleansBelowHoles,
-    /// A replica keeps a transaction open until it sees the marker, even if the leader has compacted the marker away
-    /// (`transactions-stay-open`).
+    /// Deliberate bug: a replica keeps a transaction open until it sees the marker, even if the leader has compacted
+    /// the marker away.
+    ///
+    /// The compaction model in `engine/model` calls it `transactions-stay-open`.
     TransactionsStayOpen,
-    /// A leader proposes adding a follower to the ISR regardless of its log end offset (`expand-behind-source`).
+    /// Deliberate bug: a leader proposes adding a follower to the ISR no matter how far behind the follower is.
+    ///
+    /// The compaction model in `engine/model` calls it `expand-behind-source`.
     ExpandBehindAll,
-    /// A follower that has lost records from the middle of its log keeps acknowledging later offsets to the leader
-    /// (`ack-past-hole` and `hole-matches-any` in the `replication` model).
+    /// Deliberate bug: a follower that has lost records from the middle of its log keeps acknowledging later offsets to
+    /// the leader.
+    ///
+    /// The replication model in `engine/model` has it as two bugs, `ack-past-hole` and `hole-matches-any`.
     AckPastHole,
-    /// A replica replaces lost records with another replica's batches without checking that they have the same leader
-    /// epoch (`repair-any-epoch` in the `replication` model).
+    /// Deliberate bug: a replica replaces lost records with another replica's batches without checking that they have
+    /// the same leader epoch.
+    ///
+    /// The replication model in `engine/model` calls it `repair-any-epoch`.
     RepairAnyEpoch,
-    /// A follower appends compacted batches before it has durably recorded how far the leader had compacted them.
-    /// Violates rules K5 and K7 of the compaction model.
+    /// Deliberate bug: a follower appends compacted batches before its checkpoint records how far the leader had
+    /// compacted them. This violates rules K5 and K7 in `engine/model/src/compaction.rs`.
     BoundsNotCheckpointed,
-    /// A batch that reuses a sequence number from a completed transaction is acknowledged as a duplicate.
+    /// Deliberate bug: a batch that reuses a sequence number from a completed transaction is acknowledged as a
+    /// duplicate. It should be rejected, because it may hold different records.
     RepeatsEndedTransaction,
-    /// A transaction coordinator reports that a producer has no transaction, without verifying that it is still the
-    /// coordinator.
+    /// Deliberate bug: a transaction coordinator that has been replaced rejects a request with INVALID_TXN_STATE, based
+    /// on its stale state. It should first verify that it is still the coordinator.
     DeposedCoordinatorRejects,
-    /// After a process pause, a leader takes old keep-alives that were queued in its sockets as proof that it is still
-    /// in contact with its followers.
+    /// Deliberate bug: after a process pause, a leader takes old keep-alives that were queued in its sockets as proof
+    /// that it is still in contact with its followers.
     WaitingKeepAliveCounts,
-    /// A replica keeps its compacted log after an unclean leader election, instead of starting over with an empty one.
-    /// Violates rule K10 of the compaction model.
+    /// Deliberate bug: a replica keeps its compacted log after an unclean leader election, instead of starting over
+    /// with an empty one. This violates rule K10 in `engine/model/src/compaction.rs`.
     HolesKeptAcrossUnclean,
-    /// An acks=all request is acknowledged as soon as the leader has the batch.
+    /// Deliberate bug: an acks=all request is acknowledged as soon as the leader has the batch.
     AcknowledgesWithoutFollowers,
-    /// The controller executes a retried request a second time.
+    /// Deliberate bug: the controller executes a retried request a second time.
     RetryExecutedTwice,
-    /// A journal write is not flushed.
+    /// Deliberate bug: a journal write is not flushed.
     WriteWithoutFlush,
-    /// A write to the journal (write-ahead log) is acknowledged as durable while an earlier write is not durable yet.
+    /// Deliberate bug: a write to the journal (write-ahead log) is acknowledged as durable while an earlier write is
+    /// not durable yet.
     AcknowledgePastGap,
-    /// Recovery accepts stale data left from a previous use of a recycled journal file.
+    /// Deliberate bug: recovery accepts stale data in a journal file. Journal files are reused, and recovery does not
+    /// check which use (incarnation) of the file wrote the data.
     NoIncarnationGuard,
-    /// Recovery does not verify the checksums of journal and segment data.
+    /// Deliberate bug: recovery does not verify the checksums of journal and segment data.
     NoCrcAtRecovery,
-    /// A failed durable write is retried, and the retry's success is trusted.
+    /// Deliberate bug: a write whose flush failed is retried, and the retry's success is taken as proof that the data
+    /// is durable.
     RetryFailedFlush,
-    /// Recovery mistakes corruption in the middle of the journal for a final write interrupted by a crash, and stops
-    /// there.
+    /// Deliberate bug: recovery mistakes corruption in the middle of the write-ahead journal for a final write
+    /// interrupted by a crash, and stops there.
     TruncateAtCorruptMiddle,
-    /// Producer state starts empty after a restart.
+    /// Deliberate bug: producer state starts empty after a restart.
     ForgetProducerState,
-    /// When records are lost to corruption in the journal (write-ahead log), their offsets are given to new records.
+    /// Deliberate bug: the offsets of records lost in a corrupt journal write are given to new records. Each write
+    /// carries a list (directory) of what the previous write held, and recovery ignores that list.
     IgnorePreviousDirectory,
-    /// A journal (write-ahead log) file is reused before the segments to which its records were copied are flushed.
+    /// Deliberate bug: a journal (write-ahead log) file is reused before the segments to which its records were copied
+    /// are flushed.
     RecycleBeforeSegmentFlush,
-    /// A recovery checkpoint counts data as stored in a segment before that data is flushed.
+    /// Deliberate bug: a recovery checkpoint counts data as stored in a segment before that data is flushed.
     CheckpointAheadOfFlush,
-    /// The broker serves requests before the data that recovery read and rewrote is flushed.
+    /// Deliberate bug: the broker serves requests before the data that recovery read and rewrote is flushed.
     ServeBeforeRecoveryFlush,
-    /// Consumers can read up to the log end offset instead of the high watermark.
+    /// Deliberate bug: consumers can read up to the log end offset instead of the high watermark.
     HighWatermarkIsLogEnd,
-    /// A duplicate batch is acknowledged before the original is durable.
+    /// Deliberate bug: a duplicate batch is acknowledged before the original is durable.
     DuplicateAcknowledgedEarly,
-    /// A checkpoint's producer state includes batches beyond the checkpoint's log end offset.
+    /// Deliberate bug: a checkpoint's producer state includes batches beyond the checkpoint's log end offset.
     SnapshotHoldsBatchPastEnd,
-    /// A producer id is handed out before the allocation of its id block is durable.
+    /// Deliberate bug: a producer id is handed out before the allocation of its id block is durable.
     ProducerIdReused,
-    /// The journal (write-ahead log) points to segment data that is not flushed yet. This affects large batches, which
-    /// go directly to their segment while the journal stores only their location.
+    /// Deliberate bug: the write-ahead journal points to segment data that is not flushed yet. Large batches go
+    /// directly to their segment, and the journal stores only their location, called an extent.
     ExtentBeforeSegmentFlush,
-    /// A partition is assigned to a consumer group member before its previous owner has revoked it.
+    /// Deliberate bug: a partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
-    /// Offset commits from a stale group generation are accepted.
+    /// Deliberate bug: offset commits from a stale group generation are accepted.
     FencedGenerationCommits,
-    /// A coordinator responds before its state change is durable.
+    /// Deliberate bug: a coordinator responds before its state change is durable.
     CoordinatorRespondsEarly,
-    /// A partition accepts a transaction marker with a stale epoch.
+    /// Deliberate bug: a partition accepts a transaction marker with a stale epoch.
     MarkerOfPreviousEpochAccepted,
-    /// The last stable offset passes an open transaction.
+    /// Deliberate bug: the last stable offset passes an open transaction.
     StableOffsetAheadOfOpenTransaction,
-    /// When a segment flush fails on a full disk, the retry omits the `fsync` of the partition's directory, which new
-    /// files need.
+    /// Deliberate bug: when a segment flush fails on a full disk, the retry omits the `fsync` of the partition's
+    /// directory, which new files need.
     DirectoryForgottenAfterFullDisk,
-    /// A segment that is closed to free its file descriptors is not flushed first.
+    /// Deliberate bug: a segment that is closed to free its file descriptors is not flushed first.
     CloseWithoutFlush,
-    /// The log start offset advances, and old segments are deleted, before the change is in the journal.
+    /// Deliberate bug: the log start offset advances, and old segments are deleted, before the change is in the
+    /// write-ahead journal.
     StartAheadOfJournal,
-    /// Compaction removes a tombstone without waiting for its delete horizon.
+    /// Deliberate bug: compaction removes a tombstone without waiting for its delete horizon.
     TombstoneBeforeItsHorizon,
-    /// A compacted segment replaces the original segments before it is flushed.
+    /// Deliberate bug: a compacted segment replaces the original segments before it is flushed.
     CompactedBeforeFlush,
-    /// Compaction removes a producer's last batch entirely instead of keeping its header.
+    /// Deliberate bug: compaction removes a producer's last batch entirely instead of keeping its header.
     LastOfProducerDropped,
-    /// Compaction treats a producer's committed records as aborted if they follow an aborted transaction.
+    /// Deliberate bug: compaction treats a producer's committed records as aborted if they follow an aborted
+    /// transaction.
     AbortOutlivesMarker,
-    /// Compaction removes a transaction's marker before its records.
+    /// Deliberate bug: compaction removes a transaction's marker before its records.
     MarkerBeforeItsData,
-    /// After compaction has merged several segments, the first original segment is kept instead of the merged one.
+    /// Deliberate bug: after compaction has merged several segments, the first original segment is kept instead of the
+    /// merged one.
     OlderGenerationSurvives,
-    /// An index lookup returns the batch after the one that contains the requested offset.
+    /// Deliberate bug: an index lookup returns the batch after the one that contains the requested offset.
     IndexOffByOneBatch,
-    /// Moving a log to another disk omits the records appended during the copy.
+    /// Deliberate bug: moving a log to another disk omits the records appended during the copy.
     MoveForgetsTheLatest,
-    /// A log's copy on another disk replaces the original before it is flushed.
+    /// Deliberate bug: a log's copy on another disk replaces the original before it is flushed.
     MovedBeforeFlush,
-    /// If a crash during a move leaves two directories for a log, startup picks the old one.
+    /// Deliberate bug: if a crash interrupts a log's move between disks and leaves two directories, startup picks the
+    /// old one.
     OlderDirectoryWins,
-    /// Journal replay ignores a truncation and restores the truncated records.
+    /// Deliberate bug: journal replay ignores a truncation and restores the truncated records.
     TruncationForgottenByReplay,
-    /// A log truncation removes too much. Consecutive batches in a segment share one checksum, and the whole group is
-    /// dropped even if the truncation point lies inside it.
+    /// Deliberate bug: a log truncation removes too much. Consecutive batches in a segment share one checksum, and the
+    /// whole group is dropped even if the truncation point lies inside it.
     TruncationDropsWholeRange,
-    /// Producer state is not rolled back after a truncation.
+    /// Deliberate bug: producer state is not rolled back after a truncation.
     TruncationKeepsProducers,
-    /// A checkpoint omits how many times a log has been truncated, so recovery cannot tell which truncations are
-    /// already applied to the segments (`no-truncation-in-checkpoint` in the `truncation` model).
+    /// Deliberate bug: a checkpoint omits how many times a log has been truncated, so recovery cannot tell which
+    /// truncations are already applied to the segments.
+    ///
+    /// The truncation model in `engine/model` calls it `no-truncation-in-checkpoint`.
     NoTruncationInCheckpoint,
-    /// Recovery skips all journal entries written before a log's last truncation, even for records that the truncation
-    /// kept (model bug `older-truncation-dropped`).
+    /// Deliberate bug: recovery skips all journal entries written before a log's last truncation, even for records that
+    /// the truncation kept.
+    ///
+    /// The truncation model in `engine/model` calls it `older-truncation-dropped`.
     OlderTruncationDropped,
-    /// Recovery skips all journal entries written before a log's last checkpointed truncation, even for records that
-    /// the truncation kept (model bug `checkpoint-truncation-enough`).
+    /// Deliberate bug: recovery skips all journal entries written before a log's last checkpointed truncation, even for
+    /// records that the truncation kept.
+    ///
+    /// The truncation model in `engine/model` calls it `checkpoint-truncation-enough`.
     CheckpointTruncationEnough,
-    /// Journal entries appended after a log truncation are treated as if they had been written before it (model bug
-    /// `append-keeps-truncation`).
+    /// Deliberate bug: recovery treats journal entries appended after a log truncation as if they had been written
+    /// before it, so the truncation discards them too.
+    ///
+    /// The truncation model in `engine/model` calls it `append-keeps-truncation`.
     AppendKeepsTruncationCount,
-    /// A log truncation is ignored if the journal write that recorded it is corrupt (model bug
-    /// `lost-truncation-ignored`).
+    /// Deliberate bug: a log truncation is ignored if the write-ahead journal write that recorded it is corrupt.
+    ///
+    /// The truncation model in `engine/model` calls it `lost-truncation-ignored`.
     LostTruncationIgnored,
-    /// Recovery does not truncate the segment files of a log that was truncated after the last checkpoint (model bug
-    /// `no-truncation-at-recovery`).
+    /// Deliberate bug: recovery does not truncate the segment files of a log that was truncated after the last
+    /// checkpoint.
+    ///
+    /// The truncation model in `engine/model` calls it `no-truncation-at-recovery`.
     NoTruncationAtRecovery,
-    /// Segment files are truncated before the truncation is in the journal (`segments-truncated-early`).
+    /// Deliberate bug: segment files are truncated before the truncation is in the write-ahead journal.
+    ///
+    /// The truncation model in `engine/model` calls it `segments-truncated-early`.
     SegmentsTruncatedEarly,
-    /// A log truncation takes effect before it is durable (model bug `recycled-by-undurable-truncation`).
+    /// Deliberate bug: a log truncation takes effect before it is durable.
+    ///
+    /// The truncation model in `engine/model` calls it `recycled-by-undurable-truncation`.
     TruncationCountsBeforeDurable,
-    /// A checkpoint claims that a log truncation has been applied to the segment files when it has not (model bugs
-    /// `checkpoint-before-truncation`, `checkpoint-mixed`).
+    /// Deliberate bug: a checkpoint claims that a log truncation has been applied to the segment files when it has not.
+    ///
+    /// The truncation model in `engine/model` has it as two bugs, `checkpoint-before-truncation` and
+    /// `checkpoint-mixed`.
     CheckpointBeforeTruncation,
-    /// A journal file is reused while it holds the only record of a log truncation, which no checkpoint includes yet
-    /// (model bug `truncation-recycled-early`).
+    /// Deliberate bug: a journal file is reused while it holds the only record of a log truncation, which no checkpoint
+    /// includes yet.
+    ///
+    /// The truncation model in `engine/model` calls it `truncation-recycled-early`.
     TruncationRecycledEarly,
-    /// A journal file can be overwritten while it holds records that are not in a segment yet. Each log protects only
-    /// the newest file with such records, instead of all of them (model bug `recycled-by-end`).
+    /// Deliberate bug: a journal file can be overwritten while it holds records that are not in a segment yet. Each log
+    /// protects only the newest file with such records, instead of all of them.
+    ///
+    /// The truncation model in `engine/model` calls it `recycled-by-end`.
     RecycledByEnd,
-    /// Recovery replays obsolete journal entries. Each startup copies the entries that a log still needs into a new
-    /// journal file, after which the originals should be ignored (model bug `ownership-ignored`).
+    /// Deliberate bug: recovery replays obsolete journal entries. Each startup copies the entries that a log still
+    /// needs into a new journal file, under a higher number called the owner epoch. Entries with an older epoch should
+    /// be ignored.
+    ///
+    /// The truncation model in `engine/model` calls it `ownership-ignored`.
     OwnerEpochIgnored,
-    /// When startup assigns a partition to another journal (write-ahead log), it does not copy over the records that
-    /// are not in a segment yet (model bug `move-undrained`).
+    /// Deliberate bug: when startup assigns a partition to another journal (write-ahead log), it does not copy over the
+    /// records that are not in a segment yet.
+    ///
+    /// The truncation model in `engine/model` calls it `move-undrained`.
     TakenOverWithoutCopy,
-    /// A log truncation is not crash-atomic. If it cuts through a group of batches that share one checksum, the
-    /// surviving batches must go into the same journal write as the truncation. This bug uses two writes (model bug
-    /// `rest-apart`).
+    /// Deliberate bug: a log truncation takes two journal writes instead of one, so a crash can leave it half done.
+    /// When a truncation cuts through batches that share one checksum, the rest of those batches must be written
+    /// together with it.
+    ///
+    /// The truncation model in `engine/model` calls it `rest-apart`.
     RestApart,
-    /// A log can be truncated within the range that is being compacted (`holes-after-the-pass` in the `compaction`
-    /// model).
+    /// Deliberate bug: a compaction pass does not record in advance where it will leave holes (offset gaps). The log
+    /// can therefore be truncated within the range that is being compacted, which can lose a key.
+    ///
+    /// The compaction model in `engine/model` calls it `holes-after-the-pass`.
     HolesAfterThePass,
-    /// Compaction drops unreadable records (`clean-over-corruption`).
+    /// Deliberate bug: compaction drops unreadable records.
+    ///
+    /// The compaction model in `engine/model` calls it `clean-over-corruption`.
     CleanOverCorruption,
-    /// Compaction can remove a tombstone while older values of its key are still in the log (model bug
-    /// `settled-early`).
+    /// Deliberate bug: compaction considers a tombstone fully applied (settled) while older values of its key are still
+    /// in the log. It can then remove the tombstone too early.
+    ///
+    /// The compaction model in `engine/model` calls it `settled-early`.
     SettledEarly,
-    /// Compaction processes records beyond the last stable offset (`clean-above-hw`).
+    /// Deliberate bug: compaction processes records beyond the last stable offset.
+    ///
+    /// The compaction model in `engine/model` calls it `clean-above-hw`.
     CleanAboveStable,
-    /// Compaction renumbers records to close offset gaps (`offsets-changed`).
+    /// Deliberate bug: compaction renumbers records to close offset gaps.
+    ///
+    /// The compaction model in `engine/model` calls it `offsets-changed`.
     OffsetsChanged,
-    /// A checkpoint omits the offset up to which compaction has removed tombstones, so a restart forgets it (model bug
-    /// `gone-not-durable`).
+    /// Deliberate bug: a checkpoint omits the offset up to which compaction has removed tombstones, so a restart
+    /// forgets it.
+    ///
+    /// The compaction model in `engine/model` calls it `gone-not-durable`.
     TombstoneRemovalNotDurable,
-    /// Compaction removes an abort marker without recording the removal. As with a tombstone, that record is what makes
-    /// a follower that missed the marker copy the log from scratch (model bug `abort-not-counted`).
+    /// Deliberate bug: compaction does not keep track of having removed an abort marker. A follower that missed the
+    /// marker therefore never learns that it must copy the log from scratch.
+    ///
+    /// The compaction model in `engine/model` calls it `abort-not-counted`.
     AbortNotCounted,
-    /// A follower that missed a commit marker, because compaction removed it, needlessly copies the log from scratch.
-    /// The removal is recorded as if it were that of a tombstone (model bug `markers-in-d`).
+    /// Deliberate bug: compaction counts a removed commit marker as a removed tombstone. A follower that missed only
+    /// the marker then needlessly copies the log from scratch.
+    ///
+    /// The compaction model in `engine/model` calls it `markers-in-d`.
     CommitCounted,
-    /// Compaction protects only the compacted range from later truncation, instead of everything that was committed at
-    /// the time (model bug `holes-at-the-bound`).
+    /// Deliberate bug: compaction sets `holes`, the offset below which the log must no longer be truncated, too low. It
+    /// uses the end of the compacted range instead of the end of all committed records.
+    ///
+    /// The compaction model in `engine/model` calls it `holes-at-the-bound`.
     HolesAtTheBound,
-    /// A journal file does not record that a newer file follows it, so the loss of the newer file goes unnoticed.
+    /// Deliberate bug: a journal file does not record that a newer file follows it, so the loss of the newer file goes
+    /// unnoticed.
     NextFileUnannounced,
-    /// A transaction whose marker was lost from the journal gets the outcome of the producer's next transaction.
+    /// Deliberate bug: a transaction whose marker was lost from the write-ahead journal gets the outcome of the
+    /// producer's next transaction.
     LostMarkerForgotten,
-    /// Recovery does not notice that the newest journal file is shorter than its header says, and takes the cut for the
-    /// normal end of the journal.
+    /// Deliberate bug: recovery does not notice that the newest journal file is shorter than its header says. It treats
+    /// the point where the file was cut off as the normal end of the journal.
     ShortFileIsTornEnd,
-    /// A log adopts a directory with a matching name without checking the identity stored in it.
+    /// Deliberate bug: a log uses an existing directory because the name matches, without checking which partition its
+    /// `partition.metadata` file names.
     DirectoryTakenByName,
-    /// Running out of file descriptors is treated as a fatal disk failure.
+    /// Deliberate bug: running out of file descriptors is treated as a fatal disk failure.
     EmfileIsDiskFailure,
-    /// One segment that cannot be opened is treated as a disk failure for the whole core.
+    /// Deliberate bug: one segment that cannot be opened is treated as a disk failure for all partitions on the same
+    /// CPU core.
     BadFileIsDiskFailure,
-    /// A coordinator's old log records are deleted before its snapshot is complete.
+    /// Deliberate bug: a coordinator's old log records are deleted before its snapshot is complete.
     PruneBeforeSnapshotIsWhole,
-    /// A coordinator's old log records are deleted although they hold offset commits of open transactions.
+    /// Deliberate bug: a coordinator's old log records are deleted although they hold offset commits of open
+    /// transactions.
     SnapshotLeavesOutPending,
-    /// An incremental checkpoint omits a change to a producer's state if an earlier incremental checkpoint already
-    /// included that producer.
+    /// Deliberate bug: an incremental checkpoint omits a change to a producer's state if an earlier incremental
+    /// checkpoint already included that producer.
     CheckpointLeavesOutProducer,
-    /// Startup fails if a block is unreadable in just one of a checkpoint's two copies.
+    /// Deliberate bug: startup fails if a block is unreadable in just one of a checkpoint's two identical files
+    /// (mirrors).
     MirrorFaultEndsStart,
-    /// When a Fetch request completes, its long polls for partitions on other cores are not cancelled.
+    /// Deliberate bug: when a Fetch request completes, its long polls for partitions on other cores are not cancelled.
     WaiterOutlivesFetch,
-    /// Eviction from the cache of recent batches stops at the first buffer that cannot be evicted, instead of skipping
-    /// it. A buffer cannot be evicted until its data is written to a segment.
+    /// Deliberate bug: eviction from the cache of recent batches stops at the first buffer that cannot be evicted,
+    /// instead of skipping it. A buffer cannot be evicted until its data is written to a segment.
     EvictionStopsAtPinned,
-    /// The cache of recent batches retains data of deleted topics.
+    /// Deliberate bug: the cache of recent batches retains data of deleted topics.
     RemovedTopicKeepsTail,
-    /// Long-running work never yields to other tasks.
+    /// Deliberate bug: long-running work never yields to other tasks.
     LongWorkNeverYields,
-    /// Running out of memory during a journal write is treated as a fatal disk failure.
+    /// Deliberate bug: running out of memory during a journal write is treated as a fatal disk failure.
     ExhaustionFailsJournal,
-    /// A read silently skips batches that fail their segment checksum.
+    /// Deliberate bug: a read silently skips batches that fail their segment checksum.
     ReaderSkipsCorruption,
-    /// A client that sends a request slowly can starve others of memory. The request's whole declared size is reserved
-    /// before the bytes arrive, small requests get no separate memory, and the slow client is never disconnected.
+    /// Deliberate bug: a client that sends a request slowly can starve others of memory. The request's whole declared
+    /// size is reserved before the bytes arrive, small requests get no separate memory, and the slow client is never
+    /// disconnected.
     ReservedByAnnouncement,
-    /// Failing to rename a partition's directory stops the broker.
+    /// Deliberate bug: failing to rename a partition's directory stops the broker.
     StuckDirectoryIsDiskFailure,
-    /// A partition that cannot write to its segments can block the reuse of an old journal file. Its records should be
-    /// copied to a newer journal file, but this bug copies them only if space happens to be free.
+    /// Deliberate bug: a partition that cannot write to its segments can block the reuse of an old journal file. Its
+    /// records should be copied to a newer journal file, but this bug copies them only if space happens to be free.
     UnwritablePartitionPinsJournal,
-    /// The broker expects the memory of a partition's buffered batches to be freed soon, although the partition cannot
-    /// write them to its segments.
+    /// Deliberate bug: the broker counts on memory being freed that an unwritable partition keeps holding. Batches stay
+    /// in memory until they are written to a segment, which that partition cannot do.
     UnwritablePartitionHoldsMemory,
-    /// A queued produce request does not time out at its deadline. It gets a response only after all requests ahead of
-    /// it.
+    /// Deliberate bug: a queued produce request does not time out at its deadline. It gets a response only after all
+    /// requests ahead of it.
     QueueWaitsForItsHead,
-    /// Startup does not reserve disk space for the next startup.
+    /// Deliberate bug: the broker does not set aside the disk space that it needs to start again if the disk fills up.
     StartKeepsNoReserve,
-    /// Recovery keeps the redundant journal files that an interrupted startup wrote, so each further attempt needs
-    /// additional disk space.
+    /// Deliberate bug: recovery keeps the redundant journal files that an interrupted startup wrote, so each further
+    /// attempt needs additional disk space.
     InterruptedStartCounts,
-    /// While the journal (write-ahead log) is full, coordinators delay even those requests that write nothing.
+    /// Deliberate bug: while the write-ahead journal is full, coordinators reject even those requests that would write
+    /// nothing.
     BackpressureBeforeDecision,
-    /// A topic deletion takes effect only after its files are unlinked.
+    /// Deliberate bug: a topic deletion takes effect only after its files are unlinked.
     ChangeWaitsForUnlinks,
-    /// Producer state ignores the memory limit.
+    /// Deliberate bug: producer state ignores the memory limit.
     ProducersWithoutBound,
-    /// Fetch sessions ignore the memory limit.
+    /// Deliberate bug: fetch sessions ignore the memory limit.
     SessionsWithoutBound,
-    /// Records read for responses ignore the memory limit.
+    /// Deliberate bug: records read for responses ignore the memory limit.
     ResponsesWithoutBound,
-    /// When startup copies recovered batches into new journal files, it does not create a larger file for a batch that
-    /// exceeds the normal file size.
+    /// Deliberate bug: when startup copies recovered batches into new journal files, it does not create a larger file
+    /// for a batch that exceeds the normal file size.
     LargeBatchNotAdopted,
-    /// A coordinator detects an oversized record only after changing its state, and has to reload the state.
+    /// Deliberate bug: a coordinator detects an oversized record only after changing its state, and has to reload the
+    /// state.
     LargeRecordReloads,
-    /// The high watermark ignores a follower whose addition to the ISR is pending (`hw-committed-isr`).
+    /// Deliberate bug: the high watermark ignores a follower whose addition to the ISR is pending.
+    ///
+    /// The replication model in `engine/model` calls it `hw-committed-isr`.
     HwOverCommittedIsr,
-    /// A follower acknowledges records before they are durable (`ack-before-durable`).
+    /// Deliberate bug: a follower acknowledges records before they are durable.
+    ///
+    /// The replication model in `engine/model` calls it `ack-before-durable`.
     AckBeforeDurable,
-    /// The high watermark advances while the ISR is smaller than `min.insync.replicas` (`hw-under-min-isr`).
+    /// Deliberate bug: the high watermark advances while the ISR is smaller than `min.insync.replicas`.
+    ///
+    /// The replication model in `engine/model` calls it `hw-under-min-isr`.
     HwUnderMinIsr,
-    /// A follower joins the ISR before reaching the start offset of the leader's epoch (`expand-behind-epoch-start`).
+    /// Deliberate bug: a follower joins the ISR before reaching the start offset of the leader's epoch.
+    ///
+    /// The replication model in `engine/model` calls it `expand-behind-epoch-start`.
     ExpandBehindEpochStart,
-    /// A new follower truncates its log to its high watermark (`truncate-to-hw`).
+    /// Deliberate bug: a new follower truncates its log to its high watermark.
+    ///
+    /// The replication model in `engine/model` calls it `truncate-to-hw`.
     TruncateToHw,
-    /// A follower accepts an append from a stale leader epoch (`zombie-append`).
+    /// Deliberate bug: a follower accepts replicated records from a former leader, whose leader epoch is stale.
+    ///
+    /// The replication model in `engine/model` calls it `zombie-append`.
     ZombieAppend,
-    /// A broker stays in the ISR or ELR after restarting with an empty or outdated disk (`empty-disk-stays`).
+    /// Deliberate bug: a broker stays in the ISR or ELR (eligible leader replicas) after restarting with an empty or
+    /// outdated disk.
+    ///
+    /// The replication model in `engine/model` calls it `empty-disk-stays`.
     EmptyDiskStays,
-    /// A follower matches an append by offset only, ignoring the epoch of the preceding record (`match-offset-only`).
+    /// Deliberate bug: a follower checks only the offset when deciding whether replicated records continue its log. It
+    /// ignores the leader epoch of the preceding record.
+    ///
+    /// The replication model in `engine/model` calls it `match-offset-only`.
     MatchOffsetOnly,
-    /// The ELR is not cleared when the ISR regains its minimum size (`stale-elr`).
+    /// Deliberate bug: the ELR (eligible leader replicas) is not cleared when the ISR regains its minimum size.
+    ///
+    /// The replication model in `engine/model` calls it `stale-elr`.
     StaleElr,
-    /// A broker joins the ISR although it has restarted since the leader saw it catch up (model bug
-    /// `alter-without-incarnation`).
+    /// Deliberate bug: a broker joins the ISR although it has restarted since the leader saw it catch up.
+    ///
+    /// The replication model in `engine/model` calls it `alter-without-incarnation`.
     AlterWithoutIncarnation,
-    /// A restarted broker registers without being fenced first (`restart-keeps-epoch`, `register-before-fence`).
+    /// Deliberate bug: a restarted broker registers without being fenced first.
+    ///
+    /// The replication model in `engine/model` has it as two bugs, `restart-keeps-epoch` and `register-before-fence`.
     RestartKeepsEpoch,
-    /// A leader forgets its pending ISR additions when the controller rejects the change (`drop-pending-on-reject`).
+    /// Deliberate bug: a leader forgets its pending ISR additions when the controller rejects the change.
+    ///
+    /// The replication model in `engine/model` calls it `drop-pending-on-reject`.
     DropPendingOnReject,
-    /// Pending ISR additions count towards `min.insync.replicas` (`min-isr-over-maximal`).
+    /// Deliberate bug: pending ISR additions count towards `min.insync.replicas`.
+    ///
+    /// The replication model in `engine/model` calls it `min-isr-over-maximal`.
     MinIsrOverMaximal,
-    /// A new leader immediately exposes its possibly stale high watermark (`new-leader-exposes-known-hw`).
+    /// Deliberate bug: a new leader immediately exposes its possibly stale high watermark.
+    ///
+    /// The replication model in `engine/model` calls it `new-leader-exposes-known-hw`.
     NewLeaderExposes,
-    /// A follower adopts the high watermark before its log is known to match the leader's (`follower-hw-unmatched`).
+    /// Deliberate bug: a follower adopts the high watermark before its log is known to match the leader's.
+    ///
+    /// The replication model in `engine/model` calls it `follower-hw-unmatched`.
     FollowerHwUnmatched,
-    /// A follower acknowledges records that are not known to match the leader's log (`ack-unmatched`).
+    /// Deliberate bug: a follower acknowledges records that are not known to match the leader's log.
+    ///
+    /// The replication model in `engine/model` calls it `ack-unmatched`.
     AckUnmatched,
-    /// A follower's acknowledgements still count after it restarts (`ack-without-incarnation`).
+    /// Deliberate bug: a leader still counts the acknowledgements that a follower sent before the follower restarted.
+    ///
+    /// The replication model in `engine/model` calls it `ack-without-incarnation`.
     AckWithoutIncarnation,
-    /// The last ISR member stays in the ISR after restarting with an empty disk (model bug `empty-last-isr-stays`).
+    /// Deliberate bug: the last ISR member stays in the ISR after restarting with an empty disk.
+    ///
+    /// The replication model in `engine/model` calls it `empty-last-isr-stays`.
     EmptyLastIsrStays,
-    /// A broker accepts replicated appends before it has applied its own registration (`unregistered-follows`).
+    /// Deliberate bug: a broker acts as a follower before its own registration appears in its copy of the cluster
+    /// metadata.
+    ///
+    /// The replication model in `engine/model` calls it `unregistered-follows`.
     UnregisteredFollows,
-    /// A broker takes on leader and follower roles from metadata that predates its restart
-    /// (`stale-registration-leads`).
+    /// Deliberate bug: a broker takes on leader and follower roles from metadata that predates its restart.
+    ///
+    /// The replication model in `engine/model` calls it `stale-registration-leads`.
     StaleRegistrationLeads,
-    /// A leader uses a proposed ISR before the controller has committed it (`alter-before-commit`).
+    /// Deliberate bug: a leader uses a proposed ISR before the controller has committed it.
+    ///
+    /// The replication model in `engine/model` calls it `alter-before-commit`.
     AlterBeforeCommit,
-    /// A leader stops waiting for a follower before its removal from the ISR is committed (`shrink-before-commit`).
+    /// Deliberate bug: a leader stops waiting for a follower before its removal from the ISR is committed.
+    ///
+    /// The replication model in `engine/model` calls it `shrink-before-commit`.
     ShrinkBeforeCommit,
-    /// A rejected ISR change is retried forever instead of being withdrawn (`no-withdraw`).
+    /// Deliberate bug: a rejected ISR change is retried forever instead of being withdrawn.
+    ///
+    /// The replication model in `engine/model` calls it `no-withdraw`.
     NoWithdraw,
-    /// Leaders are elected only from the ISR, never from the ELR (`elr-never-elected`).
+    /// Deliberate bug: leaders are elected only from the ISR, never from the ELR (eligible leader replicas).
+    ///
+    /// The replication model in `engine/model` calls it `elr-never-elected`.
     ElrNeverElected,
-    /// A replica outside the ISR and ELR is elected although an ELR member is available.
+    /// Deliberate bug: a replica outside the ISR and ELR (eligible leader replicas) is elected although an ELR member
+    /// is available.
     UncleanDespiteElr,
-    /// An unclean leader election is not recorded as unclean (`unclean-unmarked`).
+    /// Deliberate bug: an unclean leader election is not recorded as unclean.
+    ///
+    /// The replication model in `engine/model` calls it `unclean-unmarked`.
     UncleanUnmarked,
-    /// A replica keeps its high watermark across an unclean leader election (`hw-kept-across-unclean`).
+    /// Deliberate bug: a replica keeps its high watermark across an unclean leader election.
+    ///
+    /// The replication model in `engine/model` calls it `hw-kept-across-unclean`.
     HwKeptAcrossUnclean,
-    /// Followers learn of an unclean election only from metadata, not from the leader's appends
-    /// (`unclean-not-in-append`).
+    /// Deliberate bug: followers learn of an unclean election only from the cluster metadata. The leader should also
+    /// announce it with the records that it sends them.
+    ///
+    /// The replication model in `engine/model` calls it `unclean-not-in-append`.
     UncleanNotInAppend,
-    /// Fenced brokers are removed from the ISR without proof that any remaining member is still alive (model bugs
-    /// `settle-without-echo`, `fence-one-by-one`).
+    /// Deliberate bug: fenced brokers are removed from the ISR without proof that any remaining member is still alive.
+    /// The proof is a heartbeat that echoes a nonce from the controller.
+    ///
+    /// The replication model in `engine/model` has it as two bugs, `settle-without-echo` and `fence-one-by-one`.
     SettleWithoutEcho,
-    /// The controller accepts a leader's ISR change while a fenced member's removal is pending (`alter-while-pending`).
+    /// Deliberate bug: the controller accepts a leader's ISR change while a fenced broker is still waiting to be
+    /// removed from that ISR.
+    ///
+    /// The replication model in `engine/model` calls it `alter-while-pending`.
     AlterWhilePending,
-    /// The controller lets a fenced broker register again before it has finished removing that broker from an ISR
-    /// (model bugs `registration-keeps-pending`, `register-while-pending`).
+    /// Deliberate bug: the controller lets a fenced broker register again before it has finished removing that broker
+    /// from an ISR.
+    ///
+    /// The replication model in `engine/model` has it as two bugs, `registration-keeps-pending` and
+    /// `register-while-pending`.
     RegisterWhilePending,
-    /// The high watermark advances without waiting for a broker that is fenced but still in the ISR (model bug
-    /// `hw-skips-pending`).
+    /// Deliberate bug: the high watermark advances without waiting for a broker that is fenced but still in the ISR.
+    ///
+    /// The replication model in `engine/model` calls it `hw-skips-pending`.
     HwSkipsPending,
-    /// The controller accepts a broker registration no matter how long ago it was sent.
+    /// Deliberate bug: the controller accepts a broker registration no matter how long ago it was sent.
     LateRegistration,
-    /// A new cluster is formed on the basis of a node's report that its disk is empty, however old that report is
-    /// (model bug `stale-hello`).
+    /// Deliberate bug: a new cluster is formed on the basis of a node's report that its disk is empty, however old that
+    /// report is.
+    ///
+    /// The bootstrap model in `engine/model` calls it `stale-hello`.
     StaleHello,
-    /// A node accepts a delayed invitation from an earlier attempt to form a cluster. It should refuse, because it has
-    /// since told a later attempt that it has no cluster (model bug `late-offer`).
+    /// Deliberate bug: a node accepts a delayed invitation from an earlier attempt to form a cluster. It should refuse,
+    /// because it has since declared itself available for a later attempt.
+    ///
+    /// The bootstrap model in `engine/model` calls it `late-offer`.
     LateOffer,
-    /// A node becomes an initial voter of a new cluster whose voter list has its node id but a different directory id
-    /// (model bug `accept-by-node`).
+    /// Deliberate bug: a node becomes an initial voter of a new cluster whose voter list has its node id but a
+    /// different directory id.
+    ///
+    /// The bootstrap model in `engine/model` calls it `accept-by-node`.
     AcceptByNode,
-    /// Nodes with different controller lists bootstrap a cluster together (`lists-not-compared`).
+    /// Deliberate bug: nodes with different controller lists bootstrap a cluster together.
+    ///
+    /// The bootstrap model in `engine/model` calls it `lists-not-compared`.
     ListsNotCompared,
-    /// When a node's directory id changes while a cluster is being formed, only that node confirms again that it has no
-    /// cluster. All nodes should (model bug `one-round`).
+    /// Deliberate bug: a cluster is formed without a full second round of confirmations. If one node's directory id
+    /// changes meanwhile, every node should confirm again that it belongs to no cluster. With this bug, only that node
+    /// does.
+    ///
+    /// The bootstrap model in `engine/model` calls it `one-round`.
     OneRound,
-    /// A node that has joined one newly formed cluster accepts an invitation to another (model bug `holder-accepts`).
+    /// Deliberate bug: a node that has joined one newly formed cluster accepts an invitation to another.
+    ///
+    /// The bootstrap model in `engine/model` calls it `holder-accepts`.
     HolderAccepts,
-    /// Nodes learn a new cluster's id and voters only from the node that created it, never from each other (model bug
-    /// `only-initiator-offers`).
+    /// Deliberate bug: nodes learn a new cluster's id and voters only from the node that created it, never from each
+    /// other.
+    ///
+    /// The bootstrap model in `engine/model` calls it `only-initiator-offers`.
     OnlyInitiatorOffers,
-    /// Bootstrap requires only a majority of the listed controllers instead of all (`bootstrap-with-majority`).
+    /// Deliberate bug: a new cluster is formed with only a majority of the configured controllers, instead of all of
+    /// them.
+    ///
+    /// The bootstrap model in `engine/model` calls it `bootstrap-with-majority`.
     BootstrapWithMajority,
-    /// An attempt to form a cluster is aborted although its initial voters can still reach a majority (model bug
-    /// `abandon-unchecked`).
+    /// Deliberate bug: an attempt to form a cluster is aborted although its initial voters can still reach a majority.
+    ///
+    /// The bootstrap model in `engine/model` calls it `abandon-unchecked`.
     AbandonUnchecked,
-    /// When deciding whether an attempt to form a cluster may be aborted, a node that is merely unreachable counts as
-    /// having lost its disk (model bug `abandon-without-all-heard`).
+    /// Deliberate bug: an attempt to form a cluster is aborted without hearing from every node. A node that is merely
+    /// unreachable counts as having lost its disk.
+    ///
+    /// The bootstrap model in `engine/model` calls it `abandon-without-all-heard`.
     AbandonUnheard,
-    /// An attempt to form a cluster is aborted although the Raft log already has an entry (model bug
-    /// `abandon-with-entry`).
+    /// Deliberate bug: an attempt to form a cluster is aborted although the Raft log already has an entry.
+    ///
+    /// The bootstrap model in `engine/model` calls it `abandon-with-entry`.
     AbandonWithEntry,
-    /// After aborting an attempt to form a cluster, a node keeps its directory id instead of generating a new one
-    /// (model bug `abandon-keeps-directory`).
+    /// Deliberate bug: after aborting an attempt to form a cluster, a node keeps its directory id instead of generating
+    /// a new one.
+    ///
+    /// The bootstrap model in `engine/model` calls it `abandon-keeps-directory`.
     AbandonKeepsDirectory,
-    /// A node announces a new cluster's id and voters before it has stored them durably (model bug
-    /// `offer-before-durable`).
+    /// Deliberate bug: a node announces a new cluster's id and voters before it has stored them durably.
+    ///
+    /// The bootstrap model in `engine/model` calls it `offer-before-durable`.
     OfferBeforeDurable,
-    /// A new node does not persist its directory id (`identity-not-durable`).
+    /// Deliberate bug: a new node does not persist its directory id.
+    ///
+    /// The bootstrap model in `engine/model` calls it `identity-not-durable`.
     IdentityNotDurable,
-    /// A voter acknowledges an entry or grants a vote before persisting it.
+    /// Deliberate bug: a voter acknowledges an entry or grants a vote before persisting it.
     AcknowledgesEntryEarly,
-    /// A voter restored from an older copy of its disk ignores other voters' evidence that it has lost entries. It
-    /// keeps voting until a leader's heartbeat reveals the loss.
+    /// Deliberate bug: a voter restored from an older copy of its disk ignores other voters' evidence that it has lost
+    /// entries. It keeps voting until a leader's heartbeat reveals the loss.
     OlderDiskVotes,
-    /// A new quorum leader handles requests before it has applied the entries committed by earlier leaders.
+    /// Deliberate bug: a new quorum leader handles requests before it has applied the entries committed by earlier
+    /// leaders.
     DecidesBeforeOwnEntry,
-    /// The controller replies as soon as it has proposed a change, before the change is committed.
+    /// Deliberate bug: the controller replies as soon as it has proposed a change, before the change is committed.
     RepliesBeforeCommit,
 }
 
@@ -434,10 +623,11 @@ impl Bug {
         [Bug::AckPastHole, Bug::RepeatsEndedTransaction, Bug::AcknowledgesWithoutFollowers, Bug::CatchUpPastTombstones];
 
     /// The deliberate bugs in the replication of compacted logs that the server's randomized simulation must detect.
-    /// They come from the `compaction` model.
+    /// They mirror bugs in the compaction model in `engine/model`.
     pub const COMPACTED_REPLICA_BUGS: [Bug; 3] = [Bug::AppendByBase, Bug::RebuildAsCatchUp, Bug::RebuildMixed];
 
-    /// Bugs from the `replication` model, planted by the engine's cluster tests.
+    /// The deliberate bugs in partition replication that the engine's cluster tests enable and must detect. They are
+    /// based on the replication model in `engine/model`.
     pub const REPLICATION_BUGS: [Bug; 34] = [
         Bug::UncleanDespiteElr,
         Bug::AlterBeforeCommit,
@@ -475,7 +665,8 @@ impl Bug {
         Bug::LateRegistration,
     ];
 
-    /// Bugs from the bootstrap model, planted by the engine's cluster tests.
+    /// The deliberate bugs in forming a new cluster that the engine's cluster tests enable and must detect. They mirror
+    /// bugs in the bootstrap model in `engine/model`.
     pub const BOOTSTRAP_BUGS: [Bug; 10] = [
         Bug::OneRound,
         Bug::HolderAccepts,
@@ -489,7 +680,8 @@ impl Bug {
         Bug::ListsNotCompared,
     ];
 
-    /// Authentication and authorization bugs, planted by the server's security simulation.
+    /// The deliberate authentication and authorization bugs that the server's security simulation enables and must
+    /// detect.
     pub const SECURITY_BUGS: [Bug; 4] =
         [Bug::DenyAfterAllow, Bug::DecisionOutlivesChange, Bug::TokenAfterExpiry, Bug::IdentityOutlivesFailure];
 

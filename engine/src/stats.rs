@@ -125,10 +125,10 @@ pub struct Stages {
     pub queue: Histogram,
     /// Time to validate and append all batches of a Produce request, including backpressure waits.
     pub append: Histogram,
-    /// Latency of journal writes, with one sample per write. A write collects several batches, and is timed from when
-    /// its first batch is added until it is durable.
+    /// Time until batches are flushed to the write-ahead journal. Several batches are flushed together and give one
+    /// sample, timed from when the first was added.
     pub flush: Histogram,
-    /// Time from the start of a write to a connection until the peer's host has received all of it.
+    /// Time to send responses: from the start of a socket write until the client's host has received all of it.
     pub respond: Histogram,
 }
 
@@ -154,7 +154,7 @@ pub struct ConnectionRejections {
     pub address: Counter,
     /// The TLS handshake or SASL authentication failed.
     pub authentication: Counter,
-    /// Counts connections closed before they finished authenticating. Either they took too long, or too many other
+    /// Counts connections closed for being too slow to authenticate. Either they timed out, or too many other
     /// connections were waiting to authenticate.
     pub slow: Counter,
 }
@@ -213,10 +213,11 @@ impl ErrorCounts {
 pub struct JournalStats {
     /// Payload bytes appended to the core's write-ahead journal.
     pub appended_bytes: Counter,
-    /// Total bytes written to the files of the write-ahead journal. Besides the payload, this includes headers, padding
-    /// and the list of entries stored with each write.
+    /// Total bytes written to the files of the write-ahead journal, including overhead such as headers, entry lists and
+    /// padding.
     pub written_bytes: Counter,
-    /// The number of non-empty writes to the write-ahead journal that became durable. One write can hold many batches.
+    /// The number of non-empty commit groups that became durable. A commit group is a set of batches written and
+    /// flushed to the write-ahead journal together.
     pub commit_groups: Counter,
     /// Duration of each write to the write-ahead journal, including the flush to disk.
     pub flush: Histogram,
@@ -246,10 +247,10 @@ pub struct HousekeepingStats {
     /// When the core last finished checking all its segments for corruption, in seconds since the Unix epoch; 0 if it
     /// has not yet.
     pub scrubbed_s: Gauge,
-    /// The number of background writes that copied batches to their segment files. Such batches were first stored in
-    /// the write-ahead journal.
+    /// The number of drains. A drain is a background write that copies batches from the write-ahead journal to their
+    /// segment file.
     pub drains: Counter,
-    /// Bytes of batches copied to their segment files after first being stored in the write-ahead journal.
+    /// Bytes of batches drained, that is, copied from the write-ahead journal to their segment files.
     pub drained_bytes: Counter,
     /// Duration of each completed checkpoint, including the segment flushes before it. A checkpoint records on disk
     /// what the segments hold and where replay of the write-ahead journal starts after a crash.
@@ -280,12 +281,12 @@ pub struct ReplicationStats {
     pub offline: Gauge,
     /// The number of fenced brokers in the cluster.
     pub fenced_brokers: Gauge,
-    /// The number of brokers that were wrongly presumed dead because their ports refused connections.
+    /// The number of brokers that refused a connection but turned out to be alive.
     ///
-    /// A refused connection normally serves as a quick sign that a broker has died. For these brokers, a real failure
-    /// is detected only by missed heartbeats, which is slower.
+    /// A refused connection is normally taken as a quick sign that a broker has died. That sign is no longer trusted
+    /// for these brokers, so their failure is detected more slowly, by missed heartbeats.
     pub connection_refused_brokers: Gauge,
-    /// The metadata log offset of the cluster metadata snapshot that this node serves to clients.
+    /// The offset in the cluster metadata log up to which changes are visible to this node's clients.
     pub metadata_offset: Gauge,
     /// 1 while this node is the active controller.
     pub is_controller: Gauge,

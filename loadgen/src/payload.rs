@@ -199,10 +199,9 @@ pub(crate) struct Layout {
     values: Vec<usize>,
     /// Distance in bytes from the start of a record's key to its value; 0 without keys.
     key_distance: usize,
-    /// For each record, the index of its CRC lookup table in `shifts`.
-    ///
-    /// loadgen reuses the batch and rewrites only the start of each record value. The table lets it recompute the batch
-    /// CRC without reading the unchanged bytes that follow.
+    /// For each record, the index in `shifts` of the CRC lookup table for its span. A span is the run of bytes that
+    /// stays the same each time loadgen resends the batch. The table lets loadgen update the batch CRC without reading
+    /// those bytes.
     spans: Vec<usize>,
     shifts: Vec<Shift>,
 }
@@ -240,10 +239,11 @@ pub(crate) struct Template {
 /// to update its checksums without rereading those parts.
 struct FixedCrcs {
     filler_crc: u32,
-    /// The precomputed CRC of the bytes that follow the header in this record's value and stay the same each time
+    /// The precomputed CRC of this record's span: the bytes after the value's header, which stay the same each time
     /// loadgen sends the batch.
     ///
-    /// It is a raw CRC, for combining into the batch CRC: the initial state is zero and the result is not inverted.
+    /// It is computed from a zero initial state and without the final inversion, so that it can be combined into the
+    /// batch CRC.
     span_crc: u32,
 }
 

@@ -165,8 +165,10 @@ async fn reserve_for_large_request<'b>(
     Ok(Some((part, reservation)))
 }
 
-/// Reserves memory for decoding a produce, fetch or group request with very many array elements. This memory is
-/// budgeted separately from responses, so clients that do not read their responses cannot delay these requests.
+/// Reserves memory for decoding a request that has very many array elements. Applies to Produce, Fetch, ShareFetch,
+/// JoinGroup and SyncGroup.
+///
+/// The memory does not come from the budget for responses, which clients can exhaust by not reading theirs.
 async fn reserve_for_many_elements(broker: &Broker, context: &RequestContext) -> Result<(), ConnectionError> {
     if context.has_many_elements() {
         let bytes = (context.size() * limits::DECODED_SIZE_FACTOR)

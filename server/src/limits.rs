@@ -18,9 +18,10 @@ pub const MAX_FETCHES_IN_FLIGHT: usize = 4;
 /// a buffer of the minimum size.
 pub const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
-/// Maximum size in bytes of the socket read that waits for a connection's next request. Keeps a connection that goes
-/// idle from holding a large buffer. Does not apply if the previous read filled its buffer, since more data is then
-/// likely.
+/// Maximum size in bytes of the read buffer with which a connection waits for its next request. This keeps idle
+/// connections from holding large buffers.
+///
+/// The limit does not apply if the previous read filled its buffer, since more data is then likely.
 pub const MAX_IDLE_READ_BYTES: usize = 32 << 10;
 
 /// Maximum bytes per socket write. [`WRITE_TIMEOUT`] applies to each write.
@@ -40,10 +41,10 @@ pub const SMALL_RESPONSE: usize = 64 << 10;
 /// requests or for small responses runs low.
 pub const RESPONSE_STALL: Duration = Duration::from_millis(500);
 
-/// How long a large response may be stuck before its connection may be closed to free scarce memory.
+/// How long a large response may be stalled before its connection can be closed when memory runs low.
 ///
-/// A response is stuck if the client is not reading it, or if it is queued behind a long-polling fetch. Consumers are
-/// allowed more time than this to read a response.
+/// A response is stalled if the client is not reading it, or if it is queued behind a long-polling fetch. A consumer
+/// that is not reading gets the longer `WRITE_TIMEOUT`, because it may leave records unread between polls.
 pub const LARGE_RESPONSE_STALL: Duration = Duration::from_secs(2);
 
 /// Maximum time a fetch waits for new records when too many requests are already waiting. Waiting requests share a
@@ -86,8 +87,7 @@ pub const RESERVE_STEP_SLOW: usize = 4 << 10;
 /// Bytes of memory reserved at a time while receiving a request, when memory is plentiful. Enough for one record batch
 /// of the default maximum size.
 ///
-/// Small, medium and large requests have separate memory budgets. Memory is plentiful if more than half of the
-/// request's budget is free.
+/// Memory is plentiful if more than half of the budget for requests of that size is free.
 pub const RESERVE_STEP_LARGE: usize = 1 << 20;
 
 /// Requests up to this many bytes have their own share of the memory budget, so that heartbeats, commits and small
@@ -116,9 +116,9 @@ pub const MAX_UNRESERVED_ELEMENTS: usize = 4_000;
 /// Returns the maximum total number of array elements in one request: one per 4 KiB of the node's memory, and at least
 /// 65,536.
 ///
-/// Processing an element takes up to 500 bytes, so one per 4 KiB limits a request to an eighth of the memory. That is
-/// still four elements for every partition that the node can hold. The minimum is for share consumers, whose
-/// acknowledgements can have one element per record.
+/// Processing an element takes up to 500 bytes, about an eighth of 4 KiB. A request can thus use about an eighth of the
+/// memory, and can still list every partition of the node. The minimum is for share consumers, which may acknowledge
+/// each record in a separate element.
 pub fn max_request_elements(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 4096).max(1 << 16)
 }
@@ -229,9 +229,11 @@ pub const METADATA_FAILOVER_WAIT: Duration = Duration::from_millis(300);
 /// mechanism has larger tokens.
 pub const HANDSHAKE_SLOT_BYTES: usize = 64 << 10;
 
-/// Returns how many connections may be authenticating at once on a core with `memory_bytes` of memory. Their handshakes
-/// may use 1/16 of that memory. The result is capped at the number of handshakes that a core can complete in a second
-/// or two.
+/// Returns the number of handshake slots on a core with `memory_bytes` of memory. A connection occupies one slot during
+/// its TLS or SASL handshake.
+///
+/// The slots together may use 1/16 of the memory. Their number is capped at 1,024, which a core can complete in a
+/// second or two.
 pub fn handshake_slots(memory_bytes: u64) -> usize {
     (memory_bytes as usize / 16 / HANDSHAKE_SLOT_BYTES).clamp(HANDSHAKE_SLOT_MARGIN, 1024)
 }
@@ -242,10 +244,10 @@ pub fn handshake_slots(memory_bytes: u64) -> usize {
 /// The value allows for several intercontinental round trips on a core that is busy with a thousand other handshakes.
 pub const HANDSHAKE_SLOT_GRACE: Duration = Duration::from_secs(2);
 
-/// How many more TLS or SASL handshakes one IP address may have in progress than the address of a waiting client.
+/// A fairness margin that keeps one IP address from using up a core's limit on concurrent TLS and SASL handshakes.
 ///
-/// Clients wait when the core is at its limit on concurrent handshakes. An address that exceeds this margin then has
-/// its oldest handshake closed at once, to admit the waiting client.
+/// At the limit, a new client's address is compared with the address that has the most handshakes in progress. If that
+/// address leads by more than this margin, its oldest handshake is closed at once to admit the new client.
 pub const HANDSHAKE_SLOT_MARGIN: usize = 8;
 
 /// How often to check whether unauthenticated connections have timed out or may start their handshake. The check runs
@@ -278,8 +280,8 @@ pub const JWKS_STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// Minimum interval between fetches of the OAuth signing keys (JWKS).
 pub const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of audit log lines that a core writes per second. Authentication failures and ACL denials are counted
-/// separately.
+/// Maximum number of audit log lines that a core writes per second for each type of event, such as authentication
+/// failures or ACL denials. Administrative changes are allowed ten times as many.
 pub const AUDIT_LINES_PER_SECOND: u32 = 100;
 
 /// Maximum number of audit lines queued for output.

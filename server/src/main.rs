@@ -34,8 +34,8 @@ const FALLBACK_MEMORY: u64 = 2 << 30;
 /// Default memory in bytes for each core that serves partitions. Half of it caches recently written records. More would
 /// be wasted: consumers that keep up need far less, and lagging ones read from disk anyway.
 const MEMORY_PER_SHARD: u64 = 1 << 30;
-/// Default size in bytes of each core's write-ahead journal. The journal consists of eight files, and crash recovery
-/// reads about three of them, which at this size takes a fraction of a second.
+/// Default size in bytes of each shard's write-ahead journal. Crash recovery reads about three eighths of the journal,
+/// which at this size takes a fraction of a second.
 const JOURNAL_PER_SHARD: u64 = 256 << 20;
 
 fn main() -> ExitCode {

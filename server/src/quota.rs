@@ -68,8 +68,8 @@ impl SampleWindows {
         self.length.saturating_mul(u32::try_from(self.count).unwrap_or(u32::MAX))
     }
 
-    /// Returns the minimum time over which quota usage is averaged to get a rate. This is the length of `count - 1`
-    /// sample windows, but at least of one.
+    /// Returns the minimum time over which quota usage is averaged to get a rate. This is the total length of all
+    /// sample windows but one. If there is only one window, it is that window's length.
     fn min_span(self) -> Duration {
         self.total().saturating_sub(self.length).max(self.length)
     }

@@ -62,7 +62,8 @@ pub enum ConnectionError {
     /// The client disconnected while the request was waiting for memory.
     #[error("the client disconnected")]
     Disconnected,
-    /// This broker's metadata is stale and is not being updated. See [`engine::node::Core::has_stale_metadata`].
+    /// This broker's metadata is stale and is not being updated. Closing the connection makes the client try another
+    /// broker. See [`engine::node::Core::has_stale_metadata`].
     #[error(
         "this broker's metadata is stale and is not being updated; closing the connection so that the client \
          tries another broker"
@@ -369,8 +370,8 @@ pub struct Response {
     pub memory: usize,
     /// Memory reserved for the response.
     pub reservation: Option<Reservation>,
-    /// A temporary memory reservation, held while the response is queued for sending. It covers the part of the
-    /// response that the main `reservation` does not cover yet. Released once `reservation` covers the whole response.
+    /// A temporary memory reservation for a response that is queued for sending. It makes up the difference while the
+    /// main `reservation` is smaller than the response, and is released once that covers all of it.
     pub interim_reservation: Option<Reservation>,
     /// Whether to close the connection after sending the response.
     pub close: bool,

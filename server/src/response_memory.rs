@@ -65,11 +65,11 @@ pub async fn with_memory(broker: &Broker, client: &Client, response: Response) -
     }
 }
 
-/// Reserves memory for a response that has just been built, for the time that it is queued for sending. This cannot be
-/// done earlier, because the size is unknown.
+/// Reserves memory for a newly built response while it waits in the send queue. Its size is unknown until it has been
+/// built.
 ///
-/// If no memory is free, drops the response and closes the connection. Waiting instead would let a client exhaust
-/// memory with tiny requests that each queue a large response, such as a megabyte of group assignment.
+/// If no memory is free, drops the response and closes the connection. Waiting is not an option, because the response
+/// already occupies memory. A client could exhaust memory with many tiny requests that each have a large response.
 pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
     let missing = response.memory.saturating_sub(response.reservation.as_ref().map_or(0, Reservation::bytes));
     if missing <= limits::TINY_RESPONSE {
@@ -89,11 +89,12 @@ pub fn reserve_interim(broker: &Broker, response: Response) -> Response {
     }
 }
 
-/// Returns true if slow clients should be disconnected to free response memory in the budget category `class`.
+/// Returns true if memory in the budget category `class` is so scarce that slow clients should be disconnected to free
+/// some.
 ///
-/// Most categories are scarce when a request is waiting for their memory. The exception is the category for queued
-/// responses, where [`reserve_interim`] fails instead of waiting. That category is scarce once more than half is used,
-/// so that memory is freed before reservations fail.
+/// - Memory for queued responses is scarce once more than half is used. It must be freed early, because
+///   [`reserve_interim`] fails instead of waiting for it.
+/// - Any other category is scarce when a request is waiting for its memory.
 pub fn is_scarce(memory_budget: &MemoryBudget, class: Class) -> bool {
     match class {
         Class::ResponsesWaiting => memory_budget.used(class) > memory_budget.limit(class) / 2,

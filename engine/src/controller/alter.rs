@@ -19,8 +19,8 @@ const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
-/// The estimated CPU cost of validating one resource's configs. A long request adds up such costs so that it yields to
-/// other tasks regularly; see [`crate::io::YieldBudget`].
+/// Estimated CPU time to validate one resource's configs, in microseconds. A long request adds up these estimates in a
+/// [`crate::io::YieldBudget`] to decide when to let other tasks run.
 const RESOURCE_COST: usize = 10;
 
 type Results = Vec<(ConfigResource, Result<(), ApiError>)>;

@@ -45,8 +45,9 @@ pub struct Registration {
 pub struct SuspectLogs {
     /// Partitions that may have lost records at the end of their log.
     pub unverified_ends: BTreeSet<PartitionId>,
-    /// The partitions that the broker is known to still have, if entire partition logs may have vanished from its disk.
-    /// `None` if no such loss is suspected.
+    /// The only partitions that the broker is sure it still has. Every other partition is suspected of data loss.
+    ///
+    /// Set if entire partition logs may have vanished from the broker's disk, and `None` otherwise.
     pub only_known: Option<BTreeSet<PartitionId>>,
     /// Partitions whose logs have gaps because part of the broker's write-ahead journal was lost. The leader epochs of
     /// the missing records are lost too.
@@ -105,10 +106,11 @@ impl Registration {
 pub struct Fencing {
     /// The brokers to fence, each with the reason.
     pub brokers: BTreeMap<i32, FenceReason>,
-    /// Maps each fenced broker to the other brokers that proved to be alive after the decision to fence it. Covers both
-    /// newly and previously fenced brokers.
+    /// For each fenced broker, its witnesses: the other brokers that proved to be alive after the decision to fence it.
+    /// Covers both newly and previously fenced brokers.
     ///
-    /// A fenced broker is removed from an ISR only if that ISR contains one of these live brokers.
+    /// A fenced broker is removed from an ISR only if that ISR contains one of its witnesses, so that a live member
+    /// remains.
     pub witnesses: BTreeMap<i32, BTreeSet<i32>>,
 }
 

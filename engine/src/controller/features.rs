@@ -73,15 +73,14 @@ pub(super) fn enable_min_isr_version() -> MetadataRecord {
     MetadataRecord::Feature { name: MIN_ISR_VERSION.to_owned(), level: 1 }
 }
 
-/// Returns the metadata records that upgrade an older cluster to the current way of determining `min.insync.replicas`.
-/// Returns no records until every node supports that feature, [`MIN_ISR_VERSION`]. The upgrade never lowers a topic's
-/// effective value.
+/// Returns the metadata records that enable the [`MIN_ISR_VERSION`] feature on a cluster created by an older Corelog
+/// version. Returns no records until every node supports the feature.
 ///
-/// Older versions stored a cluster-wide value of 1 when they created a cluster. That value is removed, because it would
-/// override static broker configs and the default.
+/// The feature changes how `min.insync.replicas` is determined. Enabling it never lowers a topic's effective value. The
+/// values that older versions stored automatically are handled as follows:
 ///
-/// Older versions also stored topic overrides automatically when they created topics. Those stay, because they look the
-/// same as overrides set by an operator.
+/// - The cluster-wide value of 1 is removed, because it would override static broker configs and the default.
+/// - Topic overrides stay, because they look the same as overrides set by an operator.
 pub(super) fn upgrade_min_isr(image: &MetadataImage) -> Vec<MetadataRecord> {
     let supports = |id: &i32| image.node_infos.get(id).is_some_and(|node_info| node_info.supports(MIN_ISR_VERSION, 1));
     let all_support = || image.voters.is_empty() || image.brokers.keys().chain(image.voters.keys()).all(supports);

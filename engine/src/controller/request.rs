@@ -67,8 +67,8 @@ pub enum ControllerRequest {
     /// Registers a broker in a multi-node cluster. [`super::sessions`] must first have checked that the registration is
     /// neither stale nor a duplicate of a running broker.
     JoinCluster(Registration),
-    /// Fences brokers and removes them from ISRs where possible. A fenced broker leaves an ISR only if another member
-    /// has proven that it is still alive.
+    /// Fences brokers and removes them from ISRs where possible. A fenced broker stays in an ISR until another replica
+    /// in that ISR is confirmed to be alive.
     FenceBrokers(Fencing),
     /// Unfences the brokers with these ids.
     UnfenceBrokers(BTreeSet<i32>),
@@ -269,8 +269,10 @@ pub enum ControllerReply {
     RegisterBroker(Result<(), ApiError>),
     /// The broker epoch assigned by the registration.
     JoinCluster(Result<i64, ApiError>),
-    /// The reply to a request that fences or unfences brokers. Lists the fenced brokers that are still waiting to be
-    /// removed from some ISR. Such a removal waits until another ISR member proves that it is alive.
+    /// The ids of the fenced brokers whose removal from some ISR is still pending. A fenced broker stays in an ISR
+    /// until another replica in that ISR is confirmed to be alive.
+    ///
+    /// This is the reply to a request that fences or unfences brokers.
     Pending(Result<BTreeSet<i32>, ApiError>),
     /// The result of each requested ISR change.
     AlterPartitions(Vec<Result<(), ErrorCode>>),
@@ -310,8 +312,8 @@ pub struct NewTopicState {
     pub partitions: i32,
     /// The number of replicas per partition.
     pub replication_factor: i16,
-    /// The config entries that can differ from the defaults for all topics, sorted by name. The topic's remaining
-    /// configs come from [`super::topic_defaults`].
+    /// The config entries specific to this topic, sorted by name. Configs not listed here have the default values that
+    /// all topics share, from [`super::topic_defaults`].
     pub configs: Vec<ConfigEntry>,
 }
 

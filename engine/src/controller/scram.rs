@@ -47,8 +47,8 @@ pub struct SaltedPassword {
     pub salted_password: Vec<u8>,
 }
 
-/// The estimated CPU cost of deriving the keys of one SCRAM credential. A long request adds up such costs so that it
-/// yields to other tasks regularly; see [`crate::io::YieldBudget`].
+/// The estimated CPU time, in microseconds, of the hashes that derive one SCRAM credential's keys. It is charged to a
+/// [`crate::io::YieldBudget`], so that a request with many credentials yields to other tasks.
 const HASHES_COST: usize = 5;
 
 /// Alters credentials and returns one result per user. Each user's changes are atomic.

@@ -108,16 +108,17 @@ struct Session {
     incarnation: Uuid,
     lease_end: Instant,
     last: Option<Heartbeat>,
-    /// When the controller started waiting for this broker to answer a liveness check. `None` if no answer is
-    /// outstanding. A broker answers by echoing a number from the controller in a heartbeat.
+    /// When the controller started waiting for this broker's echo, or `None` if it is not waiting. An echo is a
+    /// heartbeat that repeats a number sent by the controller, which proves that the broker is alive.
     ///
-    /// This detects a broker that can send heartbeats but cannot receive. Such a broker must be fenced. Otherwise
-    /// failed brokers could stay in its ISRs forever, because their removal waits for its answer.
+    /// A broker that sends heartbeats but cannot receive never echoes, and must be fenced. Otherwise it would block the
+    /// removal of failed brokers from its ISRs, which requires an echo from a surviving replica.
     echo_overdue_since: Option<Instant>,
-    /// True if a second process is known to be using this broker's id and a copy of its disk.
+    /// True if two live processes claim this broker id, one of them running on a copy of the other's disk. Further
+    /// registrations for the id are then rejected as duplicates.
     ///
-    /// A registration with the same disk normally means that the broker restarted. This flag is set if the original
-    /// process then turns out to be alive. Later registrations are rejected as duplicates.
+    /// The second process's registration looks like a restart at first. The flag is set when the original process turns
+    /// out to be still alive.
     has_duplicate: bool,
 }
 
@@ -131,17 +132,17 @@ struct ControllerTerm {
     nonce: u64,
     /// The brokers that the controller has decided to fence but has not fenced yet, each with the reason.
     due: BTreeMap<i32, FenceReason>,
-    /// Maps a broker id to the nonce issued when the controller decided to fence that broker. A missing entry means
-    /// `first_nonce`.
+    /// For each broker due to be fenced, the nonce that the controller issued when it made that decision. Keyed by
+    /// broker id; defaults to `first_nonce`.
     ///
-    /// A nonce is an increasing number that the controller sends to all brokers, and that they echo in heartbeats. Any
-    /// broker that echoes this nonce or a later one was therefore alive after the decision.
+    /// A nonce is an increasing number that the controller sends to all brokers. By repeating this nonce or a later one
+    /// in a heartbeat, other brokers prove that they were still alive after the decision.
     due_nonce: BTreeMap<i32, u64>,
-    /// The last accepted registration of each broker, used to detect delayed registration requests. Each value holds
-    /// the broker's incarnation id and the first nonce issued after that registration.
+    /// The last accepted registration of each broker, as `(incarnation id, next nonce issued)`. Used to detect delayed
+    /// registration requests.
     ///
-    /// A nonce is an increasing number that the controller sends to brokers. A registration that echoes an older nonce
-    /// than the one stored here may be stale, and must be resent.
+    /// A nonce is an increasing number that the controller sends to brokers, and that they include in registration
+    /// requests. A request with a lower nonce than the one stored here may be stale, so the broker must resend it.
     admitted: BTreeMap<i32, (Uuid, u64)>,
     first_echo_at: Option<Instant>,
     /// Fenced brokers that may still have to be removed from some ISR. Such a removal waits until another member of the
@@ -188,9 +189,9 @@ impl Sessions {
     /// Starts making fencing decisions, because this node has become the active controller. `image` must contain all
     /// committed metadata records.
     ///
-    /// `random` selects the first nonce, the number that brokers echo in heartbeats to prove that they are alive.
-    /// Proofs given to earlier controllers thus do not count. Fenced brokers that are still in an ISR stay there until
-    /// another member gives a new proof.
+    /// Brokers prove that they are alive by repeating a number from the controller in their heartbeats. `random` seeds
+    /// that number, so that replies to earlier controllers do not count. A fenced broker that is still in an ISR stays
+    /// there until another ISR member replies to this controller.
     pub fn activate(&mut self, now: Instant, image: &MetadataImage, random: u64) {
         self.sync_with_image(now, image);
         for session in self.sessions.values_mut() {
@@ -266,7 +267,7 @@ impl Sessions {
     /// Schedules a broker for fencing because its process seems to have exited. Call this when all the broker's
     /// addresses have refused connections twice.
     ///
-    /// Does nothing if refused connections were a false alarm for the same process before, for example because of a
+    /// Does nothing if this process has refused connections before and turned out to be alive, as can happen behind a
     /// firewall.
     pub fn on_connection_refused(&mut self, image: &MetadataImage, broker: i32, incarnation: Uuid) {
         let known = image.brokers.get(&broker).filter(|known| known.incarnation == incarnation);
@@ -389,11 +390,11 @@ impl Sessions {
         }
     }
 
-    /// Returns a request that fences failed or stopping brokers, or `None` if none is due. Fencing waits until other
-    /// brokers have confirmed that they are alive and can take over.
+    /// Returns a request to fence failed or stopping brokers, or `None` if there is nothing to do yet. Fencing waits
+    /// until other brokers confirm that they are alive and can take over.
     ///
-    /// A fenced broker stays in any ISR in which no other member has confirmed yet. When more confirmations arrive,
-    /// this returns another request to remove it.
+    /// A fenced broker is removed from an ISR only after another member of that ISR has confirmed. If a confirmation
+    /// arrives late, a later call returns a follow-up request for the removal.
     fn next_fencing(&mut self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_mut()?;
         term.due.retain(|id, _| !image.is_fenced(*id));
@@ -419,11 +420,10 @@ impl Sessions {
         Some(ControllerRequest::FenceBrokers(Fencing { brokers, witnesses }))
     }
 
-    /// Returns a request that unfences the brokers that are ready to serve, or `None` if there are none.
+    /// Returns a request to unfence the brokers that are ready to serve, or `None` if there are none.
     ///
-    /// A broker qualifies only if it has proven to be alive since the controller last decided to fence any broker. This
-    /// matters because unfencing it also removes all fenced members from its ISRs. Those partitions then depend on this
-    /// broker.
+    /// Unfencing a broker also removes the still-fenced replicas from its ISRs, so those partitions come to depend on
+    /// it. It must therefore have proven that it is alive after the controller's latest decision to fence any broker.
     fn next_unfencing(&self, now: Instant, image: &MetadataImage) -> Option<ControllerRequest> {
         let term = self.term.as_ref()?;
         let last_due_nonce = term.due_nonce.values().copied().max().unwrap_or(term.first_nonce);

@@ -1,6 +1,7 @@
-//! Turns the creation, renewal and expiry of delegation tokens into metadata records.
+//! Turns the creation, renewal and expiry of delegation tokens into metadata records. Authorization is not checked
+//! here, but by the broker that received the request.
 //!
-//! Invariant: an expired token never becomes valid again. The broker that receives a request authorizes it.
+//! Invariant: an expired token never becomes valid again.
 
 use super::Context;
 use crate::metadata::records::MetadataRecord;
@@ -37,7 +38,8 @@ pub(super) async fn create(context: &mut Context<'_>, id: &str, token: &Delegati
     Ok(())
 }
 
-/// Returns the record that changes a token's expiry or deletes it; see
+/// Returns the metadata record that sets a delegation token's expiry time, capped at its maximum lifetime. If
+/// `expiry_ms` is not in the future, the record deletes the token instead. Implements
 /// [`super::ControllerRequest::SetDelegationTokenExpiry`].
 pub(super) fn set_expiry(tokens: &Tokens, id: &str, expiry_ms: i64, now_ms: i64) -> Result<MetadataRecord, ApiError> {
     let token = tokens.get(id).ok_or(ApiError::plain(ErrorCode::DelegationTokenNotFound))?;

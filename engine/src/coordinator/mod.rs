@@ -100,8 +100,8 @@ pub(crate) struct Context<'a> {
     /// Bytes by which the coordinator's in-memory state may still grow. A request that needs more is rejected with
     /// COORDINATOR_LOAD_IN_PROGRESS, which clients retry.
     pub memory_left: usize,
-    /// The part of `memory_left` reserved for existing clients, so that they keep working however many new clients
-    /// arrive.
+    /// Bytes of the coordinator's remaining memory, `memory_left`, that only existing clients may use. This keeps them
+    /// working however many new clients arrive.
     pub reserved_memory: usize,
     /// Returns 64 random bits per call.
     pub random: &'a mut dyn FnMut() -> u64,

@@ -202,12 +202,13 @@ impl Offsets {
         (2 * self.bytes + self.pending_bytes) as usize + GROUP_TOPIC_BYTES * self.pairs
     }
 
-    /// Estimates the extra bytes of memory needed to commit an offset whose metadata string is `metadata` bytes long.
+    /// Estimates by how many bytes memory use grows if an offset is committed. `metadata` is the length of its metadata
+    /// string.
     ///
     /// A new offset counts in full. Overwriting an existing offset counts only the increase in metadata length.
     ///
-    /// An overwrite within a transaction needs a second copy until the transaction ends. That copy is normally ignored.
-    /// It counts in full only if offsets in open transactions already use more memory than all committed offsets.
+    /// An overwrite in a transaction keeps both values until the transaction ends. It counts in full if such pending
+    /// offsets already use more memory than all committed ones.
     pub(crate) fn growth(
         &self,
         group: &str,

@@ -152,10 +152,11 @@ pub(crate) struct ShareConfig {
     /// How many incremental update records are written for a share partition before its full state is written again as
     /// a snapshot record (`share.coordinator.snapshot.update.records.per.snapshot`).
     pub updates_per_snapshot: u32,
-    /// How old a share partition's latest snapshot record may get before a new one is written
+    /// Maximum age of a share partition's latest snapshot record, in milliseconds
     /// (`share.coordinator.cold.partition.snapshot.interval.ms`).
     ///
-    /// The coordinator's log must be kept from that record on, so an old one prevents freeing space.
+    /// At that age a new snapshot is written, even if the share partition is idle. Otherwise the old snapshot would
+    /// prevent deleting the start of the coordinator's log.
     pub cold_snapshot_ms: u64,
     /// How often obsolete records are deleted from the start of the share coordinator's log
     /// (`share.coordinator.state.topic.prune.interval.ms`).

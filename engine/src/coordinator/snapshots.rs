@@ -21,10 +21,11 @@ const CHUNK_PAUSE_MS: u64 = 1;
 /// Delay in milliseconds before the group coordinator tries again to finish a snapshot of its state. A snapshot may
 /// have to wait for open transactions that contain offset commits.
 const TRANSACTION_WAIT_MS: u64 = 1_000;
-/// The divisor that limits the size of the chunks in which a coordinator snapshot is written.
+/// The minimum number of chunks for a coordinator snapshot of `after_bytes` bytes, the configured log growth between
+/// snapshots.
 ///
-/// If a snapshot is triggered by N bytes of new log records, each chunk is limited to N / `MIN_CHUNKS` bytes. Small
-/// snapshots then also take several chunks, and exercise the same code as large ones.
+/// Snapshots are written in chunks of at most `after_bytes / MIN_CHUNKS` bytes. Even a small `after_bytes` thus
+/// exercises the code for multi-chunk snapshots.
 const MIN_CHUNKS: u64 = 4;
 
 /// Decides when a coordinator writes a snapshot, and tracks the snapshot in progress. A snapshot appends the

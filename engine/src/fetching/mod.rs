@@ -49,10 +49,10 @@ pub struct PartitionKey {
 }
 
 impl PartitionKey {
-    /// Returns the memory that a fetch session is charged for this partition, in bytes.
+    /// Returns the estimated bytes of memory that this partition takes in a fetch session.
     ///
-    /// The topic name is counted in full for every partition, although they share one copy. Any one of them can keep
-    /// that copy allocated.
+    /// The estimate includes the whole topic name. A topic's partitions share one copy of the name, but a single
+    /// partition is enough to keep it allocated.
     fn bytes(&self) -> usize {
         let name = match &self.topic {
             TopicKey::Name(name) => name.len(),

@@ -14,7 +14,8 @@ use super::Io;
 
 /// Delay before retrying an operation that failed from resource exhaustion.
 const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Number of retries per logged warning while a resource stays exhausted: one warning a minute.
+/// Number of retries between logged warnings while an operation keeps failing from resource exhaustion, such as a full
+/// disk. Retries are 100 ms apart, so this gives one warning a minute.
 const RETRIES_PER_WARNING: u64 = 600;
 
 /// The kind of a disk error, which determines how the error is handled.

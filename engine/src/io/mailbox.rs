@@ -17,8 +17,10 @@ use super::Io;
 /// A core's queue of incoming messages, with the message type erased. It lets the I/O backend decide when a sent
 /// message becomes visible to the receiver.
 pub(crate) trait AnyInbox: Send + Sync {
-    /// Makes the oldest message queued by core `from` visible to the receiving task, and returns that task's waker if
-    /// it is waiting. A sent message stays hidden until this is called, so it must be called once per message.
+    /// Delivers the oldest undelivered message from core `from` to this inbox's receiving task. Returns that task's
+    /// waker if it is waiting.
+    ///
+    /// Sending only queues a message. The I/O backend must then call this once per message.
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 

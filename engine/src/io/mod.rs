@@ -349,8 +349,10 @@ impl Io {
         }
     }
 
-    /// Delivers an inter-core message to core `to` and wakes the receiving task. The caller has already queued the
-    /// message in `inbox`, where it stays hidden from the receiver until it is delivered.
+    /// Lets core `to` receive a message that the caller has queued in `inbox`, and wakes the receiving task.
+    ///
+    /// Sending between cores takes these two steps: a queued message is invisible to the receiver until it is
+    /// delivered.
     fn deliver(&self, to: usize, inbox: std::sync::Arc<dyn mailbox::AnyInbox>) {
         backend!(self, Backend, io => io.deliver(to, inbox))
     }

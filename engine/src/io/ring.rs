@@ -70,7 +70,7 @@ struct Inner {
     /// Number of operations that have been pushed to the io_uring submission queue and have not yet completed.
     in_flight: usize,
     timespec: Box<Timespec>,
-    /// When the pending io_uring timeout fires, in monotonic nanoseconds, or `None` if there is none.
+    /// The deadline for which the io_uring timer is armed, in monotonic nanoseconds. `None` if it is not armed.
     armed: Option<u64>,
     /// Scratch list of the wakers of tasks whose operations have just completed. It is a field so that its allocation
     /// is reused.
@@ -329,8 +329,8 @@ impl Inner {
         pushed
     }
 
-    /// Pushes `entry` to the submission queue like [`Inner::push`]. Also returns false if the maximum number of
-    /// operations of this `kind` is already in flight.
+    /// Pushes `entry` to the io_uring submission queue, subject to the limit on in-flight operations of its `kind`.
+    /// Returns false if that limit is reached, or if [`Inner::push`] finds the ring full.
     fn push_limited(&mut self, kind: usize, entry: &squeue::Entry) -> bool {
         let pushed = self.kinds[kind].in_flight < self.kinds[kind].limit && self.push(entry, RESERVED_CONTROL_ENTRIES);
         self.kinds[kind].in_flight += usize::from(pushed);

@@ -72,7 +72,7 @@ struct Core {
     ended: Cell<bool>,
 }
 
-/// The glommio task queue for each scheduling class.
+/// The glommio task queues of one core, one for each kind of work. Each queue has its own share of CPU time.
 struct Queues {
     foreground: TaskQueueHandle,
     replication: TaskQueueHandle,
@@ -160,9 +160,9 @@ struct CountedTask {
     core: Rc<Core>,
     /// The wrapped future, or `None` once it has completed.
     future: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    /// The guard that keeps this task registered with its core as unfinished. `None` once the task has completed.
+    /// Keeps this task in its core's list of unfinished tasks. `None` once the task has completed.
     ///
-    /// It must be dropped in the task's final poll, after the future. Otherwise the glommio executor does not free the
+    /// The task's final poll must drop the future first and then this guard. Otherwise the glommio executor leaks the
     /// task.
     alive: Option<TaskGuard>,
 }
@@ -352,7 +352,7 @@ pub(super) async fn yield_now() {
     glommio::executor().yield_task_queue_now().await;
 }
 
-/// Clones `file` into the type-erased descriptor handle that operations hold.
+/// Returns a type-erased clone of `file`. An io_uring operation holds it to keep the file descriptor open.
 fn descriptor<F: AsRawFd + 'static>(file: &Rc<F>) -> op::Descriptor {
     file.clone()
 }

@@ -11,17 +11,18 @@ use std::time::Duration;
 use super::local::FifoLock;
 use super::{Instant, Io};
 
-/// How much work a task may do before it yields, in estimated microseconds. Handling one item of a request, or
-/// [`BYTES_PER_COST`] bytes, counts as one microsecond.
+/// How long a task may run before it yields to other tasks, in estimated microseconds. One millisecond is short
+/// compared to a disk flush, yet long enough to make the overhead of yielding negligible.
 ///
-/// Other tasks therefore wait about a millisecond. That is short compared to a disk flush, yet long enough to make the
-/// overhead of yielding negligible.
+/// The estimate is one microsecond per item of a request, or per [`BYTES_PER_COST`] bytes processed.
 pub const TIME_SLICE: usize = 1000;
 
-/// Bytes of records that can be validated or decompressed per cost unit (about a microsecond).
+/// Bytes of records that can be validated or decompressed in about one microsecond. A task adds up the cost of its work
+/// in microseconds to decide when to yield.
 pub const BYTES_PER_COST: usize = 512;
 
-/// Bytes that can be copied per cost unit (about a microsecond).
+/// Bytes that can be copied in about one microsecond. A task adds up the cost of its work in microseconds to decide
+/// when to yield.
 pub const BYTES_COPIED_PER_COST: usize = 4096;
 
 /// The ratio of sleep time to run time for a task that ran for more than about 1 ms without yielding. For example, a
@@ -106,11 +107,11 @@ impl TimedYieldBudget {
         self.started = self.io.now();
     }
 
-    /// Charges the time since the previous call to the budget, and yields to other tasks after about every 1 ms of
-    /// work. Returns false once the total time limit is reached.
+    /// Ends one iteration of a long-running loop, and subtracts its duration from the time budget. Returns false once
+    /// the budget is used up.
     ///
-    /// If more than 1 ms has passed since the previous call, sleeps instead of yielding. A yield would give other
-    /// requests only one poll before the next long stretch of work, and most need many polls to finish.
+    /// Yields to other tasks after about every 1 ms of work. If the iteration alone took over 1 ms, sleeps instead. A
+    /// yield lets each other task be polled only once, and most requests need many polls to finish.
     pub async fn next(&mut self) -> bool {
         let elapsed = self.io.now().since(self.started);
         self.remaining = self.remaining.saturating_sub(elapsed);
@@ -123,11 +124,10 @@ impl TimedYieldBudget {
     }
 }
 
-/// Limits the CPU time spent on TLS handshakes with unauthenticated peers to a third of a core.
+/// Limits the CPU time spent on TLS handshakes with unauthenticated peers to a third of a CPU core.
 ///
-/// A handshake's computation cannot yield, so it blocks the core. These computations run one at a time in arrival
-/// order, with a pause after each. During a burst of handshakes, other requests thus wait occasionally for one of them,
-/// rather than repeatedly for all of them.
+/// A handshake's computation cannot yield, so it blocks all other tasks on the core. The computations therefore run one
+/// at a time in arrival order, with a pause after each in which other requests are served.
 pub struct CpuBudget {
     io: Io,
     queue: FifoLock,

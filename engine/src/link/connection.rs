@@ -20,7 +20,7 @@ use crate::io::{Io, Stream};
 
 /// Maximum frame body size from a node of the same cluster. Any client request must fit.
 pub const MAX_FRAME_BYTES: usize = i32::MAX as usize;
-/// Maximum frame body size from a node that has not yet joined a cluster or identified itself as a member.
+/// Maximum size of a frame body received from a node that is not yet known to belong to this cluster.
 pub const MAX_NON_MEMBER_FRAME_BYTES: usize = 16 << 10;
 /// Delay between connection attempts.
 pub const RECONNECT_DELAY: Duration = Duration::from_millis(100);

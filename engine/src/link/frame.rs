@@ -32,8 +32,8 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLNK");
 pub struct Sender {
     /// The sender's cluster id, or zero if it has not joined a cluster yet.
     pub cluster_id: Uuid,
-    /// Identifies the last forced recovery of the sender's metadata quorum; 0 if there was none. In a forced recovery,
-    /// an operator makes one voter continue without the others.
+    /// An epoch that changes with each forced recovery of the sender's cluster; 0 if there has been none. In a forced
+    /// recovery, an operator makes one voter of the metadata quorum continue without the others.
     pub cluster_epoch: u32,
     /// The sender's node id.
     pub node_id: i32,

@@ -32,20 +32,24 @@ const MAX_CONNECTIONS_PER_PEER: usize = 2;
 /// Delay before retrying a refused connection. If the retry is refused too, the peer's process is considered dead.
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 
-/// Polling interval of the accept loop while there are too many connections from unidentified peers. The loop evicts
-/// the excess, and waits for them to close before it accepts more.
+/// How long the accept loop sleeps before it checks again whether it may accept a connection.
+///
+/// The number of connections from peers not yet identified as cluster members is capped. Above the cap, the loop shuts
+/// some down and pauses until they have closed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
 /// Minimum interval between warnings about peers that belong to another cluster or fail authentication.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An event from the inter-node connections.
 pub enum Event<M> {
-    /// A message, with its frame size in bytes, from a node that is in this cluster or not yet in any.
+    /// A message was received. Holds the sender, the message and its frame size in bytes. The sender either belongs to
+    /// this cluster or has not joined one yet.
     Message(Sender, M, usize),
     /// The node with this id is not running: each of its addresses refused two connections in a row. The event repeats
     /// while that lasts.
     Refused(i32),
-    /// A connection that a shard on another node opened to a local shard.
+    /// Another node opened a connection for partition traffic. It must be handed to the local CPU core that the `Route`
+    /// names.
     Stream(Sender, Route, Stream),
 }
 
@@ -69,7 +73,8 @@ pub struct Peers<M> {
 
 #[derive(Default)]
 struct Peer {
-    /// The peer's addresses. Empty once the peer has been removed from the address book.
+    /// The addresses at which to connect to the peer. Empty once the peer has been removed from the list of known
+    /// nodes.
     addresses: RefCell<Vec<String>>,
     is_connected: Cell<bool>,
     outbox: Outbox,
@@ -78,14 +83,17 @@ struct Peer {
 struct InboundConnection {
     stream: Stream,
     address: IpAddr,
-    /// The sender named in the most recent frame, if any.
+    /// The identity of the remote node, as stated in its latest message on this connection. `None` before the first
+    /// message.
     from: Cell<Option<Sender>>,
     outbox: Outbox,
 }
 
 impl<M: Field + 'static> Peers<M> {
-    /// Starts accepting connections on `listener` for the lifetime of the core, and passes events to `deliver`. At most
-    /// `max_unidentified` connections are kept from peers not yet identified as cluster members.
+    /// Creates the connection manager and spawns a task that accepts other nodes' connections on `listener` until
+    /// shutdown. Received messages and connection events are passed to `deliver`.
+    ///
+    /// `max_unidentified` caps the number of connections from peers not yet identified as cluster members.
     pub fn start(
         io: &Io,
         trust: Trust,
@@ -119,11 +127,11 @@ impl<M: Field + 'static> Peers<M> {
         self.identity.set(identity);
     }
 
-    /// Returns the last peer that opened a metadata connection to this node, if any. Peers that have not joined any
-    /// cluster are ignored.
+    /// Returns the last peer that connected to this node for metadata quorum traffic, if any. Peers that have not
+    /// joined any cluster are ignored.
     ///
-    /// Such a connection is addressed to this node's id. It therefore tells a node with an empty disk that it already
-    /// belongs to a cluster.
+    /// A connecting peer states the node id that it expects to reach. A node that starts with an empty disk thus learns
+    /// that an existing cluster already knows its id.
     pub fn last_inbound_peer(&self) -> Option<Sender> {
         self.last_inbound_peer.get()
     }
@@ -161,8 +169,8 @@ impl<M: Field + 'static> Peers<M> {
             .for_each(|it| self.queue(&it.outbox, &message));
     }
 
-    /// Sends `message` to the specific process `to` over the connection that it opened, so its address need not be
-    /// known.
+    /// Sends `message` back to `to`, the sender of an earlier message. Uses the connection that `to` opened, so its
+    /// address need not be known. If that node has since restarted, the new process does not get the message.
     pub fn reply(&self, to: Sender, message: M) {
         if to.incarnation == self.identity().incarnation {
             return (self.deliver)(Event::Message(self.identity(), message, 0));

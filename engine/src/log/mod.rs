@@ -1,16 +1,18 @@
 //! Durable storage of partition logs.
 //!
-//! Each shard has one [`journal`], a write-ahead log shared by all its partitions, so that one disk write makes the
-//! appends of many partitions durable. In the background, each partition's [`Log`] is *drained*: its batches are copied
-//! into `segment` files in Kafka's format. A checkpoint records how far the drain has got, after which journal
-//! files are reused. Large appends can be written directly to their segment, and the journal then stores only their
-//! location. At startup, `recovery` loads the checkpoint and replays the journal.
+//! Each shard has one [`journal`], a write-ahead log shared by all its partitions. One disk write thus makes the
+//! appends of many partitions durable. In the background, the batches of each partition's [`Log`] are copied into
+//! `segment` files in Kafka's format, which is called *draining*. A checkpoint records what has been copied, so that
+//! the journal files can be reused. At startup, `recovery` loads the checkpoint and replays the journal.
+//!
+//! Large appends can be written directly to their segment. The journal then stores only their location.
 //!
 //! [`partition`] holds the write and read paths of a log, `producers` tracks idempotent and transactional producers,
-//! and `maintenance` implements retention, compaction, scrubbing, repair, moves and truncation.
+//! and `maintenance` implements retention, compaction, scrubbing, repair, moves and truncation. This module knows
+//! nothing about replicas, leaders or clients.
 //!
-//! Invariant: every acknowledged byte is at all times in a durable commit group of the journal, or in a flushed segment
-//! that the checkpoint lists. This module knows nothing about replicas, leaders or clients.
+//! Invariant: every acknowledged byte is always durable, either in the journal or in a flushed segment that the
+//! checkpoint lists.
 
 // Each folder imports only from the folders before it in this list, which `engine/tests/tidy.rs` enforces:
 // journal, producers, segment, recovery, partition, maintenance.

@@ -22,14 +22,14 @@ pub(super) struct MemoryRequest {
     pub(super) may_overdraw: bool,
 }
 
-/// A temporary copy of one memory category's limit and usage. The wait queue adds requests to it one by one, to decide
-/// which waiting tasks can be given memory.
+/// A scratch copy of the limit and usage of one category of the memory budget, used to decide which waiting tasks to
+/// wake. Each task's request that fits is added to the usage before the next request is checked.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Capacity {
     pub(super) limit: usize,
     pub(super) used: usize,
-    /// True if at most one reservation holds memory in this category. A sole reservation may grow beyond the category's
-    /// limit.
+    /// True if all the used memory belongs to a single reservation, or none is used. A sole reservation may exceed the
+    /// limit, since there is no other holder to wait for.
     pub(super) has_single_holder: bool,
     pub(super) overdraft_is_free: bool,
 }

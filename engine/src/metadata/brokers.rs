@@ -88,8 +88,8 @@ pub struct Broker {
     pub rack: Option<String>,
     /// The number of shards (cores) over which the broker distributes its partitions.
     pub shards: u32,
-    /// The broker epoch, which identifies this registration. It is greater than every metadata offset before the
-    /// registration. 0 in single-node mode.
+    /// The broker epoch, which identifies this registration. It is greater than the offset of every earlier record in
+    /// the metadata log. Always 0 in single-node mode.
     pub epoch: i64,
     /// The ids of the broker's data directories. Empty in single-node mode.
     pub directories: Vec<Uuid>,

@@ -44,8 +44,10 @@ pub struct MetadataImage {
     pub topics: Map<Uuid, Arc<Topic>>,
     /// The total number of partitions of all topics.
     pub partition_count: usize,
-    /// The ids of recently deleted topics. When a broker finds a directory of an unknown topic, only this list shows
-    /// whether the topic was deleted on purpose or was lost from the metadata log.
+    /// The ids of recently deleted topics.
+    ///
+    /// A broker consults this list when it finds a log directory whose topic is not in the metadata. A listed topic was
+    /// deleted on purpose. Any other may have been lost from the metadata log.
     pub deleted: Arc<VecDeque<Uuid>>,
     /// Topic ids by topic name.
     pub names: Map<String, Uuid>,
@@ -56,7 +58,7 @@ pub struct MetadataImage {
     pub brokers: BTreeMap<i32, Arc<Broker>>,
     /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
-    /// The information last reported by each voter and broker, by node id.
+    /// What each controller and broker last reported about itself, such as its supported features, by node id.
     pub node_infos: Map<i32, NodeInfo>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,
@@ -185,7 +187,8 @@ pub enum ApplyError {
         /// The topic id in the record.
         id: Uuid,
     },
-    /// The record would leave a gap in a topic's partition indexes.
+    /// The record's partition index is out of range: it is neither an existing partition of the topic nor the next one
+    /// to be added.
     #[error("metadata record refers to partition {partition} of topic id {id}, which is out of range")]
     NoPartition {
         /// The topic's id.
@@ -211,8 +214,8 @@ impl MetadataImage {
         Ok(())
     }
 
-    /// Returns the estimated bytes that this image currently uses for the configs, ACL, quota or credential that
-    /// `record` modifies.
+    /// Estimates the memory, in bytes, of the existing entries that `record` would replace or remove. Only configs,
+    /// ACLs, client quotas and credentials are counted.
     fn bytes_of(&self, record: &MetadataRecord) -> usize {
         let bytes =
             |name: &str, value: Option<&String>| value.map_or(0, |value| SETTING_BYTES + name.len() + value.len());

@@ -1,8 +1,11 @@
-//! Resolves `min.insync.replicas`.
+//! Computes the effective `min.insync.replicas`, so that all nodes get the same value.
 //!
-//! The controller keeps a replica in the ELR only because the leader commits nothing while the ISR is below the minimum.
-//! If the two used different minimums, a replica without all committed records could be elected. The minimum therefore
-//! depends only on the metadata image, and each node publishes its static values in its [`NodeInfo`].
+//! A partition leader commits nothing while its ISR is below the minimum. The controller relies on this: it treats
+//! replicas that drop out during that time as eligible leader replicas (ELR). If leader and controller used different
+//! minimums, a replica that is missing committed records could be elected.
+//!
+//! The minimum is therefore computed from the cluster metadata alone. Each node publishes its statically configured
+//! values there, in its [`NodeInfo`].
 //!
 //! [`NodeInfo`]: super::brokers::NodeInfo
 
@@ -11,11 +14,13 @@ use std::collections::BTreeMap;
 use super::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS, Settings};
 use super::image::{MetadataImage, Topic};
 
-/// The name of an internal cluster feature that selects how `min.insync.replicas` is resolved. It is hidden from
-/// clients. At level 1, per-broker and static values apply in addition to topic and cluster-wide values.
+/// The name of the cluster feature that versions the rules for resolving `min.insync.replicas`. It is hidden from
+/// clients.
 ///
-/// Builds that predate the feature automatically stored a cluster-wide `min.insync.replicas=1` in each new cluster. At
-/// level 1, a stored value of 1 is known to have been set by an operator.
+/// - Without the feature, only topic and cluster-wide configs apply. A cluster-wide value of 1 may have been stored
+///   automatically, as older builds did for every new cluster.
+/// - At feature level 1, per-broker and static configs apply too. A cluster-wide value of 1 is known to come from an
+///   operator.
 pub(crate) const MIN_ISR_VERSION: &str = "corelog.min.isr.version";
 
 /// Internal topics, each with the static broker config that sets its minimum ISR size. That config takes precedence

@@ -27,8 +27,8 @@ pub struct PartitionState {
     /// The broker ids of the in-sync replicas. A record is committed only when all of them have it. If all these
     /// brokers are fenced, they remain listed instead of leaving the ISR empty.
     pub isr: Vec<i32>,
-    /// The eligible leader replicas (KIP-966): replicas outside the ISR that can still be elected safely. Since they
-    /// left, the ISR has been too small to commit new records, so they have every committed record.
+    /// The eligible leader replicas (KIP-966): replicas outside the ISR that can still be elected safely. They have
+    /// every committed record, because the ISR has been too small to commit anything ever since they left it.
     pub elr: Vec<i32>,
     /// The replicas being added by a reassignment.
     pub adding: Vec<i32>,

@@ -151,7 +151,7 @@ pub enum MetadataRecord {
     ResourceConfig {
         /// The resource type.
         kind: ResourceKind,
-        /// The group id or subscription name.
+        /// The resource being configured: a group id, or the name of a client metrics subscription.
         resource: String,
         /// The config's name.
         name: String,

@@ -1,5 +1,7 @@
-//! The metadata thread in cluster mode: takes part in the controller quorum, and relays metadata images, requests and
-//! events between the quorum and the shards.
+//! The work of a node's metadata thread in cluster mode.
+//!
+//! The thread takes part in the controller quorum. It passes metadata images and events from the quorum to the shards,
+//! the threads that own partitions. It also forwards the shards' requests to the controller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -54,10 +56,10 @@ const MIN_ISR_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// detect a disk restored from an older copy.
 const DISK_GENERATION_INTERVAL: Duration = Duration::from_mins(1);
 
-/// Interval between updates of the cluster metrics.
+/// Interval between updates of the cluster metrics, such as the number of under-replicated partitions.
 ///
-/// An update scans all partitions, so it uses a [`YieldBudget`] to yield to other tasks periodically. Scanning
-/// `PARTITIONS_PER_COST` partitions uses one unit of that budget.
+/// An update scans all partitions, so it uses a [`YieldBudget`] to let other tasks run. The scan is assumed to take one
+/// microsecond per `PARTITIONS_PER_COST` partitions.
 const STATS_INTERVAL: Duration = Duration::from_millis(500);
 const PARTITIONS_PER_COST: usize = 16;
 
@@ -109,11 +111,14 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
     Ok((locks, directory))
 }
 
-/// Lists the logs that may have lost data according to startup recovery, for reporting to the controller.
+/// Lists the logs in which startup recovery found possible data loss, for reporting to the controller.
 ///
-/// A replica that may be missing records at the end of its log loses its eligibility to become leader. Corruption in
-/// the middle of the log does not by itself have that effect. The formal replication model states these as rules R14
-/// and R21.
+/// Two kinds of loss are listed separately:
+///
+/// - Records may be missing at the end of the log. The replica is then no longer eligible to become leader.
+/// - Records in the middle of the log are corrupt. This alone does not make the replica ineligible.
+///
+/// These are rules R14 and R21 in `engine/model/src/replication/mod.rs`.
 fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64>) -> SuspectLogs {
     let logs_where = |predicate: fn(&RecoveredLog) -> bool| {
         recovered.logs.iter().filter(|(_, log)| predicate(log)).map(|(id, _)| *id).collect()
@@ -200,10 +205,11 @@ impl Core {
         Ok((member, joined.sender))
     }
 
-    /// Registers the broker with the controller. The registration lists the logs that may have lost data, and those
-    /// whose directories are missing.
+    /// Registers this broker with the controller, and returns the cluster metadata. The registration lists the logs
+    /// that may have lost data, and those whose directories are missing.
     ///
-    /// Returns the cluster metadata. It is at least as new as any that an earlier run of the broker saw with this disk.
+    /// The returned metadata is never older than what the broker saw before it restarted, provided that it still has
+    /// the same disk.
     pub(super) async fn register_broker(
         &self,
         member: &Member,
@@ -251,8 +257,9 @@ impl Core {
         or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
     }
 
-    /// Passes new metadata images from the controller quorum to the shards, and the shards' controller requests to the
-    /// quorum. Never returns.
+    /// Relays between `member`, this node's participant in the controller quorum, and the threads that own partitions.
+    /// Publishes new metadata images to those threads, and forwards their controller requests to `member`. Never
+    /// returns.
     pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
         member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
@@ -290,12 +297,11 @@ impl Core {
         .await
     }
 
-    /// Task that keeps the information about this node up to date in the cluster metadata, once the node is listed
-    /// there. That covers its supported features, its endpoint and the minimum ISR settings in its startup
-    /// configuration.
+    /// Task that keeps this node's entry in the cluster metadata up to date, once the node is listed there. The entry
+    /// holds its supported features, its endpoint and its statically configured minimum ISR settings.
     ///
-    /// On a broker, the task also periodically increments a counter stored both on disk and in the metadata. A lower
-    /// value on disk reveals that the disk was restored from an older copy.
+    /// On a broker, the task also periodically increments the disk generation. This counter is stored both on disk and
+    /// in the entry, to detect a disk restored from a backup: such a disk has a lower value.
     async fn maintain_node_info(&self, member: &Member, disk: DiskGeneration) {
         let (config, id) = (self.config(), self.config().node_id);
         let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
@@ -385,9 +391,10 @@ impl Core {
         }
     }
 
-    /// Waits until the minimum ISR settings from this broker's startup configuration appear in the cluster metadata.
-    /// They take effect only then, and must apply from the broker's first write. Also schedules a warning for each
-    /// setting that another value overrides.
+    /// Waits until this broker's statically configured minimum ISR settings appear in the cluster metadata. They take
+    /// effect only then, so the broker must not accept writes earlier.
+    ///
+    /// Also spawns a task that later logs a warning if other configs override these settings.
     async fn wait_for_static_min_isr(&self, member: &Member) {
         let (id, own) = (self.config().node_id, min_isr::static_values(&self.config().settings));
         if own.is_empty() || !self.config().is_broker() {
@@ -403,8 +410,10 @@ impl Core {
         });
     }
 
-    /// Tells the controller that this broker is ready or is stopping. Once the change has taken effect, replies to
-    /// request `token` of core `from`. When stopping, it also replies if the controlled shutdown times out.
+    /// Tells the controller that this broker is ready or is stopping, and waits for the change to take effect. When
+    /// stopping, waits no longer than the controlled shutdown timeout.
+    ///
+    /// Then replies to the CPU core `from`, which requested the change. `token` is the id of its request.
     pub(super) async fn change_broker_state(self, from: usize, token: u64, state: BrokerState) {
         let member = self.0.member.borrow().clone().expect("startup must have created the quorum member");
         match state {

@@ -14,7 +14,7 @@ use crate::metadata::image::{MetadataImage, Topic};
 use crate::protocol::ErrorCode;
 use crate::shard::message::{PartitionId, Reply, Request, owner};
 
-/// The request got no reply because the node is shutting down.
+/// The error returned when a coordinator request gets no reply because the node is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node is stopping")]
 pub struct Stopping;

@@ -47,7 +47,8 @@ pub enum Message {
     JournalsRead(Result<Vec<JournalScan>, StartError>),
     /// Startup: hands a shard its recovered logs.
     Start(Box<ShardRecovery>),
-    /// A shard reports at startup that it has made its recovered partition logs durable, or why it could not.
+    /// A shard reports at startup whether it has adopted the recovered partition logs assigned to it. Adopting a log
+    /// makes its recovered records durable in the shard's own write-ahead journal.
     Adopted(Result<(), StartError>),
     /// Tells a shard at startup that the previous run's journal files are no longer needed, so it may reuse or delete
     /// them.
@@ -60,25 +61,28 @@ pub enum Message {
     /// A request for the shard on the receiving core: `(sending core's index, request id, request)`. The reply repeats
     /// the id.
     Request(usize, u64, Request),
-    /// The reply to the shard request with this token.
+    /// A shard's reply to a `Request` message. The number is the id of that request.
     Reply(u64, Reply),
     /// Cancels a long-poll request, identified by the sending core's index and the request's token. The shard replies
     /// immediately unless it already has.
     Cancel(usize, u64),
     /// A controller request, with the sending core's index and a token that the reply echoes.
     Control(usize, u64, ControllerRequest),
-    /// The reply to the controller request with this token.
+    /// The controller's reply to a request from the receiving core. The number is the id of that request.
     ControlReply(u64, ControllerReply),
     /// A client connection for the receiving core to serve.
     Connection(DetachedStream, Accepted),
-    /// Asks the core that handles cluster metadata to report that this broker is ready or is stopping. The reply is a
-    /// `ControlReply`.
+    /// A request to tell the controller that this broker is ready or is stopping:
+    /// `(sending core's index, request id, state)`. It goes to the CPU core that handles cluster metadata, which
+    /// answers with a `ControlReply`.
     BrokerState(usize, u64, BrokerState),
-    /// The controller has responded to a heartbeat, which extends the time during which this broker counts as alive.
+    /// Tells the receiving core that the controller has answered this broker's heartbeat. That extends the broker's
+    /// lease, the time during which it counts as alive.
     Lease(Lease),
-    /// This node's metadata is known to be stale; see [`crate::quorum::member::MemberEvent::StaleMetadata`].
+    /// Tells the receiving core that this node's cluster metadata is out of date. The other voters have committed newer
+    /// entries, but this node cannot write its metadata log. See [`crate::quorum::member::MemberEvent::StaleMetadata`].
     StaleMetadata,
-    /// A replication connection from a shard of another broker, for the receiving shard to serve.
+    /// Hands an incoming replication connection from another broker to the local shard that will serve it.
     Stream(Sender, Route, DetachedStream),
 }
 
@@ -113,7 +117,7 @@ pub struct ShardRecovery {
     /// a wrong clock at startup.
     pub(super) clock_s: u32,
     pub(super) locations: PartitionLocations,
-    /// The identity that this node puts on frames to other nodes. `None` in single-node mode.
+    /// Identifies this node as the sender in its messages to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
 }
 
@@ -163,8 +167,10 @@ pub(crate) struct CoreState {
     pub(super) connection_notify: Notify,
     pub(super) memory_budget: MemoryBudget,
     pub(super) failure: DiskFailure,
-    /// This node's participant in the controller quorum. Set only on the core that handles metadata, in cluster mode.
-    /// If it terminates, `expelled` holds the reason.
+    /// The component through which this node is a member of the controller's Raft quorum. If it terminates, the
+    /// `expelled` field holds the reason.
+    ///
+    /// Only the CPU core that handles cluster metadata has one. `None` on the other cores, and in single-node mode.
     pub(super) member: RefCell<Option<Rc<Member>>>,
     pub(super) expelled: DiskFailure,
 }
@@ -185,7 +191,8 @@ impl CoreState {
     }
 }
 
-/// One core's handle to the node: sends requests to shards and to the controller, and provides the current metadata.
+/// The handle through which code on one CPU core reaches the rest of the node. It sends requests to the controller and
+/// to the shards that own the partitions, and provides the current cluster metadata.
 #[derive(Clone)]
 pub struct Core(pub(super) Rc<CoreState>);
 
@@ -193,7 +200,7 @@ pub struct Core(pub(super) Rc<CoreState>);
 pub struct WeakCore(Weak<CoreState>);
 
 impl WeakCore {
-    /// Returns the core, or `None` if it has been dropped.
+    /// Upgrades this weak reference to a `Core` handle. Returns `None` if all such handles have been dropped.
     pub fn get(&self) -> Option<Core> {
         self.0.upgrade().map(Core)
     }
@@ -205,7 +212,7 @@ impl Core {
         &self.0.io
     }
 
-    /// Returns the number of shards of this node.
+    /// Returns the number of shards on this node. A shard is a CPU core that owns some of the node's partitions.
     pub fn shards(&self) -> usize {
         self.0.config.shards
     }
@@ -259,22 +266,27 @@ impl Core {
         }
     }
 
-    /// Returns true if this broker is cut off from the cluster. That means it has lost contact with the controller, and
-    /// this core has also lost contact with every broker that it replicates with. Always false in single-node mode.
+    /// Returns true if this broker appears to be cut off from the cluster, which means that both of these hold:
+    ///
+    /// - It has lost contact with the controller.
+    /// - It has lost contact with every broker that replicates this CPU core's partitions.
+    ///
+    /// Always false in single-node mode.
     pub fn is_isolated(&self) -> bool {
         self.config().cluster.is_some() && self.shard().is_isolated()
     }
 
-    /// Returns true if this core is stuck with outdated cluster metadata. Other nodes are known to have newer metadata,
-    /// but no update arrives because the local disk hangs or the controller is unreachable.
+    /// Returns true if other nodes are known to have newer cluster metadata that this node currently cannot obtain.
+    /// That happens when the local disk hangs or the controller is unreachable.
     pub fn has_stale_metadata(&self) -> bool {
         self.config().cluster.is_some() && self.shard().has_stale_metadata()
     }
 
-    /// Waits up to `timeout` for an expected leader failover to appear in the metadata. It waits in these cases:
+    /// Waits up to `timeout` for an expected change of partition leaders to appear in the metadata.
     ///
-    /// - Another broker has just disconnected, or its session is about to expire: until that broker is fenced.
-    /// - This broker has lost contact with the controller: until contact is restored.
+    /// - If another broker has just disconnected or its session is about to expire, waits until that broker is fenced.
+    /// - If this broker has lost contact with the controller, waits until contact is restored.
+    /// - Otherwise, returns at once.
     pub async fn wait_for_failover(&self, timeout: Duration) {
         let until = self.io().now() + timeout;
         while self.config().cluster.is_some()
@@ -483,7 +495,8 @@ impl Core {
         }
     }
 
-    /// Waits for the next message during startup. `early` buffers messages that were received but not yet handled.
+    /// Waits for the next message sent to this CPU core during startup. Several messages can arrive at once, so `early`
+    /// holds the rest for later calls.
     pub(super) async fn next_startup_message(&self, early: &mut VecDeque<Message>) -> Message {
         if early.is_empty() {
             early.extend(self.0.mailbox.receive().await);

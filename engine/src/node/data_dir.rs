@@ -82,10 +82,10 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
     journals_dir(data_dir).join(number.to_string())
 }
 
-/// Frees enough disk space for startup to repair the metadata log, by releasing space that was reserved for startup.
-/// Does nothing if enough is free already.
+/// Ensures that startup has enough free disk space to repair the metadata log. If the disk is too full, releases the
+/// space that the broker sets aside in advance for its next startup.
 ///
-/// The metadata log is stored as two copies. If they differ, startup must rewrite one, even on a full disk.
+/// A repair needs space because the metadata log is stored as two copies, and one must be rewritten if they differ.
 pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Result<()> {
     let journals = match recovery::journals(io, &journals_dir(data_dir)).await {
         // There are no journals at the first startup.
@@ -158,8 +158,8 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
     }
 }
 
-/// Fails if the operator has asked to empty `data_dir`, the data directory that holds the metadata log. The broker can
-/// move partitions and journals to other directories, but not the metadata log.
+/// Checks that `data_dir`, which holds the metadata log, is active. A data directory is active unless the operator has
+/// asked the broker to move all data out of it. The broker can move partitions and journals, but not the metadata log.
 pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) -> Result<(), StartError> {
     let active = &config.data_dirs[..config.active_dirs()];
     if active.iter().any(|active| active == data_dir) {
@@ -175,8 +175,10 @@ pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) ->
     )))
 }
 
-/// Fails if a stale data directory (absent during a startup, or restored from an older copy) contains partitions or
-/// journals, because newer versions of them exist elsewhere. A stale directory without such data can be reused.
+/// Checks that the `stale` data directories contain no partitions or journals, so that they can be reused.
+///
+/// A directory is stale if the broker has run without it, or if it was restored from an older copy. Its data must not
+/// be used, because newer versions exist elsewhere.
 pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Result<(), StartError> {
     for data_dir in stale {
         let entries = io.read_dir(data_dir).await.map_err(StartError::io(data_dir.display()))?;

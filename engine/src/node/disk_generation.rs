@@ -2,10 +2,11 @@
 //!
 //! A broker in a cluster increments the counter every minute, first on its disk and then in the cluster metadata. A
 //! disk whose counter is behind the metadata is therefore an older copy, and its replicas must not be elected leader
-//! (rule R14 of the replication model). An unreadable counter proves nothing either way.
+//! (rule R14 in `engine/docs/replication.md`). An unreadable counter proves nothing either way.
 //!
-//! The counter is needed for copies made while the broker was running. It detects them if the broker ran for two more
-//! minutes. A copy made before the last startup is already detected, because it is missing that run's incarnation id.
+//! Detection is certain only if the broker kept running for two minutes after the copy was made. Copies from before the
+//! broker's last startup are detected without the counter: each startup writes a new incarnation id to the disk, and
+//! such a copy does not have it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,8 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Io, OpenMode};
 use crate::quorum::METADATA_DIRECTORY;
 
-/// Magic number (format version 1) of the file that holds the counter for detecting a restored disk.
+/// Magic number at the start of the disk generation file, format version 1. The file holds a counter that reveals
+/// whether the disk was restored from an older copy.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLA1");
 
 /// Handle to the file that stores the disk generation: a counter that is compared with the cluster metadata to detect a
@@ -27,13 +29,14 @@ pub(super) struct DiskGeneration {
 }
 
 impl DiskGeneration {
-    /// Returns a handle to the counter file that detects a restored disk, in the metadata directory of `data_dir`.
+    /// Returns a handle to the disk generation file in the metadata directory of `data_dir`. The file holds a counter
+    /// that reveals whether the disk was restored from an older copy.
     pub(super) fn new(io: &Io, data_dir: &Path) -> DiskGeneration {
         DiskGeneration { io: io.clone(), directory: data_dir.join(METADATA_DIRECTORY) }
     }
 
-    /// Reads the counter that detects a restored disk. Returns 0 if it was never written, and `None` if the file is
-    /// unreadable or corrupt.
+    /// Reads the disk generation, a counter that reveals whether the disk was restored from an older copy. Returns 0 if
+    /// it was never written, and `None` if the file is unreadable or corrupt.
     pub(super) async fn read(&self) -> Option<u64> {
         let file = match self.io.open(&self.directory.join("age"), OpenMode::Read).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Some(0),
@@ -46,7 +49,7 @@ impl DiskGeneration {
         (magic == MAGIC && crc == crc32c::crc32c(&generation.to_le_bytes())).then_some(generation)
     }
 
-    /// Durably writes the counter that detects a restored disk.
+    /// Durably writes the disk generation, a counter that reveals whether the disk was restored from an older copy.
     ///
     /// # Errors
     /// Any I/O error. The file then holds the new value, holds the old value, or is unreadable.

@@ -24,11 +24,12 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
 const VERSION: u16 = 2;
 /// The oldest format version that can still be read.
 const OLDEST_VERSION: u16 = 1;
-/// Byte position in the block at which the CRC's coverage begins.
+/// Byte position in the data directory's lock file at which the checksummed data starts. Only the magic number and the
+/// CRC itself come before it.
 const CRC_FROM: usize = 8;
 
-/// Checks the identity in the locked `file` of `data_dir` against this node, and writes it if it is missing or of an
-/// older version.
+/// Claims `data_dir` for node `node_id`. `file` is the directory's lock file, already locked, which stores the owner's
+/// node id and the format version. Checks both, and writes them if they are missing or the version is older.
 ///
 /// # Errors
 /// If the directory belongs to another node or has an unsupported format, or on an I/O error.

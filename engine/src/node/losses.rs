@@ -96,8 +96,10 @@ fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool
     Ok(())
 }
 
-/// Fails startup if `lost` holds the number of a journal that is missing or has no checkpoint. Recovery needs both: the
-/// journal holds the records not yet in segments, and its checkpoint lists the segments.
+/// Fails startup if one of the broker's journals (write-ahead logs) is missing or has no checkpoint. `lost` is that
+/// journal's number, or `None` if there is no such journal.
+///
+/// Recovery needs both: the journal holds the records not yet in segments, and its checkpoint lists the segments.
 fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
     Err(StartError(format!(
@@ -125,8 +127,10 @@ fn check_stale_metadata(data_dir: &Path, recovered: &Recovered, image: &Metadata
     )))
 }
 
-/// Fails if a previously used data directory was omitted or replaced by another disk, and partitions or journals are
-/// missing as a result.
+/// Fails startup if data was lost along with a data directory.
+///
+/// `missing` lists the directories that are no longer configured or whose disk was replaced. That is an error only if
+/// `lost`, the number of missing partitions, is nonzero or `journals_missing` is set.
 fn check_missing_directory(missing: &[String], lost: usize, journals_missing: bool) -> Result<(), StartError> {
     let Some(first) = missing.first() else { return Ok(()) };
     if lost == 0 && !journals_missing {

@@ -24,13 +24,15 @@ const NAME: &str = "meta.properties";
 const DIRECTORY: &str = "corelog.directory.";
 /// The `meta.properties` key for the number of journals (per-shard write-ahead logs) that the broker has.
 const JOURNALS: &str = "corelog.journals";
-/// Property key for the sequence number of the last broker startup that used this directory, which reveals a directory
-/// that missed a startup. Startups are counted once a broker has several data directories.
-const STARTS: &str = "corelog.starts";
-/// The `meta.properties` key for the last broker startup that was recorded in all data directories.
+/// The `meta.properties` key for the broker's startup count, as of the last startup that used this data directory.
 ///
-/// Startups are numbered, and each directory also stores the last one that used it. A directory whose own number is
-/// lower has missed a startup, so its data is stale.
+/// Comparing the counts reveals a directory that missed a startup. Counting begins once the broker has several data
+/// directories.
+const STARTS: &str = "corelog.starts";
+/// The `meta.properties` key for the last startup count that was written to the complete set of data directories.
+///
+/// The broker counts its startups and writes the count to each directory. A directory whose count is below this value
+/// has missed a startup, so its data is stale.
 const COMPLETE_STARTS: &str = "corelog.starts.whole";
 /// The `meta.properties` key that marks a broker startup as unfinished. It is written only if there are several data
 /// directories, and removed once all journals have been recovered.
@@ -50,12 +52,14 @@ struct MetaProperties {
     /// The number of journals (per-shard write-ahead logs). Those numbered `0..journals` are guaranteed to exist, even
     /// after an interrupted startup.
     journals: usize,
-    /// Sequence number of the last broker startup that used this data directory; see [`STARTS`].
+    /// The broker's startup count, as of the last startup that used this data directory. Stored under the key
+    /// [`STARTS`].
     starts: u64,
-    /// Sequence number of the last broker startup that was recorded in all data directories. Used to detect a directory
-    /// that missed a startup; see [`COMPLETE_STARTS`].
+    /// The broker's startup count, as of the last startup that wrote it to the complete set of data directories. A
+    /// directory with a lower count has missed a startup and is stale. Stored under the key [`COMPLETE_STARTS`].
     complete_starts: u64,
-    /// True while a startup is in progress; see [`IS_STARTING`].
+    /// True if a broker startup has begun but not finished, so that the next startup can tell if it was interrupted.
+    /// Stored under the key [`IS_STARTING`].
     is_starting: bool,
 }
 
@@ -179,10 +183,11 @@ impl Directories {
         Ok(Directories { desired: desired.collect(), stored, missing, stale, journals })
     }
 
-    /// Returns true if the previous startup was interrupted, and a data directory that it used is no longer configured.
+    /// Returns true if a data directory has been omitted from the configuration while recovery is unfinished. That is,
+    /// the previous startup used the directory and was interrupted.
     ///
-    /// This can mean data loss. Startup moves partition state between journals (write-ahead logs), so the only copy may
-    /// be in the omitted directory's journal.
+    /// This can mean data loss. Recovery moves partition state between write-ahead journals, so the only copy may be in
+    /// the omitted directory.
     ///
     /// Directories are matched by id or by path, because the interrupted startup may not have written their ids yet.
     pub(super) fn is_omitted_during_recovery(&self) -> bool {
@@ -197,11 +202,11 @@ impl Directories {
         data_dirs.iter().zip(&self.stored).filter(|(_, stored)| stored.is_none()).map(|(dir, _)| dir.join(NAME))
     }
 
-    /// Writes this startup's sequence number to every data directory, so that a later startup can detect a stale
-    /// directory.
+    /// Writes the broker's new startup count to every data directory, so that a directory that misses a startup can be
+    /// detected.
     ///
-    /// If all writes succeed, a second pass records that fact. From then on, a directory with a lower number is known
-    /// to be stale.
+    /// If all writes succeed, it writes each file again to record that every directory has this count. Only then does a
+    /// lower count prove that a directory is stale.
     pub(super) async fn record_startup(&mut self, io: &Io, data_dirs: &[PathBuf]) {
         if self.write(io, data_dirs).await {
             self.desired.iter_mut().for_each(|desired| desired.complete_starts = desired.starts);
@@ -225,10 +230,10 @@ impl Directories {
         self.stored.iter().flatten().eq(&self.desired)
     }
 
-    /// Writes the new number of journals to each `meta.properties`, and marks startup as finished. Journals
-    /// `0..journals` must hold all recovered state by now.
+    /// Writes the new number of write-ahead journals to each `meta.properties`, and marks startup as finished. Call
+    /// this only after recovery has moved all state into the journals numbered `0..journals`.
     ///
-    /// Returns true if every data directory was updated. Only then may journals with higher numbers be deleted.
+    /// Returns true if every data directory was updated. Only then may any other journals be deleted.
     pub(super) async fn set_journal_count(&mut self, io: &Io, data_dirs: &[PathBuf], journals: usize) -> bool {
         self.desired.iter_mut().for_each(|desired| (desired.journals, desired.is_starting) = (journals, false));
         self.write(io, data_dirs).await

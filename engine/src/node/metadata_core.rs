@@ -1,5 +1,5 @@
-//! The main loop of the metadata core, the thread dedicated to cluster metadata. After startup, it serves controller
-//! requests and publishes metadata images to all cores.
+//! The main loop of the thread dedicated to cluster metadata, called the "metadata core". After startup, it serves
+//! controller requests and publishes metadata images to the node's other threads.
 
 use crate::metadata::NewImage;
 use crate::quorum::SingleNodeController;

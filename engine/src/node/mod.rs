@@ -1,14 +1,15 @@
-//! A node: startup, shutdown and messaging of all the cores of one process.
+//! Starts and stops a node (one Corelog process), and passes messages between its CPU cores.
 //!
-//! Cores 0 to n−1 are shards, and core n is the metadata core. Startup proceeds as follows:
+//! Cores 0 to n−1 are *shards*. Each owns some of the partitions and has a write-ahead log, its *journal*. Core n, the
+//! *metadata core*, runs the controller. Startup proceeds as follows:
 //!
 //! 1. The data directories are locked.
-//! 2. The metadata core reads the metadata log and has the shards read the journals. In a cluster, it registers with
-//!    the controller quorum and gets the metadata from there.
+//! 2. The metadata core reads the metadata log and tells the shards to read the journals. In a cluster, it registers
+//!    with the controller quorum and gets the metadata from there.
 //! 3. Each shard recovers its logs and makes the result durable.
-//! 4. The old journal files are released, and the metadata core begins serving controller requests.
+//! 4. The previous run's journal files are released, and the metadata core begins serving controller requests.
 //!
-//! After that, cores communicate through `Core` and its mailbox.
+//! After that, cores send each other messages through `Core`.
 
 mod cluster;
 pub mod coordinators;
@@ -58,20 +59,21 @@ pub struct NodeConfig {
     pub node_id: i32,
     /// Number of cores that own partitions. One additional core handles metadata. Zero means a controller-only node.
     pub shards: usize,
-    /// Size limit of all journals together, in bytes. Dedicated files for oversized batches do not count.
+    /// Limit on the combined size of the node's journals (write-ahead logs), in bytes. A batch too large for a regular
+    /// journal file gets its own file, which does not count towards the limit.
     pub journal_bytes: u64,
     /// Memory budget of the whole process, in bytes.
     pub memory_bytes: u64,
     /// The broker's static settings.
     pub settings: Arc<Settings>,
-    /// True if the operator accepts data lost to corruption, so that partitions made read-only by such a loss accept
-    /// produce requests again.
+    /// True if the operator has agreed to continue without records that were lost to corruption. Such a loss can make a
+    /// partition read-only, and this setting makes it writable again.
     pub accept_loss: bool,
-    /// Batches of at least this many bytes are written directly to their segment, and the journal records only their
-    /// location. `None` disables the bypass.
+    /// The size in bytes from which batches bypass the journal (write-ahead log) and are written directly to their
+    /// segment. The journal then records only their location. `None` disables the bypass.
     pub journal_bypass_bytes: Option<usize>,
-    /// A coordinator or the quorum writes a new snapshot after its log has grown by this many bytes. `None` selects the
-    /// default.
+    /// How many bytes a coordinator's log or the metadata quorum's Raft log may grow before a new snapshot of its state
+    /// is written. `None` selects the default.
     pub snapshot_after_bytes: Option<u64>,
     /// The process's file descriptor limit, or `None` if unlimited. See
     /// [`log_descriptors`](crate::limits::log_descriptors).
@@ -113,8 +115,8 @@ impl NodeConfig {
         self.journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
     }
 
-    /// Returns the bytes of disk space that each core sets aside, so that the next startup can recover its journal even
-    /// on a full disk.
+    /// Returns how many bytes of disk space each CPU core reserves for the next startup. Startup copies recovered
+    /// records into new write-ahead log files, and that must succeed even on a full disk.
     pub(super) fn startup_reserve_bytes(&self) -> u64 {
         let max_undrained = self.core_memory_bytes() / 4;
         startup_bytes(max_undrained, self.journal_file_bytes())
@@ -125,8 +127,8 @@ impl NodeConfig {
         shard % self.active_dirs()
     }
 
-    /// Returns how many data directories may receive new data. They come first in `data_dirs`; the remaining ones are
-    /// being emptied.
+    /// Returns how many data directories may receive new data. They come first in `data_dirs`. The rest are retired,
+    /// and their contents are being moved to the active ones.
     pub(super) fn active_dirs(&self) -> usize {
         let active = self.data_dirs.len().checked_sub(self.retired_dirs).filter(|active| *active > 0);
         active.expect("at least one data directory must not be retired")

@@ -109,10 +109,10 @@ impl Core {
         Ok(())
     }
 
-    /// Makes this shard's recovered partition logs durable at startup. Opens the journal (write-ahead log), copies into
-    /// it all recovered records that are not in segments yet, and writes a checkpoint.
+    /// Takes over the recovered partition logs assigned to this shard at startup, and makes them durable.
     ///
-    /// If the disk is full, the error tells the operator what to do.
+    /// Recovered records that are not yet in segment files are copied into this shard's write-ahead journal. A
+    /// checkpoint then saves the logs' state. If the disk is full, the error tells the operator what to do.
     async fn adopt(&self, start: ShardRecovery) -> Result<(), StartError> {
         let config = &self.0.config;
         let dir = config.own_journal_dir(self.0.io.core());

@@ -189,8 +189,10 @@ impl Core {
         result.map(|()| recovery::combine(readings))
     }
 
-    /// Sends each shard its recovered partition logs at startup, and waits until all shards have made them durable. The
-    /// previous run's journal files are then recycled or deleted.
+    /// Hands each recovered partition log to the shard (CPU core) that owns it, at startup.
+    ///
+    /// Waits until every shard has durably rewritten the records that existed only in the previous run's write-ahead
+    /// journals. The old journal files are then recycled or deleted.
     async fn distribute_logs(
         &self,
         recovered: Recovered,

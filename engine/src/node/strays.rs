@@ -29,7 +29,8 @@ use crate::shard::storage::removal::{PENDING_DELETE_PREFIX, delete_renamed, remo
 enum Owner {
     /// A partition that exists in the metadata.
     Known(PartitionId),
-    /// The directory names this topic id, but its partition does not exist in the cluster metadata.
+    /// The directory belongs to a partition that is not in the cluster metadata. Holds the topic id found for the
+    /// directory.
     UnknownTopic(Uuid),
     /// Neither the directory's name nor its contents identify a topic.
     Unidentified,
@@ -67,8 +68,8 @@ pub(super) enum LostJournals {
 /// The fields decide which of the two is newer: the one with more of the partition's segments or, on a tie, the one
 /// with the higher `moves` counter.
 struct DuplicateDir {
-    /// The partition's known segments that exist in this directory. This is all of them, unless files were changed
-    /// outside the broker.
+    /// The segments that recovery expects the partition to have and that are present in this directory. None are
+    /// missing unless files were changed outside the broker.
     segments: BTreeSet<SegmentName>,
     moves: u32,
 }
@@ -79,8 +80,8 @@ pub(super) struct PartitionLocations {
     /// Where each partition's directory was found. A partition has no entry if its location is implied: there is only
     /// one data directory, and the name is the usual `<topic>-<partition>`.
     pub found: BTreeMap<PartitionId, FoundDir>,
-    /// Partitions that are recreated empty in a new directory, because their existing directory holds records that no
-    /// journal or checkpoint accounts for.
+    /// Partitions that start again with an empty log in a new directory. Their old directory still holds records, but
+    /// cannot be used, because neither the write-ahead journal nor its checkpoint lists those records.
     pub recreated: BTreeSet<PartitionId>,
     /// Partitions whose move to another data directory was interrupted, each with the index of the destination
     /// directory.
@@ -99,7 +100,8 @@ impl PartitionLocations {
     }
 }
 
-/// A listing of the data directories, with the recovered state and metadata to check it against.
+/// The startup scan of the data directories. Compares the partition directories found on disk with the recovered logs
+/// and the cluster metadata.
 pub(super) struct DirScan<'a> {
     io: &'a Io,
     data_dirs: &'a [PathBuf],
@@ -152,15 +154,15 @@ impl<'a> DirScan<'a> {
         self.known.iter().map(|(_, id)| *id).filter(|id| !present.contains(id)).collect()
     }
 
-    /// Cleans up the data directories at startup and returns where each partition is stored. Removes the directories of
-    /// deleted topics, and what remains of interrupted deletions and moves.
+    /// Removes stray directories at startup, and returns where each partition is stored. Strays are left behind by
+    /// deleted topics and by interrupted deletions or moves.
     ///
-    /// If journal corruption has left recovery with no knowledge of a partition, its directory is kept untouched. The
-    /// log is then recreated in another directory.
+    /// Journal corruption can leave a directory with records that no journal lists. Such a directory is kept untouched,
+    /// and its partition starts a new log in another one.
     ///
     /// # Errors
-    /// - A directory holds records that no journal lists, and `journals` says that missing journals must be restored
-    ///   first.
+    /// - A directory holds such unlisted records, and `journals` says that the operator must first restore missing
+    ///   journals.
     /// - A partition has two directories, and it is unclear which one to use.
     pub(super) async fn remove_strays(&self, journals: LostJournals) -> io::Result<PartitionLocations> {
         let (mut locations, lost) = (PartitionLocations::default(), self.lost());
@@ -243,8 +245,9 @@ impl<'a> DirScan<'a> {
         Ok(())
     }
 
-    /// Reads what is needed to choose between two directories found for partition `id`: the segments in `dir`, and how
-    /// often it was moved. Returns `None` if `dir` turns out to belong to another partition.
+    /// Inspects `dir`, one of two directories found for partition `id`, so that the caller can pick the newer one.
+    /// Returns its segments and its count of the partition's moves between disks. Returns `None` if `dir` belongs to
+    /// another partition.
     async fn inspect_duplicate(&self, id: PartitionId, dir: &Path) -> io::Result<Option<DuplicateDir>> {
         let inspect = async || Ok((self.io.read_dir(dir).await?, PartitionMetadataFile::read(self.io, dir).await?));
         let (entries, label) =

@@ -1,10 +1,10 @@
-//! The controller state machine of a quorum member: applies committed entries and, while this node is the active
-//! controller, proposes new ones.
+//! The controller state machine on each node of the metadata quorum. It applies committed metadata log entries. On the
+//! active controller, it also proposes new ones.
 //!
-//! One entry is in flight at a time, and all requests that arrive meanwhile share the next. The module is independent
-//! of Raft and of the network.
+//! Only one proposed entry is outstanding at a time. Requests that arrive meanwhile are batched into the next entry.
+//! The caller runs Raft and the network.
 //!
-//! Invariant: a reply is sent only when all state that it was based on is committed and applied.
+//! Invariant: a reply is sent only after all the metadata that it depends on is committed and applied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -38,10 +38,11 @@ struct Draft {
     changes_voters: bool,
 }
 
-/// A quorum member's applied metadata and, while it is the active controller, its broker sessions and pending requests.
+/// The controller on one node of the metadata quorum. It holds the metadata built from committed Raft entries. While
+/// the node is the active controller, it also tracks broker sessions and pending requests.
 pub(super) struct QuorumController {
     io: Io,
-    /// The controller state with all applied entries.
+    /// The controller's state as of the last applied metadata log entry.
     controller: Controller,
     /// The term of the last applied entry.
     applied_term: u64,
@@ -51,8 +52,10 @@ pub(super) struct QuorumController {
     pub sessions: Sessions,
     /// The term in which this node is the active controller, or `None` if it is not.
     term: Option<u64>,
-    /// The latest unprocessed registration request of each broker. The `u64` is the last nonce that the broker received
-    /// from the controller, which shows whether the request is recent.
+    /// The latest unprocessed registration request of each broker, by broker id.
+    ///
+    /// The `u64` is a nonce that the controller sent and the broker echoed back. It lets the controller tell a recent
+    /// request from a delayed one.
     pub registrations: BTreeMap<i32, (Sender, Registration, u64)>,
     /// Brokers whose registration was rejected, with the reason to send to them.
     pub rejected: Vec<(Sender, String)>,
@@ -61,9 +64,10 @@ pub(super) struct QuorumController {
     proposed: Option<(u64, Instant)>,
     /// Controller replies that are held until the currently proposed Raft entry is committed and applied.
     waiting: Vec<(Requester, ControllerReply)>,
-    /// When to next run [`ControllerRequest::MaintainPartitions`], which holds unclean elections and adds missing
-    /// replicas to internal topics. `None` if it is not scheduled. Likewise, `rebalance_at` schedules
-    /// [`ControllerRequest::RebalanceLeaders`].
+    /// When partition maintenance ([`ControllerRequest::MaintainPartitions`]) is next due, or `None` if it is not
+    /// scheduled. It runs unclean leader elections and adds missing replicas to internal topics.
+    ///
+    /// The next field, `rebalance_at`, is the due time of [`ControllerRequest::RebalanceLeaders`].
     maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
 }
@@ -102,8 +106,10 @@ impl QuorumController {
         self.term
     }
 
-    /// Takes the metadata changes since the last call. If brokers, broker configs or topics changed, schedules a check
-    /// for partitions that need an unclean election or more replicas.
+    /// Returns and clears the metadata changes accumulated since the last call.
+    ///
+    /// After a change to brokers, broker configs or topics, a partition may need an unclean election or more replicas.
+    /// For such changes, this also schedules a check of the partitions.
     pub(super) fn take_delta(&mut self) -> MetadataDelta {
         // Give electable replicas one lease period to return before any unclean election.
         let after_lease = self.io.now() + self.sessions.timing().lease;
@@ -115,10 +121,10 @@ impl QuorumController {
         std::mem::take(&mut self.delta)
     }
 
-    /// Applies a committed entry. Ignores it unless it is the next in sequence.
+    /// Applies a committed metadata log entry. Does nothing unless `index` directly follows the last applied entry.
     ///
     /// # Errors
-    /// If the entry cannot be decoded or applied, as when a newer version wrote it.
+    /// If the entry cannot be decoded or applied, for example because a newer software version wrote it.
     pub(super) fn apply(&mut self, index: u64, term: u64, data: Bytes) -> io::Result<()> {
         if index as i64 == self.image().offset.max(0) + 1 {
             apply(&mut self.controller, index, data)?.iter().for_each(|record| self.delta.add_record(record));
@@ -163,8 +169,10 @@ impl QuorumController {
         self.queued.push_back((from, request));
     }
 
-    /// Sets the Raft term in which this node is the active controller, or `None` if it is not. Also returns the
-    /// controller replies that can now be sent, because their changes have been committed and applied.
+    /// Updates whether this node is the active controller: `term` is its Raft term if so, and `None` otherwise. A
+    /// change drops all pending requests, which their senders then retry.
+    ///
+    /// Returns the replies that are ready to send, because their metadata changes have been committed and applied.
     pub(super) fn set_term(&mut self, term: Option<u64>) -> Vec<(Requester, ControllerReply)> {
         if let Some((old, new)) = self.term.zip(term) {
             assert!(new >= old, "the active controller's term decreased from {old} to {new}");
@@ -197,11 +205,11 @@ impl QuorumController {
         values.boolean("auto.leader.rebalance.enable").then(|| self.io.now() + Duration::from_secs(seconds as u64))
     }
 
-    /// Builds the next Raft entry from queued requests and due periodic work, and proposes it. Proposes nothing while
-    /// the previous entry has not been applied.
+    /// Proposes the next Raft entry, built from the queued requests and any periodic work that is due. Proposes nothing
+    /// until the previous entry has been applied.
     ///
-    /// `first` supplies the records with which the entry starts. `propose` appends the entry to the Raft log and
-    /// returns its index.
+    /// The callback `first` returns records to put at the start of the entry. The callback `propose` appends the entry
+    /// to the Raft log and returns its index.
     pub(super) async fn propose_next(
         &mut self,
         first: impl FnOnce(&Controller) -> Vec<MetadataRecord>,
@@ -293,7 +301,7 @@ impl QuorumController {
     }
 }
 
-/// Decodes an entry, applies it to `controller` and returns its records.
+/// Decodes the metadata log entry `data`, applies its records to `controller`, and returns them.
 fn apply(controller: &mut Controller, index: u64, data: Bytes) -> io::Result<Vec<MetadataRecord>> {
     let unknown = |problem: &dyn std::fmt::Display| {
         io::Error::other(format!("entry {index} of the metadata log contains {problem}"))

@@ -1,12 +1,13 @@
-//! The bootstrap protocol, by which the listed controllers form exactly one cluster (rules F1 to F6 of the bootstrap
-//! model).
+//! The bootstrap protocol, by which the nodes in `--controllers` form exactly one new cluster.
 //!
-//! Each node repeatedly sends a [`Hello`] to the others. The node with the lowest id, the initiator, collects all
-//! directory ids, confirms in a second round that every node is still empty, and creates the bootstrap record. Every
-//! node that has the record offers it to the others.
+//! Each node repeatedly sends a [`Hello`] to the others. The node with the lowest id, the initiator, collects the ids
+//! of all nodes' data directories. It then has every node confirm that it still has no cluster, and creates the
+//! bootstrap record: the cluster id and initial voters. Every node that has the record offers it to the others.
 //!
-//! The module does no I/O and reads no clock. The caller must make a returned record durable before sending the next
-//! hello, and the [`Identity`] before the first (F0).
+//! The module does no I/O and reads no clock. The caller must make the node's [`Identity`] durable before it sends the
+//! first `Hello`. It must make a returned record durable before it sends the next one.
+//!
+//! `engine/model/src/bootstrap.rs` specifies the protocol as rules F0 to F6.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,8 +45,9 @@ impl BootstrapRecord {
     }
 }
 
-/// The message that the nodes in `--controllers` send each other repeatedly in order to form a new cluster (rule F1 of
-/// the bootstrap model).
+/// The message that the nodes in `--controllers` send each other repeatedly in order to form a new cluster.
+///
+/// Specified by rule F1 in `engine/model/src/bootstrap.rs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     /// The sender's identity.
@@ -53,8 +55,9 @@ pub struct Hello {
     /// The cluster id and initial voters that the sender has stored and invites the receiver to accept. `None` if the
     /// sender has no cluster yet.
     pub bootstrap: Option<BootstrapRecord>,
-    /// A random number that the receiver must repeat in its own messages to prove that they are recent. The sender
-    /// accepts a proposed cluster id and voter set only from such a message.
+    /// A random number with which the sending node detects stale messages. Its peers copy the number into their own
+    /// messages. The node accepts a proposed cluster id and voter set only from a message that carries its current
+    /// number.
     pub nonce: u64,
     /// A copy of the latest `nonce` received from the destination node, which proves that this message is recent.
     /// `None` if none was received.
@@ -68,13 +71,15 @@ fields!(Hello { identity, bootstrap, nonce, echo, round });
 /// The reason why bootstrap has not completed, for reporting to the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BootstrapWait {
-    /// These nodes from `--controllers` have not made contact. If one will never start, all nodes must start over with
-    /// a shorter list.
+    /// No message has arrived from these nodes in `--controllers`, and forming a cluster needs every listed node. If
+    /// one will never start, the operator must set up all nodes again without it in the list.
     MissingNodes(Vec<i32>),
     /// The node with the given id was started with the given `--controllers` list, which differs from the local one.
     ListMismatch(i32, BTreeSet<i32>),
-    /// The cluster was formed with an earlier data directory of this node. A voter is identified by its directory id,
-    /// so the node now joins as a non-voter (rule F5 of the bootstrap model).
+    /// The cluster was formed without this node's current data directory: the node had a different one at the time.
+    /// Raft voters are identified by directory id, so the node now joins as a non-voter.
+    ///
+    /// Specified by rule F5 in `engine/model/src/bootstrap.rs`.
     BootstrappedWithout(BootstrapRecord),
     /// All listed nodes are reachable and bootstrap is in progress.
     InProgress,
@@ -142,8 +147,10 @@ impl Bootstrapper {
         }
     }
 
-    /// Returns the cluster id and initial voters, if this node has them. Raft starts with those voters (rule F4 of the
-    /// bootstrap model).
+    /// Returns the bootstrap record, which holds the cluster id and the voters that Raft starts with. Returns `None` if
+    /// this node has no cluster yet.
+    ///
+    /// Specified by rule F4 in `engine/model/src/bootstrap.rs`.
     pub fn bootstrap(&self) -> Option<&BootstrapRecord> {
         self.record.as_ref()
     }
@@ -212,13 +219,15 @@ impl Bootstrapper {
         }
     }
 
-    /// Tries to create a new cluster, and returns its id and initial voters on success. Both of these must hold (rule
-    /// F2 of the bootstrap model):
+    /// Tries to create a new cluster, and returns its id and initial voters. Returns `None` unless both of these hold:
     ///
     /// - This node has the lowest id in `--controllers`.
-    /// - All listed nodes are confirmed to have been without a cluster at the same moment.
+    /// - All listed nodes have confirmed, in the same round of messages, that they have no cluster yet.
     ///
-    /// Call it at startup too, since a sole controller receives no message that would trigger it.
+    /// Call it at startup as well as after receiving a message, because a cluster's only controller receives no
+    /// messages.
+    ///
+    /// Specified by rule F2 in `engine/model/src/bootstrap.rs`.
     pub fn try_bootstrap(&mut self, random: &mut dyn FnMut() -> u64) -> Option<&BootstrapRecord> {
         let is_empty = |hello: &&Hello| hello.bootstrap.is_none() && self.has_same_list(hello);
         let mut others = self.identity.controllers.len() - 1;
@@ -245,11 +254,13 @@ impl Bootstrapper {
     }
 
     /// Accepts the cluster id and initial voters that another node offers, and returns them. Returns `None` unless all
-    /// of these hold (rule F3 of the bootstrap model):
+    /// of these hold:
     ///
-    /// - The offer names this node's data directory as a voter.
+    /// - The voters include this node, with its current directory id.
     /// - No peer has reported a different cluster.
-    /// - `echo` equals this node's current nonce, which rules out a delayed message.
+    /// - The offer is recent: `echo` repeats the nonce that this node currently sends to its peers.
+    ///
+    /// Specified by rule F3 in `engine/model/src/bootstrap.rs`.
     fn accept(
         &mut self,
         offered: BootstrapRecord,
@@ -265,8 +276,10 @@ impl Bootstrapper {
         (is_named && is_only_one && echo == Some(self.nonce)).then(|| self.store(offered, random))
     }
 
-    /// Adopts the cluster id and initial voters in `bootstrap`, and picks a new nonce. Peers repeat the nonce in their
-    /// messages, so this node can tell which messages were sent after this call.
+    /// Stores the cluster id and initial voters in memory, and returns them.
+    ///
+    /// Also changes this node's nonce, the random number that peers echo back to it. This lets the node recognize
+    /// messages sent before it had a cluster, since they echo the old nonce.
     fn store(&mut self, bootstrap: BootstrapRecord, random: &mut dyn FnMut() -> u64) -> &BootstrapRecord {
         self.nonce = random();
         self.record.insert(bootstrap)
@@ -307,12 +320,11 @@ impl Bootstrapper {
         }
     }
 
-    /// Returns true if so many initial voters have lost their data directory, or joined another cluster, that the rest
-    /// can never form a majority. Only messages that repeat this node's current nonce, and so are recent, count as
-    /// evidence.
+    /// Returns true if the new cluster's initial voters can never form a majority. This happens when too many of them
+    /// have lost their data directory or joined another cluster. Stale messages from peers do not count as evidence.
     ///
-    /// An operator may then abort the bootstrap, which needs an empty Raft log and assigns a new directory id (rule F6
-    /// of the bootstrap model).
+    /// An operator may then abort the bootstrap, provided that this node's Raft log is empty. Aborting gives the node a
+    /// new directory id. See rule F6 in `engine/model/src/bootstrap.rs`.
     pub fn has_failed(&self) -> bool {
         let Some(bootstrap) = &self.record else { return false };
         let is_lost = |hello: &&Hello| {

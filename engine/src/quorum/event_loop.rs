@@ -1,11 +1,16 @@
-//! The event loop of a quorum member.
+//! The event loop through which a node takes part in the metadata quorum.
 //!
-//! Each iteration handles received messages, advances timers, proposes an entry ([`super::active`]), persists and sends
-//! Raft's output ([`super::voter`]), applies committed entries, and sends metadata and replies to other nodes
-//! ([`super::publisher`]).
+//! Each iteration does the following:
 //!
-//! Every node runs Raft, so that it can respond as soon as it becomes a voter. A non-voter, or a voter behind the
-//! retained entries, gets metadata directly from the active controller, so its image can be ahead of its log.
+//! 1. Handles received messages and timers.
+//! 2. Proposes a Raft entry, if this node is the active controller ([`super::active`]).
+//! 3. Persists Raft's state and sends its messages ([`super::voter`]).
+//! 4. Applies committed entries.
+//! 5. Sends metadata and replies to other nodes ([`super::publisher`]).
+//!
+//! Even non-voters run Raft, so that they can respond as soon as they become voters. They get their metadata directly
+//! from the active controller, as do voters too far behind to catch up from its log. A node's metadata can therefore be
+//! newer than its own Raft log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,21 +40,24 @@ use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_i
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between bootstrap messages to the controllers while this node has no cluster yet.
 const HELLO_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a node with an empty disk waits before creating a cluster as the sole controller. If the node already
-/// belongs to a cluster and has lost its disk, the other members connect within this time, which prevents a second
-/// cluster.
+/// How long a node with an empty disk waits before creating a new cluster, if it is the only configured controller.
+///
+/// The node may in fact belong to an existing cluster and have lost its disk. The delay gives that cluster's nodes time
+/// to connect, which stops it from creating a second cluster.
 const SOLE_BOOTSTRAP_DELAY: Duration = RECONNECT_DELAY.saturating_mul(10);
 /// Minimum interval between log messages about what the node is waiting for.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A quorum member's main task: bootstraps or joins the cluster, then drives Raft and the controller.
+/// The task through which a node takes part in the metadata quorum. It forms or joins a cluster, then runs Raft and the
+/// controller.
 pub(super) struct EventLoop<'a> {
     member: &'a Member,
     io: &'a Io,
     config: &'a MemberConfig,
     peers: &'a Rc<Peers<Message>>,
     identity: Identity,
-    /// The bootstrap state machine, if this node is or may become an initial voter.
+    /// The state machine that forms a new cluster with the other initial voters of the metadata quorum. `None` if this
+    /// node cannot be one of those voters.
     bootstrapper: Option<Bootstrapper>,
     next_hello: Instant,
     next_warning: Instant,
@@ -64,7 +72,8 @@ struct Components {
     voter: Voter,
     active: QuorumController,
     publisher: Publisher,
-    /// The nonce last broadcast to all nodes. Brokers repeat it in their heartbeats to prove that they are still alive.
+    /// The nonce that this node, as active controller, last announced to all nodes. `None` if there is none. A broker
+    /// repeats the nonce in its heartbeats to prove that it was still alive after the announcement.
     announced: Option<u64>,
 }
 
@@ -150,10 +159,11 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Checks that no cluster exists yet, before a sole controller with an empty disk creates one. Waits briefly, and
-    /// fails if a node of an existing cluster connects.
+    /// Checks that no cluster exists yet, before the only configured controller creates one on its empty disk. Waits
+    /// briefly, and fails if a node of an existing cluster connects.
     ///
-    /// Otherwise a controller that has lost its disk would create a second cluster (rule F8 of the bootstrap model).
+    /// Without this check, a controller that has lost its disk would create a second cluster. This is rule F8 of the
+    /// bootstrap model in `engine/model`.
     async fn check_no_existing_cluster(&self, log: &mut RaftLog) -> io::Result<()> {
         self.io.sleep(SOLE_BOOTSTRAP_DELAY).await;
         let Some(Sender { node_id, cluster_id, .. }) = self.peers.last_inbound_peer() else { return Ok(()) };
@@ -233,12 +243,16 @@ impl<'a> EventLoop<'a> {
         from.cluster_id == own.cluster_id && from.cluster_epoch != own.cluster_epoch
     }
 
-    /// Handles a message from a node with a different cluster epoch, an id that changes whenever an operator runs
-    /// `force-standalone` (see [`super::unsafe_recovery`]).
+    /// Handles a message from a node whose cluster epoch differs from this node's.
     ///
-    /// If the sender missed that command, it is told the new epoch. If this node missed it, this node discards its
-    /// metadata and exits, because its cores have already applied that metadata. If the command was run separately on
-    /// both sides, they have issued the same leader epochs and must never merge.
+    /// The cluster epoch changes when an operator recovers a lost quorum with `force-standalone` (see
+    /// [`super::unsafe_recovery`]). There are three cases:
+    ///
+    /// - The sender's epoch is outdated. This node replies with the new one.
+    /// - This node's epoch is outdated. It discards its stored metadata. It also exits, because the running process has
+    ///   already applied that metadata.
+    /// - Each side was recovered separately. This node only logs a warning. The two clusters must never merge, because
+    ///   they have issued the same leader epochs.
     async fn on_other_cluster_epoch(
         &mut self,
         from: Sender,
@@ -273,9 +287,11 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Gives up this node's quorum vote after its disk turned out to be an older copy, and returns the error with which
-    /// the node exits. The node has forgotten entries and votes, so it could otherwise help elect a leader that is
-    /// missing committed entries.
+    /// Handles the discovery that this voter's disk was restored from an older copy. Gives up its place as a Raft
+    /// voter, and returns the error with which the node must exit. `lost` is the index of an entry that it acknowledged
+    /// but no longer has.
+    ///
+    /// A voter that has forgotten entries and votes could help elect a leader that is missing committed entries.
     async fn on_restored_disk(&self, log: &mut RaftLog, lost: u64) -> io::Result<()> {
         let (last, node_id) = (log.persistent().last_index(), self.identity.node_id);
         log.replace_directory_id(random_id(&mut || self.io.random_u64()), None).await?;
@@ -286,8 +302,11 @@ impl<'a> EventLoop<'a> {
         )))
     }
 
-    /// Checks whether a new cluster has lost too many initial voters to ever reach a majority. If so, persists that
-    /// fact and warns the operator (rule F6 of the bootstrap model). Does nothing once the Raft log has an entry.
+    /// Checks whether forming a new cluster has failed for good, because too many initial voters have lost their disks
+    /// to reach a majority. If so, records the failure on disk and warns the operator. Does nothing once the Raft log
+    /// has an entry.
+    ///
+    /// This is rule F6 of the bootstrap model in `engine/model`.
     async fn check_bootstrap_failed(&mut self, log: &mut RaftLog) -> io::Result<()> {
         if log.persistent().last_index() > 0 {
             return Ok(());
@@ -305,8 +324,8 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Returns the metadata records that initialize a new cluster, including its initial voters. They go at the start
-    /// of the first Raft entry. Returns no records once they have been applied.
+    /// Returns the metadata records that initialize a new cluster, such as those for its initial voters. They must be
+    /// the first records in the Raft log. The result is empty if the cluster is already initialized.
     fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
         let mut records = controller.bootstrap_records(|| bootstrap.cluster_id);
         if controller.image().voters.is_empty() {
@@ -413,8 +432,8 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Detects a second process that uses the active controller's node id: returns true if the heartbeat has that id
-    /// but a different directory id.
+    /// Returns true if a heartbeat comes from another process that wrongly uses the active controller's node id. Such a
+    /// process is recognized by the id of its data directory, which differs from the controller's.
     fn has_id_of_controller(&self, from: Sender, node_heartbeat: &NodeHeartbeat, image: &MetadataImage) -> bool {
         let is_alive = |contact: ControllerContact| {
             contact.node_id == from.node_id && self.io.now().since(contact.at) < self.config.timing.lease
@@ -480,10 +499,11 @@ impl<'a> EventLoop<'a> {
         Ok(())
     }
 
-    /// Sends a controller heartbeat to all nodes at once if its nonce has changed.
+    /// On the active controller, immediately sends its current nonce to all nodes in a heartbeat, unless it was already
+    /// announced.
     ///
-    /// Brokers repeat the nonce in their own heartbeats to prove that they are still alive. When a broker fails, the
-    /// controller waits for that proof from the survivors, so a delay would slow the failover.
+    /// When a broker fails, the controller waits for the other brokers to prove that they are still alive. They do so
+    /// by sending the nonce back, so announcing it late would slow the failover.
     fn announce(&self, Components { active, publisher, announced, .. }: &mut Components) {
         let nonce = active.sessions.nonce();
         if let Some((term, nonce)) = active.term().zip(nonce).filter(|_| std::mem::replace(announced, nonce) != nonce) {
@@ -541,11 +561,11 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Sends the periodic message for forming or joining a cluster to the nodes in `--controllers`, if it is due.
-    /// `is_empty` means that this node has no cluster yet.
+    /// Sends a `Hello` to the nodes listed in `--controllers`, if one is due. Nodes use this periodic message to form
+    /// or join a cluster. `is_empty` is true if this node has not stored a cluster id yet.
     ///
-    /// An initial voter keeps sending after the cluster is formed, so that the others can learn the cluster id and
-    /// voters from it.
+    /// The cluster's initial voters keep sending it after the cluster is formed, so that the other nodes can learn the
+    /// cluster id and voters.
     fn send_hellos(&mut self, is_empty: bool) {
         if self.io.now() < self.next_hello || (!is_empty && self.bootstrapper.is_none()) {
             return;

@@ -1,10 +1,10 @@
 //! Forwards a node's controller requests to the active controller.
 //!
-//! A request is resent until it has a reply. One controller executes it only once, but after a failover the new
-//! controller executes it again, as in Kafka.
+//! A request is resent until it has a reply. The controller does not execute duplicates. After a failover, however, the
+//! new controller executes the request again, as in Kafka.
 //!
-//! Invariant: a reply is delivered only after this node has published the image that it is based on, unless that wait
-//! times out.
+//! Invariant: a reply is held back until the metadata that this node serves to clients includes the request's effect,
+//! or until a timeout.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,11 +64,11 @@ impl Forwarder {
         self.pending.is_empty()
     }
 
-    /// Completes the controller requests that have finished or timed out, and returns those to send or resend to
-    /// `controller`.
+    /// Advances the requests being forwarded to the controller. Delivers their replies or timeout errors, and returns
+    /// the requests that must now be sent or resent.
     ///
-    /// A reply is held until this node's clients can see its change. `published` is the metadata offset that they
-    /// currently see.
+    /// `published` is the metadata log offset that this node's clients can see. A reply is held back until that offset
+    /// includes the change that the request made.
     pub(super) fn poll(
         &mut self,
         now: Instant,

@@ -34,15 +34,17 @@ use crate::metadata::brokers::Broker;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
 use crate::protocol::Uuid;
 
-/// Heartbeat interval while the broker is waiting to be registered, and poll interval for outstanding controller
-/// requests.
+/// How often this node checks on its unanswered requests to the controller. Until its broker is registered, it also
+/// sends heartbeats at this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Incoming messages are dropped while this many bytes are queued for the event loop. Senders retransmit them.
+/// Maximum bytes of messages from other nodes that may wait for the metadata quorum's event loop to read them. Further
+/// messages are dropped, and their senders retransmit them.
 const MAX_UNREAD_BYTES: usize = 32 << 20;
 const MAX_UNREAD_EVENTS: usize = 10_000;
-/// Maximum number of queued extensions of the broker's lease, the time for which the controller considers it alive.
+/// Maximum number of lease renewals that may wait to take effect. The lease is the time for which the controller
+/// considers this broker alive, and each accepted heartbeat renews it.
 ///
-/// An extension is queued until this node has caught up with the controller's metadata. Dropping excess ones is
+/// A renewal takes effect only once this node has caught up with the controller's metadata. Dropping excess renewals is
 /// harmless, since the next heartbeat yields another.
 const MAX_PENDING_LEASES: usize = 16;
 
@@ -52,7 +54,7 @@ pub struct MemberConfig {
     /// The metadata log directory.
     pub directory: PathBuf,
     /// The initial controllers, as `HOST:PORT` by node id. Once the cluster exists, the metadata defines the voters and
-    /// this list only helps to find them (rule F7 of the bootstrap model).
+    /// this list only helps to find them (rule F7 in `engine/docs/replication.md`).
     pub controllers: BTreeMap<i32, String>,
     /// The address on which this node accepts connections from other nodes.
     pub listen: SocketAddr,
@@ -60,7 +62,7 @@ pub struct MemberConfig {
     pub trust: Trust,
     /// The node's static settings, including its id.
     pub settings: Arc<Settings>,
-    /// The cluster's heartbeat interval and lease duration.
+    /// The heartbeat interval and session timeout of the cluster's brokers.
     pub timing: SessionTiming,
     /// The limits on partition count and config size that this node enforces as the active controller.
     pub limits: MetadataLimits,
@@ -90,12 +92,14 @@ pub struct Joined {
 
 /// An event that the metadata quorum code passes to the node's shards (the cores that serve partitions).
 pub enum MemberEvent {
-    /// The controller has accepted a heartbeat, which extends the time during which this broker counts as alive.
+    /// The controller has accepted a heartbeat and renewed this broker's lease: the time during which the broker counts
+    /// as alive.
     Lease(Lease),
     /// This node's metadata is out of date: it cannot write its metadata log, and the other voters have committed newer
     /// entries. The event repeats while that lasts.
     StaleMetadata,
-    /// An incoming connection from a shard of another node.
+    /// Another broker has opened a connection to this node, for replication or inter-broker requests. The event hands
+    /// the socket over to a local CPU core that serves partitions.
     Stream(Sender, Route, Stream),
 }
 
@@ -107,22 +111,25 @@ type Listener = Box<dyn Fn(MemberEvent)>;
 pub struct Member {
     joined: RefCell<Option<Joined>>,
     image: RefCell<Arc<MetadataImage>>,
-    /// The metadata changes not yet handed out by `next_image`. `None` until `start_publishing` is called.
+    /// The metadata changes accumulated since an image was last taken for publishing to clients. `next_image` takes
+    /// them. `None` during startup, until `start_publishing` is called.
     delta: RefCell<Option<MetadataDelta>>,
     /// Offset of the metadata image that this node's clients see. `None` until `start_publishing` is called during
     /// startup.
     published: Cell<Option<i64>>,
     pub(super) is_active: Cell<bool>,
-    /// Index of the last committed entry in the local log; see [`NodeHeartbeat::stored`].
+    /// The highest Raft index that is both committed and stored in this node's own log. Heartbeats report it as
+    /// [`NodeHeartbeat::stored`].
     pub(super) stored: Cell<u64>,
-    /// Notified when the node joins, has a new image, or receives a controller heartbeat.
+    /// Wakes waiting tasks when this node joins the cluster, applies new metadata, or receives a heartbeat from the
+    /// active controller.
     changed: Notify,
     listener: RefCell<Option<Listener>>,
 
     pub(super) iteration_started: Cell<Instant>,
     events: RefCell<VecDeque<Event<Message>>>,
     unread_bytes: Cell<usize>,
-    /// Notified when an event is queued for the event loop.
+    /// Wakes the metadata quorum's event loop when an event has been queued for it.
     pub(super) notify: Notify,
 
     registration: RefCell<Option<Registration>>,
@@ -132,20 +139,23 @@ pub struct Member {
     /// Queued extensions of the broker's lease, the time for which the controller considers it alive. Each takes effect
     /// once all cores have applied the metadata up to the offset stored with it.
     leases: RefCell<VecDeque<(i64, Lease)>>,
-    /// Progress of the snapshot being received; see [`NodeHeartbeat::receiving`].
+    /// Progress of the metadata snapshot that this node is receiving, as `(snapshot's log index, parts received)`.
+    /// `None` if it is not receiving one. Heartbeats report it as [`NodeHeartbeat::receiving`].
     receiving: Cell<Option<(u64, u32)>>,
     /// The last nonce received from each voter, by node id. This broker repeats the nonce in its heartbeats, to prove
     /// that it was still alive after the nonce was issued.
     nonces: RefCell<BTreeMap<i32, u64>>,
-    /// Notified to send a heartbeat immediately.
+    /// Wakes this node's heartbeat task, so that it sends the next heartbeat to the voters immediately.
     heartbeat_notify: Notify,
 
     controller: Cell<Option<ControllerContact>>,
     /// The committed metadata offset that the active controller reported in its last heartbeat.
     committed: Cell<i64>,
-    /// The highest commit index in any received Raft message, even one that the event loop has not processed.
+    /// The highest commit index that other nodes have reported in Raft messages. It is updated as messages arrive, so
+    /// it advances even while this node is too stalled to process them.
     committed_by_raft: Cell<u64>,
-    /// Voter addresses reported by another node, with the metadata offset at which they were current.
+    /// Hints for reaching the quorum's voters while this node's metadata is out of date, sent by a node with newer
+    /// metadata. Holds `(that node's metadata offset, address by voter id)`.
     pub(super) hints: RefCell<(i64, BTreeMap<i32, String>)>,
     forwarder: RefCell<Forwarder>,
     forward_notify: Notify,
@@ -204,7 +214,8 @@ impl Member {
         self.is_active.get()
     }
 
-    /// Returns the number of entries known to be committed but not yet visible to this node's clients.
+    /// Returns how far the metadata that this node serves to clients lags behind the latest known commit, in metadata
+    /// log entries.
     pub(crate) fn lag(&self) -> i64 {
         (self.committed.get().max(self.image().offset) - self.published()).max(0)
     }
@@ -228,8 +239,10 @@ impl Member {
         self.changed.wait_until(|| self.controller.get().and(Some(self.image())).filter(is_new)).await
     }
 
-    /// Registers this node's broker, initially fenced. Returns a metadata image that contains the registration, and is
-    /// therefore newer than any that the broker saw before it restarted.
+    /// Registers this node's broker with the controller. The broker starts out fenced.
+    ///
+    /// Waits for a metadata image that contains the registration, and returns it. That image is newer than any that the
+    /// broker saw before it restarted.
     pub async fn register(
         &self,
         broker: Broker,
@@ -244,10 +257,11 @@ impl Member {
         self.changed.wait_until(|| self.is_registered().then(|| self.image())).await
     }
 
-    /// Returns the current metadata image, as the first that clients will see. After this call:
+    /// Starts publishing metadata, that is, making it visible to this node's clients. Returns the first image to
+    /// publish; [`Member::next_image`] returns later ones.
     ///
-    /// - [`Member::next_image`] returns newer images.
-    /// - A controller reply is held until [`Member::on_published`] reports that clients can see its change.
+    /// From now on, the reply to a controller request is delayed until clients can see the change that it made. The
+    /// caller reports each published image with [`Member::on_published`].
     pub(crate) fn start_publishing(&self) -> Arc<MetadataImage> {
         assert!(self.published.get().is_none(), "metadata publishing must start only once");
         self.delta.replace(Some(MetadataDelta::default()));
@@ -328,7 +342,8 @@ impl Member {
         self.controller.get()
     }
 
-    /// Installs a newer image from the event loop and wakes the tasks waiting for it.
+    /// Replaces this node's metadata image with a newer one, and wakes the tasks that wait for metadata changes.
+    /// `delta` lists what changed.
     pub(super) fn set_image(&self, image: Arc<MetadataImage>, delta: MetadataDelta) {
         assert!(self.joined.borrow().is_some(), "a node must join a cluster before applying metadata");
         let (old, new) = (self.image().offset, image.offset);
@@ -403,11 +418,11 @@ impl Member {
         self.emit_leases();
     }
 
-    /// Passes queued lease extensions to the cores. The lease is the time for which the controller considers this
-    /// broker alive.
+    /// Announces renewals of this broker's lease to the CPU cores that serve partitions. The lease is the time for
+    /// which the controller considers the broker alive.
     ///
-    /// An extension stays queued until the cores have applied the metadata that the controller had when granting it.
-    /// Otherwise a recently fenced broker could use it to serve partitions that it no longer leads.
+    /// A renewal is held back until those cores have caught up with the metadata that the controller had when granting
+    /// it. Otherwise a recently fenced broker could resume serving partitions that it no longer leads.
     fn emit_leases(&self) {
         let next = || self.leases.borrow_mut().pop_front_if(|(offset, _)| *offset <= self.published());
         while let Some((_, lease)) = next() {
@@ -421,8 +436,8 @@ impl Member {
         self.events.take()
     }
 
-    /// Task that sends heartbeats to every voter, along with the broker's registration until that appears in the
-    /// metadata.
+    /// Task that sends this node's heartbeats to every voter of the metadata quorum. It also resends the broker's
+    /// registration request until the metadata shows the broker as registered.
     async fn node_heartbeat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> io::Result<()> {
         let Joined { sender: Sender { node_id: broker, incarnation, .. }, directory_id, .. } = self.joined().await;
         let mut was_registered = false;
@@ -513,8 +528,10 @@ async fn convert_single_node(
     Ok(())
 }
 
-/// Loads the metadata directory's identity and checks it against `config`, or creates it at the first startup. The
-/// identity is durable before any message is sent (rule F0 of the bootstrap model).
+/// Returns this node's identity: its node id, directory id and initial controller list. Loads it from `log` and checks
+/// it against `config`, or creates it at the first startup.
+///
+/// The identity must be durable before the node sends any message (rule F0 in `engine/docs/replication.md`).
 async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Result<Identity> {
     let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();

@@ -16,25 +16,29 @@ use crate::protocol::Uuid;
 /// A quorum message. Except for `Hello` and `Welcome`, messages from another cluster are ignored.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Message {
-    /// A message for forming or joining a cluster. The nodes in `--controllers` receive it from each other and from
-    /// nodes that have no cluster yet.
+    /// A node's introduction, used to form or join a cluster. It is sent to the nodes listed in `--controllers`. The
+    /// senders are those nodes themselves, and any node that has no cluster yet.
     Hello(Hello),
-    /// Tells a node which running cluster to join. Holds the cluster's id and initial voters, and one id for each past
-    /// run of the `force-standalone` disaster recovery command.
+    /// Tells the receiver which running cluster to join. Sent to a new node that is not an initial voter, or to a node
+    /// that missed a disaster recovery. The fields are:
     ///
-    /// Sent to a new node that is not an initial voter, and to a node that missed such a recovery.
+    /// - The cluster's id and initial voters.
+    /// - The ids of the cluster's past disaster recoveries, one per run of the `force-standalone` command.
     Welcome(BootstrapRecord, Vec<u32>),
-    /// A Raft message between voters, with the highest log index that the receiver has reported as durable
-    /// ([`NodeHeartbeat::stored`]). A receiver with a shorter log thereby learns that its disk is an older copy.
+    /// A Raft message between voters.
+    ///
+    /// The `u64` reminds the receiver of the highest log index that it has reported as durable, in
+    /// [`NodeHeartbeat::stored`]. If its log is now shorter, it knows that its disk was restored from an older copy.
     Raft(raft::eraftpb::Message, u64),
     /// A heartbeat, sent by every node to each voter.
     NodeHeartbeat(NodeHeartbeat),
     /// A heartbeat from the active controller.
     ControllerHeartbeat(ControllerHeartbeat),
-    /// A broker's registration request, with the latest nonce from the controller as proof that the request is recent.
+    /// A broker's request to register with the controller. The `u64` repeats the nonce from the controller's latest
+    /// heartbeat, which proves that the request is recent.
     Register(Box<Registration>, u64),
-    /// Rejects a broker's registration, with the reason. Normally sent by the active controller. Another voter sends it
-    /// if the broker wrongly uses the controller's own node id.
+    /// Tells a broker that its registration was rejected, and why. Normally sent by the active controller. If the
+    /// broker is misconfigured with the same node id as that controller, another voter sends it instead.
     NotRegistered(String),
     /// Committed entries for a non-voter: the index of the first, then each entry's term and data.
     Entries(u64, Vec<(u64, Bytes)>),
@@ -45,7 +49,8 @@ pub(super) enum Message {
     /// The controller's reply to a forwarded request: `(request number, metadata offset that the reply reflects,
     /// reply)`.
     Reply(u64, i64, ControllerReply),
-    /// The voters' addresses as of the given metadata offset, for a node that is behind.
+    /// Tells a node with outdated metadata who the current voters are, so that it can find the active controller. Holds
+    /// the sender's metadata offset, and the voters' addresses by node id.
     Voters(i64, BTreeMap<i32, String>),
 }
 variants!(Message {
@@ -73,13 +78,16 @@ pub(super) struct NodeHeartbeat {
     /// True if the node's latest metadata lists it as a voter. Raft replicates only to voters, so the controller sends
     /// entries to other nodes separately.
     pub has_vote: bool,
-    /// Index of the last committed entry in the node's own log. That log never becomes shorter than this.
+    /// The Raft index up to which the sender has stored committed entries on its own disk. Its log is never truncated
+    /// below this index.
     pub stored: u64,
-    /// Offset of the node's latest applied image.
+    /// The metadata log offset up to which the sender has applied records to its in-memory metadata.
     pub applied: i64,
-    /// Offset of the image visible to the node's clients.
+    /// The metadata log offset up to which the sender has published changes, that is, made them visible to its Kafka
+    /// clients.
     pub published: i64,
-    /// The log index of the snapshot being received, and the number of parts received so far.
+    /// The heartbeat sender's progress in downloading a metadata snapshot:
+    /// `(snapshot's log index, parts received so far)`. `None` if it is not downloading one.
     pub receiving: Option<(u64, u32)>,
     /// The broker heartbeat, if the node has a registered broker.
     pub heartbeat: Option<Heartbeat>,
@@ -91,24 +99,26 @@ fields!(NodeHeartbeat { sent, directory_id, has_vote, stored, applied, published
 pub(super) struct ControllerHeartbeat {
     /// The Raft term in which the sender is the active controller.
     pub term: u64,
-    /// Offset of the controller's current metadata image.
+    /// The metadata log offset up to which records are committed and have been applied by the controller.
     pub committed: i64,
-    /// A value that brokers echo in heartbeats, proving that they were alive after it was issued.
+    /// A value chosen by the controller, which brokers send back in their own heartbeats. This proves to the controller
+    /// that a broker was still alive after the value was issued.
     pub nonce: u64,
-    /// Extends the time during which the receiving broker counts as alive. `None` unless this message responds to a
-    /// heartbeat of an unfenced broker.
+    /// Renews the receiving broker's lease, the period during which it counts as alive. `Some` only when the controller
+    /// is answering a heartbeat from an unfenced broker.
     pub lease: Option<Lease>,
 }
 fields!(ControllerHeartbeat { term, committed, nonce, lease });
 
-/// The controller's extension of a broker's lease: the time after a heartbeat during which the broker counts as alive.
-/// The broker computes the expiry time from these fields.
+/// A lease renewal, which the controller sends in response to a broker's heartbeat. The broker counts as alive until
+/// its lease expires. It computes the expiry time from these fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     /// When the broker sent the heartbeat that the controller is responding to, on the broker's clock.
     pub sent: Instant,
-    /// How long the controller had gone without hearing from a majority of voters. The broker subtracts this from the
-    /// time for which it may assume that it is not fenced, because another controller may have taken over meanwhile.
+    /// Time since a majority of voters last confirmed the controller's leadership. Another controller may have taken
+    /// over in that time. The broker therefore shortens its lease, the period in which it assumes that it is not
+    /// fenced, by this amount.
     pub unconfirmed: Duration,
 }
 fields!(Lease { sent, unconfirmed });
@@ -131,7 +141,8 @@ fields!(SnapshotPart { index, term, number, count, records });
 pub(super) struct ForwardedRequest {
     /// Sequence number of the request within the sending process, for deduplication.
     pub number: u64,
-    /// The lowest request number that the sender still waits for. Cached replies below it can be dropped.
+    /// The sequence number of the sender's oldest unanswered request. The controller caches replies in order to answer
+    /// retries, and can drop those for earlier requests.
     pub oldest: u64,
     pub request: ControllerRequest,
 }

@@ -298,7 +298,8 @@ impl Draft {
         Draft { controller: controller.clone(), payload: BytesMut::new(), records: Vec::new() }
     }
 
-    /// Adds a request's records and the resulting state. Neither is visible until the draft is committed.
+    /// Adds one request's metadata records to this pending log append. `after` is the controller's state with those
+    /// records applied. Neither takes effect until the append is committed.
     fn add(&mut self, records: Vec<MetadataRecord>, encoded: &[u8], after: Controller) {
         self.controller = after;
         self.payload.extend_from_slice(encoded);

@@ -1,9 +1,11 @@
-//! Tracks the other nodes through their heartbeats, and sends them metadata and replies on behalf of the active
-//! controller.
+//! Sends metadata and replies from the active controller to the other nodes, whose heartbeats report their progress.
 //!
-//! Non-voters receive committed entries, one message per heartbeat. Any node that is behind the retained entries, voter
-//! or not, receives a snapshot. A reply is held briefly until every broker has published the corresponding image, so
-//! that the client can go to any broker next. None of this state is persisted.
+//! - A non-voter gets committed metadata log entries, one message for each heartbeat that it sends.
+//! - Any node that needs entries that the log no longer holds gets a snapshot.
+//! - The reply to a change is delayed briefly until every broker serves the new metadata. The client then sees its
+//!   change on any broker.
+//!
+//! None of this state is persisted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,7 +23,8 @@ use crate::link::frame::Sender;
 use crate::metadata::MetadataImage;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
-/// Another node's process is forgotten after this long without a heartbeat. At most `MAX_PEERS` are tracked.
+/// How long the controller keeps its state for a peer node after the last heartbeat from it. It keeps state for at most
+/// `MAX_PEERS` peers.
 const PEER_EXPIRY: Duration = Duration::from_secs(120);
 const MAX_PEERS: usize = 4096;
 /// Maximum time that a controller reply is delayed so that all brokers can first make the change visible to their
@@ -36,11 +39,12 @@ const VOTER_LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node can be added as a voter only if it was fully caught up within this many milliseconds.
 const CAUGHT_UP_WITHIN_MS: i64 = 5_000;
 
-/// Tracks each node's metadata progress, deduplicates its requests, and decides which metadata and replies to send to
-/// it.
+/// The part of the active controller that sends metadata and replies to the other nodes. It tracks how much metadata
+/// each node has, and detects retried requests.
 pub(super) struct Publisher {
     io: Io,
-    /// The known peers, by incarnation id.
+    /// The state of each node that sends heartbeats to the controller. The key is the incarnation id, which identifies
+    /// one run of the node's process.
     peers: BTreeMap<Uuid, PeerState>,
     held: VecDeque<HeldReply>,
     snapshot: Option<Snapshot>,
@@ -52,11 +56,11 @@ struct PeerState {
     last_seen: Instant,
     last_seen_ms: i64,
     caught_up_ms: i64,
-    /// True if the peer may be sent more metadata. For flow control, it gets at most one metadata message for each
-    /// heartbeat that it sends.
+    /// True if the controller may send this peer another metadata message. For flow control, it sends at most one for
+    /// each heartbeat received from the peer.
     is_ready_for_metadata: bool,
-    /// The sequence number of the oldest controller request for which the peer still awaits a reply; see
-    /// [`ForwardedRequest::oldest`].
+    /// The sequence number of the peer's oldest request that still awaits the controller's reply. Cached replies to
+    /// earlier requests can be dropped. The peer reports it in [`ForwardedRequest::oldest`].
     oldest: u64,
     /// The controller requests received from the peer in this Raft term, by sequence number, for detecting retries. The
     /// value is the reply, or `None` until that is sent.
@@ -109,7 +113,7 @@ impl Publisher {
         }
     }
 
-    /// Returns the identities of all node processes that sent a heartbeat recently.
+    /// Returns the nodes that recently sent a heartbeat to this controller.
     pub(super) fn senders(&self) -> impl Iterator<Item = Sender> {
         self.peers.values().map(|it| it.sender)
     }
@@ -182,8 +186,10 @@ impl Publisher {
         Err(ApiError::new(ErrorCode::RequestTimedOut, reason))
     }
 
-    /// Queues a controller reply that reflects the metadata at `offset`. A reply to a client's change waits briefly
-    /// until all brokers serve that metadata, so that the client sees the change on any broker.
+    /// Queues a controller reply for sending. `offset` is the metadata log offset on which the reply is based.
+    ///
+    /// If a client requested the change, the reply is held briefly until all brokers have reached `offset`. The client
+    /// then sees its change on any broker.
     pub(super) fn hold(&mut self, to: Requester, offset: i64, reply: ControllerReply) {
         let is_for_clients = !matches!(
             reply,

@@ -18,8 +18,10 @@ use crate::protocol::Uuid;
 /// [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the Raft term and the metadata offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
-/// A stopped node that `force-standalone` can turn into the only voter after the quorum is lost. It is a voter, or a
-/// former voter that lost its vote through `mark-restored`.
+/// A stopped node from whose metadata the quorum can be rebuilt after a majority of voters is lost for good. The
+/// `force-standalone` command makes it the only voter.
+///
+/// The node must be a voter, or have been one until an operator marked its disk as restored from a backup.
 pub struct Survivor {
     log: RaftLog,
     identity: Identity,
@@ -52,8 +54,10 @@ impl Survivor {
         &self.image
     }
 
-    /// Atomically makes this node the only voter of the metadata quorum. Also generates a new cluster epoch, a random
-    /// id for this recovery. Other nodes discard their own metadata when they see that id.
+    /// Atomically makes this node the only voter of the metadata quorum, for disaster recovery.
+    ///
+    /// The recovery gets a random id, called the cluster epoch. When other nodes see the new id, they discard their own
+    /// metadata, because it may conflict with this node's.
     ///
     /// # Errors
     /// If the log cannot be written.
@@ -103,8 +107,11 @@ impl Survivor {
     }
 }
 
-/// Abandons a failed attempt to form a cluster, one whose initial voters can never reach a majority. Clears the node's
-/// metadata log and gives it a new directory id (rule F6 of the bootstrap model).
+/// Resets a node after a failed bootstrap: an attempt to form a new cluster whose initial voters can never reach a
+/// majority. Clears the node's metadata log. Also gives the node a new directory id, so that it no longer counts as a
+/// voter of that attempt.
+///
+/// The bootstrap model in engine/model calls this rule F6.
 ///
 /// # Errors
 /// If the node has not recorded that its bootstrap failed, or on an I/O error. The message is meant for the operator.
@@ -135,9 +142,12 @@ pub async fn abort_bootstrap(io: &Io, directory: &Path) -> io::Result<()> {
     Err(io::Error::other(error))
 }
 
-/// Marks a disk as restored from a backup, and returns the node id. The disk may be missing data that the node
-/// acknowledged, so it gets a new directory id, which ends its quorum vote and its ISR and ELR memberships. A voter's
-/// metadata is saved, in case most voters are marked and no other copy remains.
+/// Marks a node's disk as restored from a backup, and returns the node id.
+///
+/// The disk may be missing data that the node acknowledged. It therefore gets a new directory id, so that the cluster
+/// treats it as a new disk: the node stops being a voter and leaves every ISR and ELR.
+///
+/// A voter keeps a copy of its metadata for disaster recovery, in case most other voters were restored too.
 ///
 /// # Errors
 /// If the node is the only voter or not part of a cluster, or on an I/O error. The message is meant for the operator.
@@ -153,8 +163,10 @@ pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
     log.replace_directory_id(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)
 }
 
-/// Takes from `log` the metadata image from which disaster recovery can start. For a voter, this is its latest
-/// metadata. For any other node, it is the backup saved by the `mark-restored` command, or `None` if there is none.
+/// Takes from `log` the latest cluster metadata that this node held as a voter. Disaster recovery starts from it.
+///
+/// If the node is not a voter now, returns the copy that was saved when its disk was marked as restored from a backup.
+/// Returns `None` if there is no such copy.
 fn take_voter_image(log: &mut RaftLog, identity: &Identity) -> io::Result<Option<MetadataImage>> {
     let has_vote = |image: &MetadataImage| {
         image.voters.get(&identity.node_id).is_some_and(|voter| voter.directory_id == identity.directory_id)

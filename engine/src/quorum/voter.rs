@@ -39,7 +39,8 @@ const MESSAGE_BYTES: u64 = 1 << 20;
 /// vote. Each tries once more after `CAMPAIGN_RETRY_DELAY`.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(40);
 const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Minimum interval between writes that persist how far each other voter has stored the Raft log.
+/// Minimum interval at which this node saves the other voters' progress to its own disk. A voter's progress is the last
+/// committed Raft log index that it has reported as durable.
 const PEER_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The Raft message types that voters exchange. The array index is the type's code on the wire.
@@ -83,7 +84,8 @@ impl Field for Message {
     }
 }
 
-/// One node's Raft instance, with its election timers and detection of restored disks.
+/// This node's Raft instance in the metadata quorum. It also runs the election timers, and detects if a voter has lost
+/// entries because its disk was restored from an older copy.
 pub(super) struct Voter {
     io: Io,
     node: RawNode<RaftLog>,
@@ -93,14 +95,14 @@ pub(super) struct Voter {
     nodes: BTreeMap<u64, i32>,
     /// When each voter last responded to this node as the leader.
     last_response: BTreeMap<u64, Instant>,
-    /// The last committed log index that each other voter has reported as durable, by Raft id. Used to detect a disk
-    /// restored from an older copy; see [`RaftLogRecord::PeerProgress`].
+    /// The last committed log index that each other voter has reported as durable, by Raft id. If a voter's log later
+    /// ends before that index, its disk was restored from an older copy.
     ///
-    /// `peer_progress_due` is the earliest time to persist this map again.
+    /// The map is saved as [`RaftLogRecord::PeerProgress`]. The next save is no earlier than `peer_progress_due`.
     peer_progress: BTreeMap<u64, u64>,
     peer_progress_due: Instant,
-    /// The metadata image to store as the contents of the snapshot that Raft is installing, if any. Raft's snapshot
-    /// messages carry no data; the node receives the image separately beforehand.
+    /// The cluster metadata for the snapshot that Raft is restoring, or `None` if it is not restoring one. The leader's
+    /// snapshot message carries no data, so the node uses metadata that it received separately beforehand.
     restoring: Option<Arc<MetadataImage>>,
     next_tick: Instant,
     pause_detector: Rc<PauseDetector>,
@@ -115,7 +117,8 @@ pub(super) struct Voter {
 /// Detects that this thread was paused for longer than the maximum election timeout. After such a pause, a Raft leader
 /// must assume that it was replaced.
 ///
-/// Waiting for the disk is not a pause: sockets are still read then, and the other voters' disks may be just as slow.
+/// Waiting for a slow disk does not count as a pause. The thread keeps receiving messages meanwhile, and the other
+/// voters' disks may be just as slow.
 struct PauseDetector {
     last: Cell<Instant>,
     was_paused: Cell<bool>,
@@ -141,8 +144,8 @@ impl PauseDetector {
 }
 
 impl Voter {
-    /// Starts Raft from `log`, which must contain the bootstrap record that names the initial voters (rule F4 of the
-    /// bootstrap model).
+    /// Starts Raft from `log`, which must contain the bootstrap record that names the cluster's initial voters. This
+    /// implements rule F4 in `engine/model/src/bootstrap.rs`.
     pub(super) fn new(io: &Io, log: RaftLog) -> Voter {
         let (identity, bootstrap) = log
             .persistent()
@@ -215,14 +218,15 @@ impl Voter {
         self.voters.contains(&self.node.raft.id)
     }
 
-    /// Returns true if this node is the Raft leader and its commit index has reached the offset of the metadata
+    /// Returns true if this node is the Raft leader and its committed log includes every change in the metadata
     /// `image`.
     pub(super) fn leads_with(&self, image: &MetadataImage) -> bool {
         let Some(last) = self.node.store().last_index().ok() else { return false };
         self.node.raft.state == StateRole::Leader && image.offset <= self.node.raft.raft_log.committed.min(last) as i64
     }
 
-    /// Returns the time since this leader last heard from a majority of the voters.
+    /// Returns how long this node's leadership has gone unconfirmed: the time since it last heard from a majority of
+    /// the voters.
     pub(super) fn unconfirmed(&self) -> Duration {
         let now = self.io.now();
         let last = |id: &u64| {
@@ -233,15 +237,16 @@ impl Voter {
         elapsed[self.voters.len() / 2]
     }
 
-    /// Replaces the applied entries with a snapshot if the log has grown by `bytes`.
+    /// Compacts the Raft log if it has grown by `bytes`, by replacing the applied entries with a snapshot of the
+    /// cluster metadata.
     pub(super) async fn compact_if_grown(&mut self, active: &QuorumController, bytes: u64) -> io::Result<()> {
         let is_due =
             self.node.store().has_grown_by(bytes) && self.node.raft.raft_log.applied as i64 == active.image().offset;
         if is_due { self.log().compact(active.image(), active.applied_term(), bytes).await } else { Ok(()) }
     }
 
-    /// Returns the on-disk log, so that the caller can append the node's own state, which is stored alongside the Raft
-    /// entries.
+    /// Returns this node's on-disk Raft log. Callers use it to persist node-local state, which is stored in the same
+    /// log as the Raft entries.
     pub(super) fn log(&mut self) -> &mut RaftLog {
         self.node.mut_store()
     }
@@ -280,14 +285,16 @@ impl Voter {
         }
     }
 
-    /// Returns the index of the last committed entry in the local log. Call it after [`Voter::advance`], when that
-    /// entry is durable.
+    /// Returns the highest Raft log index that is both stored on this node's disk and committed. Call it after
+    /// [`Voter::advance`], which makes pending entries durable.
     pub(super) fn stored(&self) -> u64 {
         self.node.raft.raft_log.committed.min(self.node.store().persistent().last_index())
     }
 
-    /// Records how far the node with `directory_id` has durably stored the committed Raft log, as reported by its
-    /// [`Voter::stored`]. Used to detect if its disk is later restored from an older copy.
+    /// Records another voter's report that it has durably stored the committed Raft log up to index `stored`.
+    /// `directory_id` identifies that voter, and the index comes from its [`Voter::stored`].
+    ///
+    /// If its log later ends before that index, its disk was restored from an older copy.
     pub(super) fn on_stored(&mut self, directory_id: Uuid, stored: u64) {
         let id = raft_id(directory_id);
         if id != self.node.raft.id && stored > self.peer_progress.get(&id).copied().unwrap_or(0) {
@@ -312,10 +319,10 @@ impl Voter {
         self.log().append(vec![record]).await
     }
 
-    /// Checks whether this node's disk was restored from an older copy. Returns the index of an entry that the node
-    /// once acknowledged but no longer has, or `None` if there is no sign of one.
+    /// Returns the index of a Raft entry that this node once acknowledged but has lost, or `None` if there is no sign
+    /// of one. Such a loss means that its disk was restored from an older copy.
     ///
-    /// The end of the local log is compared with:
+    /// An entry is lost if the local log ends before either of these:
     ///
     /// - `stored`, the index that this node earlier reported as durable to the sender of `message`;
     /// - the commit index in `message`, if it is a leader's heartbeat.
@@ -386,8 +393,11 @@ impl Voter {
         self.node.raft.raft_log.last_index()
     }
 
-    /// Processes Raft's pending output and returns the newly committed entries, which the caller must apply before any
-    /// other call. `send` receives the destination node, the message, and that node's last known durable index.
+    /// Does Raft's pending work: persists new entries and sends outgoing messages. Returns the newly committed entries,
+    /// which the caller must apply before any other call.
+    ///
+    /// `send` is called with the destination node, the message, and the last log index that the destination reported as
+    /// durable. That index lets the destination detect that it has lost entries.
     ///
     /// # Errors
     /// If the disk has failed.

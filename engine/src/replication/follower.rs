@@ -1,5 +1,5 @@
-//! Follower logic: accepts appends that continue the local log, and truncates only where an append itself proves that
-//! the logs diverge.
+//! The follower's side of partition replication. The leader pushes batches in append requests, and the follower accepts
+//! those that continue its log. It truncates its log only where a request proves that the two logs diverge.
 
 use super::LogView;
 use super::message::{Append, AppendResponse};
@@ -8,24 +8,31 @@ use crate::log::CompactionBounds;
 /// The next action that a follower must take to process batches pushed by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Truncate the log at this offset. The truncation must be durable no later than the records appended after it
-    /// (rule R2 of the replication model).
-    Truncate(i64),
-    /// Durably empty the log and restart replication at this offset. The follower cannot catch up otherwise in these
-    /// cases:
+    /// Truncate the follower's log at this offset. Records appended afterwards must not become durable before the
+    /// truncation does.
     ///
-    /// - The leader has deleted the next records (rule R19 of the replication model).
-    /// - The leader has compacted away tombstones that the follower has not seen (rules K4 and K5 of the compaction
-    ///   model).
+    /// The replication model in `engine/model` calls this rule R2.
+    Truncate(i64),
+    /// Durably empty the follower's log and restart replication at this offset. This is the only way to catch up in
+    /// either of these cases:
+    ///
+    /// - The leader has deleted the records that the follower needs next.
+    /// - The leader has compacted away tombstones that the follower has not seen.
+    ///
+    /// The models in `engine/model` specify this as replication rule R19 and compaction rules K4 and K5.
     Empty(i64),
-    /// Persist these offsets, which record how far the leader has compacted its log, before appending its compacted
-    /// batches (rules K5 and K7 of the compaction model).
+    /// Adopt the leader's compaction progress, given by these offsets. The follower must persist them before it appends
+    /// batches that the leader has already compacted.
+    ///
+    /// The compaction model in `engine/model` specifies this as rules K5 and K7.
     Inherit(CompactionBounds),
     /// Append the leader's batches to the local log, starting at this offset, which is the local log end offset.
     Append(i64),
-    /// The leader's log conflicts with this follower's committed records, starting at this offset. The leader must have
-    /// lost records without the controller knowing. Committed records must never be truncated (invariant S2 of the
-    /// replication model).
+    /// The leader's log contradicts this follower's committed records, starting at this offset. This means that the
+    /// leader has lost records without the controller knowing.
+    ///
+    /// The follower must never truncate committed records. The replication model in `engine/model` calls this invariant
+    /// S2.
     Contradicts(i64),
     /// Nothing is left to do: the local log contains all the batches that the leader sent.
     Done,
@@ -38,13 +45,16 @@ pub enum Step {
 pub(super) struct Follower {
     /// Broker id of this epoch's leader, or `NO_LEADER`.
     pub leader: i32,
-    /// The log is known to match the leader's up to this offset. `None` until an append has matched.
+    /// The offset up to which this follower's log is known to match the leader's. `None` until an append request from
+    /// the leader has confirmed a match.
     matched: Option<i64>,
-    /// The start and end of the offset range last reported to the leader as durable. Reset to `None` when the leader
-    /// restarts replication to this follower, so that the report is sent again.
+    /// The (start, end) offsets that this follower last acknowledged to the leader as durable.
+    ///
+    /// `None` before the first acknowledgement. It is also cleared when the leader restarts replication, so that the
+    /// follower acknowledges again.
     acknowledged: Option<(i64, i64)>,
     round: u32,
-    /// True once the follower has compared an append request from the current leader with its own log.
+    /// True once this follower has processed its first append request from the current leader.
     has_begun: bool,
 }
 
@@ -53,19 +63,22 @@ impl Follower {
         Follower { leader, matched: None, acknowledged: None, round: 0, has_begun: false }
     }
 
-    /// Returns true if this log may differ from the leader's in a way that comparing leader epochs cannot detect.
+    /// Returns true if this log and the leader's may have different holes, which are the offset gaps left by
+    /// compaction. Comparing leader epochs cannot detect such a difference.
     ///
-    /// That can happen to a compacted log after an unclean election. One replica may have compacted a record away in
-    /// favour of a newer one, which the election then discarded.
+    /// It can arise from an unclean election. One replica may have compacted a record away in favour of a newer one,
+    /// which the election then discarded.
     pub(super) fn may_differ_in_holes(&self, append: &Append, log: LogView<'_>) -> bool {
         let (own, leader) = (log.bounds.holes, append.bounds.holes);
         let has_holes = if log.start == log.end { own > leader } else { own.max(leader) > log.start };
         !self.has_begun && has_holes && log.epoch_at(log.end - 1) < append.unclean_epoch
     }
 
-    /// Compares the leader's append with the local log and returns the action to take. Batches are accepted only if the
-    /// preceding record has the same leader epoch in both logs. The log is truncated only where it provably diverges
-    /// (rules R5 and R6 of the replication model).
+    /// Handles an append request, in which the leader pushes batches to this follower. Returns the action to take.
+    ///
+    /// The batches are accepted only if the record before them has the same leader epoch in both logs. The follower's
+    /// log is truncated only where it provably diverges. The replication model in `engine/model` calls these rules R5
+    /// and R6.
     pub(super) fn on_append(&mut self, append: &Append, high_watermark: &mut i64, log: LogView<'_>) -> Step {
         self.has_begun = true;
         if planted!(FollowerHwUnmatched) {
@@ -119,8 +132,8 @@ impl Follower {
         Step::Done
     }
 
-    /// Checks that the log matches the leader's up to the append's first offset. Returns `None` if so, otherwise the
-    /// action to take.
+    /// Checks that the follower's log matches the leader's up to the offset where the leader's `append` request starts.
+    /// Returns `None` if it does, and otherwise the action that the follower must take.
     fn check_prefix(&self, append: &Append, high_watermark: i64, log: LogView<'_>) -> Option<Step> {
         let from = append.from;
         if from < log.start {
@@ -146,14 +159,16 @@ impl Follower {
         (!fits).then(|| if from == append.log_start { Step::Empty(from) } else { Step::Respond(append.mismatch(log)) })
     }
 
-    /// Returns true if this follower has not yet found any offset at which its log matches the current leader's. In
-    /// that state, it has sent that leader no acknowledgement and has none pending.
+    /// Returns true if this follower has not yet found any offset at which its log matches the current leader's. Until
+    /// it does, it acknowledges no records to that leader.
     pub(super) fn has_matched_nothing(&self) -> bool {
         self.matched.is_none()
     }
 
-    /// Returns the (start, end) offsets that are durable and match the leader, if they changed since the last
-    /// acknowledgement.
+    /// Returns the (start, end) offsets that this follower should acknowledge to the leader. They cover the records
+    /// that are durable here and known to match the leader's log.
+    ///
+    /// Returns `None` if nothing has matched yet, or if the same range was already acknowledged.
     pub(super) fn acknowledge(&mut self, log: LogView<'_>) -> Option<(i64, i64)> {
         let mut matched = self.matched;
         if planted!(AckUnmatched) && self.leader >= 0 {
@@ -176,11 +191,13 @@ fn accept(append: &Append, log: LogView<'_>) -> Step {
     }
 }
 
-/// Returns the compaction progress that a follower must persist before it appends the leader's batches. The leader may
-/// already have compacted them, so its progress carries over.
+/// Returns the compaction progress that a follower inherits from its leader, whose batches may already be compacted.
+/// The follower must persist it before appending them.
 ///
-/// Returns `None` if the follower must start over with an empty log. It could otherwise keep a value whose tombstone
-/// the leader has removed (rules K4, K5 and K7 of the compaction model).
+/// Returns `None` if the follower must start over with an empty log, because it may hold a value whose tombstone the
+/// leader has already removed.
+///
+/// The compaction model in `engine/model` specifies this as rules K4, K5 and K7.
 fn inherited_bounds(append: &Append, log: LogView<'_>) -> Option<CompactionBounds> {
     let (leader, end, mut own) = (append.bounds, log.end, log.bounds);
     let has_holes = end < leader.holes;

@@ -7,13 +7,16 @@ use crate::io::Instant;
 
 /// A replica is slow if it takes this many times longer than the slowest other in-sync replica.
 const SLOW_FACTOR: u32 = 8;
-/// A replica never counts as slow while its latency is below [`ReplicationTimeouts::lag`] divided by this number. This
-/// keeps a healthy replica in a more distant rack in the ISR.
-const NEGLIGIBLE_LAG_DIVISOR: u32 = 100;
-/// The number of consecutive slow appends after which a replica can count as lagging.
+/// Defines which append latency is negligible: anything below [`ReplicationTimeouts::lag`] divided by this number.
 ///
-/// A long append counts several times, because a very slow replica completes few of them. Its weight is its duration in
-/// tenths of [`ReplicationTimeouts::lag`], from 1 to 5.
+/// A replica that is much slower than the others is normally removed from the ISR. A negligible latency never counts as
+/// slow, so a healthy replica is not removed just for being in a distant rack.
+const NEGLIGIBLE_LAG_DIVISOR: u32 = 100;
+/// The number of consecutive slow appends after which a replica can count as lagging. An append is slow if it takes
+/// much longer than on the other replicas.
+///
+/// A very slow replica completes few appends, so a long append counts up to 5 times: once per 10% of
+/// [`ReplicationTimeouts::lag`] that it took.
 const SLOW_APPENDS: u32 = 10;
 
 /// Measures how long one replica takes to store the leader's appends, and decides whether it is lagging.
@@ -25,14 +28,20 @@ pub(super) struct LagTracker {
     /// How long the replica took to store the most recently timed append.
     latency: Duration,
     is_compared: bool,
-    /// The current run of appends that this replica stored much more slowly than the others, if any:
-    /// `(time of the first, time of the latest, count)`. A very slow append counts several times.
+    /// The replica's current streak of slow appends, as `(time of the first, time of the latest, count)`. `None` if
+    /// there is no streak.
+    ///
+    /// An append is slow if it takes much longer than on the other replicas. A very slow one adds more than 1 to the
+    /// count.
     slow: Option<(Instant, Instant, u32)>,
 }
 
 impl LagTracker {
-    /// Times how long the replica takes to reach the leader's log end. Stops the running timer once `durable_end`
-    /// reaches the offset being waited for, and starts a new one if the replica is behind `log_end`.
+    /// Updates the measurement of the replica's append latency. `durable_end` is the offset up to which the replica has
+    /// stored the log, and `log_end` is the leader's log end offset.
+    ///
+    /// One measurement runs at a time. It starts when the replica is behind, and ends when the replica reaches the
+    /// `log_end` noted at the start.
     pub(super) fn update(&mut self, now: Instant, durable_end: i64, log_end: i64) {
         if let Some((_, since)) = self.outstanding.take_if(|(end, _)| *end <= durable_end) {
             (self.latency, self.is_compared) = (now.since(since), false);
@@ -44,8 +53,10 @@ impl LagTracker {
         self.latency
     }
 
-    /// Updates this replica's count of consecutive slow appends. Its latest append is slow if it took much longer than
-    /// `slowest_other`, the latency of the slowest other replica. Does nothing if that append was already compared.
+    /// Compares this replica's latest append latency with `slowest_other`, the highest latency among the other
+    /// replicas. If it is much higher, this replica's streak of slow appends grows. Otherwise the streak ends.
+    ///
+    /// Does nothing if no new latency has been measured since the last call.
     pub(super) fn compare(&mut self, now: Instant, slowest_other: Duration, timeouts: ReplicationTimeouts) {
         if !std::mem::replace(&mut self.is_compared, true) {
             let is_slow = self.latency > (slowest_other * SLOW_FACTOR).max(timeouts.lag / NEGLIGIBLE_LAG_DIVISOR);
@@ -56,8 +67,7 @@ impl LagTracker {
         }
     }
 
-    /// Returns true if an append has been outstanding for twice the lag timeout, so the replica is stalled rather than
-    /// slow.
+    /// Returns true if the replica has stalled: an append has been waiting for it for more than twice `timeouts.lag`.
     pub(super) fn is_stuck(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
         self.outstanding.is_some_and(|(_, since)| now.since(since) > 2 * timeouts.lag)
     }

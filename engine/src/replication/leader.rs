@@ -1,9 +1,12 @@
-//! Leader logic within one epoch: what to send to each follower, what is committed, and which followers belong in the
-//! ISR.
+//! A partition leader's decisions within one leader epoch: what to send to each follower, what is committed, and which
+//! followers belong in the ISR.
 //!
-//! Invariant (replication S9): the leader waits for every replica that the controller could elect. It therefore waits
-//! for a follower from the moment it proposes adding it to the ISR, until a newer partition epoch shows that the
-//! proposal can no longer be accepted (R9). The ISR plus these proposed members is the maximal ISR.
+//! Invariant: a record is committed only once every replica that the controller could elect has it. That includes a
+//! follower that the leader has only proposed adding to the ISR, because the controller may already have accepted. The
+//! proposal counts until the leader sees a newer partition epoch. The ISR plus the proposed followers is the *maximal
+//! ISR*.
+//!
+//! The replication model in `engine/model` states this as S9 and R9.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,8 +18,8 @@ use super::{BrokerIncarnation, LogView, Metadata, ReplicationTimeouts, StoredWat
 use crate::io::Instant;
 use crate::metadata::partitions::{IsrChange, NO_EPOCH};
 
-/// A follower that is not ready, usually because its metadata is behind, is retried after
-/// [`ReplicationTimeouts::retry`] divided by this.
+/// Shortens the leader's retry delay when a follower replies that it is not ready for an append. The delay is then
+/// [`ReplicationTimeouts::retry`] divided by this value. Such a follower is usually just waiting for newer metadata.
 const NOT_READY_RETRY_DIVISOR: u32 = 20;
 
 /// A leader's state within one epoch: follower progress, the pending ISR change and the health of its own disk.
@@ -34,16 +37,22 @@ pub(super) struct Leader {
     allows_unclean: bool,
     followers: Vec<Progress>,
     request: Option<PendingIsrChange>,
-    /// Tracks the flush latency of the leader's own disk.
+    /// Measures how long the leader's own disk takes to flush appends, to detect when it lags behind the followers.
     lag: LagTracker,
-    /// The current run of produce requests rejected because the local disk is full or failing, if any: `(time of the
-    /// first, time of the latest, log end offset at the latest)`.
+    /// Tracks consecutive produce requests that were rejected because the leader's disk is full or failing. `None` if
+    /// there are none.
+    ///
+    /// Holds the time of the first rejection, the time of the latest one, and the log end offset at the latest one.
     storage_errors: Option<(Instant, Instant, i64)>,
-    /// The earliest time at which this leader may ask to give up leadership because of a slow or failing disk.
+    /// The earliest time at which this leader may ask to hand leadership to another replica because its own disk is
+    /// slow or failing. `None` until its first periodic check.
+    ///
+    /// The delay keeps leadership from rotating constantly when every replica's disk is full.
     pub no_handover_until: Option<Instant>,
 }
 
-/// The ISR change last proposed in this partition epoch, and when to resend it.
+/// An ISR change that the leader has proposed to the controller in the current partition epoch, and the time at which
+/// to resend it.
 #[derive(Debug)]
 struct PendingIsrChange {
     change: IsrChange,
@@ -62,16 +71,19 @@ struct Progress {
     is_proposed: bool,
     /// The end offset that the follower has acknowledged as durable. `None` before its first acknowledgement.
     durable_end: Option<i64>,
-    /// The log start offset that the follower last acknowledged.
+    /// The follower's log start offset, as it last reported it to be durable on its disk.
     durable_start: i64,
-    /// The first offset of the next append to send.
+    /// The offset of the next record to send to the follower.
     next: i64,
-    /// An attempt counter that is sent with each append and incremented whenever sending restarts from another offset.
-    /// Error responses that carry an older value are ignored.
+    /// The number of the current attempt (round) to replicate to the follower. It increases whenever the leader
+    /// restarts sending from another offset.
+    ///
+    /// Each append carries the number and error responses repeat it, so that the leader can ignore errors from earlier
+    /// attempts.
     round: u32,
     /// The log start offset and high watermark last sent to the follower. `None` if they must be sent again.
     last_sent: Option<(i64, i64)>,
-    /// Nothing is sent to the follower before this time.
+    /// The time until which the leader sends nothing to the follower, for example to back off after a rejected append.
     paused_until: Instant,
     /// The follower is not added back to the ISR before this time.
     excluded_until: Instant,
@@ -136,8 +148,12 @@ impl Leader {
         }
     }
 
-    /// Updates the followers and the ISR from one metadata image. The progress of a restarted follower is forgotten,
-    /// and a newer partition epoch ends the pending ISR change (rules R8, R9 and R11 of the replication model).
+    /// Applies new cluster metadata to the leader's list of followers and its ISR.
+    ///
+    /// If a follower has restarted, its replication progress is reset, because it may have a different disk. If the
+    /// partition epoch has increased, any ISR change that the leader proposed is no longer pending.
+    ///
+    /// See rules R8, R9 and R11 in `engine/docs/replication.md`.
     pub(super) fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, min_insync_replicas, allows_unclean_election } = metadata;
         assert_eq!(
@@ -179,12 +195,13 @@ impl Leader {
         self.request.take_if(|_| is_newer);
     }
 
-    /// Returns the followers in the committed ISR.
+    /// Returns the followers in the ISR as the controller has confirmed it, ignoring proposed changes.
     fn in_isr(&self) -> impl Iterator<Item = &Progress> {
         self.followers.iter().filter(|follower| follower.is_in_isr)
     }
 
-    /// Returns the followers in the maximal ISR: committed members plus proposed additions.
+    /// Returns the followers in the maximal ISR: those in the ISR, plus those that the leader has asked the controller
+    /// to add.
     fn in_maximal_isr(&self) -> impl Iterator<Item = &Progress> {
         let is_proposed_out = |it: &Progress| {
             self.request.as_ref().is_some_and(|pending| pending.change.isr.iter().all(|(id, _)| *id != it.peer.broker))
@@ -218,25 +235,33 @@ impl Leader {
     }
 
     /// Returns how far the high watermark may advance: the offset up to which all current and proposed ISR members have
-    /// flushed (rule R7 of the replication model).
+    /// flushed.
     ///
     /// Returns `None` while the ISR is below its minimum size. Nothing may be committed then, because an eligible
     /// leader replica (ELR) outside the ISR could be elected without the new records.
+    ///
+    /// See rule R7 in `engine/docs/replication.md`.
     pub(super) fn committable_end(&self, log: LogView<'_>) -> Option<i64> {
         let ends = self.in_maximal_isr().map(|follower| follower.durable_end.unwrap_or(0));
         self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
     }
 
-    /// Returns the lowest durable log start offset among the replicas that could become leader. That includes eligible
-    /// leader replicas (ELR): electing one that still has deleted records would make them reappear (rule R19 of the
-    /// replication model).
+    /// Returns the partition's low watermark: the lowest durable log start offset among the replicas that could become
+    /// leader.
+    ///
+    /// Eligible leader replicas (ELR) count as well as the ISR. Otherwise, electing one of them could make deleted
+    /// records reappear. See rule R19 in `engine/docs/replication.md`.
     pub(super) fn low_watermark(&self, log: LogView<'_>) -> i64 {
         let in_elr = self.followers.iter().filter(|follower| follower.is_in_elr);
         self.in_maximal_isr().chain(in_elr).map(|follower| follower.durable_start).fold(log.start, i64::min)
     }
 
-    /// Returns true if there is outstanding work that needs periodic ticks. A fenced follower outside the ISR needs
-    /// none until the metadata changes.
+    /// Returns true if the leader needs its periodic replication check (tick), in any of these cases:
+    ///
+    /// - An ISR change is pending.
+    /// - The leader's log has unflushed records.
+    /// - A follower in the ISR is not up to date, or has reported a storage error.
+    /// - A follower outside the ISR is not fenced, so it could rejoin.
     pub(super) fn needs_tick(&self, high_watermark: i64, log: LogView<'_>) -> bool {
         let is_idle = |it: &Progress| match it.is_in_isr {
             true => it.durable_end == Some(log.end) && !it.has_storage_error && !it.needs_append(high_watermark, log),
@@ -245,11 +270,12 @@ impl Leader {
         self.request.is_some() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
-    /// Returns true if the leader may serve clients. It needs one of these proofs that it has not been replaced:
+    /// Returns true if the leader may serve clients, because it is sure that no other leader has been elected. That
+    /// requires one of the following:
     ///
-    /// - The controller accepted a heartbeat so recently that it cannot have fenced this broker.
-    /// - The leader is in contact with every follower that could be elected. A follower that had taken over would say
-    ///   so.
+    /// - The controller accepted this broker's heartbeat so recently that it cannot have fenced the broker yet.
+    /// - The leader is in contact with every follower that could be elected. If one of them had become leader, it would
+    ///   have reported that.
     pub(super) fn may_serve(&self, now: Instant, lease: &LeaderLease) -> bool {
         let mut electable =
             self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_proposed).peekable();
@@ -267,10 +293,10 @@ impl Leader {
         self.followers.iter_mut().find(|follower| follower.peer.broker == broker)
     }
 
-    /// Returns the next offsets to replicate to the follower on `broker`, or `None` if nothing is due.
+    /// Returns the range of offsets to send next to the follower on `broker`, or `None` if nothing should be sent now.
     ///
-    /// An empty range is returned only at the log end. A follower takes a message without batches to mean that the
-    /// leader's log ends there (rule R3 of the replication model).
+    /// An empty range stands for a message without batches. The follower takes such a message to mark the end of the
+    /// leader's log, so an empty range is returned only at the log end. See rule R3 in `engine/docs/replication.md`.
     pub(super) fn to_send(
         &self,
         now: Instant,
@@ -319,8 +345,8 @@ impl Leader {
         }
     }
 
-    /// Restarts replication to the follower on `broker`. The next message to it carries the leader's log end offset but
-    /// no batches. The response tells the leader where to resume.
+    /// Restarts replication to the follower on `broker` with a probe: a message with the leader's log end offset but no
+    /// batches. The follower's response tells the leader where to resume.
     pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
         self.follower(broker).into_iter().for_each(|follower| follower.restart_from(log.end));
     }
@@ -329,8 +355,10 @@ impl Leader {
         self.follower(broker).into_iter().for_each(|follower| follower.paused_until = until);
     }
 
-    /// Updates a follower's progress from its response. Ignores responses from another leader epoch, or from a process
-    /// other than the one registered for that broker (rule R8 of the replication model).
+    /// Updates a follower's replication progress from its response to an append.
+    ///
+    /// Ignores a response from another leader epoch. Also ignores one whose sender is not the broker's currently
+    /// registered process, such as a response sent before a restart. See rule R8 in `engine/docs/replication.md`.
     pub(super) fn on_response(
         &mut self,
         now: Instant,
@@ -385,7 +413,8 @@ impl Leader {
         self.storage_errors = Some((since, now, log.end));
     }
 
-    /// Updates the lag measurement of every replica, and compares each with the other in-sync replicas.
+    /// Updates the measurement of how long each replica, including the leader, takes to store appends. To detect a
+    /// lagging replica, each is compared with the slowest of the other in-sync replicas.
     pub(super) fn update_all_lag(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) {
         self.on_durable(now, log);
         self.followers.iter_mut().for_each(|follower| follower.update_lag(now, log.end));
@@ -400,8 +429,10 @@ impl Leader {
         self.lag.compare(now, slowest_except(self, self.own.broker), timeouts);
     }
 
-    /// Proposes handing leadership to a healthy ISR member if the local disk rejects writes or lags (replication R24).
-    /// Returns true if it did.
+    /// Queues a request for the controller to move leadership to a healthy in-sync follower, if the leader's own disk
+    /// is slow or rejects writes. Returns true if a request was queued.
+    ///
+    /// See rule R24 in `engine/docs/replication.md`.
     pub(super) fn request_handover(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) -> bool {
         let has_storage_error =
             self.storage_errors.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= timeouts.retry);
@@ -420,8 +451,10 @@ impl Leader {
         true
     }
 
-    /// Returns the ISR change to send now, if any. Only one is outstanding at a time, and it is resent until a newer
-    /// partition epoch is applied.
+    /// Returns the ISR change that the leader should send to the controller now, if any.
+    ///
+    /// Only one change is pending at a time. It is returned again after each retry interval, until metadata with a
+    /// newer partition epoch arrives.
     pub(super) fn isr_change(
         &mut self,
         now: Instant,
@@ -492,9 +525,11 @@ impl Leader {
         }
     }
 
-    /// Cancels a rejected ISR change. The request may have been sent more than once, and the controller could still
-    /// accept a delayed copy. The leader therefore proposes the unchanged ISR, which bumps the partition epoch and
-    /// invalidates all copies (rule R9 of the replication model).
+    /// Withdraws an ISR change that the controller rejected, by proposing the current, unchanged ISR in its place.
+    ///
+    /// Simply forgetting the change would be unsafe: it may have been sent more than once, and the controller could
+    /// still accept a delayed copy. The new proposal bumps the partition epoch, which invalidates all copies. See rule
+    /// R9 in `engine/docs/replication.md`.
     pub(super) fn withdraw(&mut self, rejected: &IsrChange) {
         if planted!(NoWithdraw) {
             return;

@@ -1,9 +1,11 @@
-//! The leader lease: tracks recent contact with the controller and with peers, which determines whether a leader may
-//! accept produce requests.
+//! The leader lease, which decides whether a partition leader may still accept produce requests. It is based on recent
+//! contact with the controller and with other brokers.
 //!
-//! While brokers can reach each other, an outage of the controller quorum does not affect them. Brokers that are
-//! isolated together stop serving partitions that the others may have taken over. Durability does not depend on the
-//! lease; that follows from replication R7 (a record commits only when durable on the maximal ISR).
+//! - If the controller quorum is down but the brokers can reach each other, leaders keep serving.
+//! - If some brokers are cut off from the rest, they stop serving the partitions that the rest may have taken over.
+//!
+//! Durability does not depend on the lease. A record commits only when it is durable on the whole ISR, including the
+//! replicas that the leader has proposed to add.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +14,12 @@ use super::BrokerIncarnation;
 use crate::io::Instant;
 use crate::protocol::Uuid;
 
-/// Sets how long another broker's keep-alives are ignored when they resume after a gap: the broker session timeout
-/// (lease) divided by this number.
+/// The broker session timeout divided by this number is the settling time. When contact with another broker resumes,
+/// its keep-alives are ignored for that long.
 ///
-/// A partition leader takes a follower's keep-alives as proof that it has not been replaced. The delay leaves time for
-/// a notice to the contrary to arrive. After a process pause, the notice may be queued in the socket behind old
-/// keep-alives. On a new connection, it comes only in reply to an append.
+/// A partition leader treats a follower's keep-alives as proof that no new leader has been elected. The settling time
+/// lets the follower report a new leader first. That report can be late: it may be queued behind old keep-alives, and
+/// on a new connection it is sent only in reply to an append.
 const SETTLE_DIVISOR: u32 = 4;
 
 /// Tracks the keep-alives received from one process of another broker.
@@ -25,8 +27,8 @@ const SETTLE_DIVISOR: u32 = 4;
 struct PeerContact {
     incarnation: Uuid,
     last: Instant,
-    /// The time from which the peer's keep-alives count as contact. After a gap they are ignored briefly, because they
-    /// may be old ones that were queued in the socket.
+    /// The time from which the peer's keep-alives are trusted. When they resume after a long silence, they are ignored
+    /// briefly, because they may be old ones that were queued in the socket.
     valid_from: Instant,
 }
 
@@ -47,18 +49,18 @@ impl LeaderLease {
     }
 
     /// Extends the lease, the time during which this broker cannot be fenced for missed heartbeats. Call it when the
-    /// active controller has accepted a heartbeat sent at `sent`, without reporting the broker as fenced.
+    /// controller has accepted the heartbeat sent at `sent` and reports the broker as unfenced.
     ///
-    /// `unconfirmed` is the time since that controller last heard from a majority of voters. It is subtracted, because
-    /// a new controller may have been waiting for this broker's heartbeats for that long.
+    /// The lease is shortened by `unconfirmed`, the time since that controller last heard from a majority of voters. A
+    /// new controller may have been elected in that time, and already be counting down this broker's session.
     pub fn on_heartbeat_response(&mut self, sent: Instant, unconfirmed: Duration) {
         self.controller_until = self.controller_until.max(sent + self.lease.saturating_sub(unconfirmed));
     }
 
-    /// Records a keep-alive from another broker.
+    /// Records that a keep-alive arrived from the broker `from`.
     ///
-    /// A keep-alive also confirms this broker's partition leaderships. If the sender knew of a newer leader for any of
-    /// them, it would have reported that first.
+    /// This counts as evidence that the local broker still leads the partitions that `from` follows. A follower that
+    /// knows of a newer leader reports it before sending further keep-alives.
     pub fn on_keep_alive(&mut self, now: Instant, from: BrokerIncarnation) {
         let mut valid_from = match self.contact_of(from) {
             Some(contact) if now.since(contact.last) < self.lease => contact.valid_from,
@@ -73,23 +75,24 @@ impl LeaderLease {
         self.peers.insert(from.broker, PeerContact { incarnation: from.incarnation, last: now, valid_from });
     }
 
-    /// Returns true if the controller accepted a heartbeat so recently that this broker cannot have been fenced for
-    /// missed heartbeats.
+    /// Returns true if this broker is in contact with the controller. That means its last accepted heartbeat is recent
+    /// enough that its session cannot have expired.
     pub fn has_controller(&self, now: Instant) -> bool {
         now < self.controller_until
     }
 
-    /// Returns true if the broker process `peer` has sent a keep-alive within the broker session timeout (lease).
+    /// Returns true if a keep-alive from `peer` has arrived within the broker session timeout.
     ///
-    /// Keep-alives from a restarted process of that broker do not count. It may have forgotten that it followed this
-    /// broker, and so would not report a leader change.
+    /// `peer` identifies one run of a broker process, so keep-alives sent after that broker restarts do not count. A
+    /// leader relies on its followers to tell it when it has been replaced, and a restarted follower may have forgotten
+    /// whom to tell.
     pub fn is_in_contact(&self, now: Instant, peer: BrokerIncarnation) -> bool {
         self.contact_of(peer)
             .is_some_and(|contact| contact.last >= contact.valid_from && now.since(contact.last) < self.lease)
     }
 
-    /// Returns true if the last keep-alive from `peer` expires within `margin` from now, or expired less than `margin`
-    /// ago.
+    /// Returns true if `now` is within `margin` of the time at which contact with `peer` expires, either before or
+    /// after. Contact expires one broker session timeout after the peer's last keep-alive.
     pub fn is_near_expiry(&self, now: Instant, peer: BrokerIncarnation, margin: Duration) -> bool {
         self.contact_of(peer).is_some_and(|contact| now.since(contact.last).abs_diff(self.lease) < margin)
     }

@@ -14,34 +14,40 @@ pub enum Message {
     Appends(Vec<(PartitionId, (Append, Vec<Bytes>))>),
     /// From a follower: responses to appends, per partition.
     Responses(Vec<(PartitionId, AppendResponse)>),
-    /// Tells another broker that the sender is alive. It also confirms the receiver's partition leaderships: if the
-    /// sender knew of a newer leader for any of them, it would have reported that first.
+    /// Tells another broker that the sender is alive.
+    ///
+    /// The receiver also takes it as confirmation that the sender still accepts it as leader of its partitions. A
+    /// follower that knew of a newer leader would have reported that before this message.
     KeepAlive,
 }
 variants!(Message { 1 => Appends(appends), 2 => Responses(responses), 3 => KeepAlive });
 
-/// The header with which a leader pushes zero or more batches of a partition to a follower. It is safe to process even
-/// if delayed or delivered twice (rule R3 of the replication model).
+/// The header of a replication message, in which a leader sends a follower zero or more batches of one partition.
+///
+/// The follower can safely process a delayed or duplicated message. The formal replication model states this as rule
+/// R3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Append {
     /// The sender's leader epoch.
     pub leader_epoch: i32,
     /// The latest leader epoch that began with an unclean election.
     pub unclean_epoch: i32,
-    /// The leader's attempt counter for this follower. Mismatch and rejection responses echo it, so that stale ones can
-    /// be ignored.
+    /// A counter that the leader increments each time it restarts replication to this follower. The follower echoes it
+    /// in error responses, so that the leader can ignore errors from an earlier round.
     pub round: u32,
-    /// The leader epoch of the record just before `from`.
+    /// The leader epoch of the record at offset `from - 1`, just before the records that this message replicates.
     pub epoch_before: i32,
     /// The leader epoch of all batches in this append.
     pub epoch: i32,
     /// The first offset that this message replicates. If it covers no offsets, this is the leader's log end offset at
     /// the time of sending.
     pub from: i64,
-    /// Base offset of the first batch sent. Batches are sent whole, so this is lower than `from` if replication begins
-    /// at a log start offset in the middle of a batch.
+    /// The base offset of the first batch in this message. It normally equals `from`, the first offset to replicate.
+    ///
+    /// Batches are sent whole, so it is lower if `from` lies inside a batch. That can happen when replication begins at
+    /// the log start offset.
     pub first_batch: i64,
-    /// The end offset, exclusive.
+    /// The exclusive end of the offset range that this message replicates.
     pub to: i64,
     /// The leader's high watermark.
     pub high_watermark: i64,
@@ -85,10 +91,15 @@ impl Append {
 pub enum AppendResponse {
     /// `(leader epoch, start, end)`: the follower has this offset range of the leader's log on stable storage.
     Durable(i32, i64, i64),
-    /// The leader's batches do not continue the follower's log. Carries the append's (leader epoch, attempt counter),
-    /// then the follower's start offset, end offset and leader epochs, from which the leader finds where to resume.
+    /// The follower rejected an append because the batches do not continue its log. It describes that log, so that the
+    /// leader can find where to resume. The values are:
+    /// - the `leader_epoch` and `round` (retry counter) copied from the append
+    /// - the follower's log start offset
+    /// - the follower's log end offset
+    /// - the follower's leader epoch history
     Mismatch((i32, u32), i64, i64, LeaderEpochs),
-    /// The follower could not accept an append. Carries the append's (leader epoch, attempt counter) and the reason.
+    /// The follower could not accept an append, for the given reason. The pair repeats the append's `leader_epoch` and
+    /// `round` (retry counter), so that the leader can ignore an outdated rejection.
     Rejected((i32, u32), AppendError),
     /// Tells a leader that it has been replaced. Holds the latest leader epoch that the follower knows; a leader of an
     /// older epoch must step down.
@@ -104,8 +115,10 @@ variants!(AppendResponse {
 /// Why a follower rejects an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppendError {
-    /// A transient condition: the follower's metadata does not have the partition or its own registration yet, or its
-    /// log is being truncated or reset.
+    /// The follower temporarily cannot accept appends, in any of these cases:
+    /// - Its metadata does not include the partition yet.
+    /// - Its metadata does not include its own broker registration yet.
+    /// - Its log is being truncated or reset.
     NotReady,
     /// The follower's disk is full or the partition's files are unwritable. The leader should stop waiting for it.
     Storage,

@@ -42,7 +42,8 @@ pub struct LogView<'a> {
     pub start: i64,
     /// The log end offset, exclusive.
     pub end: i64,
-    /// All offsets below this are on stable storage, without gaps (rule R2 of the replication model).
+    /// The end of the log's durable prefix: every record below this offset is on stable storage (rule R2 in
+    /// `engine/docs/replication.md`).
     pub durable_end: i64,
     /// The leader epoch in which each offset was written.
     pub epochs: &'a LeaderEpochs,
@@ -87,11 +88,15 @@ pub struct BrokerIncarnation {
 /// The timeouts that a partition leader applies to replication.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicationTimeouts {
-    /// `replica.lag.time.max.ms`. A follower is removed from the ISR if it takes longer than this to store an append,
-    /// or is far slower than the others for this long. A leader in that condition hands over leadership.
+    /// How long a replica may lag (`replica.lag.time.max.ms`). A replica is too slow in either of these cases:
+    ///
+    /// - It takes longer than this to store appended records.
+    /// - It stays far slower than the other replicas for this long.
+    ///
+    /// A follower that is too slow is removed from the ISR. A leader that is too slow gives up leadership.
     pub lag: Duration,
-    /// Delay before retrying a rejected or unanswered request, and before adding a just-removed follower back to the
-    /// ISR.
+    /// How long a partition leader waits before it retries a rejected or unanswered request. It also waits this long
+    /// before adding a follower that was just removed back to the ISR.
     pub retry: Duration,
 }
 
@@ -104,11 +109,10 @@ impl Default for ReplicationTimeouts {
 /// The replication state machine of one partition on one broker.
 ///
 /// After a restart, the replica is neither leader nor follower until the metadata shows the broker's new registration
-/// (rule R4 of the replication model). From then on, it takes a role whenever it learns of a newer leader epoch, from
-/// the metadata or from a leader's append.
+/// (rule R4 in `engine/docs/replication.md`). From then on, it updates its role whenever it learns of a newer leader
+/// epoch, from the metadata or from batches that a leader pushes to it.
 ///
-/// A leader also steps down if a follower reports a newer epoch. It then has no leader until the metadata or an append
-/// names one.
+/// A leader also steps down if a follower reports a newer epoch. It then waits to learn who the new leader is.
 #[derive(Debug)]
 pub struct Replica {
     own: BrokerIncarnation,
@@ -136,7 +140,7 @@ enum Role {
 
 impl Replica {
     /// Creates a replica from its recovered log and checkpointed high watermark. It is neither leader nor follower
-    /// until it applies new metadata (rule R12 of the replication model).
+    /// until it applies new metadata (rule R12 in `engine/docs/replication.md`).
     pub fn new(own: BrokerIncarnation, checkpointed: StoredWatermark, log: LogView<'_>) -> Replica {
         assert_eq!(log.durable_end, log.end, "a recovered log must be fully durable before it is replicated");
         let committed =
@@ -153,8 +157,8 @@ impl Replica {
         }
     }
 
-    /// Updates the replica's role, leader epoch and ISR together from one metadata image (rule R11 of the replication
-    /// model). Images must come in order, but some may be skipped.
+    /// Applies a new metadata image, updating the replica's role, leader epoch and ISR atomically (rule R11 in
+    /// `engine/docs/replication.md`). Images must come in order, but some may be skipped.
     pub fn apply(&mut self, now: Instant, metadata: Metadata<'_>, log: LogView<'_>) {
         let Metadata { image, state, .. } = metadata;
         let mut is_registered = image.incarnation(self.own.broker) == Some(self.own.incarnation);
@@ -194,8 +198,11 @@ impl Replica {
         (self.epoch, self.role) = (epoch, Role::Follower(Follower::new(leader)));
     }
 
-    /// Resets the high watermark on learning of a new unclean leader election, whose leader may be missing committed
-    /// records (rule R22 of the replication model). `unclean_epoch` is the leader epoch that began with that election.
+    /// Resets the high watermark to the log start offset if there has been a new unclean leader election.
+    /// `unclean_epoch` is the leader epoch of the latest such election.
+    ///
+    /// The reset is needed because the elected leader may be missing committed records (rule R22 in
+    /// `engine/docs/replication.md`).
     fn observe_unclean_epoch(&mut self, unclean_epoch: i32, log: LogView<'_>) {
         if unclean_epoch > self.committed.unclean_epoch {
             let mut high_watermark = log.start;
@@ -206,8 +213,8 @@ impl Replica {
         }
     }
 
-    /// Returns the highest known leader epoch. A leader writes it into the batches that it appends (rule R1 of the
-    /// replication model).
+    /// Returns the highest leader epoch that this replica knows. A leader writes it into the batches that it appends
+    /// (rule R1 in `engine/docs/replication.md`).
     pub fn epoch(&self) -> i32 {
         self.epoch
     }
@@ -221,19 +228,21 @@ impl Replica {
         }
     }
 
-    /// Returns the high watermark, paired with the leader epoch of the latest unclean election, since such an election
-    /// resets it.
+    /// Returns the high watermark, the offset below which records are committed. An acks=all produce completes when it
+    /// passes the produced records (rule R7 in `engine/docs/replication.md`).
     ///
-    /// An acks=all produce completes when the high watermark passes its records (rule R7 of the replication model).
+    /// An unclean election resets the high watermark, so the result also holds the leader epoch of the latest such
+    /// election.
     pub fn committed(&self) -> StoredWatermark {
         self.committed
     }
 
-    /// Returns the end offset visible to consumers. Returns `None`, meaning `OFFSET_NOT_AVAILABLE`, in these cases:
+    /// Returns the offset up to which consumers may read. Returns `None`, meaning `OFFSET_NOT_AVAILABLE`, in either of
+    /// these cases:
     ///
     /// - The replica is neither leader nor follower yet.
-    /// - It is a new leader whose high watermark has not reached its epoch's start offset. The previous leader may have
-    ///   reported a higher one (rule R17 of the replication model).
+    /// - It is a new leader whose high watermark has not reached its epoch's start offset. Consumers could otherwise
+    ///   see the high watermark move backwards (rule R17 in `engine/docs/replication.md`).
     pub fn visible_end(&self, log: LogView<'_>) -> Option<i64> {
         let high_watermark = self.committed.high_watermark;
         match &self.role {
@@ -256,8 +265,10 @@ impl Replica {
         self.as_leader().is_some()
     }
 
-    /// Returns true if this replica is the leader and may accept produce requests: its controller lease is valid, or it
-    /// is in contact with every replica that could replace it.
+    /// Returns true if this replica is the leader and may accept produce requests. One of these must hold:
+    ///
+    /// - The broker's lease, its heartbeat session with the controller, has not expired.
+    /// - The leader is still in contact with every replica that could be elected in its place.
     pub fn accepts_produce(&self, now: Instant, lease: &LeaderLease) -> bool {
         self.as_leader().is_some_and(|leader| leader.may_serve(now, lease))
     }
@@ -274,21 +285,22 @@ impl Replica {
         self.as_leader().into_iter().flat_map(Leader::maximal_isr)
     }
 
-    /// Returns the lowest durable log start offset among the replicas that could become leader: current and proposed
-    /// ISR members, and the ELR. Records deleted below it cannot reappear after an election (rule R19 of the
-    /// replication model).
+    /// Returns the low watermark: the lowest durable log start offset among the replicas that could become leader.
+    /// Those are the current and proposed ISR members, and the eligible leader replicas (ELR).
+    ///
+    /// Records deleted below it cannot reappear after an election (rule R19 in `engine/docs/replication.md`).
     pub fn low_watermark(&self, log: LogView<'_>) -> i64 {
         self.as_leader().map_or(0, |leader| leader.low_watermark(log))
     }
 
-    /// Returns the number of offsets that `follower` has not stored durably. A lower estimate if it has not responded
-    /// in this epoch.
+    /// Returns by how many offsets the durable log of `follower` lags behind this leader's log end. If the follower has
+    /// not responded in this leader epoch, only this epoch's records are counted, so the real lag may be higher.
     pub fn lag_of(&self, follower: i32, log: LogView<'_>) -> i64 {
         self.as_leader().map_or(0, |leader| log.end - leader.durable_end_of(follower).unwrap_or(leader.epoch_start))
     }
 
-    /// Returns true if the leader has outstanding work that needs periodic ticks: appends to send or a possible ISR
-    /// change.
+    /// Returns true if this leader must be polled on a periodic timer tick, because it has data to send to followers or
+    /// may need to change the ISR.
     pub fn needs_tick(&self, log: LogView<'_>) -> bool {
         self.as_leader().is_some_and(|leader| leader.needs_tick(self.committed.high_watermark, log))
     }
@@ -315,8 +327,9 @@ impl Replica {
         self.as_leader()?.to_send(now, follower, self.committed.high_watermark, log)
     }
 
-    /// Builds the append for the range just returned by [`Replica::to_send`], or for a prefix of it that ends at a
-    /// batch boundary, and marks it as sent.
+    /// Builds the message with which this leader pushes the records at `offsets` to `follower`, and marks them as sent.
+    /// `offsets` must be the range just returned by [`Replica::to_send`], or a prefix of it that ends at a batch
+    /// boundary.
     ///
     /// # Panics
     /// If `offsets` is not such a range.
@@ -378,8 +391,8 @@ impl Replica {
         change
     }
 
-    /// Handles the controller's rejection of an ISR change. Acceptance needs no such call, because the leader learns
-    /// the new ISR from the metadata (rule R9 of the replication model).
+    /// Withdraws an ISR change that this leader proposed and the controller rejected. Accepted changes arrive through
+    /// the metadata instead (rule R9 in `engine/docs/replication.md`).
     pub fn on_isr_change_rejected(&mut self, rejected: &IsrChange) {
         if let Role::Leader(leader) = &mut self.role {
             leader.withdraw(rejected);
@@ -448,7 +461,8 @@ impl Replica {
         follower.on_append(append, &mut self.committed.high_watermark, log)
     }
 
-    /// Returns true if this replica follows a leader and is in the ISR or ELR in the latest image.
+    /// Returns true if this replica follows a known leader and could be elected in its place. To be electable, it must
+    /// be in the ISR or among the eligible leader replicas (ELR) in the latest metadata.
     pub fn is_electable_follower(&self) -> bool {
         !self.is_leader() && self.leader().is_some() && !self.is_unelectable
     }
@@ -461,7 +475,8 @@ impl Replica {
         self.is_unknown_to_leaders() && self.applied_epoch == self.epoch
     }
 
-    /// Returns true if no leader relies on this follower's log. Both of these must hold:
+    /// Returns true if no leader knows this follower to hold any records, so that none relies on its log. Both of these
+    /// must hold:
     ///
     /// - The latest metadata lists the replica in neither the ISR nor the ELR (eligible leader replicas).
     /// - It has acknowledged nothing in the current leader epoch.
@@ -469,7 +484,8 @@ impl Replica {
         matches!(&self.role, Role::Follower(follower) if follower.has_matched_nothing()) && self.is_unelectable
     }
 
-    /// Resets the high watermark and follower state after the log was emptied.
+    /// Resets this replica's high watermark and replication progress after all records in its local log were discarded.
+    /// Must not be called on a leader.
     pub fn on_emptied(&mut self, log: LogView<'_>) {
         self.committed.high_watermark = log.start;
         match &mut self.role {
@@ -487,11 +503,11 @@ impl Replica {
         Some((follower.leader, AppendResponse::Durable(self.epoch, start, end)))
     }
 
-    /// Takes the messages that tell the partition's former leaders that they were replaced, each with the destination
-    /// broker id.
+    /// Removes and returns the pending `Fenced` messages, each with its destination broker id. They tell the
+    /// partition's former leaders that a newer leader epoch exists.
     ///
-    /// Send them before this broker's next keep-alive. A leader that cannot reach the controller takes a keep-alive as
-    /// confirmation that it still leads.
+    /// Send them before the next keep-alive to those brokers. A leader that cannot reach the controller keeps serving
+    /// as long as its followers send keep-alives.
     pub fn fences(&mut self) -> impl Iterator<Item = (i32, AppendResponse)> {
         let epoch = self.epoch;
         self.deposed.drain(..).map(move |leader| (leader, AppendResponse::Fenced(epoch)))

@@ -35,7 +35,8 @@ pub(super) struct ApplyQueue {
 }
 
 impl ApplyQueue {
-    /// Waits until no image is being applied, so that every partition reflects exactly the shard's current image.
+    /// Waits until the shard is not in the middle of applying a cluster metadata update. All its partitions then match
+    /// its current metadata.
     pub(super) async fn idle(&self) {
         self.notify.wait_until(|| (!self.is_busy.get()).then_some(())).await;
     }
@@ -114,8 +115,8 @@ impl Shard {
         }
     }
 
-    /// Updates the memory reservation to match the number of partitions. The controller has already checked that they
-    /// fit.
+    /// Reserves a fixed amount of this shard's memory budget for each partition that it now has. The budget's limit is
+    /// not checked here, because the controller has already verified that the partitions fit.
     pub(crate) fn update_partition_memory(&self) {
         self.partition_memory.borrow_mut().force_resize(self.context.partitions.borrow().len() * PARTITION_BYTES);
     }
@@ -140,8 +141,10 @@ impl Shard {
         }
     }
 
-    /// Returns a partition's data directory and path: where startup found it, or else the default path in the least
-    /// loaded data directory. A new partition uses that path unless it turns out to be occupied.
+    /// Returns the data directory and the path for a partition's log.
+    ///
+    /// A partition that was found on disk at startup stays where it is. Any other gets `<topic>-<partition>` in the
+    /// least loaded data directory. That name can still change if it turns out to be taken.
     pub(crate) fn locate_partition(&self, topic: &Topic, id: PartitionId) -> (DirAssignment, PathBuf) {
         let found = self.found_dirs.borrow_mut().remove(&id);
         let assignment = found
@@ -191,8 +194,9 @@ impl Shard {
 
     /// Removes this shard's partitions of the given topics.
     ///
-    /// In single-node mode, a new topic can reuse their directory names as soon as this returns. In a cluster, first
-    /// wait with [`super::storage::removal::Removal::wait_for_free_names`].
+    /// In a cluster, their directories may still exist when this returns. Call
+    /// [`super::storage::removal::Removal::wait_for_free_names`] before reusing the directory names for a new topic. On
+    /// a single-node broker, the names are free on return.
     async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
         let partitions_of = |topic_id: &Uuid| {
             let id = |partition| PartitionId { topic_id: *topic_id, partition };

@@ -7,8 +7,8 @@ use crate::io::{Instant, Io, ceil_seconds};
 
 /// The wall clock has jumped if it deviates from the monotonic clock by more than this between two samples.
 const JUMP_MS: u64 = 60_000;
-/// At startup, the wall clock is suspected to be wrong if it is more than this many seconds ahead of the last reliable
-/// time recorded before the restart.
+/// The longest apparent downtime, in seconds, after which the wall clock is still trusted at startup. A longer gap
+/// since the last time recorded before the restart may mean that the clock is wrong.
 const MAX_TRUSTED_DOWNTIME_S: u32 = 86_400;
 /// If the wall clock looked wrong at startup, how long it must run without a jump before it is used to expire data.
 const SUSPECT_STABILITY_PERIOD: Duration = Duration::from_hours(1);
@@ -22,11 +22,14 @@ pub(super) struct SteadyClock {
     /// When the wall clock was last seen to jump, or `None` if it has not jumped.
     jumped: Cell<Option<Instant>>,
     steady_for: Cell<Duration>,
-    /// The earliest wall-clock time seen since startup, in seconds since the Unix epoch. When the clock jumps forward,
-    /// stored times from this one onward are shifted by the jump, and so is this value.
+    /// When this run of the broker began, as the earliest wall-clock time seen since startup, in seconds since the Unix
+    /// epoch.
+    ///
+    /// If the clock jumps forward, records received since then would look too old to retention. Their arrival times,
+    /// and this value, are therefore moved forward by the jump.
     began_s: Cell<u32>,
-    /// Total seconds of forward wall-clock jumps that have not been compensated yet. Retention uses the time at which
-    /// each segment received its data, so those times must be shifted by this amount.
+    /// How many seconds the stored arrival times of records are behind the wall clock, because the clock jumped
+    /// forward. This amount still has to be added to them, or retention would delete the records too early.
     behind_s: Cell<u32>,
     /// True if the wall clock looked wrong at startup and has not yet run long enough without a jump to be trusted.
     suspect_at_startup: Cell<bool>,
@@ -125,8 +128,8 @@ impl SteadyClock {
 
     /// Returns the wall-clock time in milliseconds, or `None` if the clock has jumped too recently to be trusted.
     ///
-    /// The clock must have been steady for the period that the retention task last passed to [`SteadyClock::now_ms`].
-    /// Before that task's first call, the result is `None`.
+    /// The required time without a jump is the one last passed to [`SteadyClock::now_ms`]. Also returns `None` if that
+    /// method has never been called.
     pub(super) fn trusted_now_ms(&self, io: &Io) -> Option<i64> {
         self.last_sample.get()?;
         self.now_ms(io, self.steady_for.get())

@@ -1,7 +1,8 @@
-//! The state that all services of a shard share.
+//! The state shared by all services of a shard. A shard serves the partitions of one CPU core, and its services are
+//! components such as retention and compaction.
 //!
-//! [`ShardContext`] is the lowest layer of a shard: it starts no task and calls no service. State that only one service
-//! changes belongs in that service.
+//! [`ShardContext`] is the lowest layer: it starts no task and calls no service. State that only one service changes
+//! belongs in that service.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,7 +22,8 @@ use crate::metadata::{MetadataImage, Settings};
 /// How often a task that sleeps for a configured interval checks whether the config has changed.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A shard's identity, metadata, partitions and journal.
+/// The state shared by all components of a shard, which serves the partitions of one CPU core. It includes those
+/// partitions, the cluster metadata and the write-ahead journal.
 pub(crate) struct ShardContext {
     pub(super) io: Io,
     pub(super) settings: Arc<Settings>,
@@ -36,7 +38,8 @@ pub(crate) struct ShardContext {
     /// borrow the map too.
     pub(super) partitions: RefCell<BTreeMap<PartitionId, Partition>>,
     pub(super) journal: Journal,
-    /// Size of the largest batch that fits into a regular journal file, in bytes.
+    /// Size in bytes of the largest batch that fits in a normal-sized file of the write-ahead journal. A larger batch
+    /// needs a journal file of its own.
     pub(super) max_batch_bytes: usize,
     pub(super) failure: DiskFailure,
     /// Set when a clean shutdown begins; never cleared.
@@ -85,10 +88,10 @@ impl ShardContext {
         self.partitions.borrow().get(&id).map(|partition| action(partition.data_dir()))
     }
 
-    /// Returns true if a partition's new log start offset can be written to the journal (write-ahead log) now.
+    /// Returns true if the write-ahead journal can now accept an entry that advances a partition's log start offset.
     ///
-    /// A full disk does not prevent this, because advancing the offset frees space. A shutdown does, because it must
-    /// leave the journal empty.
+    /// Such entries are accepted even on a full disk, because they free space. They are refused during shutdown, which
+    /// must leave the journal empty.
     pub(super) fn accepts_log_starts(&self) -> bool {
         !self.stopping.get() && self.journal.has_capacity(0)
     }

@@ -1,15 +1,15 @@
-//! Runtime for the group, transaction and share coordinators of the internal topic partitions that this core leads.
+//! Runs the group, transaction and share coordinators on one CPU core.
 //!
-//! Each such partition has a slot that holds a state machine (see [`crate::coordinator`]), either loading or active. A
-//! single task feeds events (requests, timer ticks) to the state machines and appends the records that they produce.
-//! Requests are processed in arrival order, except for those that [`admission`] defers. This module does not interpret
-//! requests.
+//! There is one coordinator for each internal topic partition led here. It is a state machine (see
+//! [`crate::coordinator`]), loaded from the partition's log. A single task passes events, such as requests and timer
+//! ticks, to the coordinators and appends the records that they produce. Requests are processed in arrival order,
+//! unless [`admission`] control postpones them. This module does not interpret requests.
 //!
 //! Invariants:
-//! - A state machine's records enter its log in the order of the events that produced them. Nothing else is appended
+//! - A coordinator's records enter its log in the order of the events that produced them. Nothing else is appended
 //!   between handling an event and appending its records.
 //! - A response is sent only when the records of its event, and all earlier records, are committed.
-//! - A state machine whose records cannot be appended is discarded and reloaded from the log.
+//! - If a coordinator's records cannot be appended, its in-memory state is discarded and reloaded from the log.
 
 mod admission;
 mod loading;
@@ -50,24 +50,27 @@ use admission::{RegexLookups, WaitQueue};
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
 const MAX_INPUTS_PER_ROUND: usize = 64;
-/// Maximum bytes of group member data that the coordinator task copies into responses before it yields.
+/// Maximum bytes of consumer group member data that the coordinator task copies into responses before it yields to
+/// other tasks.
 ///
-/// A response is charged to the memory budget only when the task that receives it runs. Yielding therefore limits the
-/// memory that is in use but not yet counted.
+/// This bounds untracked memory. A response counts against the memory limit only once its request handler picks it up,
+/// which cannot happen until the coordinator task yields.
 const MAX_COPIED_BYTES_PER_ROUND: usize = 1 << 20;
-/// How long a coordinator waits for space in the journal. After that, a waiting request is rejected. If the coordinator
-/// has already changed its in-memory state, that state is discarded and reloaded from the log.
+/// How long a coordinator waits for space in the full journal (write-ahead log) before it rejects a request.
+///
+/// If the request has already changed the coordinator's in-memory state, the change cannot be persisted. The
+/// coordinator is then reloaded from its log.
 const JOURNAL_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum wait for a coordinator log's new start offset to become durable.
+/// Timeout for deleting obsolete records from a coordinator's log. The deletion is complete once the new log start
+/// offset is durable.
 const DELETE_RECORDS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a coordinator retries work that it could not do because the journal (write-ahead log) was full.
 const JOURNAL_SPACE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// If the coordinators' timeout check runs this late, the core is assumed to have been paused. Expiry is then postponed
 /// by the same duration, so that heartbeats that arrived during the pause are handled first.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// Sets the share of coordinator memory that is reserved for existing groups and transactional ids, so that new ones
-/// cannot starve them. The share is the memory limit divided by this number, separately for groups and for
-/// transactions.
+/// Reserves 1/16 of coordinator memory for existing consumer groups and transactional ids, so that new ones cannot
+/// starve them. Groups and transactions have separate memory limits, each with its own reserve.
 const EXISTING_RESERVE_DIVISOR: usize = 16;
 /// Upper limit on the size of a batch header plus one record's framing (excluding key and value), in bytes.
 const BATCH_OVERHEAD: usize = 128;
@@ -87,16 +90,18 @@ pub(crate) struct Coordinators {
     /// Coordinator requests that are waiting because the journal (write-ahead log) is full.
     awaiting_space: WaitQueue,
     topics: RefCell<Arc<Topics>>,
-    /// True once `topics` has been filled from a full metadata image. From then on only the changes are applied.
+    /// True once `topics`, the coordinators' copy of the topic metadata, has been initialized. From then on it is
+    /// updated incrementally.
     tracks_topics: Cell<bool>,
     /// Transaction markers that are ready to be written, because the decision to commit or abort is durable. Each comes
     /// with the partition of its transaction coordinator.
     markers: RefCell<VecDeque<(PartitionId, Markers)>>,
     markers_notify: Notify,
-    /// The transactional ids whose commit or abort markers are being written, each with its coordinator's partition.
+    /// The transactions whose commit or abort markers are being sent, as `(coordinator's partition, transactional id)`.
+    /// An entry stays until the coordinator has learned that the markers were written.
     ///
-    /// This keeps a reloaded coordinator from writing the markers twice, since a late duplicate would end the
-    /// producer's next transaction. An id stays until the coordinator has processed the completed write.
+    /// This keeps a coordinator that is reloaded in the meantime from sending the markers again. A late duplicate would
+    /// wrongly end the producer's next transaction.
     sending: RefCell<BTreeSet<(PartitionId, String)>>,
     last_ticket: Cell<Ticket>,
     last_load: Cell<u64>,
@@ -106,14 +111,14 @@ pub(crate) struct Coordinators {
     /// When the coordinators' next timeout check should run, in monotonic milliseconds. A check that runs much later
     /// reveals that the core was paused.
     next_check_ms: Cell<u64>,
-    /// Bytes of group member data copied into responses in this iteration of the coordinator task. The task yields at
-    /// [`MAX_COPIED_BYTES_PER_ROUND`].
+    /// Bytes of consumer group member data copied into responses in the current iteration of the coordinator task's
+    /// loop. At [`MAX_COPIED_BYTES_PER_ROUND`], the task yields so that request handlers can pick up the responses.
     copied_bytes: Cell<usize>,
-    /// The earliest time at which sessions and transactions may be expired, in monotonic milliseconds. Expiry is
-    /// postponed in these cases:
+    /// The earliest time of the coordinators' next timer tick, in monotonic milliseconds. A tick expires group sessions
+    /// and transactions. It is postponed in either of these cases:
     ///
-    /// - The journal (write-ahead log) is full.
-    /// - The core was paused, and heartbeats received meanwhile must be handled first.
+    /// - The journal (write-ahead log) is full, so an expiry could not be recorded.
+    /// - This thread was stalled, and heartbeats that arrived meanwhile must be handled first.
     tick_at: Cell<u64>,
     /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
     snapshot_after_bytes: u64,
@@ -132,8 +137,9 @@ struct QueuedRequest {
 
 enum Input {
     Request(QueuedRequest),
-    /// Topic metadata changed. Carries the names and ids of the deleted topics, or `None` if any topic may have been
-    /// deleted.
+    /// Tells the given partition's coordinator that topic metadata changed. The list holds the names and ids of the
+    /// deleted topics. `None` means that the deletions are unknown, as is the case right after the coordinator has
+    /// loaded.
     TopicsChanged(PartitionId, Option<Arc<Vec<(String, Uuid)>>>),
     MarkersWritten(PartitionId, Markers),
     /// Records before this offset are no longer needed to load the coordinator and can be deleted.
@@ -155,20 +161,22 @@ enum DeferredOutput {
 struct CoordinatorSlot {
     kind: CoordinatorKind,
     state: SlotState,
-    /// Reply channels of requests that the state machine has not responded to yet.
+    /// The reply channels of the requests that this coordinator has not answered yet. The key, a ticket, is the id
+    /// assigned to the request.
     tickets: BTreeMap<Ticket, ReplyTo>,
-    /// Responses and follow-up actions that wait for a commit, in order, each with the offset up to which the log must
-    /// be committed.
+    /// The coordinator's responses and follow-up actions that are held back until its records are committed, oldest
+    /// first. Each is released once the log is committed up to the offset stored with it.
     deferred: VecDeque<(i64, DeferredOutput)>,
     /// True while this coordinator has produced records that are not in its partition yet, because they are waiting for
     /// space in the journal (write-ahead log).
     appending: bool,
-    /// Memory reserved for the state machine.
+    /// The part of the memory budget that is reserved for this coordinator's in-memory state.
     reservation: Reservation,
 }
 
 enum SlotState {
-    /// The log is being replayed. The value identifies the load attempt.
+    /// The coordinator is rebuilding its state from its partition's log. The number distinguishes this load attempt
+    /// from earlier ones.
     Loading(u64),
     Active(StateMachine),
 }
@@ -264,7 +272,8 @@ impl Coordinators {
         self.slots.borrow().get(&id).is_some_and(|slot| matches!(slot.state, SlotState::Loading(_)))
     }
 
-    /// Returns true if the coordinator is still waiting for exactly these markers to be written.
+    /// Returns true if the transaction coordinator of partition `id` still needs these commit or abort markers to be
+    /// written.
     fn awaits_markers(&self, id: PartitionId, markers: &Markers) -> bool {
         self.slots.borrow().get(&id).is_some_and(|slot| match &slot.state {
             SlotState::Active(machine) => machine.needs_markers(markers),
@@ -295,8 +304,10 @@ impl Coordinators {
         }
     }
 
-    /// Fails with `error` all responses that are waiting for their records to be committed. Pending transaction markers
-    /// and log deletions stay queued.
+    /// Fails with `error` every request to partition `id`'s coordinator whose records are not committed yet.
+    ///
+    /// Other work that waits for those records stays queued: writing transaction markers, and deleting obsolete
+    /// coordinator records.
     pub(super) fn reject_uncommitted(&self, id: PartitionId, error: ErrorCode) {
         let mut slots = self.slots.borrow_mut();
         let Some(slot) = slots.get_mut(&id) else { return };
@@ -348,11 +359,11 @@ impl Coordinators {
         }
     }
 
-    /// Returns true if the partition's coordinator has produced records that are not in the log yet.
+    /// Returns true if the coordinator of partition `id` has produced records that are still waiting to be appended.
     ///
-    /// Transaction markers are appended without going through the coordinator, and must not overtake those records.
-    /// Their writer must wait until this is false, then append and call [`Self::notify_coordinator_of_marker`] with no
-    /// await in between.
+    /// A transaction marker must not enter the log ahead of those records. Code that appends a marker must therefore
+    /// wait until this returns false. It must then append the marker and call [`Self::notify_coordinator_of_marker`],
+    /// with no await in between.
     pub(super) fn is_appending(&self, id: PartitionId) -> bool {
         self.slots.borrow().get(&id).is_some_and(|slot| slot.appending)
     }
@@ -422,7 +433,7 @@ fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> coordinato
     coordinator::Config { snapshot_after_bytes, group, transaction, share }
 }
 
-/// Returns the part of the core's memory budget that a coordinator of this kind uses.
+/// Returns the memory budget category that a coordinator of this kind is charged to.
 fn class_of(kind: CoordinatorKind) -> Memory {
     match kind {
         CoordinatorKind::Group | CoordinatorKind::Share => Memory::Groups,
@@ -455,8 +466,11 @@ impl Coordinators {
         }
     }
 
-    /// Returns whether the partition has enough in-sync replicas for its coordinator to commit records. Returns an
-    /// error if the coordinator cannot serve even read-only requests.
+    /// Returns whether partition `id` has enough in-sync replicas for its coordinator to commit records. With
+    /// `Ok(false)`, the coordinator can still serve read-only requests.
+    ///
+    /// Returns an error if it can serve no requests at all, for example because this broker is not the partition's
+    /// leader.
     fn can_commit(&self, id: PartitionId) -> Result<bool, ErrorCode> {
         let partitions = self.context.partitions.borrow();
         let partition =
@@ -467,7 +481,8 @@ impl Coordinators {
             .ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// The coordinator task. Feeds inputs and timer ticks to the state machines. Never returns.
+    /// The task that runs all coordinators on this CPU core. Passes queued requests and events to them, and checks
+    /// their timeouts. Never returns.
     pub(super) async fn run_coordinators(self: &Rc<Self>) {
         loop {
             let seen = self.notify.generation();
@@ -581,8 +596,10 @@ impl Coordinators {
         });
     }
 
-    /// Passes one event to the partition's coordinator by calling `action`, and appends the resulting records. If
-    /// `has_space` is false, the journal is full and `action` must not produce records.
+    /// Has the coordinator of partition `id` handle one event, and appends the resulting records to its log. `action`
+    /// does the handling.
+    ///
+    /// `has_space` is false if the journal (write-ahead log) is full. `action` must then produce no records.
     async fn run_step(
         self: &Rc<Self>,
         id: PartitionId,
@@ -665,8 +682,8 @@ impl Coordinators {
         has_space
     }
 
-    /// Appends the records that a coordinator produced for one event to its partition. Returns false if they could not
-    /// all be appended.
+    /// Appends the records in `step`, a coordinator's output for one event, to partition `id`. Returns false if they
+    /// could not all be appended.
     async fn append_step(&self, id: PartitionId, step: &Step) -> bool {
         if step.records.is_empty() {
             return true;
@@ -708,8 +725,8 @@ impl Coordinators {
         true
     }
 
-    /// Advances the log start offset to `offset` in the background. A failure is not retried, since the coordinator
-    /// will request a later offset eventually.
+    /// Deletes a coordinator's records below `offset` in the background, by advancing the log start offset of partition
+    /// `id`. A failure is not retried, because the next deletion covers these records too.
     fn trim_coordinator_log(self: &Rc<Self>, id: PartitionId, offset: i64) {
         let this = self.clone();
         self.context.io.spawn(Class::Background, async move {
@@ -727,8 +744,8 @@ impl Coordinators {
         }
     }
 
-    /// Queues the responses and transaction markers that a coordinator produced for one request or timer tick. They are
-    /// sent once every record now in the coordinator's log is committed.
+    /// Schedules the sending of the responses and transaction markers in `step`, a coordinator's output for one event.
+    /// They are sent once every record now in the coordinator's log is committed.
     fn release_step(&self, id: PartitionId, step: Step) {
         let ends = self
             .context

@@ -1,6 +1,7 @@
-//! The services that delete, rewrite, verify or move stored records.
+//! Log maintenance: retention, DeleteRecords, truncation, compaction, corruption checks and moves between log
+//! directories.
 //!
-//! These services build on [`super::storage`] and do not call each other.
+//! These components build on [`super::storage`] and do not call each other.
 
 pub(super) mod compaction;
 pub(super) mod delete_records;

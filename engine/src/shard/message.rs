@@ -48,8 +48,10 @@ pub enum Request {
     DescribeProducers(Vec<PartitionId>),
     /// Passes a request to the coordinator of the given internal topic partition.
     Coordinate(PartitionId, coordinator::Request),
-    /// Like `Coordinate`, but the resulting records belong to the producer's transaction. The verification guard
-    /// (KIP-890) is required if they are the transaction's first records in that partition.
+    /// Passes a request to the coordinator of the given internal topic partition, as part of a producer's transaction.
+    /// The records that the coordinator writes belong to that transaction.
+    ///
+    /// The verification guard (KIP-890) is required if they are the transaction's first records in that partition.
     CoordinateInTransaction(PartitionId, coordinator::Request, coordinator::Producer, Option<VerificationGuard>),
     /// Deletes the records before an offset. Completes when the new log start offsets are on stable storage.
     DeleteRecords(DeleteRecords),
@@ -79,7 +81,8 @@ pub enum Request {
     Disk(DiskRequest),
     /// Updates the shard's partitions to match this metadata image. Completes when it has been applied.
     Apply(Arc<MetadataImage>, Arc<MetadataDelta>),
-    /// Makes this metadata image visible to clients. Every shard must have applied it.
+    /// Tells the shard to show this version of the cluster metadata to clients. Sent only after every shard has updated
+    /// its partitions to match it.
     Publish(Arc<MetadataImage>),
     /// Shuts the shard down: writes all records to their segments, so that the next startup need not replay the
     /// journal.
@@ -152,7 +155,8 @@ pub enum Reply {
     LogSizes(Vec<LogSize>),
     /// One error code per partition, in request order; `NONE` if the move was accepted.
     MoveLogs(Vec<ErrorCode>),
-    /// The result of a disk usage, quota or deletion request; see [`DiskReply`].
+    /// The shard's answer to a request about disk space, such as how much it uses or how much it freed by deleting
+    /// segments. See [`DiskReply`].
     Disk(DiskReply),
     /// The shard has applied the metadata image.
     Apply,
@@ -394,7 +398,8 @@ pub struct Await {
     /// Bytes of new records that must arrive in the watched partitions to end the wait; at least 1. If there already
     /// are records that the reader has not seen, the wait ends immediately regardless of their size.
     pub min_bytes: u64,
-    /// Each partition, with the high watermark or last stable offset that the reader last saw.
+    /// The partitions to watch for new records, each with the high watermark or last stable offset that the fetch last
+    /// saw.
     pub parts: Vec<(PartitionId, i64)>,
 }
 
@@ -485,13 +490,16 @@ impl DeletedRecords {
 /// Messages with which shard 0 manages the disk usage of all shards. Data directories are identified by index.
 #[derive(Debug)]
 pub enum DiskRequest {
-    /// Asks the shard to report its disk usage, and to give back half of its unused quota (the bytes it may still
-    /// append) for redistribution.
+    /// Asks the shard to report its disk usage.
+    ///
+    /// Each shard is allotted a share of the free disk space. This request also takes back half of the unused share, so
+    /// that it can go to shards that need it.
     Usage,
-    /// Raises the shard's disk quota, the number of bytes that it may still append. Has one entry per data directory.
+    /// Grants the receiving shard more disk space, with one entry per data directory. Free space is divided among the
+    /// shards, and each may append only as many bytes as it has been granted.
     Grant(Vec<QuotaGrant>),
-    /// Asks shard 0 for more disk space. Shard 0 divides the free space among all shards. The sender has used up its
-    /// share and has a batch waiting.
+    /// Asks shard 0, which divides the free disk space among all shards, for a larger share (quota). The sending shard
+    /// has used up its share and has a batch waiting to be appended.
     QuotaNeeded,
     /// Asks for the age of the shard's oldest deletable segment in these data directories.
     Oldest(Vec<usize>),
@@ -534,10 +542,10 @@ pub struct DirUsage {
     /// Bytes that will be written even if no more records arrive: records not yet copied from the journal to segments,
     /// and journal files not created yet.
     pub pending_writes: u64,
-    /// Bytes that producers may still append to this data directory through this shard.
+    /// This shard's remaining share of the data directory's free disk space, in bytes. Producers' appends use it up.
     pub quota: u64,
-    /// Size in bytes of the largest batch that is waiting for disk space. Each shard is allotted a share of the free
-    /// space, and a batch waits if it does not fit into that share.
+    /// The disk space that the shard is asking for: the size in bytes of its largest waiting batch. Each shard is
+    /// allotted a share of the free space, and a batch waits if it does not fit into that share.
     pub requested: u64,
 }
 
@@ -549,11 +557,11 @@ impl DirUsage {
     }
 }
 
-/// An increase in one shard's disk quota for one data directory. Free disk space is divided among the shards, and each
-/// may append only as many bytes as it has been granted.
+/// A grant of more disk space to one shard in one data directory. Free space is divided among the shards, and each may
+/// append only as many bytes as it has been granted (its quota).
 #[derive(Debug, Default, Clone, Copy)]
 pub struct QuotaGrant {
-    /// Additional bytes that the shard may append to the data directory for producers.
+    /// Bytes of disk space granted to the shard for producers' appends, on top of what it has left from earlier grants.
     pub extra_bytes: u64,
     /// True if the disk has no free space and none is about to be freed.
     pub is_full: bool,
@@ -599,7 +607,8 @@ pub enum ShareAcquired {
     /// Nothing was acquired, because the available records amount to less than the request's `min_bytes`. Holds the
     /// start and end offsets of those records.
     TooFew(i64, i64),
-    /// The records acquired. Empty if other members acquired them first or the end of the log was reached.
+    /// The records that the share consumer acquired. Empty if other consumers in its share group acquired them first or
+    /// the end of the log was reached.
     Records {
         /// The complete batches that contain the acquired records, in offset order. The buffers are shared with the
         /// log.

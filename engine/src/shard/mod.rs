@@ -71,16 +71,18 @@ use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
 use storage::removal::Removal;
 use upcalls::Upcall;
 
-/// One core's partitions: dispatches requests, applies metadata, and runs the produce path and replication.
+/// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
+/// requests and replication.
 ///
-/// All other work belongs to services. A service owns its state and receives its dependencies in its constructor.
-/// No service takes a `Shard`; [`upcalls`] lists the few calls in that direction. Add a new feature as a new service.
+/// Other work, such as retention, is done by components called services. Add a new feature as a new service. Each owns
+/// its state and receives its dependencies in its constructor, but never the `Shard` itself. [`upcalls`] lists the few
+/// calls from services back to the shard.
 pub(crate) struct Shard {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
     published: PublishedImage,
-    /// Where each partition's directory was found at startup. If the broker has only one data directory, directories
-    /// with the usual name `<topic>-<partition>` are omitted.
+    /// The location of each partition's directory, as found at startup. A partition needs no entry if its location is
+    /// implied: the broker has only one data directory, and the name is the usual `<topic>-<partition>`.
     found_dirs: RefCell<BTreeMap<PartitionId, FoundDir>>,
     /// Replication state. `None` in single-node mode.
     cluster: Option<Cluster>,
@@ -142,15 +144,17 @@ pub(crate) struct ShardStart {
     pub image: Arc<MetadataImage>,
     /// Replication state. `None` in single-node mode.
     pub cluster: Option<Cluster>,
-    /// The metadata image visible to this core's clients.
+    /// The cluster metadata that is published to clients: the latest version that every shard has applied.
     pub published: PublishedImage,
     /// This shard's index and the total number of shards.
     pub number: (usize, usize),
     /// The shard's journal, already started.
     pub journal: Journal,
-    /// Signals a fatal disk failure to the core.
+    /// A shared flag that is set when a fatal disk error occurs. After that, no more writes are acknowledged and the
+    /// process exits.
     pub failure: DiskFailure,
-    /// Size of the largest batch that fits into a regular journal file, in bytes.
+    /// Size in bytes of the largest batch that fits in a normal-sized file of the write-ahead journal. A larger batch
+    /// needs a journal file of its own.
     pub max_batch_bytes: usize,
     /// The checkpoint files, which record what the segments hold and where journal replay starts after a crash.
     pub checkpoint: Checkpoint,
@@ -158,16 +162,18 @@ pub(crate) struct ShardStart {
     pub memory_budget: MemoryBudget,
     /// Batches of at least this many bytes bypass the journal and are written directly to their segment.
     pub journal_bypass: usize,
-    /// A coordinator writes a new snapshot of its state after its log has grown by this many bytes.
+    /// The number of bytes by which a coordinator's log, such as a `__consumer_offsets` partition, may grow before the
+    /// coordinator writes a new snapshot of its state.
     pub snapshot_after_bytes: u64,
-    /// Maximum bytes that may be written directly to segments, bypassing the journal, between two checkpoints.
+    /// Maximum total size in bytes of the extents written between two checkpoints. An extent is a run of batches
+    /// written directly to a segment, bypassing the write-ahead journal.
     pub max_extent_bytes: u64,
     /// Maximum journal bytes that startup recovery may hold in memory.
     pub max_replay_bytes: u64,
     /// Limits on how many segment files this core keeps open.
     pub descriptors: SegmentDescriptors,
-    /// Where each partition's directory was found at startup. If the broker has only one data directory, directories
-    /// with the usual name `<topic>-<partition>` are omitted.
+    /// The location of each partition's directory, as found at startup. A partition needs no entry if its location is
+    /// implied: the broker has only one data directory, and the name is the usual `<topic>-<partition>`.
     pub found_dirs: BTreeMap<PartitionId, FoundDir>,
     /// Disk space set aside so that the next startup can recover the journal even if the disk is full.
     pub reserve: StartupReserve,
@@ -318,7 +324,8 @@ impl Shard {
         io.spawn(Class::Foreground, async move { shard.shares.run_share_timers().await });
     }
 
-    /// Starts the task that, after each journal flush, marks the flushed batches as durable in their partitions.
+    /// Starts the task that handles each commit (completed flush) of the write-ahead journal. The task marks the
+    /// flushed batches as durable in their partitions.
     pub(crate) fn spawn_commit_task(self: &Rc<Shard>) {
         let shard = self.clone();
         self.context.io.spawn(Class::Foreground, async move { shard.apply_durable_commit_groups().await });
@@ -336,7 +343,8 @@ impl Shard {
         receiver
     }
 
-    /// Waits for the next request that this shard sends to another shard.
+    /// Waits until this shard has queued a request for another shard, and dequeues it. Returns the destination shard's
+    /// index, the request, and the channel for the reply.
     pub(super) async fn next_outgoing(&self) -> (usize, Request, local::Sender<Reply>) {
         self.outgoing.notify.wait_until(|| self.outgoing.queue.borrow_mut().pop_front()).await
     }
@@ -473,8 +481,8 @@ impl Shard {
         }
     }
 
-    /// Spawns a task that computes a result for each of `parts`, yielding periodically, and sends all results in one
-    /// reply.
+    /// Spawns a task that answers a request made of `parts`, one for each partition. The task calls `handle_part` on
+    /// each, yielding periodically, and sends all results in one reply.
     fn respond_per_part<T: 'static, U: 'static>(
         self: &Rc<Shard>,
         parts: Vec<T>,

@@ -59,7 +59,8 @@ pub(crate) struct BatchRules {
 }
 
 impl BatchRules {
-    /// Returns the validation context for a Produce request of the given version.
+    /// Builds the `Append` value that batch validation takes as input: the Produce request's version, the current time
+    /// and the partition's name. Does not append anything.
     pub(crate) fn append(&self, version: i16, now_ms: i64) -> Append<'_> {
         Append { origin: Origin::Client { produce_version: version }, now_ms, partition: &self.name }
     }
@@ -87,7 +88,8 @@ impl BatchRules {
     }
 }
 
-/// The log position that must be reached before a produce or marker response is sent.
+/// The offset up to which a partition's log must be committed before an appended batch or transaction marker is
+/// acknowledged. Without acks=all, being durable on the leader is enough.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommitTarget {
     /// The partition that the batch was appended to.
@@ -103,9 +105,11 @@ pub(crate) struct CommitTarget {
 
 /// The result of trying to append a batch to a partition.
 pub(crate) enum AppendOutcome {
-    /// The batch is in the log. Holds its end offset, and the result to send once that offset is durable or committed.
+    /// The batch is in the log but cannot be acknowledged yet. Holds its end offset, and the produce result to send
+    /// once the request's `acks` are satisfied.
     Appended(i64, Produced),
-    /// The result can be sent immediately: the batch was rejected, or duplicates a committed one.
+    /// Nothing was appended, and this produce result can be sent immediately. The batch was either rejected or a retry
+    /// of an already committed batch.
     Completed(Produced),
 }
 
@@ -156,8 +160,10 @@ fn log_config(config: &TopicConfig, is_internal: bool) -> LogConfig {
 }
 
 impl Partition {
-    /// Creates a partition that is not yet a leader. `log` must already count its producer state against the shard's
-    /// memory limit (`Log::count_producers_in`).
+    /// Creates the local replica of a partition, initially not the leader.
+    ///
+    /// The caller must first call `Log::count_producers_in` on `log`, so that its producer state counts against the
+    /// memory limit.
     pub(crate) fn new(log: Log, data_dir: DirAssignment, topic: &Topic, config: &TopicConfig) -> Partition {
         let memory = log.producer_memory();
         let mut partition = Partition {
@@ -207,11 +213,11 @@ impl Partition {
         log.epochs().assign(epoch, end);
     }
 
-    /// Ends leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`.
+    /// Ends this replica's leadership and fails waiting requests with `NOT_LEADER_OR_FOLLOWER`.
     ///
-    /// Also drops all verification guards, the tokens that let a producer open a transaction (KIP-890). Only a leader
-    /// invalidates a guard when its transaction ends. A guard kept as a follower could therefore be stale, yet be
-    /// accepted after re-election.
+    /// Also drops all verification guards, the tokens that let a producer open a transaction (KIP-890). A follower does
+    /// not invalidate guards when transactions end. If this replica kept them, it could accept a stale one after
+    /// becoming leader again.
     pub(super) fn resign(&mut self) {
         self.close(ErrorCode::NotLeaderOrFollower);
         self.role.verifications.invalidate_all();
@@ -262,9 +268,10 @@ impl Partition {
         self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().low_watermark(view(&log)))
     }
 
-    /// Checks that this replica may report offsets to clients, and returns `NONE` if so. Returns `OFFSET_NOT_AVAILABLE`
-    /// while a new leader's high watermark may still be below the previous leader's. Clients must never see the high
-    /// watermark move back (rule R17 of the replication model).
+    /// Checks that this replica may report offsets to clients, and returns `NONE` if so.
+    ///
+    /// Returns `OFFSET_NOT_AVAILABLE` while a new leader's high watermark may still be below the previous leader's.
+    /// Clients must never see the high watermark decrease. See rule R17 in `engine/model/src/replication/mod.rs`.
     pub(crate) fn check_offsets_available(&self) -> ErrorCode {
         let is_behind = |it: &Replicated| it.replica().visible_end(view(&self.log.borrow())).is_none();
         if self.replicated.as_deref().is_some_and(is_behind) { ErrorCode::OffsetNotAvailable } else { ErrorCode::None }
@@ -371,8 +378,8 @@ impl Partition {
         Ok(BatchRules { topic: self.rules.clone(), name: self.name.clone() })
     }
 
-    /// Records that a batch was rejected with a retriable error, so that the producer's later batches cannot overtake
-    /// its retry.
+    /// Remembers that a producer's batch was rejected with a retriable error. This lets the partition keep the
+    /// producer's batches in order, by refusing later ones until the rejected one is retried.
     pub(crate) fn record_rejection(&mut self, part: &ProducePart) {
         if let Ok(batch) = BatchView::parse(&part.records) {
             self.role.rejections.record(batch.producer_id(), batch.producer_epoch(), batch.base_sequence());
@@ -457,8 +464,8 @@ impl Partition {
         self.role.epoch
     }
 
-    /// Appends a transaction marker and returns the position that must be committed before responding. The caller must
-    /// have ensured journal space.
+    /// Appends a transaction marker, and returns the log position that must be committed before the marker is
+    /// acknowledged. The caller must have checked that it fits in the journal (write-ahead log).
     ///
     /// # Errors
     /// `INVALID_PRODUCER_EPOCH` or `TRANSACTION_COORDINATOR_FENCED` for a stale marker, or a retriable error if the
@@ -491,7 +498,7 @@ impl Partition {
     }
 
     /// Checks the producer's sequence number and transaction state, then appends the batch. The caller must have
-    /// ensured journal space.
+    /// checked that it fits in the journal (write-ahead log).
     pub(crate) fn append(
         &mut self,
         journal: &Journal,
@@ -558,7 +565,8 @@ impl Partition {
         AppendOutcome::Appended(appended.end_offset, done(appended.base_offset, batch.log_append_time_ms.unwrap_or(-1)))
     }
 
-    /// Appends a batch created by this broker. The caller must have ensured journal space.
+    /// Appends a batch that the broker itself created, such as coordinator records. The caller must have checked that
+    /// it fits in the journal (write-ahead log).
     pub(crate) fn append_internal(&mut self, journal: &Journal, batch: &[u8]) {
         assert!(self.role.is_leader, "{}: only the leader may assign offsets", self.name);
         let view = BatchView::parse(batch).expect("a batch encoded by the broker must parse");
@@ -568,9 +576,10 @@ impl Partition {
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
-    /// Delays this partition's result in the produce request `pending` until the log reaches the position `awaited`.
-    /// `part` is the partition's index in the request. The result becomes an error if leadership is lost or too few
-    /// replicas are in sync.
+    /// Makes the produce request `pending` wait until this partition is committed up to `awaited`. `part` is this
+    /// partition's position in the request's list of partitions.
+    ///
+    /// The wait ends with an error if leadership is lost or too few replicas are in sync.
     pub(crate) fn wait_committed(&mut self, awaited: CommitTarget, pending: &Rc<PendingProduce>, part: usize) {
         let (CommitTarget { epoch, end, acks_all, .. }, durable_end) =
             (awaited, self.log.borrow().durable_end_offset());

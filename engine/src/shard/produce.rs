@@ -13,5 +13,6 @@ pub(super) mod verification;
 use super::message::Produced;
 use super::partition::CommitTarget;
 
-/// The produce result for one partition, and the offset (if any) that must be committed before it is sent.
+/// The outcome of appending produced records to one partition. Holds the result for the producer, and the offset that
+/// must be committed before responding. `None` means that there is nothing to wait for.
 type Appended = (Produced, Option<CommitTarget>);

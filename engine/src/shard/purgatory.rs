@@ -19,7 +19,7 @@ use crate::protocol::ErrorCode;
 /// A produce request that is waiting for some of its batches to reach stable storage.
 pub(crate) struct PendingProduce {
     results: RefCell<Vec<Produced>>,
-    /// For each partition of the request, whether it is still waiting.
+    /// For each partition of the produce request, true while its batch is still waiting to be flushed or replicated.
     waiting: RefCell<Vec<bool>>,
     remaining: Cell<usize>,
     /// Builds the request's reply from its per-partition results.
@@ -53,9 +53,12 @@ impl Waiter {
 }
 
 impl PendingProduce {
-    /// Creates a produce request whose reply is delayed until all its partitions have completed. For each partition,
-    /// `results` holds the result to send on success, and `waiting` is true if it has not completed yet. `to_reply`
-    /// builds the reply from the results. Replies immediately if no partition is waiting.
+    /// Creates a delayed produce request, which replies once none of its batches is waiting to be flushed or
+    /// replicated. That may be immediately.
+    ///
+    /// - `results` holds each partition's result to send on success.
+    /// - `waiting` tells for each partition whether its batch must still wait.
+    /// - `to_reply` builds the reply from the results.
     pub(crate) fn new(
         results: Vec<Produced>,
         waiting: Vec<bool>,
@@ -112,12 +115,13 @@ impl PendingProduce {
     }
 }
 
-/// A reader waiting for new records in one or more partitions.
+/// A delayed fetch that awaits new records in one or more partitions.
 pub(crate) struct PendingAwait {
     waiter: Waiter,
     /// Bytes of new records that must still arrive to satisfy the waiting fetch's `min_bytes`.
     missing: Cell<u64>,
-    /// Id of this wait, unique within the core.
+    /// The id of this waiting fetch, unique within its CPU core. It is the key in each partition's list of waiting
+    /// fetches.
     number: u64,
     /// The key with which the requester can cancel this wait for new records. `None` if it cannot be cancelled.
     request_key: Option<RequestKey>,
@@ -125,11 +129,11 @@ pub(crate) struct PendingAwait {
     wait_lists: RefCell<Vec<Rc<Readers>>>,
 }
 
-/// Identifies a request by the index of the sending core and that core's request token.
+/// Identifies a request sent between CPU cores, as `(index of the sending core, request id assigned by that core)`.
 pub(crate) type RequestKey = (usize, u64);
 
 impl PendingAwait {
-    /// Creates a wait that completes when `min_bytes` have arrived, or at `deadline`.
+    /// Creates a delayed fetch that completes when `min_bytes` of new records have arrived, or at `deadline`.
     pub(crate) fn new(
         reply: ReplyTo,
         min_bytes: u64,
@@ -163,7 +167,8 @@ impl PendingAwait {
         self.missing.get() == 0
     }
 
-    /// Sends the reply and removes the reader from all wait lists. Does nothing if already completed.
+    /// Ends this fetch's wait for new records: notifies the requester, and unregisters the fetch from all its
+    /// partitions. Does nothing if the wait has already ended.
     pub(crate) fn complete(&self) {
         let Some(reply) = self.waiter.take() else { return };
         for readers in self.wait_lists.take() {
@@ -181,11 +186,12 @@ impl PendingAwait {
 pub(crate) struct Readers(RefCell<BTreeMap<u64, Reader>>);
 
 struct Reader {
-    /// The offset up to which new records have been counted towards this reader's `min_bytes`.
+    /// The partition's visible end offset when this waiting fetch was last checked. Only records from this offset on
+    /// count as new towards its `min_bytes`.
     seen_end: i64,
     read_committed: bool,
-    /// The partition's running total of record bytes at offset `seen_end`, or `None` if unknown. Subtracting it from a
-    /// later total gives the bytes that have arrived for this waiting fetch.
+    /// The partition's cumulative count of record bytes when this waiting fetch was last checked, or `None` if unknown.
+    /// The count's growth since then is the number of new bytes available to the fetch.
     received: Option<u64>,
     pending: Rc<PendingAwait>,
 }
@@ -193,8 +199,8 @@ struct Reader {
 impl Readers {
     /// Registers a fetch that waits for records at or above offset `seen_end`.
     ///
-    /// `received` is the partition's running total of visible record bytes. Progress towards the fetch's `min_bytes` is
-    /// measured from that total. If it is `None`, any new record completes the wait.
+    /// `received` is the partition's cumulative count of visible record bytes so far. Later growth of that count goes
+    /// towards the fetch's `min_bytes`. If it is `None`, any new record ends the wait.
     pub(crate) fn add(
         self: &Rc<Readers>,
         seen_end: i64,
@@ -217,10 +223,13 @@ impl Readers {
         }
     }
 
-    /// Completes the waiting fetches that have reached their `min_bytes`, now that more records are visible.
+    /// Completes the waiting fetches that have reached their `min_bytes`. Called when more of the partition's records
+    /// become visible.
     ///
-    /// The callback `end` takes a fetch's `read_committed` flag. It returns the end offset visible at that isolation
-    /// level, and the partition's running total of record bytes at that offset.
+    /// `end(read_committed)` must return two values for that isolation level:
+    ///
+    /// - The end offset of the visible records.
+    /// - The cumulative count of record bytes up to that offset. If it is `None`, any new record completes a fetch.
     pub(crate) fn on_advance(&self, end: impl Fn(bool) -> (i64, Option<u64>)) {
         let ends = [OnceCell::new(), OnceCell::new()];
         let is_complete = |reader: &mut Reader| {

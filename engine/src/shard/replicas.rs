@@ -58,11 +58,11 @@ pub(crate) struct Cluster {
     /// The most recent loss of a connection to each broker, by broker id. Holds the broker's incarnation id, which
     /// identifies one run of its process, and the time of the loss.
     lost: RefCell<BTreeMap<i32, (Uuid, Instant)>>,
-    /// The offset of the latest metadata image known to be out of date, if any. Set to the current image's offset when
-    /// a follower or the controller quorum reveals that newer metadata exists.
+    /// The metadata log offset that this shard had applied when it last learned that another node has newer metadata.
+    /// The shard's metadata image is stale for as long as it stays at this offset. `None` if that has never happened.
     stale_image: Cell<Option<i64>>,
-    /// The partitions led by this shard that are due for the next periodic replication check. The check looks for
-    /// lagging followers, needed ISR changes and a leader that has been out of contact with the cluster for too long.
+    /// The partitions that this shard leads and must examine at the next tick of its replication timer. A tick checks
+    /// for lagging followers, needed ISR changes and lost contact with the cluster.
     needs_tick: RefCell<BTreeSet<PartitionId>>,
     tick_notify: Notify,
     /// ISR changes waiting to be sent to the controller.
@@ -73,8 +73,8 @@ pub(crate) struct Cluster {
     throttled_replicas: RefCell<ThrottledReplicas>,
 }
 
-/// Tracks when this broker last had contact with other nodes, and holds the clock for that. A partition leader without
-/// recent contact must assume that another leader may have been elected.
+/// Tracks this broker's lease: the period after contact with other nodes in which it can be sure that it still leads
+/// its partitions. Once the lease expires, other leaders may have been elected.
 struct LeaseState {
     io: Io,
     contacts: RefCell<LeaderLease>,
@@ -86,18 +86,18 @@ pub(super) struct Replicated {
     lease_state: Rc<LeaseState>,
     /// True if the metadata lists this broker as a replica of the partition.
     ///
-    /// When a partition is reassigned away, its log is emptied but kept until the topic is deleted. Removing it would
-    /// be unsafe if the partition came back: crash recovery would replay the old log's journal entries into the new
-    /// log.
+    /// False after the partition is reassigned to other brokers. This broker then keeps an empty log for it until the
+    /// topic is deleted. If the log were removed and later recreated, crash recovery would replay old write-ahead log
+    /// entries into the new log.
     is_assigned: bool,
-    /// True while a background task truncates or resets this follower's log, including its wait for a checkpoint to
-    /// make the change durable. Appends and metadata updates are not applied during that time.
+    /// True while a background task truncates or resets this follower's log, until that change is durable in a
+    /// checkpoint. Meanwhile, the replica applies neither appends nor metadata updates.
     is_resetting: bool,
-    /// On a leader, the link to each follower.
+    /// The replication connection to each of the partition's followers. Used only while this replica is the leader.
     followers: Vec<FollowerLink>,
     /// On a leader, the size of the ISR.
     isr_size: Option<u64>,
-    /// On a follower, the connection on which the last append arrived.
+    /// The connection on which this follower last received an append from the partition's leader, if any.
     leader_link: Option<Rc<LeaderLink>>,
     /// On a follower, the high watermark last reported by the leader.
     leader_high_watermark: i64,
@@ -143,10 +143,13 @@ impl Replicated {
     }
 
     /// Returns true if this follower may serve committed records to consumers (KIP-392). Both of these must hold:
+    ///
     /// - It is in the ISR or is an eligible leader replica. Other followers may lag far behind or still hold deleted
     ///   records.
-    /// - Its high watermark is past all offset gaps left by compaction. Until then, it may have a key's old value but
-    ///   not yet the tombstone (rule K7 of the compaction model).
+    /// - Its high watermark is past all offsets that compaction has removed. Otherwise, a consumer could read a key's
+    ///   old value without the tombstone that deletes it.
+    ///
+    /// The second condition is rule K7 of the compaction model in `engine/model`.
     pub(super) fn serves_follower_reads(&self, log: &Log) -> bool {
         let is_eligible = self.is_assigned && !self.is_resetting && self.replica.is_electable_follower();
         if planted!(ServesBelowHoles) {
@@ -155,8 +158,8 @@ impl Replicated {
         is_eligible && log.committed_end() >= log.bounds().holes
     }
 
-    /// Returns true if the controller has acknowledged a heartbeat recently enough for this broker's metadata to be
-    /// considered current.
+    /// Returns true if this broker is in contact with the controller, meaning that the controller recently acknowledged
+    /// its heartbeat. The broker's metadata is then considered current.
     pub(super) fn has_controller(&self) -> bool {
         self.lease_state.contacts.borrow().has_controller(self.lease_state.io.now())
     }
@@ -199,8 +202,8 @@ impl Shard {
         self.cluster.as_ref().expect("replication code must not run in single-node mode")
     }
 
-    /// Returns true if this shard should have a log for the partition: it is the owning shard and the broker is a
-    /// replica.
+    /// Returns true if this shard should store a log for the partition. That is the case if this broker is one of the
+    /// partition's replicas and, within the broker, the partition maps to this shard.
     pub(super) fn hosts(&self, topic: &Topic, id: PartitionId) -> bool {
         let is_replica =
             |cluster: &Cluster| topic.partitions[id.partition as usize].replicas.contains(&cluster.own.node_id);
@@ -219,8 +222,10 @@ impl Shard {
         YieldBudget::new(&self.context.io).map(ids, |id| self.update_role(image, id)).await;
     }
 
-    /// Updates a partition's leader or follower role, leader epoch and ISR from the metadata `image`. They change
-    /// together, because a metadata version must never be partly applied (rule R11 of the replication model).
+    /// Makes this broker's replica of a partition the leader or a follower, according to the metadata `image`.
+    ///
+    /// The leader epoch and ISR are updated at the same time, so that the replica never mixes old and new metadata. See
+    /// rule R11 in `engine/docs/replication.md`.
     pub(super) fn update_role(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
         let mut partitions = self.context.partitions.borrow_mut();
         let (Some(cluster), Some(partition), Some(topic)) =
@@ -308,7 +313,8 @@ impl Shard {
         Some(result)
     }
 
-    /// Notifies the replica that its log's durable end offset or start offset has advanced.
+    /// Updates a partition's replication state after a change to its local log became durable. The change is either
+    /// appended records or a higher log start offset.
     pub(super) fn on_replica_durable(&self, partition: &mut Partition) {
         let Some(replicated) = &mut partition.replicated else { return };
         replicated.replica.on_durable(self.context.io.now(), view(&partition.log.borrow()));
@@ -384,8 +390,9 @@ impl Shard {
         self.cluster().stale_image.set(Some(self.context.image().offset));
     }
 
-    /// Returns true if this shard's metadata is known to be stale and the controller has not acknowledged a recent
-    /// heartbeat; see [`crate::node::Core::has_stale_metadata`].
+    /// Returns true if this shard is stuck with outdated cluster metadata. That means that another node is known to
+    /// have newer metadata, and the controller has not acknowledged a recent heartbeat from this broker. Implements
+    /// [`crate::node::Core::has_stale_metadata`].
     pub(crate) fn has_stale_metadata(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| {
             cluster.stale_image.get() == Some(self.context.image().offset)
@@ -393,15 +400,19 @@ impl Shard {
         })
     }
 
-    /// Handles the controller's response to a broker heartbeat. Extends the period during which this broker can be sure
-    /// that the controller has not fenced it; see [`LeaderLease::on_heartbeat_response`].
+    /// Extends this broker's lease after the controller has accepted the heartbeat sent at `sent`. The lease is the
+    /// period in which the broker cannot be fenced for missed heartbeats.
+    ///
+    /// `unconfirmed` is the time since the controller last heard from a majority of voters.
+    /// [`LeaderLease::on_heartbeat_response`] shortens the lease by that much, because a new controller may have taken
+    /// over.
     pub(crate) fn on_lease(&self, sent: Instant, unconfirmed: Duration) {
         self.cluster().lease_state.contacts.borrow_mut().on_heartbeat_response(sent, unconfirmed);
     }
 
-    /// Task that periodically checks the partitions that this shard leads and that have replication work outstanding.
-    /// It looks for lagging followers, needed ISR changes and a leader that has been out of contact with the cluster
-    /// for too long. Never returns.
+    /// Task that runs a periodic check (tick) on the partitions that this shard leads, skipping those with no
+    /// replication work. It checks for lagging followers, needed ISR changes and lost contact with the cluster. Never
+    /// returns.
     pub(super) async fn run_leader_ticks(self: Rc<Shard>) {
         let (cluster, yield_budget) = (self.cluster(), YieldBudget::new(&self.context.io));
         loop {
@@ -454,10 +465,11 @@ impl Shard {
     }
 }
 
-/// Makes the log of an uncleanly elected leader authoritative, even though it may be missing records.
+/// Accepts the data loss of an unclean election: the new leader continues from its own `log`, even though records may
+/// be missing. If the log was rejecting writes because of possible data loss, it becomes writable again.
 ///
-/// The offsets that track compaction progress are capped at the log end offset, because they may come from the previous
-/// leader's longer log. A log that was refusing writes because of possible data loss accepts them again.
+/// Also caps the offsets that track compaction progress at the log end offset. They may have been copied from the
+/// previous leader, whose log was longer.
 fn accept_loss(log: &mut Log) {
     let (CompactionBounds { holes, settled, tombstones_removed: removed, decided, clean }, end) =
         (log.bounds(), log.log_end_offset());

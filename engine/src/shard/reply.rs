@@ -14,7 +14,7 @@ pub(crate) trait ReplyRouter {
 
 /// The destination of a shard's reply.
 pub(crate) enum ReplyTo {
-    /// A task on this core.
+    /// The reply goes through a channel to a task on the same CPU core.
     Local(local::Sender<Reply>),
     /// The reply goes through the router that carries replies between cores. Holds that router, the index of the
     /// requesting core and the request id. The weak reference to the router expires at broker shutdown.

@@ -41,8 +41,8 @@ pub(crate) struct Shares {
     router: Upcall<dyn RequestRouter>,
     entries: RefCell<BTreeMap<PartitionId, BTreeMap<String, Entry>>>,
     last_load: Cell<u64>,
-    /// The deadline for which the task that expires share consumers' record locks is sleeping, in monotonic
-    /// milliseconds. `None` if it is not waiting for any lock.
+    /// When the timer that expires share consumers' record locks will next fire, in monotonic milliseconds. `None` if
+    /// it is not armed for any lock.
     armed_ms: Cell<Option<u64>>,
     /// Wakes the lock expiry task when an acquisition lock will expire before the time that the task is sleeping until.
     notify: Notify,
@@ -55,8 +55,9 @@ struct Entry {
     state: State,
     waiters: Rc<Readers>,
     last_used: Instant,
-    /// The offset of the corrupt records that a read last ran into, if any, and when they were first encountered. Used
-    /// to limit how long the share group waits for a repair.
+    /// The offset at which a read for this share partition last found corrupt records, and the time when they were
+    /// first found. `None` if none were found. The share group waits only a limited time for such records to be
+    /// repaired.
     corruption: Option<(i64, Instant)>,
 }
 

@@ -41,8 +41,8 @@ impl ProduceStats {
         self.unflushed.borrow_mut().acknowledged(self.context.io.stats(), id, durable_end, end);
     }
 
-    /// Lowers the metric of acknowledged but unflushed records, now that the partition's offsets before `durable_end`
-    /// are flushed.
+    /// Records that partition `id` is now durable below offset `durable_end`. This lowers the metric of records that
+    /// were acknowledged to producers but are not durable yet.
     pub(super) fn count_durable(&self, id: PartitionId, durable_end: i64) {
         self.unflushed.borrow_mut().durable(self.context.io.stats(), id, durable_end);
     }

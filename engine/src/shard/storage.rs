@@ -1,7 +1,9 @@
-//! The services that move records from the journal to segments and manage the memory and disk space of the logs.
+//! The background services that manage the storage and memory of one CPU core's logs.
 //!
-//! [`housekeeping`] writes journaled records to their segments and writes checkpoints. [`disk_errors`] decides how the
-//! shard reacts to an I/O error. [`disk_quota`] and [`max_disk`] limit the disk space that producers may fill.
+//! - [`housekeeping`] writes records to their segment files after they have been stored in the journal (write-ahead
+//!   log). It also writes checkpoints.
+//! - [`disk_errors`] decides how to react to an I/O error.
+//! - [`disk_quota`] and [`max_disk`] limit the disk space that producers may fill.
 
 pub(super) mod adopt;
 pub(crate) mod data_dirs;
@@ -39,7 +41,8 @@ pub(crate) struct LogStore {
     pub(super) dirty_logs: DirtyLogs,
     /// Notified when a log start offset advances or a log is removed.
     pub(super) log_start_advanced: Notify,
-    /// Notified after records have been written from the journal to their segment files.
+    /// Wakes waiting tasks after records have been drained. Draining writes records that were stored only in the
+    /// journal (write-ahead log) to their segment files.
     pub(super) drained: Notify,
 }
 

@@ -1,7 +1,8 @@
-//! Callback traits through which a shard's components call the shard that owns them.
+//! Upcalls: callbacks from a component, such as a coordinator, to the shard that owns it. A shard is a CPU core that
+//! serves partitions.
 //!
-//! Components are layered, and each normally calls only those below it. Request dispatch and replication are in the top
-//! layer, so a component reaches them through the two traits here.
+//! A shard's code is layered, and calls normally go only downwards. Request routing and replication are in the top
+//! layer, so lower components reach them through the two traits here.
 
 use std::rc::{Rc, Weak};
 
@@ -32,8 +33,10 @@ pub(crate) trait ReplicaEvents {
     /// Schedules the newly appended records of `partition` for sending to its followers.
     fn records_appended(&self, partition: &Partition);
 
-    /// Reports that the local disk prevented an append, so that another replica can take over as leader.
-    /// The caller must not hold a borrow of the partitions.
+    /// Tells the replication code that an append to partition `id` failed because of the local disk, so that another
+    /// replica can take over as leader.
+    ///
+    /// The caller must not hold a `RefCell` borrow of the shard's partition map.
     fn append_failed(&self, id: PartitionId);
 }
 
@@ -46,8 +49,8 @@ impl<T: ?Sized> Upcall<T> {
         Upcall(target)
     }
 
-    /// Upgrades this weak reference to the shard. That succeeds in any running task, because the shard's own tasks keep
-    /// the shard alive until the core stops.
+    /// Returns a strong reference to the shard that owns the calling component. This always succeeds in a running task,
+    /// because the shard lives until its thread stops running tasks.
     ///
     /// # Panics
     /// If called while the shard is being constructed or dropped.
@@ -63,7 +66,8 @@ impl<T: ?Sized> Clone for Upcall<T> {
 }
 
 impl Upcall<dyn RequestRouter> {
-    /// Sends a disk quota request to a shard of this broker. Returns [`DiskReply::Done`] if no reply arrives.
+    /// Sends a request about disk space to a shard of this broker, and waits for the reply. If the shard drops the
+    /// request, for example during shutdown, returns the empty reply [`DiskReply::Done`].
     pub(super) async fn send_disk_request(&self, shard: usize, request: DiskRequest) -> DiskReply {
         match self.get().route_to_shard(shard, Request::Disk(request)).await {
             Some(Reply::Disk(reply)) => reply,

@@ -183,11 +183,14 @@ struct Status {
 struct InFlightEntry {
     last: i64,
     status: Status,
-    /// True if, when these records are delivered again, the ShareFetch response lists each offset separately instead of
-    /// as one range. Set once the offset range in which they were first acquired has been split.
+    /// True if a ShareFetch response that redelivers these records lists them offset by offset, instead of as one
+    /// range. Set when the range in which they were acquired is split, for example because only part of it was
+    /// acknowledged.
     per_offset: bool,
-    /// The state change to these records that is now being persisted, or `None` if there is none. Holds the sequence
-    /// number of the write, and the status, if any, to restore if the write fails.
+    /// The change to these records' delivery state that is being persisted, or `None` if there is none. Holds:
+    ///
+    /// - The sequence number of the write.
+    /// - The status to restore if the write fails, or `None` to keep the change even then.
     change: Option<(u64, Option<Status>)>,
 }
 
@@ -197,12 +200,13 @@ impl InFlightEntry {
     }
 }
 
-/// Whether a delivery that is ending counts towards the record's delivery limit.
+/// Whether an attempt to deliver a record to a share consumer counts towards the record's delivery count limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DeliveryAttempt {
     /// The attempt counts. A record that reaches the delivery limit is archived.
     Counted,
-    /// The attempt does not count, because the member could not process the record.
+    /// The attempt does not count towards the record's delivery limit. Used when the share consumer's session ended
+    /// while it still held the record.
     NotCounted,
 }
 
@@ -214,9 +218,11 @@ pub(crate) struct SharePartition {
     /// One past the highest offset that any member of the share group has ever acquired.
     next: i64,
     entries: BTreeMap<i64, InFlightEntry>,
-    /// Offset ranges that had no persisted delivery state when the share partition was loaded, as a map from first to
-    /// last offset. Their records were acquired before a restart, but acquisitions are not persisted. They must be
-    /// delivered again.
+    /// The gaps between the offset ranges in the persisted state that this share partition was loaded from. Maps each
+    /// gap's first offset to its last.
+    ///
+    /// Records in a gap must be delivered again. They were acquired before a restart, but acquisitions are not
+    /// persisted.
     gaps: BTreeMap<i64, i64>,
     last_change: u64,
     /// A lower bound on when the next acquisition lock on a record expires, in milliseconds. `None` if there is no lock
@@ -598,9 +604,11 @@ impl SharePartition {
         Ok(finish(write))
     }
 
-    /// Releases the records locked by a member that has left, without counting the delivery attempt. With `connection`,
-    /// releases only records acquired through that connection, so that a member that has reconnected keeps its newer
-    /// locks.
+    /// Releases the records acquired by a share group member that has left. The attempt does not count towards their
+    /// delivery limit. Returns the state change to persist, if any.
+    ///
+    /// If `connection` is given, only records acquired through it are released. A member that has reconnected thus
+    /// keeps its newer records.
     pub(crate) fn release(
         &mut self,
         member: &str,
@@ -797,8 +805,8 @@ impl SharePartition {
         found.map(|(first, entry)| Span { first: *first, last: entry.last }).collect()
     }
 
-    /// Gives the offsets in `span` their own entry, so that their delivery state can change separately. In-flight
-    /// records are stored as one entry per offset range, so this splits the entry that contains `span`.
+    /// Splits the range of in-flight records that contains `span`, so that `span` becomes a range of its own. Delivery
+    /// state is stored per range, so the state of `span` can then change separately.
     fn split_at_span(&mut self, span: Span) {
         let (first, whole) = self
             .entries

@@ -29,10 +29,11 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
     memory::Class::Purgatory,
 ];
 
-/// Task that periodically closes idle and stalled connections. Each round also:
-/// - copies the responses that clients are not reading, so that the shared buffers they point into can be freed
-/// - returns freed memory to the OS
-/// - resets the audit log's rate limits
+/// Task that periodically closes idle and stalled connections. It also does this other periodic work:
+/// - It copies responses that clients are not reading into buffers of their own. They would otherwise keep shared
+///   buffers from being freed.
+/// - It returns freed memory to the OS.
+/// - It resets the audit log's rate limits.
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     let yield_budget = YieldBudget::new(broker.io());
     while !broker.is_stopping() {
@@ -90,14 +91,14 @@ pub async fn evict_slow_readers(broker: Rc<Broker>, connections: Rc<Connections>
 }
 
 impl Connections {
-    /// Closes slow connections to free memory for incoming requests. Small, medium and large requests have separate
-    /// memory limits, and `class` is the one that has been reached.
+    /// Closes slow connections to free memory for incoming requests. `class` is the exhausted memory budget: the one
+    /// for small, medium or large requests.
     ///
-    /// A connection that stopped sending in the middle of a request is always closed. A connection is a candidate if
-    /// its request arrives slowly, or is queued behind an earlier request or response.
+    /// A connection whose client stopped sending in the middle of a request is always closed.
     ///
-    /// Candidates are closed slowest first, until the rest hold at most half of the limit. The rest are spared because
-    /// they may have been slow only from competing with so many others.
+    /// Other connections count as slow if their request arrives slowly, or is stuck behind an earlier request or
+    /// response. They are closed slowest first, until the remaining ones hold at most half of the budget. Those may
+    /// speed up once they have less competition.
     pub(super) fn evict_slow_senders(&self, broker: &Broker, class: memory::Class) {
         let now = broker.io().now();
         let recently = |last: Instant| now.since(last) < limits::EVICTION_DELAY;
@@ -144,12 +145,13 @@ impl Connections {
 }
 
 impl Connection {
-    /// Returns the size of this connection's blocked request, which is memory that closing the connection would free.
-    /// Returns `None` if it has no blocked request in the memory budget category `class`.
+    /// Returns the size of this connection's parked (blocked) request. Closing the connection would free that memory.
+    /// Returns `None` if no such request is charged to the memory category `class`.
     ///
-    /// A request is blocked in either of these cases:
+    /// A request counts as parked in either of these cases:
     /// - It is queued behind a request that may wait for a long time.
-    /// - It is waiting for memory for its response, and `responses_stalled` says that responses on this core are stuck.
+    /// - It is waiting for memory for its response while `responses_stalled` is true, meaning that responses on this
+    ///   core are stuck.
     fn parked_bytes(&self, class: memory::Class, responses_stalled: bool, now: Instant) -> Option<usize> {
         let waits_for_disk = self.window.borrow().concurrency == Concurrency::Produce;
         let starving = self
@@ -163,8 +165,8 @@ impl Connection {
         (!waits_for_disk && now.since(since) >= limits::EVICTION_DELAY).then_some(bytes)
     }
 
-    /// Returns the total size of the requests that are stuck because the client is not reading an earlier response, or
-    /// `None` if there are none. Counts only requests charged to the memory budget category `class`.
+    /// Returns how many bytes of requests are stuck behind a response that the client has left unread. Counts only
+    /// requests charged to the memory category `class`, and returns `None` if there are none.
     fn unread_bytes(&self, class: memory::Class, now: Instant) -> Option<usize> {
         let window = self.window.borrow();
         let sizes = window.queue.iter().map(|started| started.bytes).chain(self.parked.get().map(|(bytes, _)| bytes));
@@ -172,7 +174,8 @@ impl Connection {
             .filter(|bytes| *bytes > 0 && self.is_unread_for(limits::RESPONSE_STALL, now))
     }
 
-    /// Returns true if the current socket write has been blocked for at least `time`.
+    /// Returns true if the client has left a response unread for at least `time`, judging by how long the socket write
+    /// has been blocked.
     fn is_unread_for(&self, time: Duration, now: Instant) -> bool {
         self.writing_since.get().is_some_and(|since| now.since(since) >= time)
     }

@@ -292,11 +292,10 @@ impl Connection {
         admitted
     }
 
-    /// Sleeps for a short interval, or until the connection's state changes. Always returns false, meaning "no memory
-    /// yet".
+    /// Sleeps for a short interval, or until the connection's state changes, then returns false.
     ///
-    /// Serves as the timeout of a wait for memory, so that the waiting task wakes periodically and can close slow
-    /// connections.
+    /// A task that waits for memory races this against its reservation, which returns true. The task thus wakes
+    /// periodically, and can close slow connections to free memory.
     async fn memory_wait_tick(&self) -> bool {
         let notified = self.changed.notified_since(self.changed.generation());
         future::or(self.broker.io().sleep(limits::EVICTION_DELAY), notified).await;

@@ -91,8 +91,8 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Returns how many more bytes of memory to reserve for a partially received request of `size` bytes in total. A
-    /// request's memory is reserved in increments, before each socket read.
+    /// Returns the size in bytes of the next piece of a partially received request. A request is read piece by piece,
+    /// and memory is reserved for each piece just before it is read. `size` is the request's total length.
     fn piece(&self, size: usize) -> usize {
         let broker = &self.connection.broker;
         if planted!(ReservedByAnnouncement) {
@@ -109,10 +109,10 @@ impl<'a> FrameReader<'a> {
     }
 
     /// Grows the memory reservation of the request being received to `bytes`. `size` is the request's full length. If
-    /// memory is short, waits and closes slow connections.
+    /// memory is short, waits for it, and frees some by closing connections that send their requests too slowly.
     ///
-    /// Partially received requests could use up all memory and then wait for each other forever. To prevent that, one
-    /// request at a time may exceed the memory limit, unless it is arriving slowly.
+    /// One request at a time may exceed the memory limit, unless it is arriving slowly. Otherwise partially received
+    /// requests could use up all memory and deadlock.
     async fn reserve(&mut self, size: usize, bytes: usize) -> Result<(), CloseReason> {
         let connection = self.connection;
         let (broker, class) = (&connection.broker, request_memory_class(size));

@@ -36,8 +36,8 @@ use crate::security::changes;
 /// Length in bytes to which overlong topic names in a request are truncated, to save memory. One more than the longest
 /// valid name, so a truncated name stays invalid.
 const TRUNCATED_NAME_BYTES: usize = 250;
-/// Number of scanned partitions that count as one unit of work. A long loop reports its work to a [`YieldBudget`],
-/// which decides when to yield to other tasks.
+/// The number of partitions that can be scanned for one unit of CPU cost, about a microsecond. A long scan reports its
+/// cost to a [`YieldBudget`], which decides when to yield to other tasks.
 const PARTITIONS_PER_COST: usize = 16;
 
 /// Checks that the client may perform `operation` on the cluster resource.

@@ -205,8 +205,8 @@ impl PartitionFetch {
         self.rack_follower.filter(|_| self.result.error == ErrorCode::None && self.result.diverging_epoch.is_none())
     }
 
-    /// Returns true if the client must get this partition's result even without records: it has a diverging epoch or a
-    /// preferred replica.
+    /// Returns true if this partition's result must be sent without waiting for records. That is the case if it reports
+    /// a diverging epoch or a preferred read replica.
     fn is_urgent(&self) -> bool {
         self.result.diverging_epoch.is_some() || self.preferred_replica().is_some()
     }
@@ -291,11 +291,11 @@ impl<'a> InFlightFetch<'a> {
         self.read(0..self.groups.len()).await
     }
 
-    /// Reads records concurrently from the cores that own the fetched partitions, with one request per core. `groups`
-    /// is an index range into `self.groups`, which lists each core's partitions.
+    /// Reads the fetched partitions, sending one concurrent request to each CPU core that owns some of them.
+    /// `self.groups` lists the partitions grouped by core, and `groups` selects which of its entries to read.
     ///
-    /// Memory for the records is reserved once and divided in proportion to the bytes requested from each core.
-    /// Otherwise one core could repeatedly get no memory, and its records would never be returned.
+    /// Memory for the records is reserved once, and divided among the cores in proportion to the bytes requested from
+    /// each. With separate reservations, one core could repeatedly get no memory and never return records.
     async fn read(&mut self, groups: Range<usize>) -> Result<(), ConnectionError> {
         let requested = |group: &ShardParts<ReadFrom>| {
             let requested = group.parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add);
@@ -550,9 +550,10 @@ fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: Part
     state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
 }
 
-/// Makes the leader serve a fetch itself if redirecting the client to preferred read replicas did not work.
+/// Makes the leader serve a fetch itself instead of redirecting the client to preferred read replicas a second time.
 ///
-/// This is assumed when the client comes back with exactly the offsets for which it was last redirected.
+/// This applies if the client requests exactly the offsets for which it was last redirected. That suggests that it
+/// could not read from those replicas.
 fn cancel_repeated_redirect(context: &RequestContext, fetch: &fetch_session::Fetch, parts: &mut [PartitionFetch]) {
     let checksum = |(part, (_, wanted)): (&PartitionFetch, &(PartitionKey, FetchParams))| {
         let id = part.rack_follower.and(part.id.ok())?;

@@ -57,8 +57,8 @@ pub(crate) async fn response_permit(broker: &Broker) -> Reservation {
     reserve_processing_share(broker, limits::RESPONSE_PERMITS).await
 }
 
-/// Reserves all of this core's memory for request processing, waiting if necessary, so that only one caller at a time
-/// builds its response.
+/// Waits for the exclusive right to build a large response on this CPU core. The returned reservation acts as a lock,
+/// because it holds the core's entire memory budget for request processing.
 ///
 /// Used for responses that take much more memory to build than their encoded size.
 pub(crate) async fn exclusive_response_permit(broker: &Broker) -> Reservation {
@@ -72,8 +72,8 @@ async fn reserve_processing_share(broker: &Broker, parts: usize) -> Reservation 
     held
 }
 
-/// Rejects an admin request whose timeout is not positive. Kafka's controller likewise checks the deadline first and
-/// then changes nothing.
+/// Rejects an admin request with REQUEST_TIMED_OUT if its timeout is zero or negative. Kafka also fails such a request
+/// without executing it.
 pub(crate) fn check_timeout(timeout_ms: i32) -> Result<(), ErrorCode> {
     if timeout_ms > 0 { Ok(()) } else { Err(ErrorCode::RequestTimedOut) }
 }

@@ -6,8 +6,8 @@
 use engine::memory::{Class, MemoryBudget, Reservation};
 use futures_lite::future;
 
-/// When memory is short, a fetch reads less than it asked for, but is not reduced below this many bytes: one batch of
-/// the default maximum size.
+/// The smallest size to which a fetch's read is reduced when memory is short. It corresponds to one batch of the
+/// default maximum size.
 const MIN_READ_BYTES: usize = 1 << 20;
 
 /// One read for a fetch may reserve `1 / FAIR_SHARE_DIVISOR` of the memory that is free for responses. The rest is left
@@ -20,8 +20,8 @@ pub struct RecordMemory {
     held: Reservation,
     /// Bytes of memory that the fetch failed to reserve for its records and must wait for; 0 if it need not wait.
     shortfall: usize,
-    /// Bytes of memory already reserved for the fetch's next read of records. Set by `wait`, when a fetch that had to
-    /// wait for memory gets it.
+    /// Bytes of memory reserved in advance for the fetch's next read of records. A fetch that has waited for memory
+    /// records the granted amount here.
     prepaid: usize,
 }
 
@@ -65,11 +65,11 @@ impl RecordMemory {
         true
     }
 
-    /// Decides how many partitions of a fetch keep their records when memory is too short for all of them. `parts`
-    /// holds the bytes read from each partition.
+    /// Reserves memory for the records of as many partitions as fit, when a fetch has read more than it can keep.
+    /// `parts` holds the bytes read from each partition. Returns the length of the prefix of `parts` that fits.
     ///
-    /// Reserves memory for as many leading partitions as fit, and returns their count. If none fit, releases all of the
-    /// fetch's memory. The fetch must then wait for enough memory for the first non-empty partition.
+    /// If nothing fits, releases all of the fetch's memory. The fetch must then wait until there is enough for its
+    /// first non-empty partition.
     pub fn settle_prefix(&mut self, parts: &[usize]) -> usize {
         let held = self.held.bytes();
         // Other waiters may have priority for the free memory, so fall back to the amount already held.

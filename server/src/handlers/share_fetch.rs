@@ -302,8 +302,8 @@ struct InFlightShareFetch<'a> {
     session: &'a SessionKey,
     parts: Vec<PartitionFetch>,
     groups: Vec<ShardParts<PartitionId>>,
-    /// The long polls that wait for records to acquire, one entry per core that owns some of the fetched partitions.
-    /// `None` if no poll is pending on that core. In the same order as `groups`, which lists each core's partitions.
+    /// This fetch's long polls for new records, one per CPU core that owns some of its partitions. An entry is `None`
+    /// if no poll is pending on that core. `waits[i]` covers the partitions in `groups[i]`.
     waits: Vec<Option<LongPoll>>,
     max_bytes: usize,
     min_bytes: usize,

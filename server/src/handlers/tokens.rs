@@ -34,8 +34,8 @@ const MAX_RENEWERS: usize = 100;
 /// Maximum combined length of a delegation token's owner and renewer names, in bytes. Limited because every renewal
 /// writes the names to the metadata log again.
 const MAX_PRINCIPALS_BYTES: usize = 4 << 10;
-/// Cost of describing one delegation token, in units of work. A long loop reports its work to a [`YieldBudget`], which
-/// decides when to yield to other tasks.
+/// Estimated CPU time to describe one delegation token, in microseconds. It is reported to a [`YieldBudget`], so that a
+/// loop over many tokens regularly yields to other tasks.
 const TOKEN_COST: usize = 10;
 
 /// Returns the key that signs delegation tokens, if this client may make token requests. Fails in any of these cases:

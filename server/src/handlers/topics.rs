@@ -145,11 +145,11 @@ impl MutationQuota<'_> {
             )
     }
 
-    /// Refunds the controller mutation quota that was charged for topic changes that then failed. `partitions` yields
-    /// the partition count of each.
+    /// Settles the client's controller mutation quota at the end of a request, by refunding the charges for failed
+    /// topic changes. `partitions` yields the partition count of each failed change.
     ///
-    /// Also throttles a client that is still over its quota, if it is too old to be rejected with
-    /// THROTTLING_QUOTA_EXCEEDED.
+    /// Older clients do not understand THROTTLING_QUOTA_EXCEEDED, so the quota never rejects their requests. If such a
+    /// client is over its quota, it is throttled here instead.
     pub(super) fn settle(&self, partitions: impl Iterator<Item = usize>) {
         let (client, client_id) = (&self.context.client, self.context.client_id());
         let partitions: usize = partitions.sum();

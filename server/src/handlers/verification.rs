@@ -32,8 +32,8 @@ pub enum Operation {
     /// The broker only verifies that the client has added the partition to its transaction. The client is too old to
     /// understand the TRANSACTION_ABORTABLE error.
     Verify,
-    /// The broker only verifies that the client has added the partition to its transaction. The client understands the
-    /// TRANSACTION_ABORTABLE error.
+    /// The broker verifies that the client has added the partition to its transaction, but does not add it. Unlike with
+    /// `Verify`, the client is new enough that a failure can be reported as TRANSACTION_ABORTABLE.
     VerifyAbortable,
     /// The broker adds the partition to the transaction on the client's behalf. This is transaction version 2
     /// (KIP-890), in which every transaction bumps the producer epoch.

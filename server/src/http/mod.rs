@@ -209,7 +209,8 @@ fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
     cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
 }
 
-/// Returns the time since the core's last heartbeat.
+/// Returns the time since a per-core thread last recorded a heartbeat. It records one when it runs its tasks, so a
+/// large age means that it has stalled.
 fn heartbeat_age(core: &CoreStats, now: Instant) -> Duration {
     now.since(Instant(core.heartbeat_ns.get()))
 }

@@ -24,8 +24,10 @@ pub enum AuditEvent {
     /// A request for an administrative change was rejected. Any client can cause this event, so it has its own rate
     /// limit and cannot crowd successful changes out of the audit log.
     Rejected,
-    /// A delegation token was created, renewed or expired. Users need no ACL for this, so these events have their own
-    /// rate limit and cannot crowd out administrative changes.
+    /// A delegation token was created, renewed or expired.
+    ///
+    /// Users need no ACL for these operations, so they could flood the audit log. This event type therefore has its own
+    /// rate limit, separate from that of administrative changes.
     Token,
 }
 

@@ -149,8 +149,8 @@ impl Authorizer {
 #[derive(Default)]
 pub struct AuthorizationCache(Vec<[CacheEntry; WAYS]>);
 
-/// Number of entries in each hash bucket of the authorization cache. With only one per bucket, about an eighth of 500
-/// entries in use would collide and evict each other on every request.
+/// The associativity of the authorization cache: the number of entries per hash bucket. With only one, entries that
+/// hash to the same bucket would evict each other on every request.
 const WAYS: usize = 4;
 
 #[derive(Default)]

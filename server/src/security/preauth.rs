@@ -29,8 +29,8 @@ pub struct HandshakePool {
     io: Io,
     /// Maximum number of concurrent handshakes that the core's memory allows.
     max_slots: usize,
-    /// Current limit on the core's concurrent TLS and SASL handshakes. Normally `max_slots`, the number that memory
-    /// allows, but lower if the core may have only few connections.
+    /// The number of TLS and SASL handshakes that may run at once on this core; each takes one slot. It scales with the
+    /// core's connection limit, up to `max_slots`.
     slots: Cell<usize>,
     /// The connections that are authenticating, by IP address and then in order of admission.
     active: RefCell<BTreeMap<IpAddr, BTreeMap<u64, PendingHandshake>>>,
@@ -90,10 +90,12 @@ impl HandshakePool {
         })
     }
 
-    /// Waits for a permit to run a TLS or SASL handshake; only a limited number may run at once. Returns `None` if
-    /// `deadline` passes or the wait queue overflows first. `connections` is the core's connection limit.
+    /// Waits for a slot: a permit to run a TLS or SASL handshake. Returns `None` if `deadline` passes first, or if too
+    /// many connections are waiting. `connections` is the core's connection limit, from which the number of slots is
+    /// derived.
     ///
-    /// `stream` is later shut down if the permit is reassigned to another connection, or is still held at `deadline`.
+    /// The pool can later revoke the slot, which shuts down `stream`. It does so at `deadline`, or earlier to give the
+    /// slot to another connection.
     pub async fn acquire(
         self: &Rc<Self>,
         stream: &Stream,
@@ -162,12 +164,13 @@ impl HandshakePool {
         HandshakeSlot { pool: self.clone(), address, number }
     }
 
-    /// Returns true if a connection from `address` may start its TLS or SASL handshake now.
+    /// Tries to make a handshake slot available for a new connection from `address`, and returns true if one is free.
+    /// Slots limit the number of concurrent TLS and SASL handshakes.
     ///
-    /// At the limit on concurrent handshakes, another one must be closed first. The candidate is the oldest handshake
-    /// of the IP address that has the most. It is closed in either of these cases:
-    /// - It has taken too long.
-    /// - Its IP address has many more handshakes in progress than `address`.
+    /// If all are taken, finds the IP address that holds the most. Its oldest handshake is aborted in either of these
+    /// cases:
+    /// - That handshake has taken too long.
+    /// - That IP address holds many more slots than `address`.
     fn try_free_slot(&self, address: IpAddr) -> bool {
         if self.taken.get() < self.slots.get() {
             return true;

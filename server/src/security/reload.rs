@@ -57,7 +57,8 @@ pub async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     initialize_scram(broker).await
 }
 
-/// State of the TLS reload task: the configs and warnings of the last reload.
+/// State of the task that watches the TLS keystores and truststores for changes. Holds the configs that the last reload
+/// used and the warnings that it produced.
 #[derive(Default)]
 struct StoreWatcher {
     configs: Configs,

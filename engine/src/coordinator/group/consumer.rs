@@ -613,8 +613,9 @@ impl ConsumerGroup {
 
     /// Removes a member and bumps the group epoch.
     ///
-    /// The epoch is not bumped if the group is about to be converted to a classic group. It becomes that group's
-    /// generation id, and an unexpected generation would make the members drop their partitions.
+    /// Exception: the epoch stays the same if the group is about to be converted to the classic protocol. The
+    /// conversion uses the epoch as the generation id, and members would drop their partitions if it changed
+    /// unexpectedly.
     pub(crate) fn remove(&mut self, cx: &mut GroupContext<'_, '_>, id: &str) {
         let Some(member) = self.members.get(id) else { return };
         let regex = member.metadata.regex.clone();

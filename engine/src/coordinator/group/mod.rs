@@ -171,7 +171,8 @@ pub enum GroupReply {
     Commit(OffsetCommitResponse<'static>),
     /// The TxnOffsetCommit response.
     CommitInTransaction(TxnOffsetCommitResponse<'static>),
-    /// One group's entry in the OffsetFetch response, and how many more bytes the response may hold after this entry.
+    /// One group's part of the OffsetFetch response. The response has a size limit, and the `usize` is the number of
+    /// bytes left for further groups.
     Fetch(OffsetFetchResponseGroup<'static>, usize),
     /// The OffsetDelete response.
     DeleteOffsets(OffsetDeleteResponse<'static>),
@@ -392,7 +393,7 @@ impl GroupCoordinator {
         self.update_memory_usage(id);
     }
 
-    /// Removes the group from memory if it has no members, records or offsets.
+    /// Removes the group from memory if it has no members, no committed offsets and no records in `__consumer_offsets`.
     fn remove_if_unused(&mut self, id: &str) {
         let is_unused = match self.groups.get(id) {
             Some(Group::Classic(group)) => group.is_unused(),
@@ -468,8 +469,8 @@ impl GroupCoordinator {
 
     /// Converts a KIP-848 consumer group to a classic group if all remaining members use the classic protocol.
     ///
-    /// The conversion normally starts a rebalance. `is_replaced` allows skipping it. Set that flag if a joining classic
-    /// member has just replaced the last KIP-848 member and inherited its assignment.
+    /// `is_replaced` means that a classic member has just replaced the last KIP-848 member and inherited its
+    /// assignment. The rebalance that normally follows the conversion can then be skipped.
     fn downgrade_if_classic(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str, is_replaced: bool) {
         let mut cx = GroupContext { context, config: &self.config, step };
         match self.groups.remove(id) {

@@ -13,9 +13,13 @@ use crate::protocol::ErrorCode;
 /// memory or disk space is short.
 pub(super) enum WriteScope<'r> {
     ReadOnly,
-    /// The request may modify only this group, and no committed offsets.
+    /// The request may modify only the group with this id. It does not change committed offsets.
     Group(&'r str),
-    /// The request may modify committed offsets or several groups, or it always writes a log record.
+    /// The request needs full write access to the group coordinator. This applies in any of these cases:
+    ///
+    /// - It may modify committed offsets.
+    /// - It may modify several groups.
+    /// - It always writes to the coordinator's log.
     Unrestricted,
 }
 

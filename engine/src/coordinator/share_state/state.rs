@@ -101,8 +101,10 @@ pub(crate) struct ShareState {
     pub leader_epoch: i32,
     /// The share partition's start offset. It is −1 if not yet set, in which case the partition leader chooses it.
     pub start_offset: i64,
-    /// The creation time stored in the share partition's latest snapshot record, in milliseconds since the Unix epoch.
-    /// It stays the same when a snapshot is rewritten only so that older log records can be deleted.
+    /// When the share partition's latest snapshot was created, in milliseconds since the Unix epoch.
+    ///
+    /// A snapshot is sometimes appended to the log again, so that older records can be deleted. That does not change
+    /// this time.
     pub created_ms: i64,
     /// When a snapshot record of this share partition was last written to the log, in milliseconds since the Unix
     /// epoch.

@@ -104,7 +104,7 @@ pub enum TransactionRequest {
     },
     /// Lists the transactional ids that match all filters. The reply is [`TransactionReply::Listed`].
     List {
-        /// The states to include. Empty matches all.
+        /// Lists only transactions that are in one of these states. An empty set matches all.
         states: Arc<BTreeSet<State>>,
         /// The producer ids to include. Empty matches all.
         producer_ids: Arc<BTreeSet<i64>>,
@@ -215,11 +215,11 @@ impl TransactionCoordinator {
         Ok(())
     }
 
-    /// Handles records missing from the replayed log: each transactional id seen so far gets a new producer id on its
-    /// next InitProducerId.
+    /// Handles a loss of records found while replaying the transaction log. Each transactional id replayed so far will
+    /// get a new producer id on its next InitProducerId.
     ///
-    /// The lost records may have assigned higher epochs. If such an epoch were assigned again with the same producer
-    /// id, partitions would treat the new producer's first batches as duplicates.
+    /// The old producer ids are unsafe, because the lost records may have bumped their epochs. If the same id and epoch
+    /// were handed out twice, partitions would discard the new producer's first batches as duplicates.
     pub(crate) fn replay_loss(&mut self) {
         self.suspect_producer_ids.extend(self.ids.values().map(|transaction| transaction.producer.id));
     }
@@ -405,8 +405,9 @@ impl TransactionCoordinator {
         Ok(transaction)
     }
 
-    /// Handles EndTxn before version 5. These versions do not bump the producer epoch, so a request counts as a retry
-    /// if the transaction has already ended with the same outcome.
+    /// Commits or aborts a transaction for an EndTxn request older than version 5, which does not bump the producer
+    /// epoch. If the transaction has already ended with the requested outcome, the request is treated as a retry and
+    /// succeeds.
     fn end(&mut self, id: &str, end: &EndTxnArgs, now_ms: i64, step: &mut Step) -> TransactionResult {
         let transaction = self.ids.get(id).ok_or(ErrorCode::InvalidProducerIdMapping)?;
         if transaction.producer.id != end.producer.id {

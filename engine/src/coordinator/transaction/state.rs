@@ -104,8 +104,8 @@ pub type Partitions = BTreeMap<String, BTreeSet<i32>>;
 pub struct Transaction {
     /// The current producer id and epoch.
     pub producer: Producer,
-    /// The producer epoch before the most recent bump. A request that carries it is treated as a retry of the request
-    /// that caused the bump. It is −1 if the old epoch is fenced instead. Not persisted.
+    /// The producer epoch before the most recent bump, kept to recognize a retry of the request that caused the bump.
+    /// It is −1 if requests with the old epoch must be rejected. Not persisted.
     pub last_epoch: i16,
     /// The producer id that this transactional id had before its current one, or −1 for none. The id is replaced when,
     /// for example, its epoch reaches the maximum.

@@ -19,7 +19,8 @@ use super::random::Random;
 use crate::io::{DirEntry, DiskSpace, Instant, OpenMode};
 
 const ROOT: u64 = 0;
-/// The number of inodes that the simulated disk must have before it starts to garbage-collect unreferenced ones.
+/// Extra inodes that the simulated disk may accumulate before it garbage-collects (sweeps) the unreferenced ones. A
+/// sweep runs when the inode count exceeds twice the count after the previous sweep, plus this number.
 const SWEEP_SLACK: usize = 64;
 
 pub(super) type Inode = u64;

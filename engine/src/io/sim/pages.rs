@@ -30,8 +30,8 @@ pub(super) struct Page {
     /// corresponding mask for the contents on stable storage.
     pub(super) corruption: u8,
     pub(super) durable_corruption: u8,
-    /// The sequence number of the disk change that made the page dirty. A flush covers the page only if it was
-    /// requested after that change.
+    /// When the page became dirty, as a value of the simulated disk's change counter. Only a flush requested after that
+    /// moment makes the page durable.
     pub(super) dirtied: u64,
     /// True if the page's only unflushed change is that a file truncation cut it off.
     pub(super) truncated: bool,
@@ -113,8 +113,10 @@ impl FileData {
         self.unreadable.range(sectors(position, len)).next().is_some()
     }
 
-    /// Returns true if a write to this byte range must fail because it contains a permanently bad sector. Otherwise it
-    /// also repairs the range's unreadable sectors, as overwriting them would.
+    /// Simulates how bad sectors affect a write to this byte range. Returns true if the write must fail, because one of
+    /// the sectors is permanently bad.
+    ///
+    /// Otherwise it marks the range's sectors as readable again, because overwriting repairs a temporarily bad sector.
     pub(super) fn is_unwritable(&mut self, position: u64, len: usize) -> bool {
         let within = sectors(position, len);
         let is_unwritable = self.unreadable.range(within.clone()).any(|(_, permanent)| *permanent);

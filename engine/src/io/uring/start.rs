@@ -30,8 +30,9 @@ const EXECUTOR_DEPTH: usize = 256;
 /// until the next interrupt although tasks are runnable. The cause is that `run_task_queues` returns early, and `park`
 /// counts only events that woke a task. With a 2 ms timer, this happened within seconds on a busy machine.
 const PREEMPT: Duration = Duration::from_secs(24 * 3600);
-/// Estimated bytes of locked memory that one core's io_uring instances need. The estimate is empirical: a broker with
-/// three cores starts with an RLIMIT_MEMLOCK of 4 MiB, but not of 2 MiB.
+/// Estimated locked memory that the io_uring instances of one CPU core need: 1.5 MiB.
+///
+/// In a measurement, three cores together needed an RLIMIT_MEMLOCK between 2 and 4 MiB, so at most about 1.3 MiB each.
 const LOCKED_BYTES: u64 = 3 << 19;
 /// How long a core waits at shutdown for its operations in flight, in nanoseconds.
 const CLOSE_TIMEOUT_NS: u64 = 60_000_000_000;
@@ -41,7 +42,7 @@ const CLOSE_TIMEOUT_NS: u64 = 60_000_000_000;
 pub struct CoreSpec {
     /// The thread name. Linux truncates it to 15 bytes.
     pub name: String,
-    /// The CPU to pin the thread to, or `None` to leave it unpinned. Several cores may share a CPU.
+    /// The CPU to pin the thread to, or `None` to leave it unpinned. Several threads may be pinned to the same CPU.
     pub cpu: Option<usize>,
     /// How long the core busy-polls before sleeping, which trades CPU time for latency. Zero disables busy-polling.
     pub spin: Duration,
@@ -187,7 +188,7 @@ where
     system::with_signals_blocked(|| std::thread::Builder::new().name(name).spawn(body))
 }
 
-/// Runs `body` on a new thread with a lower priority than the cores, pinned to `cpu` if one is given.
+/// Runs `body` on a new low-priority thread, pinned to `cpu` if one is given.
 ///
 /// # Errors
 /// Fails if the thread cannot be spawned.
@@ -302,7 +303,8 @@ fn make_executor(setup: &CoreThreadArgs) -> Result<LocalExecutor, StartError> {
     })
 }
 
-/// Runs a core inside its executor, from setup to shutdown.
+/// The top-level task of each per-core thread. Sets up the thread's task queues and I/O, runs `main`, and then drops
+/// the remaining tasks.
 async fn run_core<F, Fut>(setup: CoreThreadArgs, ring: Ring, main: F)
 where
     F: Fn(Io) -> Fut,

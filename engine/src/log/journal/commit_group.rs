@@ -20,8 +20,11 @@ use crate::record::crc::concatenated;
 
 /// Magic number at the start of each journal write: the bytes "CLJG" on disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLJG");
-/// The journal format version. Version 2 replaced an entry's leader epoch, which the batches already carry, with their
-/// receive time. Version 3 added the log's truncation count.
+/// The current version of the journal's on-disk format.
+///
+/// - Version 2 added the receive time to each entry. It dropped the leader epoch, which the record batches already
+///   carry.
+/// - Version 3 added to each entry the number of times that its partition had been truncated.
 const VERSION: u16 = 3;
 /// The oldest journal format version that this build can read.
 const OLDEST_VERSION: u16 = 1;
@@ -35,7 +38,8 @@ const FILE_HEADER_BYTES: usize = 64;
 /// Encoded size of a [`FileSpan`], including its checksum.
 const FILE_SPAN_BYTES: usize = 13;
 
-/// Byte position at which data starts in a journal file, after the two copies of the file header.
+/// Byte position of the first commit group in a journal file. A commit group is a set of entries written together. The
+/// two blocks before this position each hold a copy of the file header.
 pub(crate) const FILE_GROUPS_START: u64 = 2 * BLOCK as u64;
 
 /// Identifies one use of a journal file. Files are reused without being erased, so each write carries this value to
@@ -59,12 +63,15 @@ pub enum EntryKind {
     Append = 1,
     /// Advances the log start offset to `base_offset`. Has no payload.
     LogStart = 2,
-    /// Appends batches that were written directly to their segment and are already durable there. The payload holds
-    /// only their location, a `crate::log::segment::extent::Extent`.
+    /// Appends batches that bypassed the journal and are already durable in their segment file. The payload is only
+    /// their extent: their location in that file, as a `crate::log::segment::extent::Extent`.
     Extent = 3,
-    /// Truncates the partition's log to the entry's `end_offset`. Has no payload.
+    /// Truncates the partition's log. The entry has no payload, and its offsets have these meanings:
     ///
-    /// Segments can be cut only at index entry boundaries, so they are truncated to `base_offset`, which may be lower.
+    /// - `end_offset` is the new end of the log.
+    /// - `base_offset` is where the segment files are cut. It may be lower, because they can be cut only at an offset
+    ///   index entry.
+    ///
     /// See `crate::log::maintenance::truncation`.
     Truncate = 4,
 }
@@ -76,8 +83,9 @@ pub struct Entry {
     pub kind: EntryKind,
     /// The partition that the entry applies to.
     pub id: PartitionId,
-    /// A per-partition counter that lets recovery ignore outdated entries. It increases each time a new journal takes
-    /// over the partition, as happens at startup.
+    /// The partition's owner epoch when this entry was written. The epoch increases each time a new journal takes
+    /// ownership of the partition, as happens at startup. Recovery uses it to ignore outdated entries in earlier
+    /// journals.
     pub owner_epoch: u64,
     /// The first offset that the entry covers.
     pub base_offset: i64,
@@ -85,7 +93,8 @@ pub struct Entry {
     pub end_offset: i64,
     /// When the broker received the newest batch, in seconds since the Unix epoch; 0 if unknown.
     pub received_s: u32,
-    /// How many times the log had been truncated when the entry was written. A truncation entry counts itself.
+    /// How many times the partition's log had been truncated when this entry was written. If this entry is itself a
+    /// truncation, the count includes it.
     pub truncations: u32,
     /// Length of the payload, in bytes.
     pub length: u32,
@@ -146,7 +155,8 @@ impl Entry {
 /// The header fields that give a journal write its place in the sequence of all writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CommitGroupPosition {
-    /// Identifies the journal file that receives this write. Files are reused, and the value differs for each use.
+    /// Identifies the current use of the journal file that holds this write. Files are reused without being erased, so
+    /// recovery needs this value to tell current writes from old data.
     pub lineage: Lineage,
     /// This write's sequence number. The writes of a journal are numbered consecutively.
     pub sequence: u64,
@@ -382,14 +392,17 @@ impl CommitGroup {
         (header.directory_end() == header.total as usize).then_some(header.total as usize)
     }
 
-    /// Returns the combined size of the header and payloads of a journal write with these `entries`. The encoded entry
-    /// list starts at that position.
+    /// Returns the byte position of the directory within a journal write that holds `entries`. The directory is the
+    /// encoded list of entries. It follows the header and all payloads.
     pub(crate) fn bytes_before_directory(entries: &[Entry]) -> usize {
         HEADER_BYTES + entries.iter().map(|entry| entry.length as usize).sum::<usize>()
     }
 
-    /// Extracts the intact payloads of the corrupt journal write at the start of `bytes`. `directory` lists its
-    /// entries, taken from the copy that the next write stores. A payload that fails its entry's CRC yields `None`.
+    /// Recovers the payloads that are still intact in the corrupt journal write at the start of `bytes`. Returns one
+    /// item per entry: its payload, or `None` if that fails its CRC check.
+    ///
+    /// `directory` is the write's list of entries. It is known despite the corruption, because each write also stores
+    /// the list of the write before it.
     pub(crate) fn salvage(bytes: &Bytes, directory: &[Entry]) -> Vec<Option<Bytes>> {
         let mut at = HEADER_BYTES;
         let payload = |entry: &Entry| {
@@ -450,15 +463,15 @@ impl Header {
     }
 }
 
-/// The header of a journal file. Identifies the current use of the file, which may be recycled, and the last journal
-/// write before this file.
+/// The header of a journal file. It links the file to the last write in the previous file. Because files are reused, it
+/// also holds an id that distinguishes current data from the file's old contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileHeader {
     /// Identifies the current use of this journal file. Files are reused without being erased, so a write that carries
     /// a different value is stale.
     pub lineage: Lineage,
-    /// Sequence number of the last journal write before this file. If an older file holds writes with higher numbers,
-    /// they were never acknowledged.
+    /// Sequence number of the last valid journal write before this file. After a crash, an older file may still hold
+    /// writes with higher numbers. Those were never acknowledged and do not count.
     pub last_sequence: u64,
     /// The CRC of the last journal write before this file, which is numbered `last_sequence`.
     pub last_crc: u32,
@@ -477,8 +490,10 @@ pub(crate) struct FileHeader {
 pub(crate) struct FileSpan {
     /// The file's length, in bytes.
     pub bytes: u64,
-    /// True once the header of the next journal file is durable. A file stores its header twice, and this flag is set
-    /// only in the second copy.
+    /// True if another journal file follows this one. It is set once that file's header is durable.
+    ///
+    /// Each file stores two copies of its header. Only the second is rewritten to set this flag, so a torn write leaves
+    /// the first intact.
     pub has_next_file: bool,
 }
 

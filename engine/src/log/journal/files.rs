@@ -1,14 +1,16 @@
-//! The journal's file pool: creating files in advance, allocating them and recycling them.
+//! Creates and recycles the files of the journal, a core's write-ahead log.
 //!
-//! Each file is zero-filled once, so later flushes do not update file system metadata. A failed creation is cleaned up
-//! and retried while appends wait.
+//! Files are created in advance and zero-filled once, so later flushes do not update file system metadata. A failed
+//! creation is cleaned up and retried while appends wait.
 //!
-//! A batch larger than half a file is written by itself to a *large file*, created on demand. Only one large file holds
-//! new data at a time, except during startup recovery.
+//! A batch larger than half a file gets its own *large file*, created on demand. Only one large file holds new data at
+//! a time, except during startup recovery.
 //!
-//! Files are recycled oldest first, so batches that cannot be written to their segment would block all recycling. A
-//! background task therefore copies them into newer files. Extra files beyond the normal limit are reserved for these
-//! copies: ordinary files as set by [`Journal::reserve_for_copies`], and a large file whenever one is needed.
+//! A file can be recycled once its batches are in their segment files. Recycling goes oldest first, so one unwritable
+//! segment would block it. A background task therefore copies that segment's batches into newer journal files.
+//!
+//! The number of files is limited, but these copies get additional ones. [`Journal::reserve_for_copies`] reserves
+//! ordinary files for them, and they get a large file whenever they need one.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,8 +23,8 @@ use crate::io::buffer::{BLOCK, Buffer};
 use crate::io::{Class, File, OpenMode};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, max_ordinary_batch_bytes};
 
-/// Whether a journal append holds new data, or batches copied out of an old journal file to free it. Some spare journal
-/// files are reserved for such copies.
+/// Why batches are appended to the journal: they are new, or they are being copied out of an old journal file so that
+/// it can be reused. The purpose matters because some free files are reserved for copies.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AppendPurpose {
     /// A regular append of new data.
@@ -35,16 +37,17 @@ pub(super) enum AppendPurpose {
 /// A filled journal file that cannot be reused yet, because its contents may still be needed.
 pub(super) struct FullFile {
     pub sequence: u64,
-    /// The open journal file, or `None` if it was closed because it will not be reused.
+    /// The handle of this filled journal file, kept open so that the file can be reused.
     ///
-    /// Startup recovery may create more journal files than the limit allows. The extra files are closed, and the next
-    /// startup removes them.
+    /// `None` if the file will not be reused because the journal has too many files. Startup recovery can create such
+    /// surplus files, and the next startup removes them.
     pub file: Option<File>,
     /// Set if the file is dedicated to one batch that is too large for an ordinary journal file.
     pub large: Option<LargeUse>,
 }
 
-/// The size and purpose of a journal file that currently holds one oversized batch.
+/// Describes a large journal file that is in use: its size, and whether its data is new or copied from an older file. A
+/// large file holds a single batch that is too big for an ordinary journal file.
 #[derive(Clone, Copy)]
 pub(super) struct LargeUse {
     pub bytes: u64,
@@ -57,8 +60,8 @@ pub(super) struct LargeUse {
 enum NeededFile {
     /// A journal file of the configured standard size.
     Ordinary,
-    /// A journal file of this many bytes, dedicated to one batch that exceeds half the standard file size. The file
-    /// itself may happen to have the standard size.
+    /// A dedicated journal file for one large batch. The value is the file's size in bytes, which may equal the
+    /// standard file size. A batch is large if it exceeds half of that standard size.
     Large(u64),
 }
 
@@ -84,20 +87,21 @@ pub(super) struct FilePool {
     pub reserved_for_copies: usize,
     /// Unused files for batches that are too large for an ordinary journal file.
     pub free_large: Vec<LargeFile>,
-    /// The size in bytes of the journal file to prepare for oversized batches, indexed by `AppendPurpose`.
+    /// The requested size in bytes of the next large journal file, indexed by `AppendPurpose`. A large file holds a
+    /// single batch that is too big for an ordinary file.
     ///
-    /// Such a batch needs a file of its own. This is the largest size requested since one was last prepared.
+    /// If several sizes were requested since a large file was last prepared, this is the largest.
     pub wanted: [u64; 2],
     /// The number of tasks waiting to append a batch so large that it needs its own journal file, indexed by
     /// `AppendPurpose`.
     ///
-    /// The batch cannot share a journal write, so a steady stream of small appends could starve it. Small appends are
-    /// therefore held back once the batch's file is ready.
+    /// Once such a task's file is ready, small appends pause to let it go first. The large batch must be written alone,
+    /// so a steady stream of small appends could otherwise starve it.
     pub large_waiting: [usize; 2],
-    /// True while the limit of [`JOURNAL_FILES`] files is suspended, during startup recovery.
+    /// True if the journal may exceed its usual limit of [`JOURNAL_FILES`] files. Set during startup recovery.
     ///
-    /// Recovery copies data from the previous run's journals, one per core. If that run had more cores, the data may
-    /// not fit within the limit. No file can be freed yet by writing its batches to segments.
+    /// Each core has a journal. After a restart with fewer cores, recovery may copy the data of several old journals
+    /// into this one. That can take more files, and none can be freed during recovery.
     pub unbounded: bool,
     /// The error of the last attempt to create a file, if that attempt failed.
     pub create_error: Option<(io::ErrorKind, String)>,
@@ -122,7 +126,8 @@ impl FilePool {
         }
     }
 
-    /// Returns the maximum number of journal files, excluding those for oversized batches.
+    /// Returns the maximum number of standard-size files that the journal may have. A very large batch gets a file of
+    /// its own, which does not count towards this limit.
     pub(super) fn max_files(&self) -> usize {
         JOURNAL_FILES + 2 * self.reserved_for_copies
     }
@@ -137,9 +142,10 @@ impl FilePool {
 }
 
 impl JournalState {
-    /// Returns true if a batch that needs a journal file of its own may take one now.
+    /// Returns true if an append may start using a large journal file now. A large file holds a single batch that is
+    /// too big for an ordinary file.
     ///
-    /// Only one such file may hold new data at a time. The limit does not apply during startup, or to batches copied
+    /// Only one large file may hold new data at a time. This limit does not apply during startup, or to batches copied
     /// from an older journal file.
     pub(super) fn may_take_large(&self, purpose: AppendPurpose) -> bool {
         let current = self.current.iter().map(|current| current.large);
@@ -150,8 +156,10 @@ impl JournalState {
 }
 
 impl Journal {
-    /// Reserves spare journal files for `bytes` of batches that cannot be written to their segments. The batches can
-    /// then be copied into the spare files, which frees the old files that they occupy.
+    /// Reserves enough free journal files to hold copies of `bytes` of batches.
+    ///
+    /// A journal file is normally reused once its batches have been written to their segments. If that write is not
+    /// possible, the batches are copied to a reserved file instead, so that the old file can still be reused.
     pub(crate) fn reserve_for_copies(&self, bytes: usize) {
         // Every file is at least half filled.
         let files = bytes.div_ceil(max_ordinary_batch_bytes(self.config.file_bytes));
@@ -196,8 +204,10 @@ impl Journal {
         }
     }
 
-    /// Returns true if a journal file dedicated to one oversized new batch is waiting for a checkpoint to free it. Only
-    /// one such file may be in use at a time, so other oversized batches may be blocked until then.
+    /// Returns true if a large journal file has been filled with new data and not yet released by a checkpoint.
+    ///
+    /// A large file holds a single batch that is too big for an ordinary file. Only one may hold new data at a time, so
+    /// the next such batch must wait for that checkpoint.
     pub(crate) fn has_full_large_file(&self) -> bool {
         self.state.borrow().files.full.iter().any(|full| full.large.is_some_and(|large| !large.holds_copy))
     }
@@ -208,8 +218,10 @@ impl Journal {
         self.state.borrow().files.full.len() + 1
     }
 
-    /// Releases the files before `file_sequence` for reuse. The caller must have made their needed contents durable
-    /// elsewhere, and durably recorded that.
+    /// Allows the journal files with sequence numbers below `file_sequence` to be overwritten.
+    ///
+    /// Any of their data that is still needed must already be durable elsewhere. The caller must also have recorded on
+    /// disk that recovery no longer needs these files.
     pub fn release_before(&self, file_sequence: u64) {
         assert!(file_sequence <= self.current_file_sequence(), "the current journal file cannot be released");
         let mut state = self.state.borrow_mut();
@@ -239,7 +251,8 @@ impl Journal {
         self.state.borrow().files.created
     }
 
-    /// Starts enforcing the [`JOURNAL_FILES`] limit. Called when startup recovery has finished.
+    /// Starts limiting the number of journal files to [`JOURNAL_FILES`]. Called after startup recovery, which is
+    /// allowed to use more.
     pub(crate) fn enforce_file_limit(&self) {
         self.state.borrow_mut().files.unbounded = false;
     }
@@ -278,8 +291,8 @@ impl Journal {
         }
     }
 
-    /// Returns the journal file to create next, if any. A spare file of the configured size has priority over a file
-    /// for an oversized batch.
+    /// Returns the kind of file that the journal needs to have created next, or `None` if none should be created now. A
+    /// spare standard-size file has priority over a dedicated file for a very large batch.
     fn missing_file(&self) -> Option<NeededFile> {
         let state = self.state.borrow();
         if state.files.free.len() <= state.files.reserved_for_copies

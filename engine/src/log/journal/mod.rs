@@ -36,10 +36,10 @@ use commit_group::{
     Lineage,
 };
 
-/// Bytes of journal space reserved for entries that advance a log start offset. Record batches must leave this much
+/// Bytes of write-ahead journal space reserved for recording new log start offsets. Record batches must leave this much
 /// unused in the last available journal file.
 ///
-/// On a full disk, advancing log start offsets is the only way to free space.
+/// The reserve lets old records be deleted even on a full disk, which is the only way to free space.
 const LOG_START_RESERVE_BYTES: u64 = 4 * BLOCK as u64;
 
 /// A shared flag for a fatal disk error. Once it is set, nothing more is acknowledged. The process exits, and the next
@@ -81,10 +81,10 @@ pub struct JournalConfig {
 /// The position at which a journal resumes writing after a restart: just after the last write that recovery accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct JournalStart {
-    /// The journal's random id, generated at each startup. It lets recovery recognize and ignore data written by a
-    /// startup that never reached its first checkpoint.
+    /// The journal's random id, generated at each startup. If a startup crashes before its first checkpoint, the next
+    /// recovery recognizes that attempt's data by its id and ignores it.
     pub journal: [u8; 16],
-    /// Sequence number of the first file to be written.
+    /// The sequence number to give the first journal file that is written after startup.
     pub file_sequence: u64,
     /// Sequence number of the last journal write that recovery accepted; 0 if there is none.
     pub last_sequence: u64,
@@ -93,7 +93,7 @@ pub struct JournalStart {
 }
 
 impl JournalStart {
-    /// Returns the start of an empty journal with a random id.
+    /// Returns the starting position for a new, empty journal, and generates the journal's random id.
     pub(crate) fn new(io: &Io) -> JournalStart {
         let mut journal = [0; 16];
         journal[..8].copy_from_slice(&io.random_u64().to_le_bytes());
@@ -102,7 +102,8 @@ impl JournalStart {
     }
 }
 
-/// A journal write that has reached stable storage, and the number of the journal file that holds it.
+/// A group of journal entries that were written together and have reached stable storage, and the number of the journal
+/// file that holds them.
 pub struct DurableGroup {
     /// The contents of the journal write, including its entries and their payloads.
     pub group: CommitGroup,
@@ -141,8 +142,8 @@ struct JournalState {
     start: JournalStart,
     current: Option<CurrentFile>,
     files: FilePool,
-    /// True if the journal write being assembled is an oversized copy, which needs a journal file of its own. A copy
-    /// holds batches taken from an older journal file so that the older file can be reused.
+    /// True if `open`, the journal write being assembled, holds copied batches and is so large that it needs a journal
+    /// file of its own. Batches are copied out of an old journal file so that the file can be reused.
     open_is_copy: bool,
     open: CommitGroupBuilder,
     /// When the first entry was added to the journal write that is being assembled.
@@ -158,17 +159,17 @@ struct JournalState {
     synced_up_to: u64,
     sealed: bool,
     in_flight: VecDeque<InFlightWrite>,
-    /// The number of the oldest write in `in_flight`. Each disk write of the journal gets a consecutive number, its
-    /// ticket, by which its completion is reported.
+    /// The id of the oldest write in `in_flight`. The journal numbers its disk writes consecutively, so that it can
+    /// find a write in that queue when it completes.
     first_in_flight: u64,
     durable: VecDeque<DurableGroup>,
 }
 
 impl JournalState {
-    /// Returns the size of the next journal write if an entry of `len` bytes were added.
+    /// Returns the size in bytes that the next journal write would have with an additional entry of `len` bytes.
     ///
-    /// Leaves space for one further entry, because a log truncation needs two entries in the same write: the truncation
-    /// itself, and an append that restores the batches just below the truncation point.
+    /// The size includes one spare entry, because a log truncation must fit two entries into the same write. One
+    /// records the truncation, and the other rewrites the last batches that are kept.
     fn size_with(&self, len: usize) -> usize {
         self.open.size_with(len, self.last_entries.len() + 1)
     }
@@ -183,7 +184,8 @@ pub struct Journal {
     /// Notified when a journal write becomes durable, and again when its entries have been applied to the partition
     /// logs.
     durable_notify: Notify,
-    /// Notified when there may be data to write or capacity to append.
+    /// Wakes the journal's writer task when there may be entries to write. Also wakes tasks waiting to append when
+    /// space may have become available.
     work_notify: Notify,
     failure: DiskFailure,
 }
@@ -191,8 +193,9 @@ pub struct Journal {
 impl Journal {
     /// Creates an empty journal.
     ///
-    /// `reusable` holds unused journal files that it may overwrite. They must be in its directory and already filled to
-    /// the configured size. `next_name` is the number in the name of the next file to create.
+    /// Journal files are preallocated and recycled. `reusable` lists existing files that may be overwritten; they must
+    /// be in the journal's directory and already filled to the configured size. Newly created files are numbered from
+    /// `next_name`.
     pub fn new(
         io: Io,
         config: JournalConfig,
@@ -229,13 +232,15 @@ impl Journal {
         }
     }
 
-    /// Opens the journal for appends.
+    /// Opens the journal for appends, after recovery.
     ///
-    /// Durably writes the first file's header, which names the last write that recovery accepted. Any later data in
-    /// older files is invalid from then on.
+    /// First durably writes a file header that identifies the last recovered write. This invalidates anything that
+    /// follows that write in older files. Then spawns three tasks:
     ///
-    /// Then spawns three tasks. One writes the appends, and one creates files in advance. The third adds an empty write
-    /// when the journal goes idle, as proof that the previous write completed.
+    /// - One writes appended entries to disk.
+    /// - One creates journal files in advance.
+    /// - One adds an empty write when the journal goes idle, so that recovery can tell that the previous write
+    ///   completed.
     pub async fn start(&self) -> io::Result<()> {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
@@ -260,8 +265,10 @@ impl Journal {
         self.has_capacity_for(AppendPurpose::NewData, len, reserved_in_last)
     }
 
-    /// Returns true if an entry of `len` bytes can be appended, like [`Journal::has_capacity`]. Entries are collected
-    /// into writes of limited size. If the current write is full, first waits until it has been submitted.
+    /// Returns true if an entry of `len` bytes can be appended, possibly after a short wait.
+    ///
+    /// Entries are buffered for the next disk write. Unlike [`Journal::has_capacity`], this does not give up if that
+    /// buffer is full. It waits until the buffer is submitted, then checks again.
     pub(crate) async fn has_capacity_soon(&self, len: usize) -> bool {
         let found = || {
             let has_capacity = self.has_capacity(len);
@@ -270,7 +277,8 @@ impl Journal {
         self.work_notify.wait_until(found).await
     }
 
-    /// Returns true if another entry of `len` bytes does not fit into the journal write being assembled.
+    /// Returns true if the group of entries collected for the next journal write is too large to take another entry of
+    /// `len` bytes.
     fn is_group_full(&self, state: &JournalState, len: usize) -> bool {
         !state.open.is_empty() && state.size_with(len) > self.max_group_bytes()
     }
@@ -299,13 +307,14 @@ impl Journal {
         size as u64 + reserved_in_last <= left || state.files.free.len() > kept
     }
 
-    /// Waits until [`Journal::append_copy`] can append an entry of `len` bytes.
+    /// Waits until the journal has space for `len` bytes of batches copied from one of its older files. Call this
+    /// before [`Journal::append_copy`].
     pub(crate) async fn wait_for_copy_capacity(&self, len: usize) {
         self.wait_for_capacity_for(AppendPurpose::CopyForward, len).await;
     }
 
-    /// Like [`Journal::append`], for batches that cannot be written to their segment yet. They are copied from an older
-    /// journal file, so that the older file can be reused.
+    /// Appends a copy of batches from an older journal file, so that the older file can be reused. This is needed when
+    /// the batches cannot be written to their segment yet. Otherwise behaves like [`Journal::append`].
     pub(crate) fn append_copy(&self, entry: Entry, payload: &[u8]) {
         self.state.borrow_mut().open_is_copy = self.is_large(payload.len());
         self.append(entry, payload, |_| {});
@@ -316,10 +325,10 @@ impl Journal {
         len > max_ordinary_batch_bytes(self.config.file_bytes)
     }
 
-    /// Returns the maximum size in bytes of a journal write that combines several entries.
+    /// Returns the maximum size in bytes of a group of entries that the journal commits in one disk write.
     ///
-    /// Each write also stores a copy of the previous write's entry list. The limit leaves space for that copy even in
-    /// the smallest journal files.
+    /// The limit is lower for small journal files. A file must fit the group plus overhead, since each write also
+    /// repeats the previous write's entry list.
     fn max_group_bytes(&self) -> usize {
         COMMIT_GROUP_BYTES.min(max_ordinary_batch_bytes(self.config.file_bytes))
     }
@@ -418,8 +427,7 @@ impl Journal {
         self.durable_notify.notify();
     }
 
-    /// Returns the sequence number of the file being written. A replay that starts at this number covers this file and
-    /// all later ones.
+    /// Returns the sequence number of the journal file that is currently being appended to.
     pub(crate) fn current_file_sequence(&self) -> u64 {
         let state = self.state.borrow();
         state.current.as_ref().map_or(state.start.file_sequence, |current| current.header.lineage.file_sequence)
@@ -440,11 +448,11 @@ impl Journal {
         self.state.borrow().written_bytes
     }
 
-    /// Returns the sequence number of the oldest journal file that holds an unapplied write, or `None` if there is
-    /// none.
+    /// Returns the sequence number of the oldest journal file with a write that has not been applied to the partition
+    /// logs yet. Returns `None` if there is no such write. A write counts as applied once `next_durable` has returned
+    /// it.
     ///
-    /// A write is unapplied until `next_durable` returns it. No partition log refers to it before that, but its file
-    /// must not be reused.
+    /// That file must not be recycled, even if no partition log refers to it yet.
     pub(crate) fn oldest_unapplied_file(&self) -> Option<u64> {
         let state = self.state.borrow();
         let in_flight = state.in_flight.iter().filter_map(|written| written.group.as_ref());
@@ -468,7 +476,8 @@ impl Journal {
         !state.open.is_empty() && state.in_flight.len() < GROUPS_IN_FLIGHT && !self.failure.is_set()
     }
 
-    /// Submits the entries collected so far as one disk write, switching to a new journal file first if necessary.
+    /// Submits the group of entries collected so far as one disk write. Switches to a new journal file first if
+    /// necessary.
     pub(super) fn write_group(&self) {
         let size = {
             let state = self.state.borrow();
@@ -517,8 +526,9 @@ impl Journal {
         (file, position, bytes, ticket)
     }
 
-    /// Makes a free file the current journal file. If `to_large`, picks a file prepared for one oversized batch. The
-    /// caller must write its header.
+    /// Switches the journal to an unused, preallocated file. The caller must write that file's header.
+    ///
+    /// If `to_large` is true, picks a larger file, created for a batch that does not fit into an ordinary one.
     fn switch_file(&self, to_large: bool) -> FileSwitch {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
@@ -568,7 +578,8 @@ impl Journal {
         FileSwitch { file, header, previous, ticket }
     }
 
-    /// Writes the new file's header, then marks the previous file's header as having a next file.
+    /// Writes the headers for a switch to a new journal file. First writes the new file's header, then records in the
+    /// previous file's header that a next file exists. This lets recovery detect that the newest file is missing.
     async fn write_headers(&self, switch: FileSwitch) -> io::Result<()> {
         self.write(&switch.file, 0, switch.header.encode()).await?;
         if planted!(NextFileUnannounced) {
@@ -653,8 +664,8 @@ impl Journal {
         self.work_notify.notify();
     }
 
-    /// Records flush metrics for a completed journal write. Writes without entries are excluded, because no request
-    /// waits for them. An idle journal makes such a write only to prove that the previous one completed.
+    /// Updates the flush metrics for a `group` of journal entries that has become durable. Latency is measured from
+    /// `opened`, when its first entry was added. Empty groups are skipped, because no request waits for them.
     fn count_durable(&self, group: &CommitGroup, opened: Instant) {
         if !group.entries.is_empty() {
             self.io.stats().stages.flush.record(self.io.now().since(opened));
@@ -662,10 +673,10 @@ impl Journal {
         }
     }
 
-    /// Background task that adds one empty write whenever the journal has been idle for `SEAL_AFTER`.
+    /// Background task that seals the journal, by adding one empty write, whenever it has been idle for `SEAL_AFTER`.
     ///
-    /// The empty write proves that the last real write completed. If the real write later fails its checksum, recovery
-    /// reports corruption instead of discarding it as interrupted by a crash.
+    /// The empty write proves that the write before it completed. Without it, recovery would mistake corruption in that
+    /// last write for an interruption by a crash, and silently discard it.
     async fn seal_when_idle(&self) {
         loop {
             self.work_notify.wait_until(|| (!self.state.borrow().sealed).then_some(())).await;

@@ -17,17 +17,19 @@ use crate::io::{Io, OpenMode};
 use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 
 const NAME: &str = "reserve";
-/// The number of empty files kept so that the next startup can free inodes by deleting them: one per journal file, plus
-/// a few for checkpoints.
+/// How many empty files the broker creates to reserve inodes for its next startup. If the disk runs out of inodes,
+/// startup deletes these files so that it can create its own. It needs one inode per journal file, plus four for
+/// checkpoints.
 const EMPTY_FILES: usize = JOURNAL_FILES + 4;
-/// The granularity of the disk space set aside for the next startup, in bytes. One extra unit is set aside, so that the
-/// checkpoint files can grow by a few blocks even on a full disk.
+/// The step in bytes by which the startup reserve grows. The reserve is disk space set aside so that the broker can
+/// restart on a full disk. It includes one spare unit, to allow for slight growth of the checkpoint files.
 const UNIT_BYTES: u64 = 1 << 20;
 
 /// Returns the bytes of free disk space that startup recovery needs.
 ///
-/// `undrained` is the size of the batches that are only in the journal. Before recovery can free any space, it copies
-/// them to new journal files and writes two copies of a checkpoint.
+/// Recovery writes before it can free anything: it copies the batches that are not yet in segments to new journal
+/// files, and writes a checkpoint. `undrained` is the total size of those batches, and `file_bytes` is the size of one
+/// journal file.
 pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
     let files = undrained.div_ceil(file_bytes) + 2;
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
@@ -39,11 +41,12 @@ pub(crate) struct StartupReserve {
     io: Io,
     dir: PathBuf,
     bytes: u64,
-    /// Extra bytes of disk space to set aside for the next startup, if the checkpoint that it writes needs more than
-    /// [`CHECKPOINT_RESERVE_BYTES`].
+    /// Bytes of disk space reserved for a large checkpoint, on top of the standard allowance
+    /// [`CHECKPOINT_RESERVE_BYTES`]. The next startup must be able to write that checkpoint even on a full disk. Zero
+    /// if the standard allowance is enough.
     large_checkpoint: Cell<u64>,
-    /// True if more disk space must be set aside for the next startup, because the allowance for its checkpoint
-    /// (`large_checkpoint`) has grown.
+    /// True if the disk space reserved for the next startup must be increased, because the checkpoint that it will
+    /// write has grown.
     needs_growth: Cell<bool>,
     /// Bytes currently allocated to the placeholder file that holds disk space for the next startup.
     held: Cell<u64>,
@@ -63,10 +66,10 @@ impl StartupReserve {
         }
     }
 
-    /// Like `new`, but takes over the amount of disk space that the previous run set aside for startup, if that is
-    /// larger.
+    /// Creates the handle for the disk space that the previous run reserved for this startup in a placeholder file.
     ///
-    /// The amount is the size of the existing placeholder file. Any excess counts as extra space for large checkpoints.
+    /// The amount to reserve is `bytes` or that file's size, whichever is larger. The file is larger if the previous
+    /// run expected a large checkpoint.
     pub(crate) async fn from_existing(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
         let reserve = StartupReserve::new(io, dir, bytes);
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
@@ -77,8 +80,8 @@ impl StartupReserve {
         reserve
     }
 
-    /// Updates how much disk space to set aside for the checkpoint that the next startup writes. `bytes` is the current
-    /// size of a full checkpoint. The amount allows for 50% growth, and for the checkpoint being stored twice.
+    /// Updates how much disk space to reserve for the checkpoint that the next startup writes. `bytes` is the current
+    /// size of a full checkpoint. The target is `3 * bytes`: two copies, each allowed to grow by 50%.
     pub(crate) fn expect_checkpoint(&self, bytes: u64) {
         let more = (3 * bytes).saturating_sub(CHECKPOINT_RESERVE_BYTES).next_multiple_of(UNIT_BYTES);
         if more > self.large_checkpoint.replace(more) {
@@ -95,8 +98,8 @@ impl StartupReserve {
         self.bytes + self.large_checkpoint.get()
     }
 
-    /// Returns true if the disk has too little free space or too few free inodes for the startup recovery of `cores`
-    /// cores.
+    /// Returns true if the disk has too little free space or too few free inodes for startup recovery. Each CPU core
+    /// recovers its own journal, so the requirement is multiplied by `cores`.
     pub(crate) async fn is_scarce(&self, cores: usize) -> io::Result<bool> {
         let space = self.io.disk_space(&self.dir).await?;
         let has_inodes = space.files_available >= (EMPTY_FILES * cores) as u64;
@@ -138,8 +141,8 @@ impl StartupReserve {
         Ok(existed)
     }
 
-    /// Returns the bytes of disk space currently set aside for the next startup, excluding the extra space for large
-    /// checkpoints.
+    /// Returns how many bytes of disk space are currently held for the next startup, capped at the reserve's base size.
+    /// Space added later because the checkpoint grew is not counted.
     pub(crate) fn held(&self) -> u64 {
         self.held.get().min(self.bytes)
     }
@@ -168,14 +171,14 @@ impl StartupReserve {
         }
     }
 
-    /// Frees part of the disk space set aside for the next startup, so that a checkpoint can be written on a full disk.
-    /// The checkpoint in turn allows old segments to be deleted. The next [`StartupReserve::replenish`] takes the space
-    /// back.
+    /// Temporarily frees part of the disk space reserved for the next startup, so that a checkpoint can be written on a
+    /// full disk. Old segments can be deleted only after that checkpoint. [`StartupReserve::replenish`] reserves the
+    /// space again.
     ///
-    /// Returns false if less than the full amount is set aside, for example after an earlier call.
+    /// Returns false and frees nothing if the reserve is already incomplete, for example after an earlier call.
     ///
     /// # Errors
-    /// If the placeholder file cannot be truncated.
+    /// If the file that holds the reserved space cannot be truncated.
     pub(crate) async fn lend(&self) -> io::Result<bool> {
         let file = match self.io.open(&self.dir.join(NAME), OpenMode::ReadWrite).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),

@@ -118,7 +118,8 @@ pub(crate) struct CleanerContext<'a> {
     pub max_key_bytes: usize,
     /// Maximum decompressed size of a batch, in bytes. Larger batches are left uncompacted.
     pub max_batch_bytes: usize,
-    /// Returns the current rate limit, write counters and cancellation flag, for throttling.
+    /// A callback that reports the current write traffic, so that compaction can pause while producers use the disk. It
+    /// also reports compaction's rate limit and whether the pass has been cancelled.
     pub traffic: &'a dyn Fn() -> ThrottleInputs,
     /// Wall clock time, in milliseconds since the Unix epoch.
     pub now_ms: i64,
@@ -175,8 +176,8 @@ pub(crate) struct CompactionPass<'a> {
     context: &'a CleanerContext<'a>,
     log: &'a SharedLog,
     config: CompactionConfig,
-    /// The offset below which earlier passes have removed all superseded records. A tombstone at or above it must be
-    /// kept, because an older value for its key may still exist.
+    /// The offset below which the log is settled, meaning that earlier compaction passes have removed all superseded
+    /// records. A tombstone at or above it must be kept, because an older value for its key may still exist.
     settled: i64,
     /// The exclusive end offset of the records whose keys this pass has collected in its offset map. `None` if the pass
     /// builds no map because it only removes expired tombstones.
@@ -567,19 +568,18 @@ impl<'a> CompactionPass<'a> {
         })
     }
 
-    /// Returns true if compaction has collected all keys up to the end of `batch`. It then removes every older record
-    /// that the batch supersedes.
+    /// Returns true if compaction's map from key to latest offset covers the log up to the end of `batch`. Compaction
+    /// then removes every older record that the batch supersedes.
     ///
-    /// Only then may the expiry time (delete horizon) of the batch's tombstones or transaction marker be set.
+    /// The batch's tombstones or transaction marker must not be given an expiry time (delete horizon) before that.
     fn is_mapped(&self, batch: &BatchView<'_>) -> bool {
         self.mapped_to.is_none_or(|mapped_to| batch.last_offset() < self.settled_by(mapped_to))
     }
 
-    /// Returns the offset below which no superseded records will remain after this pass, given that it collected keys
-    /// up to offset `mapped_to`.
+    /// Returns the offset below which the log will be settled after this compaction pass, meaning that no superseded
+    /// records remain. `mapped_to` is the offset up to which the pass has collected keys.
     ///
-    /// The result never passes a batch that was too large to compact. That batch may still hold values that later
-    /// tombstones delete.
+    /// The result stops at a batch that was too large to compact, because that batch may still hold superseded records.
     fn settled_by(&self, mapped_to: i64) -> i64 {
         if planted!(SettledEarly) {
             return mapped_to;
@@ -590,8 +590,9 @@ impl<'a> CompactionPass<'a> {
         }
     }
 
-    /// Returns true if the batch's tombstones or marker may be removed: the delete horizon has passed and the records
-    /// they delete are already removed.
+    /// Returns true if the batch's tombstones or transaction marker are due for removal. Both of these must hold:
+    /// - The batch's expiry time (delete horizon) has passed.
+    /// - Earlier compaction passes have removed the records that the batch deletes.
     fn is_due(&self, batch: &BatchView<'_>) -> bool {
         let is_past_horizon = batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.context.now_ms);
         is_past_horizon && batch.last_offset() < self.settled
@@ -670,8 +671,8 @@ impl<'a> CompactionPass<'a> {
         }
     }
 
-    /// Sets the delete horizon, the time at which a batch's tombstones or transaction marker expire. It is set on
-    /// `retained`, the part of `batch` that compaction keeps.
+    /// Returns `retained` with its delete horizon set. `retained` is the part of `batch` that compaction keeps. The
+    /// delete horizon is the time at which its tombstones or transaction marker expire.
     ///
     /// If `schedules_pass` is true, another compaction pass becomes due at that time even without new records.
     async fn with_delete_horizon(

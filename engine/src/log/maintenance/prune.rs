@@ -16,13 +16,15 @@ use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::{Log, SharedLog};
 use crate::log::segment::{Segment, SegmentName};
 
-/// Removes the files of segments that are no longer part of the log. Returns true if none remain.
+/// Removes orphan files: the files of segments that are no longer part of the log. Returns true if none remain.
 ///
-/// Removes nothing while the durable checkpoint still lists those segments, or while the log's segments are being
-/// written or compacted.
+/// Removes nothing in either of these cases:
 ///
-/// This function blocks segment writes and checkpoints, so it checks the deadline `until` after each removal. The
-/// caller must wake the blocked tasks afterwards.
+/// - The last checkpoint, from which the log would be recovered after a crash, still lists those segments.
+/// - The log's segments are being written or compacted.
+///
+/// Segment writes and checkpoints are blocked while this runs, so it stops early at the deadline `until`. The caller
+/// must wake the blocked tasks afterwards.
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be removed.

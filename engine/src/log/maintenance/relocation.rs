@@ -53,10 +53,11 @@ pub(crate) fn parse_staging_name(name: &str) -> Option<PartitionId> {
 pub(crate) struct RelocationContext<'a> {
     /// The core's I/O handle.
     pub io: &'a Io,
-    /// The fatal disk error flag. A move sets it if an error leaves it uncertain which directory holds the log, or what
-    /// that directory contains.
+    /// The flag for reporting a fatal disk error. It is set if moving a log between directories fails in a way that
+    /// leaves the log's location or contents uncertain.
     pub failure: &'a DiskFailure,
-    /// Limits how many active segment files this core keeps open.
+    /// The permits for keeping an active segment's file open. Each core has a limited number of these permits, called
+    /// slots.
     pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
@@ -67,7 +68,7 @@ pub(crate) struct RelocationContext<'a> {
 struct CopyProgress {
     /// Bytes of the `.log` file copied so far.
     bytes: u64,
-    /// The segment's metadata at the time all its files had been copied; `None` until then.
+    /// Set once all files of the segment have been copied. Holds the segment's metadata as of that moment.
     complete: Option<Segment>,
 }
 
@@ -89,16 +90,18 @@ pub(crate) struct Relocation<'a> {
     data_dir: PathBuf,
     copy: PathBuf,
     copied: BTreeMap<SegmentName, CopyProgress>,
-    /// The log's truncation and repair counts ([`crate::log::Log::rewrites`]) when copying started. If they change,
-    /// copying starts over.
+    /// How many times the log had been truncated and repaired, respectively, when copying started
+    /// ([`crate::log::Log::rewrites`]). Both operations can change data that was already copied, so copying starts over
+    /// if either count changes.
     rewrites: (u32, u32),
 }
 
 impl<'a> Relocation<'a> {
-    /// Starts moving `log` to `data_dir`, removing any files that an earlier attempt left there.
+    /// Starts moving `log` to `data_dir` by creating a temporary directory there for the copy. Removes any files that
+    /// an earlier attempt left in it.
     ///
     /// # Errors
-    /// If the staging directory cannot be created.
+    /// If the temporary directory cannot be created.
     pub(crate) async fn begin(
         context: RelocationContext<'a>,
         log: SharedLog,
@@ -119,11 +122,11 @@ impl<'a> Relocation<'a> {
         (self.copied.values().map(|copied| copied.bytes).sum(), complete.last().map_or(0, |segment| segment.end_offset))
     }
 
-    /// Copies the next piece of the log to its new directory, and returns the bytes copied. Returns `None` if little
-    /// enough remains to finish the move.
+    /// Copies the next chunk of the log to its new directory, and returns the number of bytes copied. Returns `None`
+    /// once the copy has nearly caught up with the log, so that the move can be finished.
     ///
     /// # Errors
-    /// If a read or write fails, unless the segment file no longer exists.
+    /// If a read or write fails. A segment file that no longer exists is skipped without an error.
     pub(crate) async fn copy_next(&mut self) -> io::Result<Option<u64>> {
         let rewrites = self.log.borrow().rewrites();
         if self.rewrites != rewrites {
@@ -182,8 +185,8 @@ impl<'a> Relocation<'a> {
         }
     }
 
-    /// Copies the next chunk of the segment's `.log` file or, once that is done, its other files. Returns the bytes of
-    /// batches copied.
+    /// Copies the next chunk of the segment's `.log` file to the new log directory, and returns the number of bytes
+    /// copied. If that file is already fully copied, copies the segment's other files and returns 0.
     async fn copy_chunk(&mut self, segment: &Segment) -> io::Result<u64> {
         let (io, dir) = (self.context.io, self.log.borrow().dir().clone());
         let _permit = self.context.opened.permit().await;
@@ -210,8 +213,10 @@ impl<'a> Relocation<'a> {
         Ok(0)
     }
 
-    /// Returns true if the directory has files of segments that the log has dropped but that recovery from the last
-    /// checkpoint may need. Writing a new checkpoint first saves copying them.
+    /// Returns true if the log's directory still has files of segments that are no longer part of the log.
+    ///
+    /// Crash recovery may need these files until the next checkpoint, so a move to another directory would have to copy
+    /// them. The caller can avoid that by writing a checkpoint first.
     ///
     /// # Errors
     /// If the log's directory cannot be listed.
@@ -316,17 +321,17 @@ impl<'a> Relocation<'a> {
         ))
     }
 
-    /// Cancels the move and removes its staging directory.
+    /// Cancels the log's move to another data directory, and removes the partial copy.
     ///
     /// # Errors
-    /// If the directory cannot be removed.
+    /// If the copy's directory cannot be removed.
     pub(crate) async fn abandon(&self) -> io::Result<()> {
         remove_copy(self.context.io, &self.copy).await
     }
 }
 
-/// Returns the files of segments that the log has dropped, for example in a compaction. Recovery may need them until
-/// the next checkpoint.
+/// Lists the segment files that are still on disk but no longer part of the log, for example because compaction
+/// replaced them. They are kept until the next checkpoint, because crash recovery may need them.
 async fn outdated_files(io: &Io, log: &SharedLog) -> io::Result<Vec<String>> {
     let (dir, id) = (log.borrow().dir().clone(), log.borrow().id);
     match prune::orphan_files(io, &dir, id, |name| log.borrow().has_segment(name)).await {

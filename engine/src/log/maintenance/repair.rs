@@ -54,9 +54,11 @@ impl RepairRegion {
         self.positions.end - self.positions.start
     }
 
-    /// Returns true if `bytes`, fetched from another replica, is what this region originally held. If the region's CRC
-    /// is known, `bytes` must cover the whole region and match it. Otherwise the first few batches suffice, and are
-    /// checked by offset and leader epoch.
+    /// Returns true if `bytes`, fetched from another replica, matches what this corrupt region originally held.
+    ///
+    /// - If the region's CRC is known, `bytes` must have the same length and CRC.
+    /// - Otherwise its batches must have the expected offsets and leader epochs. They may cover just a prefix of the
+    ///   region.
     fn matches_original(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
         if let Some(crc) = self.crc {
             return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
@@ -85,7 +87,8 @@ struct LocatedRegion {
     region: RepairRegion,
 }
 
-/// Reads the batches of the index entry that contains `offset`, and checks them against the entry's CRC.
+/// Checks whether the stored batches around `offset` are corrupt. A segment's index holds one CRC per range of batches;
+/// this reads and verifies the range that contains `offset`.
 ///
 /// # Errors
 /// If the segment cannot be opened, or on resource exhaustion.
@@ -125,11 +128,14 @@ async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Locate
     Ok(region.map(|region| LocatedRegion { segment, file, range, region }))
 }
 
-/// Returns the bytes of `segment` between the index entries `before` and `after` as a region to repair, or `None` if
-/// there are none.
+/// Returns the hole between the index entries `before` and `after`, as a region to repair. A hole is a part of
+/// `segment` that no index entry covers, so its CRC is unknown.
 ///
-/// The index has no CRC for these bytes, so replacement batches can be verified only if their offsets are consecutive.
-/// The result is therefore also `None` if compaction or journal corruption may have left offset gaps there.
+/// Returns `None` in either of these cases:
+///
+/// - There is no hole.
+/// - Compaction or journal corruption may have removed offsets there. Without a CRC, replacement batches can be
+///   verified only if their offsets are consecutive.
 fn hole_between(
     log: &Log,
     segment: &Segment,

@@ -30,7 +30,8 @@ struct RetentionUnit {
 }
 
 impl RetentionUnit {
-    /// Returns the age of the newest record at `now_ms`, in milliseconds.
+    /// Returns the age of the newest record at `now_ms`, in milliseconds. `by_record_time` selects whether age is
+    /// primarily measured from the record's timestamp, or from when the broker received it.
     fn age_ms(&self, now_ms: i64, by_record_time: bool) -> i64 {
         let newest_ms = match by_record_time {
             true if self.max_timestamp >= 0 => self.max_timestamp,
@@ -83,12 +84,12 @@ impl Log {
         Some(start.min(self.committed_end())).filter(|start| *start > self.log_start_offset())
     }
 
-    /// Returns true if the batches that are only in the journal should be written to a segment now. That is so when the
-    /// oldest is older than `segment.ms` and delays either of these:
+    /// Returns true if batches have waited too long to be drained, that is, copied from the write-ahead journal to a
+    /// segment. The oldest waiting batch must be older than `segment.ms`, and one of these must apply:
     ///
-    /// - Compaction, which works only on segments.
-    /// - Retention, which treats all batches outside segments as one unit. Each new record postpones the deletion of
-    ///   that whole unit.
+    /// - The topic is compacted. Compaction works only on segments.
+    /// - That batch is past its retention time. Until it is in a segment, it cannot be deleted separately from newer
+    ///   batches.
     pub(crate) fn is_drain_overdue(&self, now_s: u32) -> bool {
         let Some(oldest) = self.undrained_chunks().next() else { return false };
         let age_ms = i64::from(now_s.saturating_sub(oldest.received_s)) * 1000;
@@ -100,8 +101,10 @@ impl Log {
             && !self.is_deleted()
     }
 
-    /// Returns the batches not yet written to a segment as one unit for retention, with a receive time of at least
-    /// `newest_ms`. Returns `None` if there are none.
+    /// Summarizes the undrained batches, those not yet written to a segment, so that retention can treat them as the
+    /// log's last segment. Returns `None` if there are none.
+    ///
+    /// `newest_ms` is the latest receive time of the real segments. The result never counts as older than that.
     fn undrained_part(&self, newest_ms: i64) -> Option<RetentionUnit> {
         let chunks = || self.undrained_chunks();
         let received_ms = chunks().map(|chunk| i64::from(chunk.received_s) * 1000).max()?;
@@ -118,11 +121,10 @@ impl Log {
         self.change_ages(|received_s| received_s.min(now_s));
     }
 
-    /// Corrects the stored times at which records were received, after the wall clock turned out to be `by_s` seconds
-    /// slow. Retention measures age from these times.
+    /// Corrects the records' stored receive times after the wall clock turned out to be `by_s` seconds behind.
+    /// Otherwise retention would delete the records too early.
     ///
-    /// Adds `by_s` to every time at or after `since_s`, the clock's first wrong reading. This includes earlier records
-    /// whose times were lowered to match the slow clock, because they seemed to be in the future.
+    /// Adds `by_s` to every receive time at or after `since_s`, the clock's first wrong reading.
     pub(crate) fn correct_receive_times(&mut self, since_s: u32, by_s: u32) {
         self.change_ages(|received_s| received_s.saturating_add(if received_s >= since_s { by_s } else { 0 }));
     }
@@ -132,10 +134,11 @@ impl Log {
     }
 }
 
-/// Fills in each segment's missing receive time from its file's modification time. Retention measures age from the
-/// receive time, but older checkpoint formats did not store it.
+/// Gives each segment that has no receive time the modification time of its file. The receive time is when the
+/// segment's newest batch reached the broker. Retention needs it, but older checkpoint formats did not store it.
 ///
-/// The log is changed only after all I/O, so that the caller can then queue it for the next checkpoint.
+/// All segments are updated together after the last `await`, so that the caller can schedule a checkpoint right after
+/// the change.
 ///
 /// # Errors
 /// If a file's modification time cannot be read.

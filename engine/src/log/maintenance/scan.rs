@@ -14,14 +14,14 @@ use crate::log::partition::reader::OpenSegments;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
 
-/// Reads a segment from start to end and verifies its checksums. A scan can take hours, so it counts against the core's
-/// limit on concurrent disk reads only during each read.
+/// Reads a segment from start to end and verifies its checksums.
+///
+/// Concurrent disk reads are limited by permits. A scan can take hours, so it releases its permit after each read.
 pub(crate) struct Scan {
     file: File,
     ranges: Rc<Vec<ChecksumRange>>,
     next: usize,
-    /// The byte position that the scan has reached, where the next index entry must start. It equals `size` at the end
-    /// of the scan.
+    /// The byte position in the segment file at which the next read starts. It equals `size` at the end of the scan.
     position: u64,
     size: u64,
     opened: OpenSegments,
@@ -38,10 +38,11 @@ impl Scan {
         Ok(Scan { file, ranges: Rc::new(ranges), next: 0, position: 0, size: segment.size, opened: opened.clone() })
     }
 
-    /// Returns the next verified batches, stopping before any corruption. Returns `None` at the end of the segment.
+    /// Reads the segment's next batches and verifies them against the checksums in its index. Stops before any
+    /// corruption. Returns `None` at the end of the segment.
     ///
     /// # Errors
-    /// `InvalidData` if the next range fails its checksum or is missing from the index.
+    /// `InvalidData` if the very next batches fail their checksum or have no index entry.
     pub(crate) async fn next(&mut self, io: &Io) -> io::Result<Option<Bytes>> {
         let first = match self.ranges.get(self.next) {
             None if self.position == self.size => return Ok(None),

@@ -27,8 +27,8 @@ pub(crate) struct ScrubProgress {
     pub corrupt: Vec<Range<i64>>,
 }
 
-/// Verifies up to about `SCRUB_BYTES` of one segment, starting at `offset`. Returns `None` if no segment has data at or
-/// after `offset`.
+/// Checks the next part of a log for corruption: up to about `SCRUB_BYTES` of one segment, starting at `offset`.
+/// Returns `None` if no segment has data at or after `offset`.
 ///
 /// # Errors
 /// On a disk failure or resource exhaustion.

@@ -1,16 +1,17 @@
 //! Log truncation: removes the records at the end of a follower's log that its leader does not have.
 //!
-//! A truncation is recorded as an entry in the write-ahead journal. It increments the log's truncation count, which
-//! every journal entry carries. On replay, entries with a lower count are valid only below the truncation offset. Until
-//! the truncation entry is durable, the log is neither written to segments nor checkpointed.
+//! A truncation is recorded as an entry in the journal (write-ahead log). Until that entry is durable, the log is
+//! neither written to segments nor checkpointed. Every journal entry states how often its log has been truncated.
+//! Recovery thereby recognizes entries from before a truncation, and ignores their records from the truncation offset
+//! on.
 //!
-//! Each index entry of a segment covers a run of batches with one checksum. A segment is truncated only at the start of
-//! such a run, by dropping runs from its metadata. No segment bytes are rewritten, and recovery can repeat the
-//! operation from the checkpoint.
+//! In a segment, consecutive batches form runs, each with one index entry and one checksum. Truncation drops only whole
+//! runs, and only from the segment's metadata. No segment bytes are rewritten, so recovery can repeat the operation
+//! from the checkpoint.
 //!
-//! This can remove batches below the requested offset, though less than [`crate::limits::CHECKSUM_RANGE_BYTES`] of
-//! them. They are appended again, in the same journal write as the truncation entry. The log then continues in a new
-//! segment.
+//! The first dropped run may start with batches that must be kept, totalling less than
+//! [`crate::limits::CHECKSUM_RANGE_BYTES`]. They are appended again, in the same journal write as the truncation entry.
+//! The log then continues in a new segment.
 //!
 //! `engine/model/src/truncation.rs` specifies the rules that make this crash-safe, T1 to T9.
 
@@ -40,17 +41,20 @@ pub(crate) struct TruncationContext<'a> {
     pub io: &'a Io,
     /// The journal that the log writes to.
     pub journal: &'a Journal,
-    /// The fatal disk error flag, which aborts the truncation's waits.
+    /// Tells whether a fatal disk error has occurred. The truncation then fails instead of waiting for pending writes.
     pub failure: &'a DiskFailure,
-    /// Limits how many active segment files this core keeps open.
+    /// The permits for keeping an active segment file open. Each CPU core has a limited number of them.
     pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
-    /// True if the partition has other replicas, from which corrupt batches can be repaired.
+    /// True if the partition has other replicas.
     ///
-    /// Truncation rereads batches to rebuild producer and transaction state. If this is true, a corrupt batch fails the
-    /// truncation instead of being skipped. Skipping it would leave that state incomplete even after the batch was
-    /// repaired.
+    /// This decides what a truncation does when it reads a corrupt batch while rebuilding producer and transaction
+    /// state:
+    ///
+    /// - Without other replicas, it skips the batch.
+    /// - With other replicas, it fails. The batch can be repaired from one of them, but state rebuilt without it would
+    ///   stay incomplete.
     pub has_other_replicas: bool,
 }
 
@@ -140,7 +144,8 @@ async fn truncate_locked(context: &TruncationContext<'_>, log: &SharedLog, at: i
 enum TruncationAttempt {
     /// The log now ends at this offset.
     Done(i64),
-    /// The attempt must be repeated once the journal has capacity for this many bytes.
+    /// The truncation could not be recorded because the journal (write-ahead log) is full. Retry once this many bytes
+    /// are free.
     JournalFull(usize),
 }
 
@@ -213,8 +218,10 @@ async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64)
     Ok(TruncationAttempt::Done(new_end))
 }
 
-/// Rounds `at` down to an offset at which a segment can be truncated. Each index entry covers a run of batches, and a
-/// segment can be cut only at the start of a run. Returns `at` if no run contains it.
+/// Returns the first offset of the range that contains offset `at`, or `at` if there is none.
+///
+/// A range is the consecutive batches that one segment index entry covers. A segment can be truncated only at the start
+/// of a range.
 async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) -> io::Result<i64> {
     let (dir, segment) = {
         let log = log.borrow();
@@ -232,8 +239,8 @@ async fn range_start(context: &TruncationContext<'_>, log: &SharedLog, at: i64) 
 /// Reads the complete batches within `offsets`, so that they can be appended again after a truncation. Returns `None`
 /// if there are none.
 ///
-/// A segment can be cut only at an index entry boundary. That can also remove batches just below the requested offset,
-/// which must be kept.
+/// A segment can be cut only at an offset listed in its sparse index. Truncation therefore rounds the requested offset
+/// down, and must restore the batches between the two offsets.
 async fn read_retained_batches(
     context: &TruncationContext<'_>,
     log: &SharedLog,
@@ -257,11 +264,11 @@ async fn read_retained_batches(
     Ok((!chunk.bytes.is_empty()).then_some(chunk))
 }
 
-/// Computes the segment and producer state that remains after truncating the log to offset `at`. `at` must be the first
-/// offset of an index entry.
+/// Computes what remains of the log after a truncation to offset `at`: the last segment's metadata and the producer
+/// state. `at` must be an offset listed in the segment's sparse index.
 ///
-/// Missing or unreadable data is skipped, which may leave the producer state incomplete. The second return value is
-/// then the first offset skipped.
+/// The producer state is rebuilt by reading batches. Missing or unreadable ones are skipped, which may leave it
+/// incomplete. The second return value is the first offset skipped, if any.
 ///
 /// # Errors
 /// On a disk failure.
@@ -284,7 +291,8 @@ async fn retained_prefix(
     Ok((RetainedPrefix { at, first_removed: segment.name(), last, producers }, corruption))
 }
 
-/// Returns the metadata of the last of `segments`, truncated to offset `at` and sealed.
+/// Returns the metadata that the last of `segments` will have after truncation to offset `at`. The returned segment is
+/// marked as closed to further appends.
 async fn shortened(io: &Io, dir: &std::path::Path, segments: &[Segment], at: i64) -> io::Result<Segment> {
     let segment = *segments.last().expect("the log has a segment to truncate");
     let mut ranges = match segment::load_index(io, dir, &segment).await {
@@ -361,8 +369,8 @@ async fn producers_at(
     Ok((producers.at_log_end(), corruption))
 }
 
-/// Truncates the log's segments to `at` as [`truncate`] does. Used by recovery for a truncation that is newer than the
-/// checkpoint.
+/// Redoes a truncation to offset `at` during crash recovery, cutting the log's segments as [`truncate`] does. Recovery
+/// starts from the last checkpoint, so it must redo any later truncation.
 ///
 /// # Errors
 /// On a disk failure.
@@ -373,8 +381,10 @@ pub(crate) async fn replay_truncation(io: &Io, opened: &OpenSegments, log: &Shar
     Ok(())
 }
 
-/// Shortens segment files to the lengths in their metadata. A log truncation changes only the metadata, and leaves the
-/// removed bytes on disk until this call. A durable checkpoint must already record the truncation.
+/// Frees the disk space of truncated records by shortening the log's segment files.
+///
+/// Truncating a log only lowers the lengths in its segment metadata, and leaves the excess bytes in the files. Call
+/// this only once a checkpoint has made the new lengths durable.
 ///
 /// # Errors
 /// On a disk failure.

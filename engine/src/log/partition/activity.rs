@@ -13,13 +13,14 @@ use super::Log;
 /// Work on a log that spans an `await` and restricts other work on the same log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Activity {
-    /// Exclusive use of the log's segment files, to append batches, flush, release preallocated space, repair or
-    /// truncate.
+    /// Modifying the log's segment files, which requires exclusive access to them. This covers appending batches,
+    /// flushing, releasing preallocated space, repairing and truncating.
     Write,
-    /// Flushing and closing the active segment, to stay within the core's limit on open segments.
+    /// Flushing and closing the active segment's files, because each CPU core may keep only a limited number of
+    /// segments open.
     ///
-    /// This is the only operation that a background segment write waits for. If any other operation conflicts, the
-    /// write is skipped.
+    /// A background write to the segment waits for this activity to end. When any other activity blocks such a write,
+    /// the write is skipped instead.
     Close,
     /// Deleting the files of segments that the log no longer lists.
     Prune,
@@ -29,8 +30,8 @@ pub(crate) enum Activity {
     Compact,
     /// Truncating or emptying the log. Appends are rejected meanwhile.
     Truncate,
-    /// Emptying a follower's log to restart it at a new offset. This includes waiting for compaction to stop: a running
-    /// pass aborts, and no new pass is planned.
+    /// Emptying a follower's log to restart it at a new offset. While this activity runs, any compaction of the log
+    /// aborts and no new one starts. The log is emptied once compaction has stopped.
     Reset,
 }
 
@@ -89,8 +90,10 @@ impl Log {
     }
 }
 
-/// Marks a background operation as running on a log, which blocks conflicting operations until the guard is dropped.
-/// The log must not be borrowed at that moment.
+/// A guard that marks a background operation, such as compaction, as running on a log. Conflicting operations cannot
+/// start until it is dropped.
+///
+/// Dropping the guard panics if the log's `RefCell` is borrowed.
 #[must_use = "the activity ends when the guard is dropped"]
 pub(crate) struct ActivityGuard<'a> {
     log: &'a RefCell<Log>,
@@ -98,11 +101,11 @@ pub(crate) struct ActivityGuard<'a> {
 }
 
 impl ActivityGuard<'_> {
-    /// Keeps the log locked permanently. Used after a disk failure, when the log in memory may differ from the log on
-    /// disk.
+    /// Leaks the guard, so that conflicting operations on the log stay blocked forever.
     ///
-    /// A checkpoint must begin [`Activity::Write`] to save the log's state. If this guard conflicts with that activity,
-    /// the unreliable state is never saved.
+    /// Used after a disk failure, when the log's in-memory state may no longer match the disk. Saving that state in a
+    /// checkpoint counts as an [`Activity::Write`]. Leaking a guard that blocks writes therefore keeps the unreliable
+    /// state from being saved.
     pub(in crate::log) fn hold_permanently(self) {
         std::mem::forget(self);
     }

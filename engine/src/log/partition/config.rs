@@ -37,7 +37,8 @@ pub(crate) struct Retention {
     pub ms: i64,
     /// Size limit per partition in bytes; negative means unlimited (`retention.bytes`).
     pub bytes: i64,
-    /// True if age is measured by record timestamps, as in Kafka, instead of by time of receipt (`retention.time`).
+    /// True if retention measures a record's age from its timestamp, as Kafka does. False if it measures from when the
+    /// broker received the record. Set by the `retention.time` config.
     pub by_record_time: bool,
 }
 

@@ -56,8 +56,9 @@ impl BypassQueue {
         self.is_open
     }
 
-    /// Makes the log's future appends go to this queue, to be written directly to the segment instead of the journal.
-    /// Returns true if the queue was not in use yet. The caller must then start the task that writes it.
+    /// Opens the queue, so that the log's future appends bypass the journal and are written directly to the segment.
+    ///
+    /// Returns true if the queue was closed before. The caller must then start the task that writes the queued batches.
     pub(super) fn open(&mut self) -> bool {
         !std::mem::replace(&mut self.is_open, true)
     }
@@ -108,10 +109,11 @@ impl BypassQueue {
         }
     }
 
-    /// Removes the batches below `end_offset` from `writing`, the list of batches still to be written.
+    /// Marks the batches below `end_offset` as written, by removing them from the `writing` queue. Call this in either
+    /// of these cases:
     ///
-    /// Call this once they have a journal entry. The entry may hold either their location in the segment or the batches
-    /// themselves.
+    /// - They were written directly to the segment, and their location was appended to the journal.
+    /// - The batches themselves were appended to the journal instead.
     fn mark_written(&mut self, end_offset: i64) {
         while self.writing.front().is_some_and(|chunk| chunk.end_offset <= end_offset) {
             self.writing.pop_front();
@@ -198,10 +200,11 @@ async fn wait_until_durable(log: &SharedLog, journal: &Journal, offset: i64) {
     journal.wait_until(reached).await;
 }
 
-/// Writes some queued batches directly to the segment, and records their location in the journal.
+/// Writes some of the log's queued batches directly to its segment, then records their location in the write-ahead
+/// journal.
 ///
-/// If the journal has filled up in the meantime, returns without effect so that the caller retries. Waiting here would
-/// keep the log locked, and so block the checkpoint that frees journal space.
+/// If the journal is full by then, the batches stay queued and the caller must retry. Waiting for space could deadlock:
+/// the log is locked here, and the checkpoint that frees journal space needs that lock.
 async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFileSlots) -> io::Result<()> {
     drain::drain_locked(io, log, slots).await?;
     drain::open_active(io, log, slots).await?;
@@ -241,8 +244,8 @@ async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFil
     Ok(())
 }
 
-/// Records in the journal the location of batches that were just written directly to the active segment. Appends one
-/// entry for each of `chunks`.
+/// Appends one extent to the journal for each of `chunks`. An extent records the file position, length and CRC of
+/// batches that were written directly to the active segment, bypassing the journal.
 fn append_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
     let segment = log.segments.active.as_ref().expect("the active segment is still open after a write").segment;
     let mut position = segment.size;

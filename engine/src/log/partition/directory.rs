@@ -20,12 +20,13 @@ use crate::protocol::Uuid;
 
 /// Name of the file that records a partition directory's topic id, as in Kafka.
 pub(crate) const PARTITION_METADATA: &str = "partition.metadata";
-/// Prefixes of the lines that Corelog adds to `partition.metadata`. Kafka ignores these lines.
+/// Prefix of the line in `partition.metadata` that holds the partition index. Kafka ignores the lines that Corelog adds
+/// to this file, such as this one.
 const PARTITION: &str = "partition: ";
 const MOVES: &str = "moves: ";
 /// The file extensions of a segment's files.
 const SEGMENT_FILES: [&str; 5] = ["log", "index", "txnindex", "producers", "log.deleted"];
-/// Name of Kafka's leader epoch file, which holds no records.
+/// Name of the file in a partition directory in which Kafka stores the leader epoch history.
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 
 /// Whether a log has verified that it owns the directory at its path.
@@ -81,8 +82,10 @@ impl PartitionMetadataFile {
         }
     }
 
-    /// Returns true if the file names a partition other than `id`. A topic id that differs in at most two bytes counts
-    /// as the same, because one corrupt character can cause that.
+    /// Returns true if the file names a partition other than `id`.
+    ///
+    /// A topic id that differs in only one or two bytes is assumed to be a corrupt copy of the same id. The id is
+    /// stored as Base64, where one corrupt character can change two bytes.
     pub(crate) fn belongs_to_other(&self, id: PartitionId) -> bool {
         let differs =
             |stored: Uuid| stored.0.iter().zip(id.topic_id.0).filter(|(stored, own)| **stored != *own).count() > 2;
@@ -95,7 +98,8 @@ impl PartitionMetadataFile {
     }
 }
 
-/// Formats the partition index with a checksum, so that a corrupt digit is not mistaken for another partition.
+/// Formats the partition index for the `partition.metadata` file. A checksum is appended, so that an index with a
+/// corrupt digit is not mistaken for another partition's.
 fn partition_line(id: PartitionId) -> String {
     format!("{} ({:08x})", id.partition, crc32c::crc32c(id.to_string().as_bytes()))
 }
@@ -143,11 +147,12 @@ impl DirContents {
     }
 }
 
-/// Returns true if the log owns the directory at its path. A log with segments is assumed to own it unless
-/// `partition.metadata` names another partition.
+/// Returns true if the directory at the log's path belongs to the log's partition, according to its
+/// `partition.metadata`. If that file is missing or unreadable, a log that already has segments is assumed to be the
+/// owner.
 ///
 /// # Errors
-/// On resource exhaustion.
+/// If the system is out of resources, such as file descriptors.
 pub(crate) async fn is_owned_by_log(io: &Io, log: &SharedLog) -> io::Result<bool> {
     let (dir_ownership, dir, id) = (log.borrow().dir_ownership, log.borrow().dir.clone(), log.borrow().id);
     if planted!(DirectoryTakenByName) && dir_ownership == DirOwnership::Unchecked {
@@ -166,13 +171,14 @@ pub(crate) async fn is_owned_by_log(io: &Io, log: &SharedLog) -> io::Result<bool
     Ok(metadata.belongs_to(id) || dir_ownership == DirOwnership::Unchecked && !metadata.belongs_to_other(id))
 }
 
-/// Verifies that the log owns its directory. Call this before opening segments: their file names are the same in all
-/// partitions, and startup finds directories by name only.
+/// Verifies that the directory at the log's path belongs to the log's partition. Reads `partition.metadata` on each
+/// call until this is confirmed.
 ///
-/// Reads `partition.metadata` on each call until ownership is confirmed.
+/// Call this before opening segments. Their file names do not identify the partition, so a wrongly named directory
+/// would otherwise go unnoticed.
 ///
 /// # Errors
-/// If the directory belongs to another partition, or on resource exhaustion.
+/// If the directory belongs to another partition, or the system is out of resources such as file descriptors.
 pub(crate) async fn check_ownership(io: &Io, log: &SharedLog) -> io::Result<()> {
     if log.borrow().dir_ownership != DirOwnership::Unchecked || is_owned_by_log(io, log).await? {
         return Ok(());
@@ -182,7 +188,8 @@ pub(crate) async fn check_ownership(io: &Io, log: &SharedLog) -> io::Result<()> 
     Err(io::Error::other(format!("{} {message}", log.borrow().dir.display())))
 }
 
-/// Returns true if `entry` is a file with a name that a log generates.
+/// Returns true if `entry` is one of a partition log's own files, judging by its name: a segment's file,
+/// `partition.metadata` or `leader-epoch-checkpoint`.
 fn is_log_file(entry: &DirEntry) -> bool {
     !entry.is_dir
         && (entry.name == PARTITION_METADATA || entry.name == LEADER_EPOCHS || segment_of(&entry.name).is_some())
@@ -220,11 +227,11 @@ pub(crate) fn fallback_partitions(entries: &[DirEntry]) -> BTreeSet<PartitionId>
     entries.iter().filter_map(|entry| parse_fallback_name(&entry.name)).collect()
 }
 
-/// Durably creates the directory of a log that has no segments.
+/// Durably creates the directory for a partition that has no segments yet.
 ///
-/// If `dir` belongs to something else or cannot be created, it is changed to the fallback name
-/// `@<topic id>-<partition>`. `dir` keeps the new name even on error, because a startup that finds the fallback
-/// directory looks for the log's segments only there.
+/// If the path `dir` is taken or cannot be created, uses the fallback name `@<topic id>-<partition>` and updates `dir`.
+/// The update stays even on error: the fallback directory may exist by then, and the next startup would look for
+/// segments only there.
 ///
 /// # Errors
 /// If neither directory can be created.
@@ -262,7 +269,8 @@ pub(crate) async fn create_at(io: &Io, dir: &Path, id: PartitionId) -> io::Resul
     io.sync_dir(dir.parent().expect("a partition's directory is in the data directory")).await
 }
 
-/// Durably writes `partition.metadata` in `dir`, with the owning partition and the log's move count.
+/// Durably writes the `partition.metadata` file, which records that `dir` belongs to partition `id`. It also stores
+/// `moves`, the number of times that the partition has moved between data directories.
 ///
 /// # Errors
 /// If the file cannot be written or flushed.
@@ -281,11 +289,12 @@ pub(in crate::log) async fn write_metadata(io: &Io, dir: &Path, id: PartitionId,
     io.sync_dir(dir).await
 }
 
-/// Removes the files that logs created in `dir`, then the directory. `partition.metadata` goes last, so that startup
-/// can finish the removal after a crash. A failure on one file does not stop the others from being removed.
+/// Deletes the partition directory `dir` with its log files. If one file cannot be deleted, the others still are.
+/// `partition.metadata` is deleted last, so that after a crash, startup can identify the directory and finish the job.
 ///
 /// # Errors
-/// The first failed removal, or an error if the directory holds foreign entries, which are kept.
+/// If a deletion fails; the first error is returned. Also if the directory holds anything other than log files. Such
+/// entries are kept.
 pub(crate) async fn remove(io: &Io, dir: &Path) -> io::Result<()> {
     let mut result = Ok(());
     let mut entries = io.read_dir(dir).await?;

@@ -59,7 +59,8 @@ pub(in crate::log) async fn lock<'a>(log: &'a SharedLog, slots: &OpenFileSlots) 
     slots.finished().wait_until(|| Log::try_begin(log, Activity::Write)).await
 }
 
-/// Releases a lock on a log and wakes the tasks that are waiting for one.
+/// Releases the lock that `guard` holds on a log's segment files. Then wakes the tasks that are waiting to lock a log,
+/// using the notifier in `slots`.
 pub(in crate::log) fn unlock(guard: ActivityGuard<'_>, slots: &OpenFileSlots) {
     drop(guard);
     slots.finished().notify();
@@ -254,8 +255,8 @@ pub(super) fn plan_write<'a>(
     (taken > 0).then_some(plan)
 }
 
-/// Returns true if the segment must roll because of `segment.ms`, as in Kafka's `LogSegment.shouldRoll`. `now_ms` is a
-/// record timestamp.
+/// Returns true if the segment is older than `segment.ms` and must roll, as in Kafka's `LogSegment.shouldRoll`. Age is
+/// measured with record timestamps: `now_ms` is the timestamp of the batch about to be written.
 fn is_expired(log: &Log, segment: &Segment, now_ms: i64) -> bool {
     let known = segment.first_timestamp >= 0 && now_ms >= 0;
     known
@@ -332,11 +333,13 @@ pub(super) async fn sync_directory(io: &Io, log: &SharedLog) -> io::Result<()> {
     Ok(())
 }
 
-/// Flushes the active segment, its indexes, and the directory if it has new files. Returns the log's state, which the
-/// caller must write to the next checkpoint, or `None` if another task has locked the segment files.
+/// Flushes a log's files and returns its state, which the caller must write to the next checkpoint. Returns `None` if
+/// another task has locked the segment files.
 ///
-/// The state includes all producers if `all_producers` is set, otherwise only those changed since the last call. Call
-/// [`Log::on_checkpoint`] once the checkpoint is durable.
+/// The flush covers the active segment, its indexes, and the directory if it has new files. The state includes all
+/// producers if `all_producers` is set, otherwise only those changed since the last call.
+///
+/// Call [`Log::on_checkpoint`] once the checkpoint is durable.
 pub(crate) async fn flush(io: &Io, log: &SharedLog, all_producers: bool) -> io::Result<Option<LogCheckpoint>> {
     let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(None) };
     let (record, needs_flush) = {
@@ -367,11 +370,11 @@ fn capture_state(log: &mut Log, all_producers: bool) -> LogCheckpoint {
     log.record(all_producers)
 }
 
-/// Flushes and closes the active segment, to stay within the core's limit on open segments. No segment write may be in
-/// progress.
+/// Flushes and closes the log's active segment. Used because only a limited number of segments may be open at once. No
+/// segment write may be in progress.
 ///
-/// The log is locked meanwhile, so the caller must afterwards wake the tasks waiting for that lock. The flushed data
-/// still has to be recorded by a checkpoint.
+/// This locks and unlocks the log, but leaves it to the caller to wake the tasks waiting for the lock. It does not
+/// write a checkpoint for the flushed data.
 pub(super) async fn close(io: &Io, log: &SharedLog) -> io::Result<()> {
     let _guard = Log::try_begin(log, Activity::Close).expect("a segment must not be closed while it is being written");
     close_active(io, log).await
@@ -414,8 +417,8 @@ pub(in crate::log) async fn close_active(io: &Io, log: &SharedLog) -> io::Result
     Ok(())
 }
 
-/// Returns true if the log's files may need a flush. Returns false if the only change is that idle producers have
-/// expired.
+/// Returns true if the log's files or directory may have changes that are not flushed to disk yet. Expiring idle
+/// producers does not count, because it changes none of those files.
 fn has_unflushed(log: &Log) -> bool {
     let makes_file = log.segments.active.as_deref().is_some_and(ActiveSegment::creates_transaction_index);
     log.dirty || log.directory_dirty || makes_file || log.extent_bytes > 0

@@ -63,24 +63,27 @@ pub struct Log {
     /// The high watermark from replication; `i64::MAX` for an unreplicated log. A record counts as committed once it is
     /// both below this offset and durable on this broker.
     high_watermark: i64,
-    /// The high watermark to store in the next checkpoint. Until replication sets it, this is the value from the last
-    /// checkpoint.
+    /// The end of the committed records (the high watermark), as the next checkpoint will save it. After a restart, it
+    /// holds the last saved value until replication updates it.
     committed: StoredWatermark,
-    /// The offset that the high watermark must reach before the last stable offset can be computed. It is the log end
-    /// offset at the last recovery or truncation.
+    /// The offset below which this log does not track which transaction markers are still above the high watermark.
+    /// Tracking restarts at the log end offset after each recovery or truncation.
     ///
-    /// The computation needs `ending`, the list of transactions whose marker is not committed yet. Markers below this
-    /// offset are missing from that list.
+    /// The last stable offset depends on those markers, so it cannot be computed until the high watermark reaches this
+    /// offset.
     untracked_markers_end: i64,
-    /// Copies of the batches that are not durable yet, for sending to followers. `None` if no copies are kept.
+    /// In-memory copies of the batches that are not flushed yet, so that a leader can send them to followers without
+    /// waiting for the flush. `None` while such copying is turned off.
     pub(super) unflushed: Option<Tail>,
     pub(super) drained_end_offset: i64,
     pub(super) tail: Tail,
     /// Counts the bytes that are durable in the journal but not yet in a segment.
     undrained: Undrained,
     received_bytes: u64,
-    /// How many of the log's journal entries have been copied to a newer journal file, so that an old file could be
-    /// reused. Reset when the log receives data or writes to a segment.
+    /// The number of times this log's entries in the write-ahead journal were copied forward, from an old journal file
+    /// to a newer one. Copying frees the old file for reuse.
+    ///
+    /// Reset when the log receives data or writes to a segment.
     forward_copies: u32,
     pub(super) segments: Segments,
     producers: ProducerStates,
@@ -91,13 +94,13 @@ pub struct Log {
     epochs: LeaderEpochs,
     corrupt_ranges: Vec<(i64, i64)>,
     suspended: bool,
-    /// True if the segments cannot be written. See [`Log::is_broken`].
+    /// True if the log's segment files cannot be written, so new appends are rejected. See [`Log::is_broken`].
     broken: bool,
     /// True if the log has changed since its state was last captured for a checkpoint.
     pub(super) dirty: bool,
     /// The background operations, such as compaction or segment writes, that are running on this log.
     pub(super) activities: Activities,
-    /// How far the log has been compacted.
+    /// The offsets that record how far log compaction has progressed.
     pub(super) bounds: Bounds,
     /// The number of truncations started, and the number that are durable.
     truncations: (u32, u32),
@@ -105,9 +108,10 @@ pub struct Log {
     repairs: u32,
     /// True if files were created or renamed since the directory was last synced.
     pub(super) directory_dirty: bool,
-    /// Whether the log has verified that it owns `dir`.
+    /// Whether the directory at the log's path has been verified to belong to this partition.
     pub(super) dir_ownership: DirOwnership,
-    /// Whether the log is in each of the core's two lists of logs with pending background work, indexed by `DirtyList`.
+    /// Whether this log is in each of two work lists: the logs that need background storage work, and the logs that the
+    /// next checkpoint may have to save. Indexed by `DirtyList`.
     in_dirty_sets: [bool; 2],
     /// This log's current contribution to the core's disk usage total, in bytes.
     counted_bytes: u64,
@@ -117,16 +121,18 @@ pub struct Log {
     pub(super) deleted: bool,
     /// The queue of large batches that are written directly to the segment instead of through the journal.
     pub(super) direct: BypassQueue,
-    /// Bytes written directly to segments, bypassing the journal, since the last checkpoint. Recovery would have to
-    /// read them back.
+    /// Total size in bytes of the extents written since the last checkpoint. An extent is a run of batches written
+    /// directly to a segment, bypassing the write-ahead journal. Crash recovery would have to read these bytes back.
     pub(super) extent_bytes: u64,
-    /// The amount to subtract from `extent_bytes` once the checkpoint in progress is durable. `extent_bytes` counts the
-    /// bytes written directly to segments, bypassing the journal, that no checkpoint covers yet.
+    /// Total size in bytes of the extents that were flushed for the checkpoint in progress. An extent is a run of
+    /// batches written directly to a segment, bypassing the write-ahead journal.
+    ///
+    /// Once that checkpoint is durable, this amount is subtracted from `extent_bytes`, the total not yet checkpointed.
     pub(super) flushed_extent_bytes: u64,
 }
 
-/// Selects one of a core's two lists of logs with pending background work. Each log remembers which lists it is in, so
-/// an append need not search them.
+/// Names one of the two lists in which each CPU core keeps its dirty logs, meaning those with pending background work.
+/// Each log has a flag per list, so checking whether it is listed needs no search.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum DirtyList {
     /// The logs that the background storage task checks in every round, for example for batches to write to segments.
@@ -135,10 +141,10 @@ pub(crate) enum DirtyList {
     Checkpoint,
 }
 
-/// Maximum number of in-memory groups of batches that `received_before` visits to count the bytes between a consumer's
-/// offset and the log end.
+/// Maximum number of chunks that `received_before` visits when it counts the bytes from a given offset to the log end.
+/// A chunk is a run of consecutive batches held in memory.
 ///
-/// The work needs a limit because an open transaction can hold a consumer arbitrarily far behind.
+/// The limit bounds the cost when the offset is far behind, as when an open transaction holds back a consumer.
 const MAX_COUNTED_CHUNKS: usize = 1000;
 
 /// The offsets assigned to an appended batch.
@@ -155,11 +161,10 @@ pub(crate) struct Appended {
 pub(in crate::log) struct RetainedPrefix {
     /// The offset at which the log's segments end after the truncation.
     pub at: i64,
-    /// The first segment that the truncation affects. It and all later segments are removed from the log's segment
-    /// list.
+    /// The first segment that a log truncation removes, wholly or in part. All later segments are removed too.
     pub first_removed: SegmentName,
-    /// The remaining part of the segment that the truncation cuts (`first_removed`); `None` if none of its records
-    /// remain.
+    /// The log's new last segment, if a truncation cuts through a segment: the part before the cut. `None` if none of
+    /// that segment's records remain.
     pub last: Option<Segment>,
     /// The producer state as of `at`, the offset to which the segments are truncated.
     pub producers: ProducerChanges,
@@ -218,8 +223,8 @@ impl Log {
         }
     }
 
-    /// Asserts that the segments end at or before the durable records, and that those end at or before the log end
-    /// offset.
+    /// Asserts that the log's three end offsets are in order: end of the records in segments <= end of the durable
+    /// records <= log end offset.
     fn check_ends(&self) {
         let (drained, durable, end) = (self.drained_end_offset, self.durable_end_offset, self.log_end_offset);
         assert!(
@@ -255,7 +260,7 @@ impl Log {
         self.durable_end_offset.min(self.high_watermark.max(self.log_start_offset))
     }
 
-    /// Updates the high watermark from replication.
+    /// Sets the high watermark, below which replication has committed all records.
     pub(crate) fn set_committed(&mut self, committed: StoredWatermark) {
         self.committed = committed;
         if std::mem::replace(&mut self.high_watermark, committed.high_watermark) == i64::MAX {
@@ -265,9 +270,10 @@ impl Log {
         self.prune_ended_transactions();
     }
 
-    /// Returns the high watermark that is persisted for this replica to resume from after a restart.
+    /// Returns the high watermark to store on disk, from which this replica resumes after a restart.
     ///
-    /// Returns `NONE` if the log has lost data. Such a log will be truncated regardless of its high watermark.
+    /// Returns `StoredWatermark::NONE` if the log has lost data, because such a log will be truncated regardless of its
+    /// high watermark.
     pub(crate) fn stored_watermark(&self) -> StoredWatermark {
         if self.suspended || !self.corrupt_ranges.is_empty() { StoredWatermark::NONE } else { self.committed }
     }
@@ -318,10 +324,11 @@ impl Log {
         }
     }
 
-    /// Marks the outcome of all open transactions as unknown, after the batches ending at `end_offset` were lost.
+    /// Records that the batches ending at `end_offset` were lost, by marking the outcome of all open transactions as
+    /// unknown.
     ///
-    /// The lost batches may have held their commit or abort markers. A producer's next marker may thus belong to a
-    /// later transaction, and must not decide the earlier one.
+    /// The lost batches may have included commit or abort markers. A producer's next marker could then belong to a
+    /// later transaction, so it must not be applied to the one that is open now.
     fn record_lost_batches(&mut self, end_offset: i64) {
         if planted!(LostMarkerForgotten) {
             return;
@@ -330,12 +337,13 @@ impl Log {
         self.aborted.extend(open.map(|first_offset| AbortedTransaction::unknown(first_offset, end_offset)));
     }
 
-    /// Charges this log's producer state to `memory`, which evicts producers when it is full.
+    /// Makes this log's producer state count towards the memory budget `memory`. When that budget is used up, the state
+    /// of some producers is evicted.
     pub(crate) fn count_producers_in(&mut self, memory: &ProducerMemory) {
         self.producers.count_in(memory);
     }
 
-    /// Returns the per-core memory that this log's producer state is charged to.
+    /// Returns the memory budget for producer state, which this log shares with the other logs on its CPU core.
     pub(crate) fn producer_memory(&self) -> ProducerMemory {
         self.producers.memory().clone()
     }
@@ -365,14 +373,15 @@ impl Log {
         self.segments.active.as_deref_mut().filter(|active| active.segment.name() == name)
     }
 
-    /// Returns one past the last tombstone or abort marker that compaction removed. Below it, aborted records and their
-    /// transaction index entries may have been removed.
+    /// Returns the offset just after the last tombstone or abort marker that compaction removed.
+    ///
+    /// Below this offset, compaction may also have removed aborted records and their transaction index entries.
     pub(crate) fn tombstones_removed_below(&self) -> i64 {
         self.bounds.tombstones_removed
     }
 
-    /// Returns true if the durable checkpoint lists no segment that the log has since dropped, or if the log is
-    /// deleted.
+    /// Returns true if every removal of a segment from this log has been saved in a durable checkpoint. Only then may
+    /// the removed segments' files be deleted. Always true for a deleted log.
     pub(crate) fn are_removals_checkpointed(&self) -> bool {
         self.segments.are_removals_checkpointed() || self.deleted
     }
@@ -382,7 +391,8 @@ impl Log {
         self.segments.has(name)
     }
 
-    /// Returns true if the files of segment `name` must exist, so that their absence means data loss.
+    /// Returns true if the log still needs segment `name`: the segment is part of the log, and the log is not deleted.
+    /// If such a segment's files are missing, data has been lost.
     pub(in crate::log) fn requires_segment(&self, name: SegmentName) -> bool {
         self.has_segment(name) && !self.deleted
     }
@@ -414,8 +424,8 @@ impl Log {
         self.broken
     }
 
-    /// Records whether the last segment write failed because of a fault in this log's own files. Returns true if the
-    /// value changed.
+    /// Sets whether the log is broken, meaning that its last segment write failed because of a fault in its own files.
+    /// Returns true if the value changed.
     pub(crate) fn set_broken(&mut self, broken: bool) -> bool {
         self.undrained.set_broken(broken);
         if planted!(UnwritablePartitionHoldsMemory) {
@@ -429,14 +439,16 @@ impl Log {
         self.suspended
     }
 
-    /// Returns the truncation count and the repair count. If either has changed, an earlier copy of the segments may be
-    /// stale.
+    /// Returns how often the log's existing data has been modified, as (truncations, repairs of corrupt data). A caller
+    /// that copies the segments can compare the counts before and after, to learn whether its copy may be stale.
     pub(in crate::log) fn rewrites(&self) -> (u32, u32) {
         (self.truncation_count(), self.repairs)
     }
 
-    /// Records that a corrupt part of a segment has been repaired. If the log is being moved to another log directory,
-    /// the move then copies the segments again.
+    /// Counts one repair of corrupt data in a segment.
+    ///
+    /// A repair makes earlier copies of the segment stale. A task that is moving the log to another directory sees the
+    /// new count and copies the segments again.
     pub(in crate::log) fn on_repaired(&mut self) {
         self.repairs += 1;
     }
@@ -461,7 +473,8 @@ impl Log {
         self.config = config;
     }
 
-    /// Returns one past the last offset that is in a segment.
+    /// Returns the offset below which all records have been drained, that is, copied from the write-ahead journal to
+    /// segment files.
     pub(crate) fn drained_end_offset(&self) -> i64 {
         self.drained_end_offset
     }
@@ -471,10 +484,10 @@ impl Log {
         self.dirty
     }
 
-    /// Returns true if the log has any change that no checkpoint has captured, even if it is only the expiry of idle
-    /// producers.
+    /// Returns true if the log's state has changed in any way since it was last captured for a checkpoint.
     ///
-    /// Saving an expiry is not urgent, because after a restart those producers would just expire again.
+    /// This includes the expiry of idle producers. That change is not urgent to save, because they would expire again
+    /// after a restart.
     pub(crate) fn is_dirty(&self) -> bool {
         self.dirty || self.producers.has_removals()
     }
@@ -484,21 +497,22 @@ impl Log {
         self.segments.active.is_some()
     }
 
-    /// Returns true if a task has exclusive use of the log's segment files, for example to write or flush them.
+    /// Returns true if a task has exclusive use of the log's segment files. For example, it may be flushing them, or
+    /// draining: copying batches to them from the write-ahead journal.
     pub(crate) fn is_draining(&self) -> bool {
         !self.may_begin(Activity::Write)
     }
 
-    /// Marks the topic as deleted. Nothing more is written for the log.
+    /// Marks this log as deleted, because its topic was deleted. Nothing more is written for it.
     pub(crate) fn mark_deleted(&mut self) {
         self.deleted = true;
     }
 
-    /// Frees some of a deleted log's in-memory batches: up to `chunks` groups of consecutive batches. Returns true if
-    /// more remain.
+    /// Frees part of a deleted log's memory: up to `chunks` chunks, each a run of consecutive batches. Returns true if
+    /// more chunks remain.
     ///
-    /// Once none remain, closes the log's files and removes it from the core's memory counters, even if the log is
-    /// still referenced.
+    /// After the last chunk, it also closes the log's files and removes the log from memory accounting. This does not
+    /// wait for other references to the log to be dropped.
     pub(crate) fn drop_chunks(&mut self, chunks: usize) -> bool {
         assert!(
             self.deleted && !self.is_draining(),
@@ -519,24 +533,28 @@ impl Log {
         self.deleted
     }
 
-    /// Iterates over the groups of batches that are durable in the journal but not yet completely in a segment, oldest
-    /// first.
+    /// Iterates over the chunks (runs of consecutive batches) that are durable in the write-ahead journal but not yet
+    /// fully copied to a segment, oldest first.
     pub(in crate::log) fn undrained_chunks(&self) -> impl Iterator<Item = &Chunk> {
         self.tail.from(self.drained_end_offset)
     }
 
-    /// Returns true if some durable batches are only in the journal.
+    /// Returns true if some batches are undrained: durable in the write-ahead journal, but not yet copied to a segment.
     pub(super) fn has_undrained(&self) -> bool {
         self.undrained_chunks().next().is_some()
     }
 
-    /// Returns true if writing this log's pending transaction markers to a segment would allow some producer's state to
-    /// be evicted. That state must stay in memory while the producer's marker is only in the journal.
+    /// Returns true if some producer's transaction has ended, but its marker has not been copied from the write-ahead
+    /// journal to a segment yet.
+    ///
+    /// The producer's state cannot be evicted from memory until then. Producers that have opened another transaction
+    /// are ignored.
     pub(crate) fn has_undrained_markers(&self) -> bool {
         self.producers.has_undrained_markers()
     }
 
-    /// Returns the size of the durable batches that are only in the journal, in bytes.
+    /// Returns the size in bytes of the batches that are durable in the write-ahead journal but not yet copied
+    /// (drained) to a segment.
     pub(crate) fn undrained_bytes(&self) -> usize {
         self.undrained.bytes()
     }
@@ -546,27 +564,29 @@ impl Log {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() + self.undrained_bytes() as u64
     }
 
-    /// Returns the size of the segments that are not awaiting deletion, in bytes; 0 if the topic is deleted.
+    /// Returns the bytes stored in the log's segments, excluding segments that are due for deletion. Returns 0 if the
+    /// topic is deleted.
     pub(crate) fn stored_bytes(&self) -> u64 {
         let start = self.pending_start_offset();
         let is_retained = |segment: &&Segment| !self.deleted && segment.end_offset > start;
         self.segments.iter().filter(is_retained).map(|segment| segment.size).sum()
     }
 
-    /// Updates `total`, the bytes stored by all logs of this core, and returns the result. Subtracts this log's size as
-    /// of the previous call and adds its current size.
+    /// Returns `total` adjusted by the change in this log's stored size since the previous call. `total` is the
+    /// caller's running sum of the bytes stored by all logs on this CPU core.
     pub(crate) fn recount_stored_bytes(&mut self, total: u64) -> u64 {
         let bytes = self.stored_bytes();
         total - std::mem::replace(&mut self.counted_bytes, bytes) + bytes
     }
 
-    /// Returns the size of the segments that await deletion but are still listed by the log, in bytes.
+    /// Returns the size in bytes of the log's segments that are due for deletion. They lie entirely below the log start
+    /// offset, or their topic is deleted.
     pub(crate) fn deletable_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.size).sum::<u64>() - self.stored_bytes()
     }
 
-    /// Returns the total bytes of records below `offset` that have become durable since the log was opened. A waiting
-    /// fetch compares two such totals to learn how much new data it can read.
+    /// Returns how many bytes of records the log received before `offset`, counting those that became durable since it
+    /// was opened. A waiting fetch subtracts two such counts to learn how much new data it can read.
     ///
     /// Returns `None` if the batch at `offset` is no longer in memory, or is too far from the log end to count cheaply
     /// (`MAX_COUNTED_CHUNKS`).
@@ -585,12 +605,12 @@ impl Log {
         files.min()
     }
 
-    /// Makes future appends go directly to the segment instead of through the journal. Returns true if the caller must
-    /// start [`super::direct::write_queued`].
+    /// Makes future appends bypass the write-ahead journal and go directly to the segment. Returns true if the caller
+    /// must start the writer task, [`super::direct::write_queued`].
     ///
-    /// Has no effect until the log has a durable record. Otherwise a crash could leave a partition directory that
-    /// neither the journal nor the checkpoint mentions, and startup would wrongly conclude that the journal and
-    /// checkpoint were lost.
+    /// Does nothing until the log has a durable record, so that the journal mentions the partition before its directory
+    /// exists. If crash recovery found an unknown partition directory, it would conclude that the journal and
+    /// checkpoint had been lost.
     pub(crate) fn start_bypass(&mut self) -> bool {
         self.durable_end_offset > 0 && self.direct.open()
     }
@@ -601,12 +621,14 @@ impl Log {
         self.direct.has_capacity()
     }
 
-    /// Returns the bytes written directly to segments, instead of through the journal, since the last checkpoint.
+    /// Returns the total size in bytes of the extents written since the last checkpoint. An extent is a run of batches
+    /// written directly to a segment, bypassing the write-ahead journal.
     pub(crate) fn extent_bytes(&self) -> u64 {
         self.extent_bytes
     }
 
-    /// Records that the state captured at the log's last flush is now in a durable checkpoint.
+    /// Notifies the log that a checkpoint has become durable. The checkpoint holds the log's state as of the last time
+    /// its segments were flushed.
     pub(crate) fn on_checkpoint(&mut self) {
         self.segments.on_checkpoint();
         let flushed = std::mem::take(&mut self.flushed_extent_bytes);
@@ -617,8 +639,10 @@ impl Log {
         self.extent_bytes -= flushed;
     }
 
-    /// Assigns the next offsets to a validated batch and appends it to the journal, which must have capacity. If the
-    /// log is currently writing directly to its segment, queues the batch for that instead.
+    /// Appends a validated batch to the log, and returns the offsets assigned to it.
+    ///
+    /// The batch normally goes to the write-ahead journal, and the caller must first check that the journal has space.
+    /// While the log is bypassing the journal, the batch is queued for a direct write to the segment instead.
     pub(crate) fn append(&mut self, journal: &Journal, batch: &BatchView<'_>, leader_epoch: i32) -> Appended {
         let base_offset = self.log_end_offset;
         let end_offset = base_offset + i64::from(batch.last_offset_delta()) + 1;
@@ -646,11 +670,13 @@ impl Log {
         Appended { base_offset, end_offset }
     }
 
-    /// Appends a journal entry that advances the log start offset. The journal must have capacity. The change takes
-    /// effect once the entry is durable, so a visible start offset never moves back after a crash.
+    /// Advances the log start offset by writing an entry to the write-ahead journal. The caller must first check that
+    /// the journal has space.
+    ///
+    /// The new offset takes effect only once the entry is durable, so clients never see it move back after a crash.
     ///
     /// # Panics
-    /// If `log_start_offset` is above the committed end.
+    /// If `log_start_offset` is beyond the end of the committed records.
     pub(crate) fn advance_start(&mut self, journal: &Journal, log_start_offset: i64) {
         assert!(
             log_start_offset <= self.committed_end(),
@@ -689,27 +715,34 @@ impl Log {
         removed_bytes
     }
 
-    /// Bytes of segments that the log no longer lists but whose files may still use disk space.
+    /// Returns the size in bytes of the segments that were dropped from the log, but whose files may not have been
+    /// removed from disk yet.
     pub(crate) fn unremoved_bytes(&self) -> u64 {
         self.unremoved_bytes
     }
 
-    /// Records that the files of dropped segments have been deleted. `bytes` is the value of [`Log::unremoved_bytes`]
-    /// when the deletion began.
+    /// Records that the files of segments no longer in the log have been deleted (pruned) from disk.
+    ///
+    /// Subtracts `bytes` from the size still awaiting deletion, [`Log::unremoved_bytes`]. Pass the value that this size
+    /// had when the deletion began.
     pub(crate) fn on_pruned(&mut self, bytes: u64) {
         // Saturating, because another task may have deleted the same files concurrently.
         self.unremoved_bytes = self.unremoved_bytes.saturating_sub(bytes);
     }
 
-    /// Applies `change` to the time at which the broker received each segment and each in-memory batch. The times are
-    /// in seconds, and retention measures age from them.
+    /// Adjusts the ages that time-based retention sees, to correct for a wrong clock.
+    ///
+    /// Each segment and in-memory batch ages from the time at which the broker received it. `change` maps each such
+    /// time, in seconds, to its new value.
     pub(in crate::log) fn change_ages(&mut self, change: impl Fn(u32) -> u32) {
         self.dirty |= self.segments.map_receive_times(&change);
         self.tail.map_receive_times(change);
     }
 
-    /// Sets the time at which the broker received the segment at `base_offset`, for use by retention. Needed because
-    /// older checkpoint formats did not store it.
+    /// Sets the time from which retention measures the age of the segment at `base_offset`. `received_s` is when the
+    /// broker received its data, in seconds.
+    ///
+    /// Used for segments restored from an older checkpoint format, which did not store this time.
     pub(in crate::log) fn note_age(&mut self, base_offset: i64, received_s: u32) {
         self.segments.set_receive_time(base_offset, received_s);
         self.dirty = true;
@@ -722,17 +755,17 @@ impl Log {
 
     /// Returns the offset below which compaction may have removed records.
     ///
-    /// The result never exceeds the end of this log's segments. A follower learns the offset from its leader, and may
-    /// not have written that far itself.
+    /// The result is capped at the end of this log's segments. The cap matters on a follower, which takes the offset
+    /// from its leader and may not have written that far yet.
     pub(super) fn compacted_end(&self) -> i64 {
         self.bounds.decided.min(self.drained_end_offset)
     }
 
-    /// Records that compaction is about to remove records below `end`. Call this before removing any, as specified by
-    /// rule K2 in `engine/model/src/compaction.rs`.
+    /// Extends the part of the log that counts as compacted up to offset `end`. Call this before compaction removes any
+    /// record there, as rule K2 in `engine/model/src/compaction.rs` requires.
     ///
-    /// The log must not be truncated below `end` afterwards. Otherwise a key could be lost: truncation would remove its
-    /// latest record while compaction removes its earlier ones.
+    /// The log must not be truncated below `end` afterwards. A key could otherwise vanish, with truncation removing its
+    /// latest record and compaction removing its earlier ones.
     pub(in crate::log) fn raise_compaction_bounds(&mut self, end: i64) {
         assert!(end <= self.last_stable_offset(), "{}: compaction must not go beyond the last stable offset", self.id);
         let mut holes = self.committed_end();
@@ -743,8 +776,10 @@ impl Log {
         self.bounds.decided = self.bounds.decided.max(end);
     }
 
-    /// Records how far a finished compaction pass got. All superseded records below [`Bounds::settled`] are removed,
-    /// and the next pass starts at [`Bounds::clean`].
+    /// Records the progress of a finished compaction pass:
+    ///
+    /// - `settled`: the offset below which all superseded records have been removed ([`Bounds::settled`]).
+    /// - `clean`: the first dirty offset, where the next pass starts ([`Bounds::clean`]).
     pub(in crate::log) fn on_compacted(&mut self, settled: i64, clean: i64) {
         self.bounds = Bounds { settled, clean, ..self.bounds };
         self.dirty = true;
@@ -775,11 +810,12 @@ impl Log {
         self.segments.count_below_start(self.log_start_offset, self.drained_end_offset, self.is_draining())
     }
 
-    /// Avoids copying deleted records from the journal to a segment. If every record is below the log start offset,
-    /// marks them all as already copied. No other task may be writing the segments.
+    /// Skips copying (draining) records from the write-ahead journal to a segment, if all of them are deleted. A record
+    /// is deleted if it is below the log start offset. The caller must ensure that no other task is writing the
+    /// segments.
     ///
-    /// Does nothing if the log still has a live record. The deleted ones are then copied too because, as in Kafka, they
-    /// can still determine the largest timestamp.
+    /// If any record is still live, nothing is skipped. As in Kafka, the deleted records can then still determine the
+    /// largest timestamp.
     pub(super) fn skip_draining_deleted(&mut self) {
         if self.log_start_offset < self.durable_end_offset {
             return;
@@ -830,8 +866,9 @@ impl Log {
         !std::mem::replace(&mut self.in_dirty_sets[list as usize], true)
     }
 
-    /// Returns true if this log must stay in `list`, one of the core's lists of logs with pending background work.
-    /// Otherwise clears the log's membership flag, and the caller must remove it from the list.
+    /// Returns true if this log still has background work pending, and so must stay in the work list `list`.
+    ///
+    /// Otherwise marks the log as no longer listed, and the caller must remove it from the list.
     pub(crate) fn retain_in_list(&mut self, list: DirtyList) -> bool {
         let has_work = match list {
             DirtyList::Housekeeping => self.needs_housekeeping(),
@@ -846,8 +883,8 @@ impl Log {
         Entry { kind, id, owner_epoch, base_offset, end_offset, received_s, truncations, length: 0, crc: 0 }
     }
 
-    /// Appends batches that are not yet in a segment to the journal again, so that the older journal file that holds
-    /// them can be reused.
+    /// Copies the batches in `chunk` from an old file of the write-ahead journal to the journal's end. The old file can
+    /// then be reused, even though the batches are not in a segment yet.
     pub(crate) fn copy_forward(&mut self, journal: &Journal, chunk: &Chunk) {
         self.forward_copies += 1;
         let entry = self.entry(EntryKind::Append, chunk.base_offset, chunk.end_offset, chunk.received_s);
@@ -857,13 +894,16 @@ impl Log {
         }
     }
 
-    /// Returns how many of the log's journal entries have been copied to a newer journal file, so that an old file
-    /// could be reused. The count is reset when the log receives data or writes to a segment.
+    /// Returns the number of times this log's entries in the write-ahead journal were copied forward, from an old
+    /// journal file to a newer one. Copying frees the old file for reuse.
+    ///
+    /// The count restarts when the log receives data or writes to a segment.
     pub(crate) fn forward_copies(&self) -> u32 {
         self.forward_copies
     }
 
-    /// Includes this log in `total`, the core's count of bytes not yet written to segments, until the log is dropped.
+    /// Makes this log's undrained bytes count towards `total` until the log is dropped. Undrained bytes are those not
+    /// yet written to a segment, and `total` sums them over all logs on this CPU core.
     pub(crate) fn count_undrained_in(&mut self, total: &UndrainedTotal) {
         self.undrained.count_in(total, self.broken);
     }
@@ -874,10 +914,11 @@ impl Log {
         undrained.filter(|chunk| chunk.file_sequence < file_sequence).cloned().collect()
     }
 
-    /// Applies a journal entry to this log, after it has become durable in journal file `file_sequence`.
+    /// Updates this log after one of its entries has become durable in the write-ahead journal. `file_sequence`
+    /// identifies the journal file that holds the entry.
     ///
-    /// Returns the entry's record batches. The result is empty if it has none, or if a later truncation or reset has
-    /// made it obsolete.
+    /// Returns the entry's record batches, if it has any. Returns empty bytes if a later truncation or reset of the log
+    /// has made the entry obsolete.
     pub(crate) fn on_durable(&mut self, entry: &Entry, bytes: Bytes, file_sequence: u64) -> Bytes {
         match entry.kind {
             // The log has been reset since this entry was appended.
@@ -933,8 +974,8 @@ impl Log {
         self.on_durable(entry, bytes, 1);
     }
 
-    /// Returns true if the log is deleted, or if all appends are durable and no task is writing appends directly to the
-    /// segment.
+    /// Returns true if no append is in flight: all appends are durable, and no task is writing any directly to the
+    /// segment. Always true for a deleted log.
     pub(in crate::log) fn is_quiescent(&self) -> bool {
         self.deleted || (self.durable_end_offset == self.log_end_offset && !self.direct.is_open())
     }
@@ -949,7 +990,8 @@ impl Log {
         self.is_running(Activity::Truncate)
     }
 
-    /// Returns true if no truncation entry is waiting to become durable.
+    /// Returns true if every truncation of this log has been durably recorded in the write-ahead journal, or if the log
+    /// is deleted.
     pub(in crate::log) fn is_truncation_durable(&self) -> bool {
         self.deleted || self.truncations.0 == self.truncations.1
     }
@@ -966,32 +1008,34 @@ impl Log {
         Ok(())
     }
 
-    /// Rounds `offset` down to the start of its batch, if that batch is still in memory.
+    /// Rounds `offset` down to the base offset of the batch that contains it. Returns `offset` unchanged if that batch
+    /// is no longer in memory.
     pub(in crate::log) fn batch_boundary(&self, offset: i64) -> i64 {
         self.tail.batch_boundary(offset)
     }
 
-    /// Records that the files of segment `name` no longer hold the bytes that a log truncation discarded. A truncation
-    /// changes only the segment's metadata, and the files are shortened later.
+    /// Records that the excess bytes at the end of segment `name` have been removed from its files.
+    ///
+    /// Excess bytes come from a log truncation, which shortens the segment's metadata at once but its files only later.
     pub(in crate::log) fn on_excess_removed(&mut self, name: SegmentName) {
         self.segments.clear_excess(name);
         self.dirty = true;
     }
 
-    /// Hides the log's changes from the next checkpoint. Only for a deliberate defect that tests inject to prove that
-    /// they detect it.
+    /// Clears the log's dirty flag, so that the next checkpoint wrongly skips its changes. Used only to inject a
+    /// deliberate bug that the tests must detect.
     pub(in crate::log) fn skip_next_checkpoint(&mut self) {
         self.dirty = false;
     }
 
-    /// Truncates the in-memory log to offset `at` and appends the truncation to the journal, which must have capacity.
-    /// Returns the new log end offset.
+    /// Truncates the in-memory log to offset `at`, and returns the new log end offset. Also records the truncation in
+    /// the write-ahead journal, which must have space for it.
     ///
-    /// `below` is required if the truncation reaches records that are already in segments. A segment can be cut only at
-    /// an index entry boundary, which may lie before `at`. `below` holds:
+    /// `below` describes what remains below `at`. It is needed only if the truncation removes records from segment
+    /// files. These can be cut only between index entries, so the cut may fall before `at`. `below` holds:
     ///
-    /// - the log's state at that boundary;
-    /// - any batches between the boundary and `at`, which are appended to the journal again.
+    /// - The log's state at the cut.
+    /// - Any batches between the cut and `at`. They must survive, so they are written to the journal again.
     pub(in crate::log) fn truncate_to(
         &mut self,
         journal: &Journal,
@@ -1037,7 +1081,8 @@ impl Log {
         self.log_end_offset
     }
 
-    /// Truncates the segment list and all in-memory state to the point that `below` describes.
+    /// Truncates the log's segment list and other in-memory state to offset `below.at`. `below` describes the segments
+    /// and producer state that remain.
     pub(in crate::log) fn truncate_segments(&mut self, below: RetainedPrefix) {
         let RetainedPrefix { at, first_removed, last, producers } = below;
         self.segments.truncate_from(first_removed, last);
@@ -1047,8 +1092,8 @@ impl Log {
         self.rebuild_state_to(at);
     }
 
-    /// Sets the log end offset to `end`, and rebuilds leader epoch, producer and transaction state by replaying the
-    /// in-memory batches that are not yet in a segment.
+    /// Rebuilds the leader epoch, producer and transaction state for a log that now ends at offset `end`. It sets the
+    /// log end offset, and then replays the in-memory batches that are not yet in a segment.
     fn rebuild_state_to(&mut self, end: i64) {
         (self.log_end_offset, self.durable_end_offset) = (end, end);
         self.epochs = self.epochs.before(end.max(self.log_start_offset + 1));
@@ -1079,8 +1124,10 @@ impl Log {
         self.check_ends();
     }
 
-    /// Empties the log and restarts it at offset `start`. Increments the epoch stamped on the log's journal entries, so
-    /// that recovery ignores the existing entries once a checkpoint records the reset.
+    /// Empties the log and restarts it at offset `start`.
+    ///
+    /// The log's old entries remain in the write-ahead journal, each tagged with an epoch. This increments that epoch,
+    /// so that crash recovery ignores them once a checkpoint has saved the reset.
     pub(in crate::log) fn reset(&mut self, start: i64) {
         assert!(
             self.is_truncating() && self.is_quiescent() && self.is_draining(),
@@ -1098,10 +1145,11 @@ impl Log {
         self.rebuild_state_to(start);
     }
 
-    /// Restores batches that startup recovery found in the previous run's journal, beyond the end of the checkpointed
-    /// segments.
+    /// Appends batches that startup recovery found in the old write-ahead journal, and that the log's segments did not
+    /// hold at the last checkpoint.
     ///
-    /// Each run has a new journal. The batches are appended to it, and count as durable once that write completes.
+    /// The broker begins a new journal at each startup. The batches are written to that one, `journal`, and count as
+    /// durable once the write completes.
     pub(crate) fn replay(&mut self, journal: &Journal, entry: &Entry, bytes: &Bytes) {
         for batch in batches(bytes) {
             let batch = batch.expect("recovery returns only complete batches");
@@ -1122,8 +1170,10 @@ impl Log {
         journal.append(entry, bytes, |_| {});
     }
 
-    /// Sets the epoch stamped on this log's journal entries, by which recovery tells them from the entries of earlier
-    /// broker runs. It must exceed the previous epoch.
+    /// Sets the log's owner epoch, a number that must increase at each broker startup.
+    ///
+    /// The log's entries in the write-ahead journal are tagged with it, so that crash recovery can recognize entries
+    /// from earlier runs.
     pub(crate) fn set_owner_epoch(&mut self, owner_epoch: u64) {
         assert!(
             owner_epoch > self.owner_epoch,
@@ -1151,8 +1201,10 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Resumes accepting produce requests, after an operator has accepted possible data loss. They were rejected
-    /// because recovery could not verify where the log ends. Appends continue at the last known log end offset.
+    /// Makes the log writable again, after an operator has accepted that it may have lost records. Appends continue at
+    /// the last known log end offset.
+    ///
+    /// A log rejects produce requests if crash recovery could not verify where it ends.
     pub(crate) fn accept_loss(&mut self) {
         self.suspended = false;
         self.dirty = true;
@@ -1193,8 +1245,8 @@ impl Log {
         self.dirty = true;
     }
 
-    /// Returns the log's state for a checkpoint. Unless `all_producers` is set, includes only the producers changed
-    /// since the last call.
+    /// Builds the record of this log's state that a checkpoint saves. It includes every producer's state if
+    /// `all_producers` is true, and otherwise only what changed since the last call.
     pub(super) fn record(&mut self, all_producers: bool) -> LogCheckpoint {
         let mut record = LogCheckpoint {
             id: self.id,
@@ -1226,22 +1278,25 @@ impl Log {
         record
     }
 
-    /// Returns the size in bytes of the group of batches that ends at `end_offset`, if it prevents a buffer from being
-    /// freed. `memory` is the buffer's address range.
+    /// Returns the size in bytes of an in-memory run of batches, if it pins a buffer, that is, keeps it from being
+    /// freed. `end_offset` is where the run ends, and `memory` is the buffer's address range.
     ///
-    /// Returns `None` if the batches are not in that buffer, or may be evicted because they are already in a segment.
+    /// Returns `None` in either of these cases:
+    ///
+    /// - The batches are not in that buffer.
+    /// - They are already in a segment, so they can simply be evicted.
     pub(super) fn pinned_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         self.tail.len_in(memory, end_offset).filter(|_| end_offset > self.drained_end_offset)
     }
 
-    /// Copies the in-memory batches that end at `end_offset` out of their shared buffer, so that the buffer can be
-    /// freed. Returns the copy's address.
+    /// Gives the in-memory run of batches that ends at `end_offset` its own allocation, so that the larger buffer that
+    /// held it can be freed. Returns the memory address of the copy.
     pub(super) fn copy_out(&mut self, end_offset: i64) -> usize {
         self.tail.copy_out(end_offset)
     }
 
-    /// Updates the core's count of bytes waiting to be written directly to segments, after this log's queue has
-    /// changed.
+    /// Updates the counter of bytes that are queued to bypass the write-ahead journal and go directly to a segment.
+    /// Call this whenever the log's queue of such batches changes.
     pub(super) fn update_bypass_bytes(&mut self) {
         self.undrained.set_direct(self.direct.bytes());
     }

@@ -1,11 +1,16 @@
 //! The log of one partition, with its write and read paths.
 //!
-//! Start with [`Log`], which holds the state in memory and does no I/O. An appended batch goes to the journal, stays
-//! in the `tail` once it is durable, and is later written to a segment by `drain`. Large batches may bypass the
-//! journal (`direct`). `reader` serves reads from the tail or from segments.
+//! Start with [`Log`], which holds the state in memory and does no I/O. Code outside this folder changes a log only
+//! through its methods.
 //!
-//! Code outside this folder changes a log only through its methods. `activity` defines which background work may
-//! run on a log at the same time.
+//! An appended batch is first written to the journal (write-ahead log), and later to a segment file. The main
+//! submodules are:
+//!
+//! - `tail` keeps batches in memory between those two writes.
+//! - `drain` writes them to segment files.
+//! - `direct` lets large batches bypass the journal.
+//! - `reader` serves reads from memory or from segment files.
+//! - `activity` defines which background jobs may run on a log at the same time.
 
 pub(crate) mod activity;
 pub(crate) mod config;

@@ -36,7 +36,8 @@ struct Inner {
     occupied: RefCell<BTreeMap<u64, SlotHolder>>,
 }
 
-/// A log that counts against the core's limit on open active segments, and when it was last written.
+/// A log whose active segment is open, with the time of its last write. Each CPU core has a limited number of slots for
+/// open segments, and this log holds one.
 struct SlotHolder {
     log: Weak<RefCell<Log>>,
     last_used: Instant,
@@ -44,11 +45,12 @@ struct SlotHolder {
 
 /// The time without writes after which an open active segment counts as idle.
 ///
-/// Idle segments are closed first to free the memory of their indexes. Others would soon be reopened, so they are
-/// closed only under higher memory pressure.
+/// When memory is short, idle segments are closed to free their in-memory indexes. Recently written segments are closed
+/// only under higher memory pressure, because they would soon be reopened.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// A log's permit to keep its active segment open. Dropping it frees the slot.
+/// A permit (slot) for one log to keep its active segment open. Each CPU core has a limited number of them. Dropping
+/// the permit makes it available to another log.
 pub(crate) struct OpenFileSlot {
     slots: Rc<Inner>,
     sequence: u64,
@@ -56,7 +58,8 @@ pub(crate) struct OpenFileSlot {
 }
 
 impl OpenFileSlot {
-    /// Sets the memory charged for this segment's index to `index_bytes`.
+    /// Records that the open segment's index now uses `index_bytes` of memory, and updates the total for all open
+    /// segments.
     pub(super) fn set_index_bytes(&mut self, index_bytes: usize) {
         let mut reserved = self.slots.reserved.borrow_mut();
         let others = reserved
@@ -76,8 +79,10 @@ impl Drop for OpenFileSlot {
 }
 
 impl OpenFileSlots {
-    /// Allows up to `max_slots` open active segments, but at least one. `finished` is notified whenever a log finishes
-    /// writing or flushing its segments.
+    /// Creates a limiter that allows `max_slots` active segments to be open at once. A limit of 0 is treated as 1.
+    ///
+    /// The limiter waits on `finished` when all open segments are too busy to close. It must be notified whenever a log
+    /// finishes writing or flushing its segments.
     pub(crate) fn new(max_slots: usize, memory: &MemoryBudget, finished: Notify) -> OpenFileSlots {
         let (next_sequence, occupied) = (Cell::new(0), RefCell::default());
         let (memory, reserved) = (memory.clone(), RefCell::new(memory.empty_reservation(Class::OpenSegments)));
@@ -91,14 +96,11 @@ impl OpenFileSlots {
         }))
     }
 
-    /// Returns true if the indexes of the open active segments are within their memory limit. Otherwise a segment must
-    /// be closed before another is opened.
+    /// Returns true if there is enough memory to open another active segment without closing one first.
     ///
-    /// The memory is borrowed from the cache of recent batches. The limit is:
-    ///
-    /// - normally, half of what that cache can spare;
-    /// - three quarters if every open segment was written recently, because a closed one would soon be reopened;
-    /// - in any case, at least the memory allowed for indexes that are cached for reads.
+    /// Each open segment keeps its index in memory. Together, these indexes may use half of the `OpenSegments` memory
+    /// limit, which is borrowed from the cache of recent batches. That rises to three quarters if no open segment is
+    /// idle, because a closed one would soon be reopened. The allowance is never below the `Indexes` memory limit.
     fn has_memory(&self, now: Instant) -> bool {
         let memory = &self.0.memory;
         let (reserved, min_limit) = (self.0.reserved.borrow().bytes(), memory.limit(Class::Indexes));
@@ -118,14 +120,16 @@ impl OpenFileSlots {
         &self.0.finished
     }
 
-    /// Gives `log` one of the core's limited permits to keep an active segment open, and marks it as most recently
-    /// used. The caller must hold the lock on the log's segment files.
+    /// Gives `log` a permit to keep its active segment open, and marks the log as most recently used. The caller must
+    /// hold the lock on the log's segment files.
     ///
-    /// If no permit is free, flushes and closes another log's segment. If all open segments are being written, waits
-    /// for one of them. This cannot deadlock, because those writers already have their permits.
+    /// Each CPU core has a limited number of permits. If none is free, this flushes and closes another log's segment.
+    /// If all open segments are being written, it waits for a write to finish. That cannot deadlock, because the
+    /// writers already have permits.
     ///
     /// # Errors
-    /// If flushing the other log's segment fails. A failed flush is not confined to one file.
+    /// If flushing the other log's segment fails. The caller gets that error because a failed flush can affect other
+    /// files too.
     pub(super) async fn acquire(&self, io: &Io, log: &SharedLog) -> io::Result<()> {
         assert!(log.borrow().is_draining(), "a log must lock its segment files before opening its active segment");
         drop(log.borrow_mut().segments.slot.take());
@@ -157,7 +161,8 @@ impl OpenFileSlots {
         slot
     }
 
-    /// Returns the least recently written log whose segment can be closed now.
+    /// Picks the log whose active segment to close when too many are open: the least recently written log that is not
+    /// busy. Returns `None` if all are busy.
     fn oldest(&self) -> Option<SharedLog> {
         let occupied = self.0.occupied.borrow();
         occupied

@@ -40,10 +40,10 @@ pub(crate) enum ReadOutcome {
 }
 
 impl ReadOutcome {
-    /// Builds the result of a read that found records. `chunks` holds the batches that fit its size limit.
+    /// Builds a read's result from `chunks`, the batches that fit within the read's size limit.
     ///
-    /// If none fit, returns `TooLarge`. A read with `at_least_one` never gets that result, because its first batch is
-    /// exempt from the limit.
+    /// Returns `TooLarge` if `chunks` is empty, unless `at_least_one` is set. That flag exempts the first batch from
+    /// the size limit.
     fn from_chunks(chunks: Vec<Bytes>, at_least_one: bool) -> ReadOutcome {
         if chunks.is_empty() && !at_least_one { ReadOutcome::TooLarge } else { ReadOutcome::Batches(chunks) }
     }
@@ -76,8 +76,8 @@ struct Cache {
     reads_left: Cell<usize>,
     /// Notified when a disk read ends. Concurrent reads are limited, so others may be waiting to start.
     ended: Notify,
-    /// Allows only one read of a very large batch at a time, because no memory was reserved for it in advance. Applies
-    /// to batches larger than twice [`DISK_READ_BYTES`].
+    /// A lock that allows only one very large batch to be read at a time. This bounds memory use, since no memory is
+    /// reserved in advance for such reads. A batch is very large if it exceeds twice [`DISK_READ_BYTES`].
     large_reads: FifoLock,
     /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
     /// window, and a producer can make both large.
@@ -123,11 +123,13 @@ impl OpenSegments {
         Permit(self.clone())
     }
 
-    /// Waits until the core's limit on concurrent disk reads allows another read. Then verifies that the directory at
-    /// the log's path belongs to its partition.
+    /// Waits for a permit to read `log` from disk. Permits limit the number of concurrent disk reads per CPU core.
+    ///
+    /// Also checks that the directory at the log's path belongs to this partition, so that another partition's files
+    /// are never read.
     ///
     /// # Errors
-    /// See [`directory::check_ownership`].
+    /// If the directory belongs to another partition, or on resource exhaustion; see [`directory::check_ownership`].
     pub(in crate::log) async fn permit_for(&self, io: &Io, log: &SharedLog) -> io::Result<Permit> {
         let permit = self.permit().await;
         directory::check_ownership(io, log).await.map(|()| permit)
@@ -303,7 +305,8 @@ pub(crate) async fn aborted_transactions(
     }
 }
 
-/// Returns `found`, or fails if it contains a placeholder for transactions whose outcome was lost.
+/// Returns the aborted transactions in `found` unchanged, or fails if any entry is marked as unknown. Such an entry
+/// covers offsets where corruption makes it impossible to tell which transactions were aborted.
 fn reject_unknown(found: Vec<AbortedTransaction>) -> io::Result<Vec<AbortedTransaction>> {
     match found.iter().find(|entry| entry.is_unknown()) {
         Some(lost) => {
@@ -445,10 +448,10 @@ pub(crate) async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]
     Ok(ranges.iter().map(is_intact).collect())
 }
 
-/// Adds to `taken` the batches of `bytes` from `offset` up to `end_offset`. `bytes` is the already verified data that
-/// the index entry `range` covers.
+/// Adds the batches in `bytes` that fall within `offset..end_offset` to `taken`, the result of a read.
 ///
-/// Returns true if the read should continue with the next index entry.
+/// `bytes` is a piece of a segment whose checksum has been verified, and `range` gives its offsets. Returns true if the
+/// read should continue with the next piece.
 fn take_bounded(
     taken: &mut BatchCollector,
     bytes: &Bytes,

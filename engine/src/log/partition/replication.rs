@@ -20,16 +20,16 @@ const CRC: Range<usize> = 17..21;
 const LAST_OFFSET_DELTA: Range<usize> = 23..27;
 
 impl Log {
-    /// Sets whether future appends are kept readable in memory before they are durable.
+    /// Sets whether batches appended from now on can be read from memory before they are flushed to disk.
     ///
-    /// This lets a leader send records to its followers before flushing them, as rule R1 in
-    /// `engine/model/src/replication/mod.rs` allows.
+    /// This lets a leader replicate records while it is still flushing them. The formal model in
+    /// `engine/model/src/replication/mod.rs` allows that in its rule R1.
     pub(crate) fn keep_unflushed(&mut self, enabled: bool) {
         self.unflushed = enabled.then(|| self.unflushed.take().unwrap_or_default());
     }
 
-    /// Returns batches from `offsets.start`: at least one, otherwise up to `max_bytes`. Returns `None` if they are not
-    /// in memory.
+    /// Reads batches in the range `offsets` from memory, to send to a follower. Returns up to `max_bytes`, but always
+    /// at least one batch. Returns `None` if the first batch is not in memory.
     pub(crate) fn read_for_follower(&self, offsets: Range<i64>, max_bytes: usize) -> Option<Vec<Bytes>> {
         let Range { start, end } = offsets;
         let source = match start < self.durable_end_offset() {
@@ -42,8 +42,11 @@ impl Log {
         source.and_then(read).filter(|chunks| !chunks.is_empty())
     }
 
-    /// Returns the log end offset that a follower reaches by appending `chunks`, the batches read for `offsets`.
-    /// Returns `None` if they have an offset gap that compaction cannot explain.
+    /// Returns the log end offset that a follower will have after it appends `chunks`. These are the batches that the
+    /// leader read for the range `offsets`.
+    ///
+    /// Returns `None` if batches are missing from `chunks`. An offset gap in the compacted part of the log is normal
+    /// and does not count as missing.
     pub(crate) fn covered_end_offset(&self, offsets: Range<i64>, chunks: &[Bytes]) -> Option<i64> {
         let mut end = offsets.start;
         for batch in chunks.iter().flat_map(|chunk| batches(chunk)) {
@@ -67,15 +70,17 @@ impl Log {
         self.append(journal, batch, epoch);
     }
 
-    /// Removes leader epochs that start at or after `offset`. They hold no records, and may be newer than the epoch of
-    /// the batch to be appended there.
+    /// Removes the entries of the log's leader epoch history that start at or after `offset`, where the next batch will
+    /// be appended.
+    ///
+    /// No records were written in those epochs. They must go because the next batch may belong to an older epoch.
     pub(super) fn forget_empty_epochs(&mut self, offset: i64) {
         if self.leader_epochs().starts().last().is_some_and(|(_, start)| *start >= offset) {
             *self.epochs() = self.leader_epochs().before(offset);
         }
     }
 
-    /// Returns the offsets that record how far the log has been compacted.
+    /// Returns the compaction bounds: the offsets up to which the log has been compacted.
     pub(crate) fn bounds(&self) -> Bounds {
         self.bounds
     }
@@ -86,7 +91,8 @@ impl Log {
         self.dirty |= std::mem::replace(&mut self.bounds, bounds) != bounds;
     }
 
-    /// Returns the first offset, at or above the log start offset, whose record was lost to journal corruption.
+    /// Returns the offset of the first record that was lost because the write-ahead journal was corrupt, or `None` if
+    /// there is none. Ignores records below the log start offset.
     pub(crate) fn first_corrupt_offset(&self) -> Option<i64> {
         let start = self.log_start_offset();
         self.corrupt_range_at(start)

@@ -10,12 +10,13 @@ use super::open_files::OpenFileSlot;
 use crate::log::PartitionId;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 
-/// Whether the durable checkpoint still lists segments that the log has dropped. Their files must be kept while it
-/// does.
+/// Whether the checkpoint on disk is outdated, meaning that it still lists segments that have been removed from the
+/// log. The files of those segments must be kept until a newer checkpoint replaces it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outdated {
     No,
-    /// The durable checkpoint still lists segments that the log has dropped, but the checkpoint being written does not.
+    /// The segment list saved on disk is outdated only until the checkpoint in progress completes. The saved list still
+    /// includes removed segments; the new checkpoint omits them.
     UntilCheckpoint,
     Yes,
 }
@@ -24,9 +25,11 @@ enum Outdated {
 pub(crate) struct Segments {
     /// The metadata of all segments, including the unsealed one, as a checkpoint stores it.
     list: Vec<Segment>,
-    /// The unsealed segment's open files and indexes. Boxed because idle logs have none.
+    /// The open files and indexes of the active segment, which receives appends. `None` while it is closed. Boxed to
+    /// keep idle logs small.
     pub(super) active: Option<Box<ActiveSegment>>,
-    /// The permit to keep `active` open, under the core's limit on open segment files.
+    /// This log's permit to keep its active segment open, or `None` if it holds none. Each core has a limited number of
+    /// these permits, called slots, to cap its open files.
     pub(super) slot: Option<OpenFileSlot>,
     outdated: Outdated,
 }
@@ -56,7 +59,8 @@ impl Segments {
         self.outdated == Outdated::No
     }
 
-    /// Returns the segment list for a checkpoint that is about to be written.
+    /// Returns a copy of the segment list, to be recorded in a new checkpoint. Call `on_checkpoint` once that
+    /// checkpoint is durable.
     pub(super) fn record(&mut self) -> Vec<Segment> {
         if self.outdated == Outdated::Yes {
             self.outdated = Outdated::UntilCheckpoint;
@@ -64,7 +68,8 @@ impl Segments {
         self.list.clone()
     }
 
-    /// Notes that the segment list last returned by `record` is now in a durable checkpoint.
+    /// Notes that a checkpoint of the segment list has become durable. The files of segments removed before that
+    /// checkpoint began are no longer needed.
     pub(super) fn on_checkpoint(&mut self) {
         if self.outdated == Outdated::UntilCheckpoint {
             self.outdated = Outdated::No;
@@ -76,8 +81,8 @@ impl Segments {
         self.list.iter().any(|segment| segment.name() == name)
     }
 
-    /// Returns the index at which `segments` appear consecutively in the list, or `None` if any was removed or has a
-    /// different end offset.
+    /// Finds `segments`, a run of consecutive segments copied from this list earlier, and returns the index of the
+    /// first. Returns `None` if any of them has since been removed or has changed its end offset.
     pub(super) fn index_of(&self, segments: &[Segment]) -> Option<usize> {
         let at = self.list.iter().position(|segment| segment.name() == segments[0].name())?;
         // Truncation shortens a segment without changing its name.
@@ -124,7 +129,8 @@ impl Segments {
         Some(self.list.drain(..count).map(|segment| segment.size).sum())
     }
 
-    /// Removes segment `first_removed` and all later ones, then appends `last` if given.
+    /// Removes segment `first_removed` and all later ones from the list, for a log truncation. If `last` is given, it
+    /// is then added as the new last segment.
     pub(super) fn truncate_from(&mut self, first_removed: SegmentName, last: Option<Segment>) {
         let count = self.list.iter().position(|segment| segment.name() == first_removed);
         self.list.truncate(count.expect("segments above the truncation offset are not removed concurrently"));
@@ -133,8 +139,8 @@ impl Segments {
         self.outdated = Outdated::Yes;
     }
 
-    /// Records that the files of segment `name` have been shortened to the lengths in its metadata. A log truncation
-    /// changes only the metadata, and the files are shortened later.
+    /// Clears the flag that says that the files of segment `name` have excess bytes at their end. A log truncation
+    /// leaves such bytes behind, because it only updates metadata. Call this once the files have been shortened too.
     pub(super) fn clear_excess(&mut self, name: SegmentName) {
         let same = self.list.iter_mut().find(|known| known.name() == name);
         same.into_iter().for_each(|known| known.has_excess = false);
@@ -174,7 +180,8 @@ impl Segments {
         self.active = Some(Box::new(active));
     }
 
-    /// Makes the reopened last segment the active one.
+    /// Installs `active` as the segment that receives appends. Call this after reopening the files of the log's last
+    /// segment.
     pub(super) fn reopened(&mut self, active: ActiveSegment) {
         self.set_last(active.segment);
         self.active = Some(Box::new(active));
@@ -186,8 +193,10 @@ impl Segments {
         self.set_last(Segment { sealed: true, ..active.segment });
     }
 
-    /// Marks the last segment as sealed after a file error, without truncating it or completing its index. Readable
-    /// parts are still served, and the rest is reported as corrupt.
+    /// Gives up on the last segment after a file error, so that appends continue in a new segment.
+    ///
+    /// The segment is marked read-only as it is, without truncating it or completing its index. Its readable parts are
+    /// still served, and the rest is reported as corrupt.
     pub(super) fn abandon_last(&mut self, id: PartitionId, reason: &io::Error) {
         self.active = None;
         let Some(last) = self.list.last().copied() else { return };

@@ -1,7 +1,10 @@
-//! The tail: a log's most recent durable batches, kept in the buffers from which the journal was written.
+//! The in-memory copy of a log's most recent durable batches, called its tail. It shares the buffers that were written
+//! to the journal, the write-ahead log. This module does no I/O.
 //!
-//! Consecutive batches form a *chunk*. Invariants: chunks are in offset order, and those not yet written to a segment
-//! stay in memory. Earlier ones are a cache and may be evicted at any time, oldest first. This module does no I/O.
+//! Batches are stored in *chunks*, each a run of consecutive batches. Invariants:
+//!
+//! - Chunks are in offset order.
+//! - A chunk stays in memory until it is written to a segment. After that it may be evicted at any time, oldest first.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,12 +15,13 @@ use crate::limits::COPIED_SLICE_BYTES;
 use crate::log::segment::chunk::Chunk;
 use crate::record::batch::batches;
 
-/// A log's most recent batches, held in memory as chunks in offset order.
+/// A log's most recent record batches, held in memory in offset order. Each `Chunk` is a run of consecutive batches.
 #[derive(Debug, Default)]
 pub(crate) struct Tail(VecDeque<Chunk>);
 
 impl Tail {
-    /// Appends a group of batches, which must not start before the end offset of the previous group.
+    /// Appends `chunk`, a run of consecutive record batches, to the log's in-memory batches. Its offsets must come
+    /// after all that are already held.
     pub(crate) fn push(&mut self, chunk: Chunk) {
         assert!(
             self.0.back().is_none_or(|last| last.end_offset <= chunk.base_offset),
@@ -26,8 +30,8 @@ impl Tail {
         self.0.push_back(chunk);
     }
 
-    /// Replaces in-memory batches with the `copy` that was written to a newer journal file, so that the log no longer
-    /// needs the older file.
+    /// Replaces a run of in-memory batches with `copy`, which holds the same batches but refers to a newer journal
+    /// file. Batches are rewritten to a newer file so that the older one can be reused.
     pub(crate) fn replace_with_copy(&mut self, copy: Chunk) {
         let at = self.0.partition_point(|chunk| chunk.base_offset < copy.base_offset);
         if let Some(chunk) = self.0.get_mut(at)
@@ -41,16 +45,17 @@ impl Tail {
         }
     }
 
-    /// Returns the size in bytes of the in-memory group of batches that ends at `end_offset`. Returns `None` if there
-    /// is no such group within the address range `memory`.
+    /// Returns the size in bytes of a chunk, a run of consecutive batches, if it is stored in a given buffer.
+    /// `end_offset` identifies the chunk, and `memory` is the buffer's address range. Returns `None` if the chunk does
+    /// not exist or is stored elsewhere.
     pub(crate) fn len_in(&self, memory: &Range<usize>, end_offset: i64) -> Option<usize> {
         let chunk = self.0.get(self.0.partition_point(|chunk| chunk.end_offset < end_offset))?;
         let is_match = chunk.end_offset == end_offset && memory.contains(&(chunk.bytes.as_ptr() as usize));
         is_match.then_some(chunk.bytes.len())
     }
 
-    /// Copies the group of batches that ends at `end_offset`, which must exist, so that its shared buffer can be freed.
-    /// Returns the copy's address.
+    /// Copies a run of in-memory batches into its own allocation, so that it no longer keeps a larger shared buffer
+    /// alive. Returns the copy's memory address. The run is identified by its `end_offset`, and must exist.
     pub(crate) fn copy_out(&mut self, end_offset: i64) -> usize {
         let at = self.0.partition_point(|chunk| chunk.end_offset < end_offset);
         let chunk = self
@@ -62,20 +67,23 @@ impl Tail {
         chunk.bytes.as_ptr() as usize
     }
 
-    /// Evicts the groups of batches that end at or before `offset` from memory.
+    /// Evicts the record batches below `offset` from memory. Batches are stored in chunks, and only chunks that lie
+    /// entirely below `offset` are evicted.
     pub(crate) fn evict_before(&mut self, offset: i64) {
         while self.0.front().is_some_and(|chunk| chunk.end_offset <= offset) {
             self.0.pop_front();
         }
     }
 
-    /// Frees up to `chunks` of the oldest groups of batches. Returns true if more remain.
+    /// Drops the oldest chunks from memory, at most `chunks` of them. A chunk is a run of consecutive record batches.
+    /// Returns true if any remain.
     pub(crate) fn drop_first(&mut self, chunks: usize) -> bool {
         self.0.drain(..chunks.min(self.0.len()));
         !self.0.is_empty()
     }
 
-    /// Applies `change` to the receive time of all batches in memory, to correct for a wrong clock.
+    /// Applies `change` to the time at which the broker received each in-memory batch. Used to correct these times
+    /// after the system clock was found to be wrong.
     pub(super) fn map_receive_times(&mut self, change: impl Fn(u32) -> u32) {
         self.0.iter_mut().for_each(|chunk| chunk.received_s = change(chunk.received_s));
     }
@@ -104,16 +112,18 @@ impl Tail {
         self.0.front().map(|chunk| chunk.base_offset)
     }
 
-    /// Iterates over the groups of in-memory batches that contain `offset` or come after it.
+    /// Iterates over the in-memory chunks, skipping those that lie entirely below `offset`. A chunk is a run of
+    /// consecutive record batches.
     pub(crate) fn from(&self, offset: i64) -> impl Iterator<Item = &Chunk> {
         let at = self.0.partition_point(|chunk| chunk.end_offset <= offset);
         self.0.range(at..)
     }
 
-    /// Returns the size in bytes of the batches from `offset` onwards.
+    /// Returns the total size in bytes of the record batches from `offset` onwards, or `None` if some are no longer in
+    /// memory.
     ///
-    /// Returns `None` if some are no longer in memory, or if counting them would visit more than `max_chunks` groups of
-    /// batches.
+    /// The batches are stored in chunks. To bound the work, it also returns `None` if they span more than `max_chunks`
+    /// chunks.
     pub(crate) fn bytes_from(&self, offset: i64, max_chunks: usize) -> Option<usize> {
         let (mut bytes, mut chunks) = (0, self.from(offset));
         for chunk in chunks.by_ref().take(max_chunks) {
@@ -185,8 +195,8 @@ impl BatchCollector {
         self.chunks
     }
 
-    /// Collects as many batches of `bytes` as fit, skipping those entirely below `offset`. Returns false once the limit
-    /// is reached.
+    /// Adds the record batches in `bytes` to the read's result, skipping those entirely below `offset`. `base_offset`
+    /// is the first offset in `bytes`. Stops and returns false when the read's size limit is reached.
     pub(super) fn take(&mut self, bytes: &Bytes, base_offset: i64, offset: i64) -> bool {
         let fits_entirely = base_offset >= offset && self.bytes + bytes.len() <= self.max_bytes;
         if fits_entirely {

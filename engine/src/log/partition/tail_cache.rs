@@ -23,27 +23,28 @@ use crate::log::PartitionId;
 struct ChunkRef {
     id: PartitionId,
     end_offset: i64,
-    /// The memory address of these batches, if they were copied out of a shared journal write buffer so that it could
-    /// be freed. `None` if they have not been copied.
+    /// The memory address of the separate copy of these batches, or `None` if they are still in their original buffer.
+    /// That buffer is shared with other partitions, and batches are copied out so that it can be freed.
     copy: Option<usize>,
 }
 
 impl ChunkRef {
-    /// Returns the size in bytes of these batches if they must stay in memory because they are not yet in a segment,
-    /// and `None` otherwise.
+    /// Returns the size in bytes of these batches if they are pinned, and `None` otherwise. Pinned batches cannot be
+    /// evicted from memory, because they are not in a segment file yet.
     ///
-    /// Also returns `None` if the log now holds them at a different address than expected. They are expected at
-    /// `self.copy` if that is set, and otherwise within `memory`.
+    /// `memory` is the address range of the cached buffer. Batches that are no longer there count as not pinned. If
+    /// `self.copy` is set, that address is checked instead.
     fn pinned(&self, log: &Log, memory: &Range<usize>) -> Option<usize> {
         let own = self.copy.map(|at| at..at + 1);
         log.pinned_in(own.as_ref().unwrap_or(memory), self.end_offset)
     }
 }
 
-/// The buffer of a completed journal write, kept in memory to serve reads of recent batches.
+/// A cache entry for one buffer of recent batches. The buffer was written to the journal (write-ahead log) and stays in
+/// memory to serve reads.
 ///
-/// Records the buffer's address range and the batches that may still point into it. The range is empty once those
-/// batches have been copied into separate allocations.
+/// The entry holds the buffer's address range and lists the batches in it. The range is empty if the batches were
+/// copied out to free the buffer.
 struct CachedBuffer {
     /// This buffer's sequence number in the cache's eviction queue. Numbers increase from front to back.
     number: u64,
@@ -51,19 +52,22 @@ struct CachedBuffer {
     /// The bytes charged to the cache's budget.
     bytes: usize,
     chunks: Vec<ChunkRef>,
-    /// The largest group of batches that blocked the last attempt to evict this buffer, if any. Batches must stay in
-    /// memory until they are written to a segment, so eviction skips the buffer while this group is unwritten.
+    /// The largest run of batches in this buffer that could not be evicted at the last attempt, or `None` if there was
+    /// none.
+    ///
+    /// Batches must stay in memory until they are written to a segment. Eviction checks just this run to decide whether
+    /// another attempt is worthwhile.
     largest: Option<ChunkRef>,
-    /// How many times cache eviction has skipped this buffer since it last failed to free it. It tries again after at
-    /// most `max_skips` skips, a limit that doubles with each failure.
+    /// The number of times that this buffer has been skipped since the last failed attempt to evict it. Eviction is
+    /// retried after at most `max_skips` skips, a limit that doubles with each failure.
     skips: u32,
     max_skips: u32,
 }
 
-/// Maximum number of times in a row that cache eviction skips a buffer of recent batches.
+/// Maximum number of times in a row that cache eviction skips a buffer before examining it again.
 ///
-/// A buffer is shared by many partitions, and is skipped while its largest group of batches waits to be written to a
-/// segment. Without a limit, one idle partition could keep the whole buffer in memory for a long time.
+/// A buffer holds batches of many partitions, and is skipped while the largest run of them is not yet written to a
+/// segment. Without a limit, one partition could keep the whole buffer in memory for a long time.
 const MAX_SKIPS: u32 = 64;
 
 impl CachedBuffer {
@@ -116,8 +120,8 @@ impl TailCache {
         self.budget = budget;
     }
 
-    /// Adds a buffer that logs now serve recent batches from. `chunks` identifies each group of batches in it by
-    /// partition and end offset.
+    /// Adds a buffer of recently written batches to the cache. `chunks` lists its contents: the partition and end
+    /// offset of each run of consecutive batches.
     pub(crate) fn insert(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
         if chunks.is_empty() {
             return;
@@ -156,11 +160,11 @@ impl TailCache {
         before.saturating_sub(self.bytes)
     }
 
-    /// Removes some batches of deleted partitions from the cache. Starts at the buffer numbered `from`, and checks
-    /// about `chunks` groups of batches. Returns the `from` for the next call, or `None` when finished.
+    /// Removes the batches of deleted partitions from the cache, a portion per call. Returns the `from` for the next
+    /// call, or `None` when finished.
     ///
-    /// Between calls, eviction may move buffers to the back of the queue. That is safe, because those buffers have
-    /// already been checked.
+    /// `from` is the sequence number of the first cached buffer to check. `chunks` limits the work to about that many
+    /// runs of batches. It is safe to run eviction between calls.
     pub(crate) fn purge_deleted(
         &mut self,
         from: u64,

@@ -14,8 +14,8 @@ impl UndrainedTotal {
         self.waiting() + self.broken()
     }
 
-    /// Returns the bytes in the journal that are waiting to be written to segments, excluding logs whose segments
-    /// cannot be written.
+    /// Returns the bytes that are waiting to be copied from the write-ahead journal to segments. Logs whose segment
+    /// files cannot be written are not counted.
     pub(crate) fn waiting(&self) -> usize {
         self.0[0].get()
     }
@@ -46,10 +46,10 @@ impl Undrained {
         self.bytes
     }
 
-    /// Sets whether the log's segments are unwritable.
+    /// Sets whether the log is broken, meaning that its segment files cannot be written.
     ///
-    /// The core counts bytes that are not yet in a segment separately for writable and unwritable logs. This moves the
-    /// log's bytes to the matching counter.
+    /// Bytes that wait to be written to segments are totalled separately for healthy and broken logs. This moves the
+    /// log's bytes to the matching total.
     pub(super) fn set_broken(&mut self, is_broken: bool) {
         let total = self.total.clone();
         self.count_in(&total, is_broken);
@@ -77,7 +77,8 @@ impl Undrained {
         total.set(total.get() - std::mem::replace(&mut self.direct_bytes, bytes) + bytes);
     }
 
-    /// Moves this log's count of bytes not yet in a segment from its current per-core total to `total`.
+    /// Makes this log's bytes that are not yet in a segment count towards `total`, and subtracts them from the previous
+    /// total. `is_broken` is true if the log's segment files cannot be written; such bytes are counted separately.
     pub(super) fn count_in(&mut self, total: &UndrainedTotal, is_broken: bool) {
         let (bytes, direct_bytes) = (self.bytes, self.direct_bytes);
         self.sub(bytes);

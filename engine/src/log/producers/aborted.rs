@@ -9,13 +9,14 @@ pub(crate) struct AbortedTransaction {
     pub first_offset: i64,
     /// The offset of the abort marker.
     pub last_offset: i64,
-    /// The last stable offset just after the marker. Every transaction that starts below it has ended by this marker.
+    /// The partition's last stable offset (LSO) right after this transaction's abort marker was appended. All
+    /// transactions that start below this offset had ended by then.
     pub last_stable_offset: i64,
 }
 
 impl AbortedTransaction {
-    /// The producer id that marks a transaction index entry as a placeholder. Transactions in its offset range may have
-    /// committed or aborted: the batches that could hold their markers were lost.
+    /// A special producer id for a transaction index entry that means "outcome unknown" instead of "aborted". Such an
+    /// entry covers transactions whose commit or abort markers may have been in lost batches.
     pub(crate) const UNKNOWN: i64 = -1;
 
     /// Returns a placeholder index entry, which says that the outcome of transactions in `first_offset..end_offset` is
@@ -28,7 +29,8 @@ impl AbortedTransaction {
         AbortedTransaction { producer_id, first_offset, last_offset, last_stable_offset: first_offset }
     }
 
-    /// Returns true if this entry is a placeholder for transactions whose outcome was lost.
+    /// Returns true if this transaction index entry means "outcome unknown" instead of "aborted". Such an entry covers
+    /// transactions whose commit or abort markers may have been in lost batches.
     pub(crate) fn is_unknown(&self) -> bool {
         self.producer_id == AbortedTransaction::UNKNOWN
     }

@@ -17,8 +17,10 @@ use crate::io::{Instant, Io};
 use crate::limits::PRODUCER_BYTES;
 use crate::memory::{Class, MemoryBudget, Reservation};
 
-/// Tracks the memory and LRU order of a core's producer state. Clones share the state. The default value has no limit
-/// and is for a standalone log.
+/// Limits the memory that one CPU core uses for producer state, by evicting the least recently used producers. Clones
+/// refer to the same tracker.
+///
+/// `ProducerMemory::default()` has no limit. It is meant for a log that is used on its own.
 #[derive(Clone, Default)]
 pub(crate) struct ProducerMemory(Rc<Inner>);
 
@@ -26,7 +28,7 @@ pub(crate) struct ProducerMemory(Rc<Inner>);
 struct Inner {
     core: Option<CoreBudget>,
     order: RefCell<LruList>,
-    /// The number of producers that must not be evicted.
+    /// The number of producers whose state must stay in memory, for example because they have an open transaction.
     pinned: Cell<usize>,
 }
 
@@ -40,10 +42,14 @@ struct CoreBudget {
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct LruHandle(u32);
 
-/// A holder of per-producer state from which `ProducerMemory` can evict producers.
+/// A collection of state by producer id. `ProducerMemory` uses this trait to evict producers from it and free their
+/// memory.
 pub(crate) trait ProducerStore {
-    /// Removes a producer's state and returns its LRU handle and size in bytes. Must not report the removal to
-    /// `ProducerMemory`, which is the caller.
+    /// Removes a producer's state to free memory. Returns the producer's handle in the LRU list and the number of bytes
+    /// freed.
+    ///
+    /// Implementations must not unregister the producer from `ProducerMemory`. It calls this method and does that
+    /// itself.
     fn evict(&self, producer_id: i64) -> (LruHandle, usize);
 }
 
@@ -56,7 +62,10 @@ impl ProducerMemory {
         ProducerMemory(Rc::new(Inner { core: Some(core), ..Inner::default() }))
     }
 
-    /// Registers a producer whose state takes `bytes` in `owner`. A `pinned` producer is not evicted.
+    /// Starts tracking the memory of a producer's state, and returns the producer's handle in the LRU list.
+    ///
+    /// `owner` is the collection that stores the state, and `bytes` is the state's size. If `pinned` is true, the
+    /// producer is exempt from eviction.
     pub(crate) fn register<R: ProducerStore + 'static>(
         &self,
         owner: &Rc<R>,
@@ -71,7 +80,8 @@ impl ProducerMemory {
         handle
     }
 
-    /// Marks a producer as most recently used, and changes its size from `before` to `after` bytes.
+    /// Marks a producer as most recently used, and records that its state changed in size from `before` to `after`
+    /// bytes. If `pinned` is true, the producer is exempt from eviction.
     pub(crate) fn touch(&self, handle: LruHandle, pinned: bool, before: usize, after: usize) {
         self.resize(before, after);
         self.detach(handle);
@@ -85,11 +95,14 @@ impl ProducerMemory {
         self.0.order.borrow_mut().remove(handle);
     }
 
-    /// Evicts least recently used producers while memory use exceeds the limit.
+    /// Evicts the state of the least recently used producers until memory use is within the limit.
     ///
-    /// Producers with open transactions cannot be evicted. They could fill the whole limit, because a follower cannot
-    /// reject the transactions that it replicates. The other producers may therefore use a further quarter of the
-    /// limit, since their state is needed to recognize retried batches as duplicates.
+    /// Memory use can stay above the limit, for two reasons:
+    ///
+    /// - Producers with open transactions cannot be evicted. On a follower they can fill the whole limit, because it
+    ///   must accept every transaction that it replicates.
+    /// - The remaining producers may always keep state worth a quarter of the limit, so that their retries are still
+    ///   recognized as duplicates.
     pub(crate) fn evict_to_limit(&self) {
         let Some(core) = &self.0.core else { return };
         if planted!(ProducersWithoutBound) {
@@ -112,8 +125,10 @@ impl ProducerMemory {
         (0..max_count).all(|_| is_due() && self.evict_oldest())
     }
 
-    /// Returns true if no further producer may open a transaction. A producer's state cannot be evicted while its
-    /// transaction is open, so producers with open transactions may use only half of the memory limit.
+    /// Returns true if so many producers are pinned in memory that no more may open a transaction.
+    ///
+    /// An open transaction pins its producer's state, which means that it cannot be evicted. Pinned state may use only
+    /// half of the memory limit for producer state.
     pub(crate) fn is_pinned_limit_reached(&self) -> bool {
         self.0.core.as_ref().is_some_and(|core| (self.0.pinned.get() + 1) * PRODUCER_BYTES > core.limit / 2)
     }
@@ -128,7 +143,8 @@ impl ProducerMemory {
         true
     }
 
-    /// Removes a producer from the LRU list or, if it is exempt from eviction, from the count of such producers.
+    /// Takes a producer out of the LRU list. A pinned (non-evictable) producer is not in that list, so the count of
+    /// pinned producers is decremented instead.
     fn detach(&self, handle: LruHandle) {
         if !self.0.order.borrow_mut().unlink(handle) {
             self.0.pinned.set(self.0.pinned.get() - 1);
@@ -165,7 +181,8 @@ struct LruList {
 }
 
 struct Entry {
-    /// The holder of the producer's state; `None` for a free entry.
+    /// The collection that stores this producer's state, used to evict it. `None` if this entry of the LRU list is
+    /// unused.
     owner: Option<Weak<dyn ProducerStore>>,
     producer_id: i64,
     last_used: Instant,

@@ -185,7 +185,8 @@ pub(crate) struct ProducerChanges {
 }
 
 impl Default for ProducerChanges {
-    /// Returns a full snapshot without producers.
+    /// Returns the state of a partition that has no producers. It is marked as a full snapshot, not as an empty list of
+    /// changes.
     fn default() -> ProducerChanges {
         ProducerChanges::new(true, Vec::new())
     }

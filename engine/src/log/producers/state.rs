@@ -111,10 +111,10 @@ impl ProducerStore for RefCell<ProducerTable> {
 struct Slot {
     /// The producer's current state, which reflects all its batches up to the log end offset.
     newest: Arc<Producer>,
-    /// The producer's state as checkpoints store it: it reflects only the batches already written to segment files.
-    /// `None` if no batch of this producer is in a segment yet.
+    /// The producer's state as of its last batch that was drained, meaning copied from the write-ahead journal to a
+    /// segment file. `None` if there is no such batch. Checkpoints store this state.
     ///
-    /// Once all its batches are in segments, this is the same `Arc` as `newest`.
+    /// Once all the producer's batches are drained, this is the same `Arc` as `newest`.
     drained: Option<Arc<Producer>>,
     /// The offset of the producer's latest abort marker, if that marker has not been written to a segment file yet.
     /// Otherwise `None`.
@@ -133,13 +133,17 @@ enum CheckpointStatus {
 }
 
 impl Slot {
-    /// Returns true if the producer's state must stay in memory, because it is needed to tell which records were
-    /// aborted. That holds in any of these cases:
+    /// Returns true if the producer's state must not be evicted from memory, because it is needed to tell which records
+    /// were aborted.
+    ///
+    /// Batches go to the write-ahead journal first and reach segment files later. The state is pinned in any of these
+    /// cases:
     ///
     /// - The producer has an open transaction.
-    /// - It had one open at the offset where the segment files currently end. Crash recovery replays from there.
-    /// - Its latest abort marker is not in a segment file yet. The next segment write may include the aborted records
-    ///   without the marker.
+    /// - One of its transactions starts in the segment files but does not end there yet. Crash recovery would resume in
+    ///   the middle of it.
+    /// - Its latest abort marker is not in a segment file yet. The aborted records may get there before the marker
+    ///   does.
     fn is_pinned(&self) -> bool {
         let is_open = |producer: &Arc<Producer>| producer.open_since.is_some();
         is_open(&self.newest) || self.drained.as_ref().is_some_and(is_open) || self.aborted_at.is_some()
@@ -238,8 +242,8 @@ impl ProducerStates {
         self.memory.evict_to_limit();
     }
 
-    /// Returns a snapshot of every producer's state as of the last batch written to a segment file. Newer batches,
-    /// which are only in the journal, are not reflected.
+    /// Returns a snapshot of every producer's state at the drained end: the offset up to which batches have been copied
+    /// from the write-ahead journal to segment files.
     pub(in crate::log) fn at_drained_end(&self) -> ProducerChanges {
         let mut known = ProducerChanges::default();
         for (id, slot) in &self.states.borrow().slots {
@@ -353,8 +357,9 @@ impl ProducerStates {
         states.newest(producer_id).is_some_and(|producer| producer.open_since.is_some() && producer.epoch == epoch)
     }
 
-    /// Returns true if some producer has no open transaction but still cannot be evicted from memory. Eviction must
-    /// wait until its transaction marker has been written to a segment file.
+    /// Returns true if a transaction marker that is not yet drained keeps some producer's state from being evicted.
+    /// Drained means copied from the write-ahead journal to a segment file. Producers with an open transaction are
+    /// ignored.
     pub(in crate::log) fn has_undrained_markers(&self) -> bool {
         self.states.borrow().slots.values().any(|slot| slot.is_pinned() && slot.newest.open_since.is_none())
     }
@@ -364,8 +369,9 @@ impl ProducerStates {
         self.states.borrow().slots.contains_key(&producer_id)
     }
 
-    /// Returns true if no further producer may open a transaction on this partition. The state of producers with
-    /// unfinished transactions cannot be evicted, so each core limits the memory that it may use.
+    /// Returns true if no further producer may open a transaction on this partition, because unfinished transactions
+    /// have used up this CPU core's memory limit for them. The limit exists because their producer state cannot be
+    /// evicted.
     pub(crate) fn is_transaction_limit_reached(&self) -> bool {
         self.memory.is_pinned_limit_reached()
     }
@@ -400,9 +406,10 @@ impl ProducerStates {
         ended
     }
 
-    /// Updates the producer state for the next checkpoint, after `batch` has been written to a segment file. That state
-    /// is tracked separately, because checkpoints cover only batches in segment files. Does nothing if the producer has
-    /// been evicted since the append.
+    /// Applies `batch` to the copy of the producer state that checkpoints store. That copy covers only drained batches:
+    /// those copied from the write-ahead journal to a segment file. Call this once `batch` is drained.
+    ///
+    /// Does nothing if the producer has been evicted from memory since the batch was appended.
     pub(in crate::log) fn apply_drained(&mut self, batch: &BatchView<'_>, base_offset: i64) {
         let Some(BatchProducer { producer_id, epoch, marker }) = BatchProducer::from_batch(batch) else { return };
         if !self.contains(producer_id) {
@@ -430,8 +437,8 @@ impl ProducerStates {
         self.memory.evict_to_limit();
     }
 
-    /// Runs `act`, which modifies the state of `producer_id`, and then updates the bookkeeping for evicting that
-    /// producer: its LRU position, its memory use, and whether it may be evicted.
+    /// Runs `act`, which modifies the table entry (slot) of `producer_id`. Then updates that producer's LRU position,
+    /// its memory use, and whether it may be evicted.
     fn with_slot<T>(&self, producer_id: i64, act: impl FnOnce(&mut ProducerTable) -> T) -> T {
         let mut states = self.states.borrow_mut();
         let before = states.slots.get(&producer_id).map_or(0, Slot::bytes);
@@ -441,8 +448,8 @@ impl ProducerStates {
         result
     }
 
-    /// Evicts the producer's state from memory. Does nothing if the state is still needed to track one of the
-    /// producer's transactions.
+    /// Evicts the producer's state from memory unless it is pinned, meaning still needed to track one of the producer's
+    /// transactions.
     pub(in crate::log) fn evict_unless_pinned(&mut self, producer_id: i64) {
         let mut states = self.states.borrow_mut();
         if states.slots.get(&producer_id).is_some_and(|slot| !slot.is_pinned()) {

@@ -37,12 +37,13 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// - 6: each log's truncation count, and the location of the producer snapshots taken at segment boundaries.
 /// - 7: a replica's high watermark.
 const VERSION: u16 = 7;
-/// The format version written when a checkpoint contains no high watermark. Only high watermarks need the newer
-/// version. A single-node broker stores none, so it keeps writing this older format.
+/// The checkpoint format version that a single-node broker writes. The next version only adds the high watermarks of
+/// replicas, so any checkpoint without them uses this older one.
 const SINGLE_NODE_VERSION: u16 = 6;
 /// The oldest checkpoint format version that this build can read.
 const OLDEST_VERSION: u16 = 3;
-/// Checkpoint header flag that marks a clean shutdown. See [`ReplayStart::is_end`].
+/// Flag in a checkpoint's header: the journal ends at this checkpoint, because the broker shut down cleanly. Stores
+/// [`ReplayStart::is_end`].
 const IS_END: u16 = 1;
 const HEADER_BYTES: usize = 40;
 /// Length of the header part that precedes the checksum and is covered by it.
@@ -61,8 +62,9 @@ pub(crate) struct ReplayStart {
     /// Sequence number of the last journal write at checkpoint time. After a restart, numbering continues from at least
     /// this value.
     pub last_sequence: u64,
-    /// True if the checkpoint was written at a clean shutdown. Journal file number `file_sequence`, where replay
-    /// starts, is then not expected to exist yet. If false, the absence of that file means that data was lost.
+    /// True if the journal ends at this checkpoint, because the broker shut down cleanly. Recovery then accepts that
+    /// the first journal file to replay, `file_sequence`, does not exist. Otherwise its absence means that data was
+    /// lost.
     pub is_end: bool,
     /// The last wall-clock time that the broker considered correct, in seconds since the Unix epoch; 0 if unknown. The
     /// next startup uses it to detect a wrong system clock.
@@ -135,8 +137,11 @@ impl Checkpoint {
         }
     }
 
-    /// Writes the initial, empty checkpoint of a new journal, before any journal file is written. If this startup is
-    /// then interrupted, the next startup ignores and overwrites the journal files left behind.
+    /// Writes the first checkpoint of a new journal. It lists no partitions, and must be written before any journal
+    /// file.
+    ///
+    /// It marks the journal as still being created. A startup that finds this checkpoint after a crash can therefore
+    /// ignore and overwrite any journal files.
     pub(crate) async fn write_first(&mut self, file_sequence: u64) -> io::Result<()> {
         let start = ReplayStart { journal: NO_JOURNAL, file_sequence, last_sequence: 0, is_end: true, clock_s: 0 };
         self.write_snapshot(start, std::iter::empty()).await?;
@@ -282,8 +287,8 @@ impl Checkpoint {
         buffer.freeze()
     }
 
-    /// Returns true unless one of the open checkpoint files has been deleted from its directory. Data written to such a
-    /// file would be lost. See [`crate::log::journal::Journal::files_exist`].
+    /// Returns true if all open checkpoint files still exist in their directory. Writes to a deleted file would
+    /// succeed, but be lost. [`crate::log::journal::Journal::files_exist`] is the same check for journal files.
     pub(crate) fn files_exist(&self) -> bool {
         self.files.iter().flatten().all(File::is_linked)
     }
@@ -307,11 +312,11 @@ fn obsolete_path(dir: &Path, generation: u64) -> PathBuf {
     dir.join(format!("checkpoint-{generation:016}-{OBSOLETE_SUFFIX}"))
 }
 
-/// Deletes checkpoint number `generation`, which is stored as two identical files. A rename first marks it as obsolete,
-/// so that recovery ignores it until both files are gone.
+/// Deletes both copies of checkpoint number `generation`. First marks the checkpoint as obsolete with a rename, so that
+/// recovery ignores a copy left behind by a crash.
 ///
-/// Otherwise a crash could leave one file behind, and recovery would use it. If the last update in that file were
-/// corrupt, recovery would fall back to an older state, whose journal files have already been overwritten.
+/// A single copy is unsafe to use. Corruption at its end would go undetected, and recovery would load an outdated state
+/// that refers to overwritten journal files.
 async fn remove_generation(io: &Io, dir: &Path, generation: u64) -> io::Result<()> {
     let obsolete = obsolete_path(dir, generation);
     for mirror in 0..2 {
@@ -344,8 +349,8 @@ pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io:
     Ok(())
 }
 
-/// Lists the checkpoints in `dir` by the number in their file names. Each number maps to true, or to false if that
-/// checkpoint is marked for deletion.
+/// Lists the checkpoints in `dir` by generation, the sequence number in their file names. The value is true for a live
+/// checkpoint, and false for one that is marked for deletion.
 async fn generations(io: &Io, dir: &Path) -> io::Result<BTreeMap<u64, bool>> {
     let mut found = BTreeMap::new();
     for entry in io.read_dir(dir).await? {
@@ -431,9 +436,10 @@ fn parse(dir: &Path, mirrors: &[Bytes], generation: u64) -> Option<CheckpointCon
     contents
 }
 
-/// Iterates over the contents of a checkpoint: first its full snapshot, then each incremental update. `mirrors` holds
-/// redundant copies of the checkpoint file. Each item comes from any copy in which it is valid. Iteration stops at the
-/// first item that is invalid in every copy.
+/// Iterates over the frames, or entries, of a checkpoint file: first a full snapshot, then each incremental update.
+///
+/// `mirrors` holds redundant copies of the file. Each frame is read from any copy in which it is valid. Iteration stops
+/// at the first frame that is invalid in every copy.
 fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterator<Item = Frame<'a>> {
     let (mut position, mut index, mut last_crc) = (0, 0, 0);
     std::iter::from_fn(move || {
@@ -445,10 +451,11 @@ fn frames<'a>(dir: &Path, mirrors: &'a [Bytes], generation: u64) -> impl Iterato
     })
 }
 
-/// Checks the two redundant files of the newest checkpoint, and returns the paths of those that are corrupt.
+/// Returns the paths of the newest checkpoint's corrupt mirrors. Mirrors are the two identical files in which a
+/// checkpoint is stored.
 ///
-/// A file is corrupt if fewer updates can be read from it alone than by combining both files. The second file may be
-/// one update behind, because a crash can occur between the writes to the two files.
+/// A mirror is corrupt if an update is readable only in the other one. Exception: the last update may be missing from
+/// the second mirror, because a crash can occur between the two writes.
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be opened.
@@ -491,12 +498,12 @@ struct FrameHeader {
     flags: u16,
 }
 
-/// Parses one entry of a checkpoint file, a snapshot or an incremental update, from the start of `bytes`. Returns
-/// `None` if it is corrupt, or if its header differs from any of these expected values:
+/// Parses the checkpoint frame at the start of `bytes`. A frame is one entry of a checkpoint file: a snapshot or an
+/// incremental update. Returns `None` if it is corrupt, or if its header differs from any of these expected values:
 ///
 /// - `generation`: the number in the file's name.
-/// - `index`: the number of entries before this one.
-/// - `last_crc`: the checksum of the previous entry.
+/// - `index`: the number of frames before this one.
+/// - `last_crc`: the checksum of the previous frame.
 fn frame<'a>(dir: &Path, bytes: &'a [u8], generation: u64, index: u32, last_crc: u32) -> Option<Frame<'a>> {
     let mut header = bytes.get(..HEADER_BYTES)?;
     let checked = &bytes[..CHECKED_HEADER_BYTES];

@@ -4,20 +4,19 @@ use bytes::{Buf, BufMut};
 
 /// Offsets that describe how far a log has been compacted. Each is an exclusive upper bound, and is initially 0.
 ///
-/// The model checker's specification of the protocol, `compaction`, uses one letter per field: H is `holes`, Q is
-/// `settled`, D is `tombstones_removed`, K is `decided` and C is `clean`.
+/// The specification in `engine/model/src/compaction.rs` abbreviates the fields: H is `holes`, Q is `settled`, D is
+/// `tombstones_removed`, K is `decided` and C is `clean`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Bounds {
-    /// The end of the part of the log in which compaction may have removed records. It has left no offset gaps at or
-    /// above this offset.
+    /// The offset below which the log may have holes, meaning offset gaps where compaction removed records. Compaction
+    /// has removed nothing at or above it.
     pub holes: i64,
-    /// The offset below which compaction has fully applied all tombstones and abort markers. For a tombstone, the older
-    /// records with its key are gone. For an abort marker, the aborted records are gone.
+    /// The offset below which all tombstones and abort markers are settled: compaction has removed the records that
+    /// they invalidate. Those are the older records with a tombstone's key, and the records of an aborted transaction.
     pub settled: i64,
     /// One past the offset of the last tombstone or abort marker that compaction removed.
     pub tombstones_removed: i64,
-    /// The offset below which all transaction outcomes are known: every transaction that began below it is committed or
-    /// aborted.
+    /// Every transaction that began below this offset is decided, meaning that it has committed or aborted.
     pub decided: i64,
     /// The first dirty offset, where the next compaction pass starts building its offset map.
     pub clean: i64,

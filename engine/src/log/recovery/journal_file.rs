@@ -33,9 +33,10 @@ pub(super) struct JournalFile {
     pub(super) name: String,
     pub(super) header: FileHeader,
     pub(super) reader: WindowedReader,
-    /// Caches the sequence number up to which this file shows the journal to have been flushed. Each journal write
-    /// records how far flushing had got; see [`proven_synced`]. `None` until first needed, because computing it scans
-    /// the whole file.
+    /// The sequence number of the last journal write that this file proves was flushed. Each write stores the number of
+    /// the last one flushed before it; see [`proven_synced`].
+    ///
+    /// `None` until first needed, because computing it scans the whole file.
     proven_synced: Cell<Option<u64>>,
 }
 
@@ -140,10 +141,11 @@ impl WindowedReader {
         self.unreadable.borrow().range(range).next().is_some()
     }
 
-    /// Reads the journal write at byte `position`. Returns `None` if there is no valid write there.
+    /// Reads the commit group at byte `position`, or returns `None` if there is no valid one. A commit group is a set
+    /// of journal entries written together.
     ///
-    /// Journal files are reused, so they can contain stale writes. `lineage`, if given, identifies one use of the file,
-    /// and writes from any other use are ignored.
+    /// Journal files are reused, so they can contain stale groups. `lineage`, if given, identifies one use of the file,
+    /// and groups from any other use are ignored.
     pub(super) async fn group(&self, position: usize, lineage: Option<Lineage>) -> io::Result<Option<CommitGroup>> {
         let here = self.read_at(position, BLOCK).await?;
         let Some(total) = CommitGroup::declared_size(&here, lineage) else { return Ok(None) };
@@ -151,8 +153,8 @@ impl WindowedReader {
         Ok(CommitGroup::parse_any(&here).ok())
     }
 
-    /// Scans the journal file from byte `position` to its end, and calls `visit` with the position and contents of each
-    /// valid write.
+    /// Calls `visit` with the position and contents of each valid commit group, from byte `position` to the end of the
+    /// file. A commit group is a set of journal entries written together.
     pub(super) async fn each_group(
         &self,
         position: usize,
@@ -179,8 +181,10 @@ impl JournalFile {
         JournalFile { name, header, reader, proven_synced: Cell::new(None) }
     }
 
-    /// Reads the journal write at byte `position`. Returns `None` if there is no valid write there. Journal files are
-    /// reused, and a stale write from an earlier use of this file does not count as valid.
+    /// Reads the commit group at byte `position`, or returns `None` if there is no valid one. A commit group is a set
+    /// of journal entries written together.
+    ///
+    /// Journal files are reused, and a group from an earlier use of this file is not valid.
     pub(super) async fn group(&self, position: usize) -> io::Result<Option<CommitGroup>> {
         let mut lineage = Some(self.header.lineage);
         if planted!(NoIncarnationGuard) {
@@ -189,8 +193,9 @@ impl JournalFile {
         self.reader.group(position, lineage).await
     }
 
-    /// Returns true if some bytes in `range` are missing because the file is shorter than it should be. The expected
-    /// length comes from the file's header. It is always taken to be at least enough for one journal write.
+    /// Returns true if some bytes in `range` are missing because the file is shorter than expected.
+    ///
+    /// The file should be as long as its header states, and at least long enough to hold one journal write.
     pub(super) fn is_truncated_in(&self, range: Range<usize>) -> bool {
         if planted!(ShortFileIsTornEnd) {
             return false;
@@ -200,8 +205,9 @@ impl JournalFile {
         range.start.max(self.reader.bytes) < end
     }
 
-    /// Counts the valid writes in this journal file. Journal files are reused, and stale writes from an earlier use are
-    /// not counted.
+    /// Counts the valid commit groups in this file. A commit group is a set of journal entries written together.
+    ///
+    /// Journal files are reused, and groups from an earlier use are not counted.
     pub(super) async fn count_groups(&self) -> io::Result<usize> {
         let mut groups = 0;
         self.reader.each_group(FILE_GROUPS_START as usize, Some(self.header.lineage), |_, _| groups += 1).await?;
@@ -209,12 +215,11 @@ impl JournalFile {
         Ok(groups)
     }
 
-    /// Scans the file from `position` to its end, to find the valid journal writes that follow an invalid one. The
-    /// result holds:
+    /// Looks past an invalid journal write for later valid ones, scanning from byte `position` to the end of the file.
+    /// Writes are numbered in order. The result holds:
     ///
-    /// - The write with the lowest sequence number above `sequence`.
-    /// - The highest sequence number known to have been flushed. Each write records how far the journal had been
-    ///   flushed before it.
+    /// - The valid write with the lowest number above `sequence`.
+    /// - The highest number known to have been flushed. Each write stores the number of the last one flushed before it.
     pub(super) async fn lookahead(&self, position: usize, sequence: u64) -> io::Result<Lookahead> {
         let mut lookahead = Lookahead::default();
         let visit = |at, group: CommitGroup| {
@@ -245,22 +250,24 @@ impl JournalFile {
 /// journal had been flushed.
 #[derive(Default)]
 pub(super) struct Lookahead {
-    /// The valid journal write that comes next by sequence number, with its byte position; `None` if the scan found
-    /// none. It need not come first in the file, because a faulty disk may have stored a later write at the wrong
-    /// position.
+    /// The byte position and contents of the next valid journal write after an invalid one; `None` if there is none.
+    ///
+    /// It is chosen by sequence number and not by position, because a faulty disk can store a write in the wrong place.
     pub(super) next: Option<(usize, CommitGroup)>,
-    /// The sequence number up to which journal writes are known to have been flushed. Each write records how far
-    /// flushing had got, and this is the highest value that the scan found.
+    /// The sequence number of the last journal write known to have been flushed. Each write stores the number of the
+    /// last one flushed before it, and this is the highest such number found.
     pub(super) synced_up_to: u64,
 }
 
-/// Returns the sequence number up to which the journal writes that precede `files` are known to have been flushed. The
-/// evidence comes from `files`, because each write records how far flushing had got. An invalid write up to that number
-/// is corrupt, not merely interrupted by a crash.
+/// Uses the later journal files, `files`, to prove how much of the journal before them was flushed. Returns the
+/// sequence number of the last write proven flushed. If a write up to that number is invalid, it was corrupted and not
+/// merely interrupted by a crash.
 ///
-/// A restart reuses the sequence numbers after the last recovered write, so a higher number in a later file may refer
-/// to a different write. Each file's header names the write that the file follows. A file's evidence is therefore
-/// capped at the lowest such number seen so far in `files`.
+/// The proof is that each write stores the number of the last one flushed before it.
+///
+/// A restart reuses the numbers of writes that it did not recover, so a high number can be ambiguous. Each file's
+/// header names the last write before that file. A number found in a file is therefore capped by that file's header,
+/// and by the earlier headers in `files`.
 pub(super) async fn proven_synced(files: &[JournalFile]) -> io::Result<u64> {
     let (mut branch, mut highest) = (u64::MAX, 0);
     for file in files {

@@ -15,17 +15,17 @@ use crate::protocol::Uuid;
 const IS_SUSPENDED: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
 
-/// A replica's high watermark as saved in a checkpoint. It may be lower than the current high watermark.
+/// A replica's high watermark as saved in a checkpoint. The actual high watermark may have advanced since.
 ///
-/// The formal `replication` model states this as rule R12.
+/// See rule R12 in `engine/docs/replication.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredWatermark {
     /// All offsets below this one are committed.
     pub high_watermark: i64,
-    /// The leader epoch of the latest unclean election known when the high watermark was saved; -1 if none. A later
-    /// unclean election may discard committed records, so it makes the saved value invalid.
+    /// The leader epoch of the latest unclean election known when the high watermark was saved; -1 if none.
     ///
-    /// The formal `replication` model states this as rule R22.
+    /// Used to detect a later unclean election. That invalidates the saved high watermark, because it may discard
+    /// committed records. See rule R22 in `engine/docs/replication.md`.
     pub unclean_epoch: i32,
 }
 
@@ -40,35 +40,39 @@ impl StoredWatermark {
 pub(crate) struct LogCheckpoint {
     /// The partition that the log belongs to.
     pub id: PartitionId,
-    /// A counter that lets recovery ignore the partition's outdated journal entries. Every startup moves the partition
-    /// to a new journal and increases the counter. Each entry carries the value at the time it was written, so an entry
-    /// with a lower value is from an earlier run.
+    /// A counter that increases each time a new journal (write-ahead log) takes ownership of the partition, which
+    /// happens at every startup.
+    ///
+    /// Each journal entry is stamped with the counter. Recovery ignores entries with a lower value than this, because
+    /// they are outdated.
     pub owner_epoch: u64,
     /// The log's first readable offset.
     pub log_start_offset: i64,
-    /// One past the last offset that is in a flushed segment.
+    /// The offset up to which records have been copied (drained) from the write-ahead log to segment files and flushed,
+    /// exclusive.
     pub drained_end_offset: i64,
     /// The log's segments, oldest first. Only the last may be unsealed.
     pub segments: Vec<Segment>,
-    /// The producer state at the end of the flushed segments (`drained_end_offset`).
+    /// The state of the partition's idempotent and transactional producers as of `drained_end_offset`, where the
+    /// flushed segments end.
     pub producers: ProducerChanges,
     /// The leader epochs that start before the end of the flushed segments (`drained_end_offset`).
     pub epochs: LeaderEpochs,
     /// Offset ranges whose records were lost to corruption. Fetches of them get CORRUPT_MESSAGE, and the offsets are
     /// never reused.
     pub corrupt_ranges: Vec<(i64, i64)>,
-    /// True if recovery could not verify where the log ends. Produce requests are rejected until an operator accepts
-    /// the possible data loss.
+    /// True if writes to the log are suspended because crash recovery could not verify where it ends. Produce requests
+    /// are rejected until an operator accepts the possible data loss.
     pub suspended: bool,
-    /// How far the log has been compacted.
+    /// The boundary offsets that record how far log compaction has progressed.
     pub bounds: Bounds,
-    /// How many times the log had been truncated when `segments` was saved. Recovery replays any later truncations from
-    /// the journal.
+    /// The number of log truncations that had been applied to `segments` when it was saved. Recovery replays only later
+    /// truncations from the write-ahead log.
     ///
-    /// This count and the segments' end offset must be saved together. The formal `truncation` model states this as
-    /// rule T5.
+    /// The count must therefore be saved together with the segments' end offset. See rule T5 in
+    /// `engine/docs/replication.md`.
     pub truncations: u32,
-    /// The replica's high watermark at checkpoint time.
+    /// The replica's high watermark when the checkpoint was taken. All offsets below it are committed.
     pub committed: StoredWatermark,
 }
 
@@ -91,7 +95,8 @@ impl LogCheckpoint {
         }
     }
 
-    /// Returns true if the state includes a high watermark, which requires checkpoint format version 7.
+    /// Returns true if this log has a high watermark to save in the checkpoint. Checkpoint formats before version 7
+    /// cannot store one.
     pub(super) fn has_watermark(&self) -> bool {
         self.committed != StoredWatermark::NONE
     }

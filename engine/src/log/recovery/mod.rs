@@ -57,7 +57,8 @@ const MAX_MISSING_FILES: usize = 1 << 16;
 /// The recovered state of one log.
 #[derive(Debug)]
 pub(crate) struct RecoveredLog {
-    /// The state from the newest checkpoint, updated with later changes from the journal such as the log start offset.
+    /// The log's record from the newest checkpoint, which describes its segments and offsets. Recovery updates it with
+    /// later changes found in the journal, such as a new log start offset.
     pub record: LogCheckpoint,
     /// The operations to apply, in order, to bring the log from its checkpointed state up to date with the journal.
     pub steps: Vec<ReplayStep>,
@@ -71,8 +72,9 @@ pub(crate) enum ReplayStep {
     Truncate(i64),
     /// Append these batches, which were read from the journal.
     Bytes(Entry, Bytes),
-    /// Append batches for which the journal holds only a location, because they were written directly to a segment
-    /// file. They must be read back from that file, starting at the journal entry's base offset.
+    /// Append the batches in an extent, a byte range of a segment file. They were written directly to that file, and
+    /// the journal holds only their location. They must be read back from the file, starting at the journal entry's
+    /// base offset.
     Extent(Entry, Extent),
     /// Mark the offsets from the current log end up to this one as lost to corruption. They had been assigned to
     /// records, so they must not be reused.
@@ -93,8 +95,8 @@ pub(crate) struct RecoveredJournal {
     pub needed: Vec<String>,
     /// Names of the journal files that recovery does not need. They can be overwritten with new journal data.
     pub free: Vec<String>,
-    /// The highest number used in the name of one of this journal's checkpoint files. Each full checkpoint is written
-    /// to new files with the next number.
+    /// The highest generation number among this journal's checkpoint files. Each full checkpoint starts a new
+    /// generation, whose number is part of its file names.
     pub generation: u64,
     /// True if the journal has a checkpoint, which shows that an earlier startup finished recovery. The empty
     /// placeholder checkpoint written when a journal is created does not count.
@@ -113,7 +115,8 @@ pub(crate) struct Recovered {
     pub journals: Vec<RecoveredJournal>,
     /// Total bytes read from journal files.
     pub bytes_read: u64,
-    /// The number of journal writes that recovery found to be corrupt.
+    /// The number of corrupt commit groups that recovery found. A commit group is a set of journal entries written to
+    /// disk together.
     pub corrupt_groups: u64,
     /// True if a journal write is corrupt and recovery cannot tell which partitions it affected. `logs` may then be
     /// incomplete: a partition whose first records were in that write may be missing from it.
@@ -130,10 +133,12 @@ impl Recovered {
         self.journals.iter().all(|journal| !journal.has_checkpoint)
     }
 
-    /// Returns true if the list of partition `id`'s segments may have been lost. That list is stored in a journal's
-    /// checkpoint, so a loss is possible when both of these hold:
+    /// Returns true if the list of partition `id`'s segments may have been lost along with a checkpoint file. Each
+    /// write-ahead journal has a checkpoint, which lists the segments of its partitions.
     ///
-    /// - Some journal has data but no checkpoint.
+    /// The result is true when both of these hold:
+    ///
+    /// - Some journal has data, but its checkpoint is missing.
     /// - No remaining checkpoint lists segments for the partition.
     pub(crate) fn may_have_lost_segments_of(&self, id: PartitionId) -> bool {
         let is_checkpoint_missing =
@@ -161,8 +166,9 @@ enum Payload {
     Corrupt,
 }
 
-/// A possible loss of a partition's data. Its journal has corrupt writes, and recovery cannot tell which partitions
-/// they affected. `last_unknown` is the sequence number of the last such write.
+/// A possible gap in a partition's recovered data. The journal that the partition shares with others has writes so
+/// corrupt that recovery cannot tell whose records they held. `last_unknown` is the sequence number of the last such
+/// write.
 #[derive(Clone, Copy)]
 struct Gap {
     journal: usize,
@@ -182,7 +188,8 @@ pub struct JournalScan {
 }
 
 impl JournalScan {
-    /// Returns the number of journal writes that had been flushed to disk but are now corrupt.
+    /// Returns the number of commit groups that were flushed to disk but are now corrupt. A commit group is a set of
+    /// journal entries written together.
     pub(crate) fn corrupt_groups(&self) -> u64 {
         self.walk.corrupt_groups
     }
@@ -278,7 +285,7 @@ pub(crate) fn combine(mut scans: Vec<JournalScan>) -> Recovered {
 struct ReplayFiles {
     /// The journal files that recovery must replay, ordered by sequence number.
     files: Vec<JournalFile>,
-    /// Names of the journal files that recovery does not need to replay.
+    /// Names of the journal files that are free for reuse, because recovery does not need to replay them.
     free: Vec<String>,
     /// The number to use in the file name when the next journal file is created.
     next_name: u32,
@@ -359,10 +366,11 @@ async fn open_reader(io: &Io, path: PathBuf, read_only: bool) -> io::Result<Wind
     Ok(WindowedReader::new(io, path, file.len().await?))
 }
 
-/// Keeps one journal file per file sequence number. Returns the kept files and the discarded ones.
+/// Discards journal files whose header has the same file sequence number as another file's. Returns the kept files and
+/// the discarded ones.
 ///
-/// Two files can claim the same number if a faulty disk wrote one file's data over the start of another. The file with
-/// more valid writes that carry this number is kept.
+/// Duplicates arise if a faulty disk writes one file's data over the start of another. Of the duplicates, the file that
+/// holds the most valid journal writes is kept.
 async fn remove_duplicates(files: Vec<JournalFile>) -> io::Result<(Vec<JournalFile>, Vec<(String, WindowedReader)>)> {
     let sequence = |file: &JournalFile| file.header.lineage.file_sequence;
     let mut seen = BTreeMap::new();
@@ -395,11 +403,11 @@ fn missing(files: &[JournalFile], contents: &[CheckpointContents]) -> BTreeSet<u
     (needed_from..=last).filter(|sequence| !present.contains(sequence)).take(MAX_MISSING_FILES).collect()
 }
 
-/// Parses a journal file's header from `head`, the start of the file. Returns `None` if it finds no header that
-/// `is_own` accepts.
+/// Parses a journal file's header from `head`, the file's first bytes. `is_own` tells whether a header belongs to the
+/// journal being recovered. Returns `None` if there is no such header.
 ///
-/// The header is stored twice. If both copies are corrupt, or stale because the disk lost an update, the header is
-/// reconstructed from the first journal write in the file.
+/// If the stored header is corrupt or outdated, it is reconstructed from the file's first write, which repeats most of
+/// its fields.
 fn header_of(head: &Bytes, is_own: impl Fn(&Lineage) -> bool) -> Option<FileHeader> {
     let header = FileHeader::parse(head);
     let first = CommitGroup::parse_any(&head.slice(head.len().min(FILE_GROUPS_START as usize)..)).ok();
@@ -424,9 +432,11 @@ fn header_from_group(first: CommitGroupPosition) -> FileHeader {
     }
 }
 
-/// Reconstructs the header of a journal file whose beginning is corrupt, from the earliest valid write in the file.
-/// Each write carries its journal id and file sequence number, and only writes for which `is_wanted` accepts these
-/// count. Returns `None` if there is no such write.
+/// Reconstructs a journal file's corrupt header by scanning the file for its earliest valid write. Every write repeats
+/// most of the header's fields.
+///
+/// `is_wanted` filters the writes by journal id and file sequence number, because a reused file also holds old writes.
+/// Returns `None` if no write qualifies.
 async fn scan_for_header(
     reader: &WindowedReader,
     is_wanted: impl Fn(&Lineage) -> bool,
@@ -474,8 +484,10 @@ fn journal_start(io: &Io, contents: &[CheckpointContents], files: &[JournalFile]
     JournalStart { file_sequence: next_file, last_sequence, last_crc, ..JournalStart::new(io) }
 }
 
-/// Adds to `gaps` the partitions that may have lost data in this journal. If recovery cannot tell what a corrupt write
-/// contained, that is every partition known to have used the journal. Otherwise nothing is added.
+/// Records in `gaps` which partitions may have lost data to corruption in this journal.
+///
+/// Does nothing unless some journal write is so corrupt that recovery cannot tell which partitions it covered. In that
+/// case, every partition known to have used the journal is added.
 fn record_gaps(
     journal: usize,
     contents: &[CheckpointContents],
@@ -497,9 +509,11 @@ fn record_gaps(
     }
 }
 
-/// Merges the checkpoints in `contents`, given newest first, into `records`, keeping each partition's most recent
-/// state. States are compared by `owner_epoch`, a counter that increases at every startup. On a tie, the newer
-/// checkpoint wins.
+/// Collects each partition's most recent saved state from the checkpoints in `contents` into `records`. `contents` must
+/// be ordered newest first.
+///
+/// The most recent state is the one with the highest `owner_epoch`, a counter that increases at every startup. On a
+/// tie, the newer checkpoint wins.
 fn collect_records(contents: Vec<CheckpointContents>, records: &mut BTreeMap<PartitionId, LogCheckpoint>) {
     for (id, record) in contents.into_iter().flat_map(|contents| contents.logs) {
         match records.get(&id) {
@@ -646,11 +660,11 @@ impl TruncationHistory {
             .unwrap_or(i64::MAX)
     }
 
-    /// Returns the offset from which later log truncations have invalidated data in the segment files. `truncations` is
-    /// the number of times that the log had been truncated when the data was written.
+    /// Returns the offset below which data written to the segment files earlier is still valid. This is the lowest
+    /// offset that the segments have been truncated to since the write, or `i64::MAX` if there was no truncation.
     ///
-    /// The result is the lowest offset that the segments were truncated to since then, or `i64::MAX` if the log was not
-    /// truncated again.
+    /// `truncations` identifies the time of the write: it is the number of times that the log had been truncated by
+    /// then.
     fn segments_valid_end(&self, truncations: u32) -> i64 {
         self.0
             .iter()

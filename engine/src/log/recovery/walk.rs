@@ -21,19 +21,20 @@ use crate::limits::COMMIT_GROUP_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{CommitGroup, Entry, EntryKind, FILE_GROUPS_START};
 
-/// The allowance, in bytes, for the metadata in one journal write. Besides its record data, each write holds a list of
-/// its own entries and a copy of the previous write's list.
+/// The number of bytes to allow for the directories in one journal write. A directory here is a table of contents that
+/// lists a write's entries. Each write holds its own directory and a copy of the previous write's.
 pub(super) const DIRECTORY_BYTES: usize = 64 << 10;
 
-/// The end offset of each partition's segment files, according to the checkpoint of the journal being recovered.
-/// Batches below that offset are already in a segment, so they need no replay.
+/// For each partition, the offset up to which batches have been *drained*: written from the write-ahead journal to
+/// segment files. Recovery need not replay batches below it. The offsets come from the journal's checkpoint.
 pub(super) struct DrainedEnds(BTreeMap<PartitionId, DrainedEnd>);
 
-/// The end offset of a partition's segment files, according to a checkpoint. Journal entries below it normally need no
-/// replay.
+/// The offset up to which a partition's batches were *drained* at a checkpoint: written from the write-ahead journal to
+/// segment files. Recovery need not replay journal entries below it.
 ///
-/// That does not hold for entries written after the partition moved to another journal or was truncated again. The
-/// counters `owner_epoch` and `truncations` detect those two cases.
+/// The offset does not apply to entries written after either of these later events:
+/// - The partition moved to another journal, which increases `owner_epoch`.
+/// - The log was truncated, which increases `truncations`.
 #[derive(Clone, Copy)]
 struct DrainedEnd {
     owner_epoch: u64,
@@ -42,7 +43,8 @@ struct DrainedEnd {
 }
 
 impl DrainedEnds {
-    /// Collects the end offset of each partition's segments from a journal's checkpoints, given newest first.
+    /// Collects, for each partition, the offset up to which batches were drained (written from the journal to segment
+    /// files). `contents` holds the journal's checkpoints, newest first.
     pub(super) fn new(contents: &[CheckpointContents]) -> DrainedEnds {
         let mut ends: BTreeMap<PartitionId, DrainedEnd> = BTreeMap::new();
         for record in contents.iter().flat_map(|contents| contents.logs.values()) {
@@ -79,8 +81,8 @@ impl DrainedEnds {
 }
 
 enum EntryStatus {
-    /// The journal entry is outdated and must be ignored. Each startup moves a partition to a new journal, and the
-    /// entry was written before the latest such move.
+    /// The journal entry is left from an earlier run of the broker and must be ignored. A later startup has already
+    /// copied the partition's needed data to a new journal file.
     Obsolete,
     InSegment,
     Needed,
@@ -89,14 +91,15 @@ enum EntryStatus {
 /// The valid writes and the corrupt writes that recovery found in one journal.
 #[derive(Default)]
 pub(super) struct WalkResult {
-    /// The valid journal writes that have entries to replay.
+    /// The valid commit groups that have entries to replay. A commit group is a set of entries written to the journal
+    /// and flushed together.
     pub(super) groups: Vec<AcceptedGroup>,
     /// For each partition, the newest journal entry that needs no replay because its batches are already in a segment
     /// file. The `u64` is the sequence number of the journal write that contained the entry.
     pub(super) in_segments: BTreeMap<PartitionId, (u64, Entry)>,
     pub(super) lost: Vec<LostEntry>,
-    /// Sequence numbers of the corrupt journal writes for which recovery cannot tell what they contained. If many
-    /// consecutive writes are corrupt, the earlier ones are omitted, because only the last matters.
+    /// Sequence numbers of the corrupt journal writes whose contents are unknown, so that any partition may have lost
+    /// records in them. Recovery uses only the highest number, so earlier ones may be omitted.
     pub(super) unknown: Vec<u64>,
     pub(super) corrupt_groups: u64,
     pub(super) last_sequence: u64,
@@ -112,7 +115,8 @@ impl WalkResult {
     }
 }
 
-/// A journal write that recovery found to be valid. Holds only those of its entries that must be replayed.
+/// A group of entries that were written to the journal together, and that recovery accepted as valid. Only the entries
+/// that must be replayed are kept.
 pub(super) struct AcceptedGroup {
     pub(super) sequence: u64,
     pub(super) entries: Vec<(Entry, Bytes)>,
@@ -127,7 +131,7 @@ pub(super) struct LostEntry {
     pub(super) bytes: Option<Bytes>,
 }
 
-/// The position in a journal file just after the last write that recovery accepted.
+/// The end of the valid data that recovery has found in a journal file.
 #[derive(Clone, Copy)]
 struct FileEnd<'a> {
     file: &'a JournalFile,
@@ -192,11 +196,11 @@ pub(super) async fn walk(
 }
 
 impl<'a> Walker<'a> {
-    /// Prepares to read the next journal file, `files[0]`, by checking that it continues from the writes recovered so
-    /// far.
+    /// Checks that the next journal file, `files[0]`, continues from the writes recovered so far, and prepares to read
+    /// it.
     ///
-    /// Returns false if a write before this file never completed. The file must then be skipped. That is safe because
-    /// writes are acknowledged in order, so nothing in it was acknowledged.
+    /// Returns false if the file must be skipped, because a crash interrupted a write in an earlier file. Writes are
+    /// acknowledged in order, so the skipped file holds no acknowledged data.
     async fn enter_file(&mut self, files: &[JournalFile]) -> io::Result<bool> {
         let header = &files[0].header;
         if header.last_sequence < self.found.last_sequence {
@@ -218,8 +222,11 @@ impl<'a> Walker<'a> {
         Ok(true)
     }
 
-    /// Collects the valid writes of one journal file. Returns the position of a write that a crash left incomplete, or
-    /// `None` if there is none. An invalid write counts as incomplete unless later data shows that it had been flushed.
+    /// Reads one journal file and collects its valid writes. Returns the byte position of a write that a crash
+    /// interrupted, or `None` if there is none.
+    ///
+    /// An invalid write is assumed to have been interrupted. If later writes record that it had been flushed, it is
+    /// treated as corrupt instead.
     async fn read_file(&mut self, file: &'a JournalFile, later: &[JournalFile]) -> io::Result<Option<usize>> {
         let mut position = FILE_GROUPS_START as usize;
         while position < file.reader.len() {
@@ -258,9 +265,10 @@ impl<'a> Walker<'a> {
         Ok(None)
     }
 
-    /// Returns true if acknowledged data may have been lost after `end`, the end of the last valid journal write. That
-    /// is the case if the blocks there are unreadable or missing from the file. A crash in the middle of a write would
-    /// have left readable blocks.
+    /// Returns true if acknowledged data may have been lost after `end`, the end of the journal's valid data.
+    ///
+    /// Loss is suspected if the disk blocks after `end` are unreadable or cut off from the file. A crash alone causes
+    /// neither, so those blocks may have held completed writes.
     async fn may_have_lost(&self, end: FileEnd<'_>) -> io::Result<bool> {
         let here = end.file.reader.read_at(end.position, BLOCK).await?;
         let begun = CommitGroup::declared_size_unchecked(&here, end.file.header.lineage);
@@ -296,11 +304,12 @@ impl<'a> Walker<'a> {
         }
     }
 
-    /// Records a run of journal writes as corrupt: those after the last valid write and before sequence number `next`.
+    /// Records consecutive commit groups as corrupt, from just after the last valid one up to sequence number `next`,
+    /// exclusive. A commit group is a set of entries written to the journal together.
     ///
-    /// - `location` is where the first corrupt write should start, if known.
-    /// - `witness` is the first valid write after the run, if any. Each write also lists the entries of the previous
-    ///   one, so it shows what the last corrupt write contained.
+    /// - `location` is where the first corrupt group should start, if known.
+    /// - `witness` is the next valid group, if any. It reveals what the last corrupt group contained, because every
+    ///   group also lists the entries of its predecessor.
     async fn record_corrupt_groups(
         &mut self,
         location: Option<FileEnd<'_>>,

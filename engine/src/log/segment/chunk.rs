@@ -15,7 +15,7 @@ pub(crate) struct Chunk {
     pub end_offset: i64,
     /// The encoded record batches.
     pub bytes: Bytes,
-    /// Sequence number of the journal file that holds the chunk.
+    /// Sequence number of the write-ahead journal file in which these batches were recorded.
     pub file_sequence: u64,
     /// When the broker received the newest batch, in seconds since the Unix epoch.
     pub received_s: u32,

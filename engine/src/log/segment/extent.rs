@@ -27,7 +27,8 @@ pub(crate) struct Extent {
     pub crc: u32,
 }
 
-/// Encoded size of an `Extent`, the segment location that a journal entry stores in place of large batches.
+/// Size in bytes of an `Extent` when encoded in a journal entry. An extent is the location of large batches that were
+/// written directly to a segment file instead of to the journal.
 const EXTENT_ENTRY_BYTES: usize = 24;
 
 impl Extent {

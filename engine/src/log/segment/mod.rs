@@ -39,8 +39,8 @@ use transaction_index::{IndexWrite, LoadedTransactions};
 /// number.
 const PREALLOCATION_DIVISOR: u64 = 16;
 
-/// A size in bytes that no valid segment exceeds, used as a sanity check. The bound holds because `segment.bytes` and
-/// the length of a batch are each below 2 GiB.
+/// A size that no valid segment reaches (8 GiB), used as a sanity check. `segment.bytes` and the length of a batch are
+/// each below 2 GiB, so this leaves a wide margin.
 const MAX_PLAUSIBLE_BYTES: u64 = 1 << 33;
 
 /// A bit in the flags byte that a checkpoint stores for each segment. Set if the segment accepts no more appends.
@@ -70,11 +70,13 @@ pub(crate) struct Segment {
     /// The earliest delete horizon of the segment's tombstones and markers, in milliseconds since the Unix epoch;
     /// `i64::MAX` if compaction has set none.
     pub horizon_ms: i64,
-    /// The number of entries in the segment's offset index file. Each entry describes a run of consecutive batches and
-    /// holds their CRC.
+    /// The number of entries in the segment's offset index file. Each entry describes one range of consecutive batches
+    /// and holds their CRC.
     pub ranges: u32,
-    /// The unfinished last entry of the offset index, or `None` if there is none. An entry covers a run of batches, and
-    /// each append extends this one. It is written to the index file only once it is full or the segment is rolled.
+    /// The offset index entry for the segment's newest range of batches, which appends are still extending. `None` if
+    /// all entries are finished.
+    ///
+    /// The entry is written to the index file only once the range reaches its size limit or the segment is rolled.
     pub open_range: Option<ChecksumRange>,
     /// The number of entries in the segment's transaction index.
     pub aborted: u32,
@@ -98,7 +100,7 @@ pub(crate) enum SavedProducers {
     NotSaved,
     /// The producer state was empty at the segment's base offset, so no snapshot file is needed.
     None,
-    /// The snapshot is in the segment's `.producers` file, which has this CRC-32C.
+    /// The snapshot of the producer state is in the segment's `.producers` file. Holds the CRC-32C of that file.
     InFile(u32),
 }
 
@@ -268,8 +270,8 @@ impl SegmentName {
 pub(crate) struct ActiveSegment {
     /// The segment's current metadata, as the next checkpoint will store it.
     pub segment: Segment,
-    /// The finished entries of the segment's offset index, oldest first. Each covers a run of batches. The newest entry
-    /// is not included while appends can still add batches to it.
+    /// The entries of the segment's offset index, oldest first. Each covers one range of consecutive batches. The
+    /// newest range is not included while appends can still extend it.
     pub ranges: Vec<ChecksumRange>,
     /// The transactions whose abort markers are in this segment, in marker order.
     pub aborted: Vec<AbortedTransaction>,
@@ -306,8 +308,10 @@ impl ActiveSegment {
         })
     }
 
-    /// Reopens the last of `segments`, which must be unsealed. All of the log's segments are passed in case the
-    /// transaction index has to be rebuilt.
+    /// Reopens a log's last segment for appending. It must not have been rolled (sealed).
+    ///
+    /// `segments` lists all of the log's segments. The earlier ones are needed only if the index of aborted
+    /// transactions has to be rebuilt.
     pub(crate) async fn reopen(io: &Io, dir: &Path, segments: &[Segment]) -> io::Result<ActiveSegment> {
         let mut segment = *segments.last().expect("the log has a segment to reopen");
         let (file, index) = open_files(io, dir, &segment, OpenMode::ReadWrite).await?;
@@ -427,8 +431,10 @@ impl ActiveSegment {
         own.zip(bytes.iter().skip(start.saturating_sub(position) as usize)).for_each(|(own, byte)| *own = *byte);
     }
 
-    /// Replaces the finished entries of the segment's offset index with `ranges`. Called after a repair has restored
-    /// corrupt batches that were missing from the index. The next flush rewrites the index file.
+    /// Updates the segment's offset index after a repair has filled a hole in it. A hole is a run of batches that were
+    /// left out of the index because they were corrupt.
+    ///
+    /// `ranges` replaces all finished index entries. The next flush rewrites the index file.
     pub(super) fn on_hole_filled(&mut self, ranges: Vec<ChecksumRange>) {
         (self.segment.ranges, self.ranges, self.indexed) = (ranges.len() as u32, ranges, 0);
     }
@@ -599,8 +605,8 @@ impl SegmentWrite {
 
     /// Writes the batches to the segment file and flushes them, in one operation.
     ///
-    /// If that fails, the write is repeated without the flush, only to find the cause: bad blocks in this file, or a
-    /// failed flush. An error is returned even if the second write succeeds.
+    /// A failure does not show whether the write or the flush failed. To report the right error, the write is then
+    /// repeated without the flush. An error is returned even if that second write succeeds.
     pub(crate) async fn run_durable(&self) -> io::Result<()> {
         self.allocate_space().await?;
         let Err(error) = self.file.write_durable_at(self.position, self.bytes.clone()).await else { return Ok(()) };
@@ -736,11 +742,11 @@ pub(crate) async fn is_index_intact(io: &Io, dir: &Path, segment: &Segment) -> i
     Ok(is_intact(segment, &read_index(io, dir, segment).await?))
 }
 
-/// Returns true if the `entries` read from a segment's index file are all valid and leave no part of the segment
-/// unindexed. The newest batches are exempt if their entry is not finished yet.
+/// Returns true if a segment's index file is intact: its `entries` are all valid and cover the segment without gaps.
+/// The newest batches need not be covered, because their entry is written later.
 ///
-/// An index that deliberately omits corrupt batches also yields false. That triggers a rebuild, which finds those
-/// batches if they have been repaired since.
+/// A gap where corrupt batches were left out also yields false. The index is then rebuilt, in case those batches have
+/// been repaired since.
 fn is_intact(segment: &Segment, entries: &[Option<ChecksumRange>]) -> bool {
     let follow = |position, entry: &Option<ChecksumRange>| {
         entry.filter(|range| range.position == position).map(|range| range.end_position())
@@ -873,9 +879,10 @@ async fn walk_hole(
     Ok(())
 }
 
-/// Adds `batch`, stored at byte `position`, to the offset index being rebuilt in `ranges`. An index entry covers a run
-/// of batches of limited size. The batch extends the last entry if it fits, and starts a new entry otherwise. The first
-/// `known` entries predate the current scan and are never extended.
+/// Adds `batch`, stored at byte `position`, to the offset index being rebuilt in `ranges`.
+///
+/// Each index entry covers a range of batches, up to a size limit. The batch extends the last entry if it fits, and
+/// starts a new entry otherwise. The first `known` entries are already final and are never extended.
 fn add_to_ranges(
     ranges: &mut Vec<ChecksumRange>,
     known: usize,

@@ -1,11 +1,13 @@
-//! A segment's index: a list of *checksum ranges*, each a sequence of complete batches under one CRC.
+//! A segment's offset index. Each entry describes a *checksum range*: a run of complete batches covered by one CRC.
 //!
-//! A batch's own CRC does not cover its base offset, length or leader epoch, and a misdirected write can leave a batch
-//! that is valid by itself. Disk reads therefore fetch whole ranges and verify them against a checksum computed while
-//! the bytes were in memory.
+//! The batches' own CRCs are not enough. They omit the base offset, length and leader epoch, and cannot reveal a valid
+//! batch that the disk wrote to the wrong place. Disk reads therefore fetch whole ranges, and verify a CRC that was
+//! computed while the bytes were still in memory.
 //!
-//! Each range also stores its largest timestamp, so the same file serves as the time index. An entry takes 48 bytes on
-//! disk and has its own checksum, so rewriting the last block in place leaves the bytes of existing entries unchanged.
+//! Each entry also stores its largest timestamp, so the same file serves as the time index.
+//!
+//! An entry takes 48 bytes and has its own checksum. Appending one may rewrite the file's last block, but never changes
+//! the bytes of existing entries.
 
 use bytes::{Buf, BufMut};
 

@@ -62,15 +62,17 @@ pub(crate) struct IndexWrite {
     path: PathBuf,
     position: u64,
     bytes: Bytes,
-    /// The length to truncate the index file to after the write, which removes its padding. `None` while the segment
-    /// still accepts appends.
+    /// The length to truncate the index file to after its final write, or `None` if more writes may follow. Writes are
+    /// padded to whole disk blocks, and truncating removes that padding.
     truncate_to: Option<u64>,
 }
 
 impl IndexWrite {
     /// Prepares a write that appends `entries[written..]` to the transaction index file. The first `written` entries
-    /// are already in it. Set `complete` for the segment's final write, which also truncates the file to remove its
-    /// padding.
+    /// are already in it.
+    ///
+    /// Writes are padded to whole disk blocks. Set `complete` for the file's final write, which then truncates the
+    /// padding away.
     pub(crate) fn new(
         io: &Io,
         path: PathBuf,
@@ -118,7 +120,8 @@ fn write(entries: &[AbortedTransaction], written: usize) -> (u64, Bytes) {
 pub(crate) struct LoadedTransactions {
     /// The aborted transactions, in marker order.
     pub entries: Vec<AbortedTransaction>,
-    /// True if the index file holds these entries; false if they were rebuilt only in memory.
+    /// True if the segment's transaction index file holds the loaded entries. False if the file is missing or corrupt
+    /// and they were rebuilt only in memory.
     pub in_file: bool,
 }
 
@@ -196,9 +199,8 @@ pub(crate) async fn is_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Res
 /// `entries` must be sorted by abort marker offset. Those with a marker below `known_to` are skipped, because the
 /// caller has collected them from earlier segments.
 ///
-/// Where markers were lost to corruption, the index has a placeholder entry that means "outcome unknown". Placeholders
-/// are never skipped. Only the segment that lost the markers lists them, and it may come long after the affected
-/// records.
+/// The exception is an "outcome unknown" entry, which stands in for markers lost to corruption. It is listed only in
+/// the corrupt segment, so the caller cannot have seen it earlier.
 pub(crate) fn collect<'a>(
     entries: impl IntoIterator<Item = &'a AbortedTransaction>,
     (from, known_to): (i64, i64),

@@ -106,7 +106,8 @@ pub(crate) struct TopicConfigResolver<'a> {
 }
 
 impl<'a> TopicConfigResolver<'a> {
-    /// Creates a resolver for the given broker values.
+    /// Creates a resolver of topic configs. The broker configs in `broker` supply the values that a topic does not
+    /// override.
     pub(crate) fn new(broker: BrokerValues<'a>) -> TopicConfigResolver<'a> {
         TopicConfigResolver { broker, inherited: TopicConfig::resolve(&BTreeMap::new(), &broker) }
     }

@@ -35,8 +35,9 @@ use crate::limits::METADATA_START_BYTES;
 
 /// Maximum payload size of one batch: 16 MiB.
 pub(crate) const MAX_BATCH_BYTES: usize = MAX_PAYLOAD_BYTES;
-/// The log is compacted once the bytes appended since its snapshot exceed twice the snapshot's size plus this amount (4
-/// MiB).
+/// The minimum growth of the metadata log before it is compacted, that is, replaced with a new snapshot.
+///
+/// Compaction is due once the bytes appended since the last snapshot exceed `2 * snapshot size + COMPACT_AFTER_BYTES`.
 pub(crate) const COMPACT_AFTER_BYTES: u64 = 4 << 20;
 
 const NAMES: [&str; 2] = ["log-a", "log-b"];
@@ -98,7 +99,8 @@ impl<T> WithPath<T> for io::Result<T> {
 /// The contents of the metadata log when it was opened, and the repairs made.
 #[derive(Debug)]
 pub(crate) struct Recovered {
-    /// The snapshot's batches, followed by the batches appended since. The indexes of snapshot batches are meaningless.
+    /// The batches read from the metadata log: first those of its snapshot, then those appended after the snapshot.
+    /// Only the appended batches carry meaningful log indexes.
     pub batches: Vec<Batch>,
     /// The index of the last record; -1 if the log is empty.
     pub last_index: i64,
@@ -116,15 +118,16 @@ pub(crate) struct MetadataLog {
     directory: PathBuf,
     files: [File; 2],
     header: FileHeader,
-    /// The header fields for the next batch, which will be written at byte `position`. They tie the batch to this file
-    /// and to the previous batch, so that recovery can reject stale data.
+    /// The values to put in the next batch's header to link it to this file and to the previous batch. Recovery checks
+    /// these links to tell the log's batches from stale data on disk.
     next: ChainLink,
     position: u64,
     next_index: i64,
     /// Bytes preallocated in both files, including by earlier runs. Tracked because on a full disk XFS can fail to
     /// allocate even a range that the file already has.
     allocated: u64,
-    /// The size in bytes that the log must reach before a failed attempt to replace it with a snapshot is retried.
+    /// The log size, in bytes, from which compaction into a snapshot may be attempted. Raised after a failed attempt,
+    /// to delay the retry.
     compact_from: u64,
     failed: bool,
 }
@@ -138,8 +141,8 @@ impl MetadataLog {
         Ok(io.read_dir(directory).await?.iter().any(|entry| NAMES.contains(&entry.name.as_str())))
     }
 
-    /// Returns the size in bytes of the larger of the log's two copies, ignoring an inaccessible one. Repairing the
-    /// other copy writes this much.
+    /// Returns the size in bytes of the larger of the metadata log's two mirrored files. An inaccessible file counts as
+    /// empty. This is the disk space needed to rebuild one file from the other.
     pub(crate) async fn max_mirror_bytes(io: &Io, directory: &Path) -> u64 {
         let mut max = 0;
         for name in NAMES {
@@ -314,8 +317,11 @@ impl MetadataLog {
         }
     }
 
-    /// Preallocates both copies of the log to at least `end + GROWTH_BYTES` bytes, or to just `end` if disk space is
-    /// short. The spare space lets a topic deletion be recorded even on a full disk.
+    /// Preallocates the metadata log's two mirrored files to at least `end + GROWTH_BYTES` bytes, or to just `end` if
+    /// disk space is short.
+    ///
+    /// The spare space keeps the log writable when the disk fills up, so that a topic can still be deleted to free
+    /// space.
     async fn grow(&mut self, end: u64) -> io::Result<()> {
         match self.allocate((end + GROWTH_BYTES).next_multiple_of(GROWTH_BYTES)).await {
             Err(error) if DiskFault::exhausted(&error).is_some() => self.allocate(end).await,
@@ -398,10 +404,11 @@ impl MetadataLog {
     }
 }
 
-/// Reconstructs the metadata log from its redundant files.
+/// Recovers the metadata log by combining the intact parts of its mirrored files.
 ///
-/// Each snapshot rewrites the log into `.new` files (`pending`), which are then renamed to the final names (`finals`).
-/// All files of the latest rewrite are used, including one that has not been renamed yet.
+/// `finals` are the two regular files. `pending` are their `.new` replacements, which remain if a crash interrupted a
+/// rewrite of the log. The newest header in `finals` identifies the current version of the log, and every file with
+/// that header is used.
 fn merge_mirrors(
     directory: &Path,
     finals: &[Option<(File, MirrorContents)>; 2],
@@ -417,11 +424,12 @@ fn merge_mirrors(
     Ok((header, merged))
 }
 
-/// Returns the header of a `.new` file left by a crash during the log's creation, or `None` if there is none.
+/// Returns the header of a `.new` file left by a crash while the metadata log was first created, or `None` if there is
+/// none.
 ///
-/// The log's two copies are created as `.new` files and then renamed. This fallback is needed if only one was renamed,
-/// and that one is corrupt. It is safe because nothing was acknowledged yet. The case cannot arise later, when both
-/// final names exist.
+/// The log's two mirrored files are created with a `.new` suffix and then renamed one by one. After a crash between the
+/// renames, recovery falls back on this header if the renamed file is corrupt. That is safe because no record had been
+/// acknowledged yet.
 fn first_generation_header(
     finals: &[Option<(File, MirrorContents)>; 2],
     pending: &[Option<(File, MirrorContents)>; 2],
@@ -461,7 +469,8 @@ async fn read(io: &Io, directory: &Path, name: &str) -> Result<Option<(File, Mir
     Ok(Some((file, copy)))
 }
 
-/// Like [`read`], but read-only and without locking.
+/// Reads one of the metadata log's two mirrored files. Returns `None` if it does not exist. Unlike [`read`], opens the
+/// file read-only and does not lock it.
 async fn read_unlocked(
     io: &Io,
     directory: &Path,
@@ -548,10 +557,11 @@ async fn write_pair(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 
     Ok([write_new(io, directory, 0, content, 0).await?, write_new(io, directory, 1, content, 0).await?])
 }
 
-/// Finishes replacing the log's two files with rewritten ones, by durably renaming the second into place.
+/// Completes a compaction of the metadata log, which replaces the log's two mirrored files by renaming new files over
+/// them. The caller has done the first rename. This function does the second and makes both durable.
 ///
-/// The first has already been renamed, which cannot be undone. Each operation is therefore retried while disk space,
-/// file descriptors or memory are exhausted.
+/// The first rename cannot be undone, so this retries instead of failing when disk space, file descriptors or memory
+/// run out.
 async fn finish_renames(io: &Io, directory: &Path) -> io::Result<()> {
     let (from, to) = (directory.join(NEW_NAMES[1]), directory.join(NAMES[1]));
     let description = "compacting the metadata log";
@@ -567,8 +577,10 @@ async fn install(io: &Io, directory: &Path, content: &[u8]) -> Result<[File; 2],
     Ok(files)
 }
 
-/// Makes one of the two log files match the recovered log. A file that differs is replaced. One that matches is
-/// flushed, because the data read may be only in a volatile cache.
+/// Ensures that one of the metadata log's two mirrored files durably holds the recovered contents, `merged`.
+///
+/// A file that is missing or differs is replaced. A file that already matches is only synced, because its data may not
+/// have reached stable storage before the restart.
 async fn repair(
     io: &Io,
     directory: &Path,

@@ -1,9 +1,12 @@
-//! A quorum member's persistent state: its identity, bootstrap record, Raft vote and log entries.
+//! The state that a node of the metadata quorum keeps on disk: its identity, the cluster id and initial voters, and its
+//! Raft vote and log entries.
 //!
-//! Everything is stored as records appended to the two mirrors of a [`MetadataLog`]. An entry whose index already
-//! exists implies a truncation at that index. Nothing is overwritten, so a vote is as well protected against corruption
-//! as an entry. When the log has grown enough, it is rewritten to new files that begin with a snapshot. All entries
-//! after the snapshot are also kept in memory.
+//! Everything is appended as records to a [`MetadataLog`], which keeps two identical files to survive corruption.
+//! Nothing is overwritten, not even the vote. To truncate the Raft log, an entry is appended with an index that already
+//! exists.
+//!
+//! When the log has grown enough, it is rewritten to new files that begin with a snapshot. All entries after the
+//! snapshot are also kept in memory.
 //!
 //! Invariant: every prefix of the records is a valid state for Raft to start from.
 
@@ -34,13 +37,16 @@ pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 /// batch's term field, but is not a real Raft term. Batches written in single-node mode have 0 there and hold metadata
 /// records directly.
 const RAFT_BATCH_TERM: i32 = 1;
-/// Limits how many bytes of old Raft entries stay in memory after a snapshot: the snapshot interval in bytes, divided
-/// by this number. These entries let a slightly lagging node catch up without fetching the snapshot.
+/// Limits the old Raft entries that stay in memory after a snapshot. If snapshots are configured for every N bytes of
+/// log, up to `N / RETAINED_ENTRIES_DIVISOR` bytes are retained. They let a slightly lagging node catch up without
+/// fetching the snapshot.
 const RETAINED_ENTRIES_DIVISOR: u64 = 4;
-/// Delay between attempts to write a snapshot that Raft requires in order to continue.
+/// Delay before retrying a failed disk write while installing a Raft snapshot. Raft cannot continue until the write
+/// succeeds.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Returns true if the batches were written in cluster mode.
+/// Returns true if `batches`, read from the metadata log, are in the Raft format that cluster nodes use. A broker in
+/// single-node mode writes its metadata log without Raft.
 pub(in crate::quorum) fn is_raft_log(batches: &[Batch]) -> bool {
     batches.first().is_some_and(|first| first.term == RAFT_BATCH_TERM)
 }
@@ -63,29 +69,31 @@ pub(crate) fn committed_records(batches: Vec<Batch>) -> io::Result<Vec<((u64, u6
 /// One record in a quorum member's on-disk log.
 #[derive(Debug, Clone, PartialEq)]
 pub(in crate::quorum) enum RaftLogRecord {
-    /// The node id, directory id and initial controller list. Always the first record, and durable before any message
-    /// is sent (rule F0 of the bootstrap model).
+    /// The node id, directory id and initial controller list. This is always the log's first record. It must be durable
+    /// before the node sends any message (rule F0 in `engine/docs/replication.md`).
     Identity(Identity),
     Bootstrap(BootstrapRecord),
     /// A broker process with this incarnation id has started on the data directory.
     Started(Uuid),
-    /// The broker process with this incarnation id has registered with the controller, so the ids of earlier processes
-    /// can be forgotten.
+    /// Records that the broker has registered with the controller under this incarnation id. The log stores a new
+    /// incarnation id at each startup; this record discards the earlier ones.
     Registered(Uuid),
     /// Raft's hard state: term, vote and commit index. The commit index refers to an entry written before this record.
     Vote(u64, u64, u64),
     Entry(Entry),
-    /// A snapshot replaces the entries up to this (index, term). Its contents follow as `Records`.
+    /// Marks the start of a metadata snapshot. Holds the index and term of the last Raft entry that the snapshot
+    /// covers. The snapshot's data follows in `Records` records.
     Snapshot(u64, u64),
     Records(Bytes),
-    /// One random id for each time that an operator recovered the cluster with `force-standalone`, oldest first. The
-    /// initial voters stored in this log were set by the last such recovery.
+    /// The random ids of the cluster epochs, oldest first. A new cluster epoch begins each time an operator recovers
+    /// from a lost quorum with the `force-standalone` command. The initial voters stored in this log belong to the
+    /// latest epoch.
     ClusterEpochs(Vec<u32>),
-    /// Too many initial voters are lost for the new cluster to ever reach a majority, so an operator may abort the
-    /// bootstrap (rule F6 of the bootstrap model).
+    /// Records that a new cluster cannot form its first quorum, because too many of its initial voters are lost. An
+    /// operator may then run `abort-bootstrap` (rule F6 in `engine/docs/replication.md`).
     BootstrapFailed,
-    /// The last committed index that each other voter has reported as durable, by Raft id. Used to detect restored
-    /// disks.
+    /// How much of the committed log each other voter has reported storing, as a map from Raft id to log index. If a
+    /// voter's log later ends before that index, its disk was restored from an older copy.
     PeerProgress(BTreeMap<u64, u64>),
     /// One chunk of a backup of the cluster metadata: `(metadata offset, encoded records)`.
     ///
@@ -123,28 +131,33 @@ impl Field for Entry {
     }
 }
 
-/// The state obtained by replaying all log records. All of it is durable.
+/// An in-memory copy of what the Raft log holds on disk, such as the node's identity, vote and entries. It is built by
+/// replaying the log's records, and contains only durable data.
 #[derive(Debug, Default)]
 pub(in crate::quorum) struct PersistentState {
     pub identity: Option<Identity>,
     pub bootstrap: Option<BootstrapRecord>,
     pub cluster_epochs: Vec<u32>,
     pub bootstrap_failed: bool,
-    /// The last durable committed index of each other voter; see [`RaftLogRecord::PeerProgress`].
+    /// How much of the committed log each other voter has reported storing, as a map from Raft id to log index.
+    /// Persisted as [`RaftLogRecord::PeerProgress`].
     pub peer_progress: BTreeMap<u64, u64>,
-    /// The ids of the broker processes that ran on this data directory: the last one known to have registered, and all
-    /// later ones.
+    /// The broker's recent incarnation ids, one per startup on this data directory. The list begins with the last one
+    /// known to have registered with the controller.
     pub incarnations: Vec<Uuid>,
     hard_state: HardState,
-    /// Index and term of the entry just before `entries`.
+    /// The index and term of the Raft entry that precedes the first one in `entries`. Everything up to that index is
+    /// covered by a snapshot.
     base: (u64, u64),
     entries: Vec<Entry>,
-    /// The encoded snapshot read at startup, until it is taken.
+    /// The encoded chunks of the metadata snapshot read from disk at startup. Emptied when they are used to rebuild the
+    /// metadata.
     snapshot: Vec<Bytes>,
-    /// The metadata backup for disaster recovery, read from [`RaftLogRecord::SavedImage`] records: its metadata offset
-    /// and encoded chunks. Emptied by `take_saved_image`.
+    /// A backup of the metadata image for disaster recovery, as `(metadata offset, encoded chunks)`. Loaded from
+    /// [`RaftLogRecord::SavedImage`] records, and emptied by `take_saved_image`.
     saved_image: (u64, Vec<Bytes>),
-    /// Size of the last snapshot in bytes. `grown_bytes` is the size of the entries appended since.
+    /// Size of the last metadata snapshot in bytes. To decide when the next one is due, it is compared with
+    /// `grown_bytes`, the log's growth since then.
     snapshot_bytes: u64,
     grown_bytes: u64,
 }
@@ -166,9 +179,12 @@ impl PersistentState {
         self.cluster_epochs.last().copied().unwrap_or(0)
     }
 
-    /// Returns the records that must be carried over to the start of a rewritten log. They hold the node's identity,
-    /// the cluster id and initial voters, the ids of past `force-standalone` recoveries, and the broker's incarnation
-    /// ids.
+    /// Returns the records to put at the start of the Raft log whenever its files are rewritten. They preserve:
+    ///
+    /// - The node's identity.
+    /// - The cluster id and initial voters.
+    /// - The ids of past disaster recoveries with the `force-standalone` command.
+    /// - The broker's incarnation ids.
     fn header_records(&self) -> Vec<RaftLogRecord> {
         let mut log_records: Vec<RaftLogRecord> = self.identity.iter().cloned().map(RaftLogRecord::Identity).collect();
         log_records.extend(self.bootstrap.iter().cloned().map(RaftLogRecord::Bootstrap));
@@ -181,7 +197,8 @@ impl PersistentState {
         self.base.0 + self.entries.len() as u64
     }
 
-    /// Applies a record. Returns `None` if it is not valid in the current state.
+    /// Updates this state with the next record of the on-disk log. Returns `None` if the record contradicts the state,
+    /// such as a vote with a lower term.
     fn add(&mut self, log_record: RaftLogRecord) -> Option<()> {
         match log_record {
             RaftLogRecord::Identity(identity) => self.identity.replace(identity).is_none().then_some(())?,
@@ -259,7 +276,7 @@ pub(in crate::quorum) fn raft_id(directory_id: Uuid) -> u64 {
     u64::from_be_bytes(*directory_id.0.first_chunk().expect("a UUID is at least 8 bytes long")).max(1)
 }
 
-/// A quorum member's durable log, which also implements Raft's `Storage`.
+/// This node's durable Raft log of cluster metadata. It implements the `raft` crate's `Storage` trait.
 pub(in crate::quorum) struct RaftLog {
     io: Io,
     files: MetadataLog,
@@ -309,8 +326,10 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Discards the Raft vote and all entries, so that this node can rejoin the cluster after a disaster recovery. In
-    /// that recovery, an operator made another node the only voter with `force-standalone`.
+    /// Moves this node to a new cluster epoch, discarding its Raft vote and all entries.
+    ///
+    /// A cluster epoch begins when an operator recovers from a lost quorum by making one node the only voter, with
+    /// `force-standalone`. The other nodes call this to rejoin it.
     pub(in crate::quorum) async fn join_cluster_epoch(
         &mut self,
         bootstrap: BootstrapRecord,
@@ -320,8 +339,10 @@ impl RaftLog {
         self.reset(self.persistent.header_records()).await
     }
 
-    /// Discards all entries and takes a new directory id. The cluster then treats the disk as a new one, so the node
-    /// loses its quorum vote and leaves every ISR and ELR. Saves `image` for disaster recovery.
+    /// Gives this node's data directory a new id and discards all Raft entries. The cluster then treats the disk as a
+    /// new one: the node stops being a voter, in-sync replica or eligible leader replica.
+    ///
+    /// If `image` is given, it is kept in the log as a metadata backup for disaster recovery.
     pub(in crate::quorum) async fn replace_directory_id(
         &mut self,
         directory_id: Uuid,
@@ -337,8 +358,8 @@ impl RaftLog {
         self.reset(log_records).await
     }
 
-    /// Rewrites the log so that this node continues as the only voter from a snapshot of `image`. Advances the Raft
-    /// term by `terms`.
+    /// Makes this node the only voter, to recover from a lost quorum. Replaces the Raft log with a snapshot of `image`,
+    /// and adds `terms` to the current Raft term.
     pub(in crate::quorum) async fn force_standalone(
         &mut self,
         bootstrap: BootstrapRecord,
@@ -359,8 +380,10 @@ impl RaftLog {
         Ok(())
     }
 
-    /// Builds an image from the snapshot read at startup and all entries, committed or not. Returns `None` if the log
-    /// is empty.
+    /// Returns the metadata image as of the log's last entry, even if that entry is uncommitted. Returns `None` if the
+    /// log is empty.
+    ///
+    /// Building the image consumes the snapshot that was loaded at startup.
     pub(in crate::quorum) fn take_last_image(&mut self) -> io::Result<Option<MetadataImage>> {
         let snapshot = std::mem::take(&mut self.persistent.snapshot);
         let entries = self.persistent.entries.iter().map(|entry| entry.data.clone());
@@ -382,7 +405,8 @@ impl RaftLog {
         (0..).zip(std::mem::take(&mut self.persistent.snapshot)).map(part)
     }
 
-    /// Returns the index just before the first retained entry.
+    /// Returns the index of the last Raft entry that was discarded in favor of a snapshot. The available entries start
+    /// at the next index.
     pub(in crate::quorum) fn base_index(&self) -> u64 {
         self.persistent.base.0
     }
@@ -401,16 +425,17 @@ impl RaftLog {
             .collect()
     }
 
-    /// Returns true if the log has grown enough for a new snapshot. The growth since the last snapshot must exceed
-    /// `bytes + 2 * snapshot size`.
+    /// Returns true if the log has grown enough to justify a new snapshot. Its growth since the last snapshot must
+    /// exceed `bytes` plus twice that snapshot's size, so that larger snapshots are written less often.
     pub(in crate::quorum) fn has_grown_by(&self, bytes: u64) -> bool {
         self.persistent.grown_bytes > bytes + 2 * self.persistent.snapshot_bytes
     }
 
-    /// Replaces the entries up to index `image.offset` with a snapshot of `image`. The entry at that index must be in
-    /// the log, and `term` is its term.
+    /// Compacts the Raft log: replaces the entries up to index `image.offset` with a snapshot of `image`. The entry at
+    /// that index must be in the log, and `term` is its term.
     ///
-    /// After a non-fatal failure, the next attempt waits until the log has grown by `bytes` again.
+    /// `bytes` is the configured log growth between snapshots. A non-fatal write error is only logged, and the next
+    /// attempt waits until the log has grown that much again.
     pub(in crate::quorum) async fn compact(&mut self, image: &MetadataImage, term: u64, bytes: u64) -> io::Result<()> {
         let indexes = self.base_index()..=self.persistent.last_index();
         assert!(indexes.contains(&(image.offset as u64)), "snapshot {} is outside the log {indexes:?}", image.offset);
@@ -464,8 +489,8 @@ impl RaftLog {
         }
     }
 
-    /// Atomically rewrites the log as a snapshot of `image` followed by the `later` entries. Returns the state that the
-    /// new files describe.
+    /// Atomically replaces the Raft log's files with a snapshot of `image`, followed by the entries in `later`. Returns
+    /// the in-memory state that corresponds to the new files.
     async fn rewrite(
         &mut self,
         state: &HardState,
@@ -491,7 +516,7 @@ impl RaftLog {
         Ok(persistent)
     }
 
-    /// Returns the current persistent state.
+    /// Returns the in-memory copy of what this log has persisted, such as the node's identity, Raft vote and entries.
     pub(in crate::quorum) fn persistent(&self) -> &PersistentState {
         &self.persistent
     }
@@ -588,8 +613,10 @@ impl Storage for RaftLog {
         Ok(self.persistent.last_index())
     }
 
-    /// Returns a Raft snapshot that has only an index and a term. The metadata itself is sent outside of Raft; the
-    /// receiver accepts this snapshot once its metadata has reached that index.
+    /// Returns a placeholder snapshot for Raft to send to a lagging follower. It has an index and a term, but no data.
+    ///
+    /// The cluster metadata is transferred separately, outside of Raft. The follower accepts the placeholder once it
+    /// has the metadata up to that index.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let mut snapshot = Snapshot::default();
         (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.persistent.base;

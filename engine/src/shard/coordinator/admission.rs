@@ -79,10 +79,12 @@ impl Coordinators {
         }
     }
 
-    /// Decides whether a coordinator request is processed now or must wait, for example for journal space.
+    /// Decides whether a coordinator request is processed now or must wait, for example for space in the journal
+    /// (write-ahead log). Returns:
     ///
-    /// If the request is ready, or waiting longer is pointless, it is returned with a flag that is true if the journal
-    /// has space for a record. Otherwise the request is queued for a later attempt and `None` is returned.
+    /// - `Some((request, has_space))` if it is ready or should wait no longer. `has_space` is true if the journal has
+    ///   space for a record.
+    /// - `None` if it was queued for a later attempt.
     pub(super) fn admit(&self, mut queued: QueuedRequest) -> Option<(QueuedRequest, bool)> {
         let now = self.context.io.now();
         match self.lookup(&queued, now.ms()) {
@@ -110,10 +112,11 @@ impl Coordinators {
         None
     }
 
-    /// Task that resubmits the coordinator requests that are blocked on a full journal, once there is space or the wait
-    /// times out. Never returns.
+    /// Task that retries the coordinator requests that wait for space in the journal (write-ahead log). It does so once
+    /// there is space or the wait times out. Never returns.
     ///
-    /// After a timeout, new requests skip the wait. They go back to waiting only after the journal has had space again.
+    /// After a timeout, the journal is assumed to stay full. Until it has space again, new requests are processed
+    /// without waiting.
     pub(in crate::shard) async fn wait_for_coordinator_space(self: Rc<Self>) {
         loop {
             let first = || self.awaiting_space.queue.borrow().front().map(|queued| queued.space_deadline);

@@ -23,8 +23,8 @@ use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
 const LOAD_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a loading coordinator retries a failed read of its log.
 const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How many times a coordinator that is loading its log tries to read a segment whose file is missing. It then skips
-/// the segment, so that the remaining groups or transactions become available.
+/// Maximum number of attempts to read a missing segment file while loading a coordinator's state from its log. The
+/// segment is then skipped, so that the groups or transactions in the other segments become available.
 const MAX_LOAD_ATTEMPTS: usize = 3;
 
 impl Coordinators {

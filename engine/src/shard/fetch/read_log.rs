@@ -9,7 +9,8 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
 
 impl Fetcher {
-    /// Like [`reader::read`], but reports corruption only if it cannot be repaired from another replica.
+    /// Reads record batches from a partition's log with [`reader::read`]. In a cluster, a read that finds corruption
+    /// waits for a repair from another replica, and is then retried once.
     pub(in crate::shard) async fn read_log(
         &self,
         log: &SharedLog,

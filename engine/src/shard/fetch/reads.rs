@@ -13,8 +13,8 @@ use crate::record::batches;
 use crate::shard::message::{Await, EpochEnd, EpochEndResult, ListOffset, ListedOffset, Read, ReadFrom, ReadPart};
 use crate::shard::purgatory::PendingAwait;
 
-/// Maximum number of wasted partition reads in one fetch. A read is wasted if even its first batch does not fit into
-/// the rest of the response. Once the limit is reached, the remaining partitions return no records.
+/// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
+/// rest of the response. Once the limit is reached, the remaining partitions return no records.
 const MAX_MISSES: usize = 4;
 
 /// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which

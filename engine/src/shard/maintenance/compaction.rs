@@ -228,8 +228,10 @@ impl Compactor {
         guard
     }
 
-    /// Called when compaction of the log starts or stops. Marks the log as changed, so that the next checkpoint records
-    /// its segments, and wakes tasks that wait for the compaction.
+    /// Signals that compaction of `log` has started or stopped.
+    ///
+    /// Compaction replaces segments, so the log is flagged to have its segment list saved in the next checkpoint. Tasks
+    /// that wait for the compaction to end, such as a log directory move, are woken.
     fn on_compaction_change(&self, log: &SharedLog) {
         let mut state = log.borrow_mut();
         self.store.dirty_logs.mark_dirty(log, &mut state);

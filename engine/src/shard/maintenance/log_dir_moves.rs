@@ -32,7 +32,7 @@ use crate::shard::storage::removal::remove_partition_dir;
 
 /// Delay before a failed log directory move is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
-/// How often a throttled move rereads its rate limit, which may have been raised.
+/// How often a throttled move between log directories checks, while it sleeps, whether its rate limit has been raised.
 const RATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval while waiting for readers to finish with a moved log's old directory, or for obsolete files to be
 /// deleted.

@@ -17,11 +17,10 @@ use crate::log::maintenance::retention;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::housekeeping::Housekeeper;
 
-/// Upper limit on how long the broker watches the wall clock for jumps before trusting it.
+/// Upper limit on the stability period: how long the wall clock must run without a jump before the broker trusts it.
 ///
-/// A wrong clock could delete recent records, so nothing expires by age until the clock has run steadily for one
-/// retention check interval. Compaction also waits for a trusted clock. This limit keeps a long interval from delaying
-/// it.
+/// Time-based retention and compaction wait for this period, because a wrong clock could delete recent records. The
+/// period is one retention check interval, capped here so that a long interval does not delay compaction.
 const MAX_STABILITY_PERIOD: Duration = Duration::from_mins(5);
 
 /// Periodically applies `retention.ms` and `retention.bytes` to every log of the shard.

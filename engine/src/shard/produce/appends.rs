@@ -17,8 +17,9 @@ use crate::shard::purgatory::PendingProduce;
 use crate::shard::reply::ReplyTo;
 
 impl Shard {
-    /// Appends a validated batch. Returns the produce result and the offset, if any, that must be committed before the
-    /// result is sent.
+    /// Appends a producer's validated batch to its partition. Returns the result for the Produce response, and the
+    /// offset that must be committed before that result is sent. The offset is `None` if there is nothing to wait for,
+    /// as when the batch is rejected.
     pub(in crate::shard) async fn append(
         self: &Rc<Shard>,
         produce: &Produce,

@@ -23,28 +23,29 @@ use crate::shard::storage::data_dirs::DirAssignment;
 /// memory.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a batch waits when its shard has used up its share of a disk's free space. Applies only with several data
-/// directories.
+/// How long a produced batch waits for more disk space quota, on a broker with several data directories. The quota is
+/// the part of a directory's free space that one shard may fill.
 ///
-/// The timeout is short because the wait also blocks writes to the other disks. After a timeout, batches for that
-/// directory are rejected immediately until the shard is given more space.
+/// The timeout is short because a waiting batch also blocks the batches queued behind it, even those for other disks.
+/// After a timeout, batches for the same directory fail immediately until the quota is raised.
 const QUOTA_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Tracks how long a shortage of disk space or memory has been making appends time out. Once it has lasted too long,
 /// further batches fail without waiting.
 #[derive(Default)]
 pub(crate) struct Backpressure {
-    /// When the current shortage of disk space or memory began, and when it last made an append time out. `None` if the
-    /// latest wait for space did not time out.
+    /// The period during which appends have been starved of disk space or memory, as (start of the shortage, time of
+    /// the latest timeout). `None` if the most recent append that waited did not time out.
     starved: Cell<Option<(Instant, Instant)>>,
 }
 
 impl Shard {
-    /// Waits for the disk space and memory to append a produced batch, like [`Shard::wait_for_capacity`].
+    /// Waits for the disk space and memory to append a produced batch. Unlike [`Shard::wait_for_capacity`], it limits
+    /// how long a shortage on the leader can stall the partition.
     ///
-    /// In a cluster, batches are rejected without waiting once the shortage has lasted `replica.lag.time.max.ms`. Such
-    /// a rejection counts as a disk problem, so leadership moves to a replica that has space. Rule R24 of the
-    /// replication model allows this handover.
+    /// In a cluster, it fails immediately once the shortage has lasted `replica.lag.time.max.ms`. The leader treats
+    /// that like a disk failure and hands leadership to another replica. The formal replication model allows this in
+    /// rule R24.
     pub(super) async fn wait_as_leader(
         self: &Rc<Shard>,
         id: PartitionId,
@@ -65,8 +66,8 @@ impl Shard {
         waited
     }
 
-    /// Waits for the disk quota, journal space and memory needed to append `size` bytes. Fails with `REQUEST_TIMED_OUT`
-    /// or `KAFKA_STORAGE_ERROR`.
+    /// Waits until there is enough disk space, write-ahead journal space and memory to append `size` bytes to the
+    /// partition. Fails with `REQUEST_TIMED_OUT` or `KAFKA_STORAGE_ERROR`.
     pub(in crate::shard) async fn wait_for_capacity(
         self: &Rc<Shard>,
         id: PartitionId,
@@ -122,15 +123,19 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns true if this shard may append `size` more bytes to the partition's data directory. Each shard may use
-    /// only its allotted share of the free space. Also returns true if the partition does not exist.
+    /// Returns true if `size` more bytes fit in this shard's disk space quota for the partition's data directory. The
+    /// quota is the part of the directory's free space that is allotted to the shard.
+    ///
+    /// If the partition does not exist, no quota applies and the result is true.
     pub(super) fn has_disk_quota(&self, id: PartitionId, size: usize) -> bool {
         self.context.with_data_dir(id, |assignment| assignment.has_quota(size)).unwrap_or(true)
     }
 
     /// Waits for `space`, a future that completes when there is capacity to append a batch. Fails at `deadline`, or
-    /// when the partition stops accepting appends. While waiting, it also times out the produce requests queued behind
-    /// this one as their deadlines pass.
+    /// when the partition stops accepting appends.
+    ///
+    /// The wait blocks the whole queue of produce requests. This method therefore also fails any queued request whose
+    /// own timeout expires in the meantime.
     async fn wait_or_reject(
         &self,
         id: PartitionId,

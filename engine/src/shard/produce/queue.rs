@@ -30,8 +30,11 @@ use crate::shard::message::{Origin, Produce, ProducePart, Produced};
 use crate::shard::partition::BatchRules;
 use crate::shard::reply::ReplyTo;
 
-/// Minimum time allowed for validating a large or slow batch, even past the request's deadline. Without it, each batch
-/// in a long queue would start close to its deadline and time out, and none would succeed.
+/// Minimum time that a large or slow produced batch gets for validation, even if its request's deadline passes
+/// meanwhile.
+///
+/// Such batches are validated one at a time. Under overload, each would otherwise reach the front of the queue just
+/// before its deadline, and all would time out.
 const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
 
 /// A produce request being processed, with the per-partition results so far.
@@ -171,10 +174,11 @@ impl Shard {
         }
     }
 
-    /// Validates and appends one partition's batch, or moves it to the separate queue for large or slow batches.
+    /// Validates and appends the batch at index `part` of a produce request. A batch that is very large or slow to
+    /// validate is moved to a separate queue instead.
     ///
-    /// Returns the CPU cost of extra work such as decompression. The caller adds up costs to decide when to yield, and
-    /// has already counted a base cost for the batch's wire size.
+    /// Returns the CPU cost of work such as decompression, which the caller uses to decide when to yield. This excludes
+    /// the cost for the batch's size on the wire, which the caller counts itself.
     async fn process_part(self: &Rc<Shard>, request: &Rc<InFlightProduce>, part: usize) -> usize {
         let input = &request.produce.parts[part];
         if self.slow_path.contains(request.produce.origin, input.id) {

@@ -19,9 +19,11 @@ use crate::log::producers::state::IncomingBatch;
 use crate::protocol::ErrorCode;
 use crate::record::batch::NO_SEQUENCE;
 
-/// How many out-of-order batches of a producer get a retriable error after one of its batches was rejected. Batches
-/// already in flight behind the rejected one are expected to be out of order. Beyond this number, the log may really
-/// have lost records, so the error becomes `OUT_OF_ORDER_SEQUENCE_NUMBER`.
+/// Maximum number of a producer's later batches that are held back while the broker waits for it to resend a rejected
+/// batch. Holding back means answering with a retriable error.
+///
+/// A few such batches are normal, because they were already in flight. More suggest that records were really lost, so
+/// they get `OUT_OF_ORDER_SEQUENCE_NUMBER`.
 const MAX_HELD_BACK: u8 = 4;
 
 /// Tracks, per producer, the first batch that a partition rejected with a retriable error, so that later batches cannot

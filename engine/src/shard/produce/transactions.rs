@@ -85,8 +85,8 @@ impl Shard {
 /// How long the write of a transaction marker waits for journal space at a time. Between waits, it checks that this
 /// broker is still the leader and that the disk still accepts appends.
 const MARKER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between attempts to append a transaction marker while a coordinator is appending its own records to the same
-/// partition.
+/// How long to pause before trying again to append a transaction marker to a busy partition. The marker must wait while
+/// a coordinator is in the middle of appending its own records there.
 const APPENDING_PAUSE: Duration = Duration::from_millis(1);
 
 fn markers_reply(results: Vec<Produced>) -> Reply {

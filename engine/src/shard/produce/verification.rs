@@ -1,9 +1,10 @@
-//! Transaction verification guards of a partition (KIP-890).
+//! Verification guards (KIP-890), which keep a delayed batch from reopening a transaction that has already ended.
 //!
-//! A batch that opens a transaction is appended only with a [`VerificationGuard`]. The guard is issued before the
-//! coordinator is consulted, and is valid until that batch or the transaction's marker is appended. A batch that is
-//! verified and then delayed therefore cannot reopen a transaction after its marker. Guards are not persisted;
-//! producers are verified again after a restart. Contacting the coordinator is the caller's job.
+//! A [`VerificationGuard`] is a token that a transaction's first batch in a partition must carry. The caller obtains it
+//! before asking the transaction coordinator to verify the transaction. It becomes invalid once that batch or the
+//! transaction's marker is appended.
+//!
+//! Guards are not persisted, so producers are verified again after a restart.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -36,13 +37,14 @@ impl ProducerStore for RefCell<Entries> {
     }
 }
 
-/// The transaction verification guards that a partition has issued.
+/// The verification guards that a partition has issued. A guard is a token that lets a producer's batch open a
+/// transaction in the partition (KIP-890).
 pub(crate) struct Verifications {
     entries: Rc<RefCell<Entries>>,
     memory: ProducerMemory,
     issued: u64,
-    /// Number of transaction verification guards (KIP-890) issued in earlier leader epochs. Guards are numbered
-    /// consecutively, so any guard with this number or a lower one is stale.
+    /// The number of transaction verification guards (KIP-890) issued before the current leader epoch. Guards are
+    /// numbered consecutively, so those up to this number are stale.
     issued_before_epoch: u64,
 }
 
@@ -134,8 +136,8 @@ impl Verifications {
         Ok(())
     }
 
-    /// Removes the producer's verification guard, which is no longer needed once its transaction is open in the
-    /// partition.
+    /// Removes the producer's verification guard (KIP-890), now that its transaction is open in the partition. The
+    /// guard is a token that only the transaction's first batch needs.
     pub(crate) fn on_transaction_opened(&mut self, producer_id: i64) {
         self.remove(producer_id);
     }
@@ -143,9 +145,10 @@ impl Verifications {
     /// Invalidates the producer's verification guard (KIP-890) after a commit or abort marker, so that a delayed batch
     /// cannot reopen the transaction.
     ///
-    /// The guard belongs to a later transaction, and is kept, in either of these cases:
-    /// - Its producer epoch is higher than `marker_epoch`.
-    /// - The epochs are equal and `bumped` is true, meaning that the epoch was incremented for the marker.
+    /// A guard issued for a later transaction is kept. That is so in either of these cases:
+    ///
+    /// - The guard's producer epoch is higher than `marker_epoch`.
+    /// - The epochs are equal, and ending the transaction incremented the producer epoch (`bumped`).
     pub(crate) fn on_transaction_ended(&mut self, producer_id: i64, marker_epoch: i16, bumped: bool) {
         let has_ended = |epoch: i16| epoch < marker_epoch || !bumped && epoch == marker_epoch;
         if self.entries.borrow().0.get(&producer_id).is_some_and(|entry| has_ended(entry.epoch)) {

@@ -192,11 +192,11 @@ impl Shard {
         }
     }
 
-    /// Advances this follower's log start offset towards the leader's. It stops at the follower's high watermark, which
-    /// a log start offset must never exceed (rule R19 of the replication model).
+    /// Advances this follower's log start offset to the leader's, which arrives in the leader's `append` request. It
+    /// never advances past the follower's high watermark.
     ///
-    /// If the leader's start offset is not reached and `append` has no records, `append` is rejected. This makes the
-    /// leader send its start offset again.
+    /// If the start offset is still behind the leader's and the request has no records, the request is rejected. This
+    /// makes the leader send its start offset again, so that the follower can catch up later.
     fn follow_log_start(&self, partition: &Partition, append: &Append) -> NextStep {
         let mut log = partition.log.borrow_mut();
         self.delete_before(&mut log, append.log_start);

@@ -35,15 +35,16 @@ const APPEND_OVERHEAD_BYTES: usize = 128;
 const CATCH_UP_READ_BYTES: usize = 512 << 10;
 /// Delay before a failed log read for a follower is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Determines how much is read at a time for a throttled follower. The read size is the throttle rate multiplied by
-/// this duration, but at least one batch.
+/// The time step of throttled replication. Each read for a throttled follower is as large as the throttle rate allows
+/// in this time, but at least one batch.
 const THROTTLE_STEP: Duration = Duration::from_millis(250);
 /// Maximum pause between sends to a throttled follower, however low the replication throttle rate is.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(10);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
 
-/// A leader partition's link to one follower, with the throttles that apply to it.
+/// The connection over which a partition's leader replicates to one follower, together with that follower's replication
+/// throttles and lag.
 pub(super) struct FollowerLink {
     pub link: Rc<Link>,
     throttles: Throttles,
@@ -127,10 +128,12 @@ impl Shard {
         ))
     }
 
-    /// Adds the batches in `chunks` to `appends`, the message being built for a follower. Returns their size in bytes,
-    /// or `None` if `chunks` is missing batches that must be sent.
+    /// Adds one partition's batches, `chunks`, to `appends`, the replication message being built for a follower.
+    /// Returns their size in bytes. Returns `None` and adds nothing if they have an offset gap that compaction did not
+    /// cause.
     ///
-    /// `offsets` is the range just returned by [`Shard::to_send`]. `chunks` must hold the first batches of that range.
+    /// `offsets` is the range that the follower needs next, as just returned by [`Shard::to_send`]. `chunks` must begin
+    /// at its start, but need not reach its end.
     fn add_append(
         &self,
         link: &Link,
@@ -222,9 +225,11 @@ impl Shard {
         Ok(())
     }
 
-    /// Returns a rate limiter and a rate, in bytes per second, for each replication throttle that applies to the
-    /// connection `link`. Throttle rates are configured per broker, so the returned rate is only this connection's
-    /// share.
+    /// Returns the replication throttles that apply to `link`, a connection to a follower. Each is a rate limiter with
+    /// its rate in bytes per second.
+    ///
+    /// The configured rates are for a whole broker, whose cores replicate over separate connections. Each rate is
+    /// therefore divided evenly among them.
     fn rate_limits<'a>(&'a self, link: &'a Link, throttles: Throttles) -> Vec<(&'a Cell<RateLimiter>, f64)> {
         let image = self.context.image();
         let rate = |broker, name, links: usize| {

@@ -33,8 +33,8 @@ use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
 use crate::stats::PeerStats;
 
-/// Limit on the bytes of responses that a follower queues for its leader. At the limit, the follower stops reading the
-/// leader's appends and stops sending keep-alives.
+/// Maximum bytes of responses that a follower may have waiting to be sent to its leader. At the limit, the follower
+/// applies backpressure: it stops reading the batches that the leader pushes, and queues no more keep-alives.
 const MAX_UNSENT_RESPONSE_BYTES: usize = 1 << 20;
 /// How long a live broker must be unreachable before a warning is logged. The warning repeats every `WARNING_INTERVAL`.
 const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(10);
@@ -78,19 +78,22 @@ impl PartitionQueue {
 pub(super) struct Link {
     pub broker: i32,
     shard: usize,
-    /// The broker to connect to. `None` once the remote shard no longer exists.
+    /// The remote broker to connect to. Each link leads to one shard (CPU core) of that broker. `None` once the
+    /// metadata no longer lists the broker or that shard.
     target: RefCell<Option<Target>>,
     retargeted: Notify,
     is_up: Cell<bool>,
     pub outbox: Outbox,
-    /// Makes the tasks that wait for space in the send queue proceed in FIFO order.
+    /// A lock that sending tasks hold while they wait for space in this connection's send queue, so that they get space
+    /// in arrival order.
     senders: FifoLock,
     pub stats: Arc<PeerStats>,
-    /// Partitions that may have in-memory batches to send to the follower on this connection. Partitions whose batches
-    /// must be read from segment files are in `catching_up`.
+    /// The partitions for which a send to this follower is due, because they may have new batches in memory. If the
+    /// follower is so far behind that the batches must be read from disk, the partition is in `catching_up` instead.
     pub due: PartitionQueue,
     pub catching_up: PartitionQueue,
-    /// Rate limiter for the remote broker's `follower.replication.throttled.rate`.
+    /// Limits the rate at which this leader pushes data to throttled replicas over this connection. It enforces the
+    /// receiving broker's `follower.replication.throttled.rate` on the sending side.
     pub throttled: Cell<RateLimiter>,
     in_flight: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
     last_correlation_id: Cell<u64>,
@@ -141,9 +144,11 @@ pub(super) struct LeaderLink {
     from: Sender,
     route: Route,
     pub stats: Arc<PeerStats>,
-    /// The time until which this follower does not wait for disk space or memory. Batches from the leader that do not
-    /// fit are rejected immediately instead. Set after such a wait times out, because waiting blocks every partition on
-    /// the connection.
+    /// Until this time, the follower immediately rejects batches from the leader for which it has no disk space or
+    /// memory.
+    ///
+    /// Normally it waits for space, but that blocks every partition on the connection. Waiting is therefore suspended
+    /// for a while after a wait times out.
     pub no_wait_until: Cell<Instant>,
     is_replaced: Cell<bool>,
     outbox: Outbox,
@@ -217,8 +222,8 @@ impl Shard {
 
     /// Updates the outgoing connections to match the broker registrations in `image`.
     ///
-    /// Also reconnects to any fenced broker that has unanswered requests, since it might never respond. Reconnecting
-    /// fails those requests, so that they can be retried at the new partition leaders.
+    /// Also resets any connection that is waiting for responses from a fenced broker, which might never answer. The
+    /// pending requests then fail, and can be retried at the new partition leaders.
     pub(in crate::shard) fn retarget_links(&self, image: &MetadataImage) {
         self.cluster().links.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
@@ -230,8 +235,8 @@ impl Shard {
         });
     }
 
-    /// Returns true if this shard has lost contact with the controller and with all its peers; see
-    /// [`crate::node::Core::is_isolated`].
+    /// Returns true if this shard (CPU core) has lost contact with the controller and with every broker that it
+    /// replicates with. Implements [`crate::node::Core::is_isolated`].
     pub(crate) fn is_isolated(&self) -> bool {
         let (cluster, now) = (self.cluster(), self.context.io.now());
         let (contacts, links) = (cluster.lease_state.contacts.borrow(), cluster.links.borrow());
@@ -242,8 +247,13 @@ impl Shard {
             && cluster.leader_links.borrow().is_empty()
     }
 
-    /// Returns true if a leader change is likely soon, because contact with a broker or the controller is being lost;
-    /// see [`crate::node::Core::wait_for_failover`].
+    /// Returns true if partition leaders are likely to change soon, which holds in any of these cases:
+    ///
+    /// - Another broker disconnected less than `within` ago and is not fenced yet.
+    /// - Another broker's session is about to expire.
+    /// - This broker has lost contact with the controller, so it may have missed a change.
+    ///
+    /// Polled by [`crate::node::Core::wait_for_failover`].
     pub(crate) fn expects_failover(&self, image: &MetadataImage, within: Duration) -> bool {
         let (cluster, now) = (self.cluster(), self.context.io.now());
         let mut lost = cluster.lost.borrow_mut();
@@ -430,8 +440,8 @@ impl Shard {
 
     /// Sends this follower's queued responses and periodic keep-alives to the leader.
     ///
-    /// A keep-alive never overtakes a queued response. The leader takes a keep-alive as a sign that it may keep
-    /// serving, whereas the response may tell it that a new leader exists.
+    /// Queued responses always go first, because one may tell the leader that it has been replaced. A keep-alive that
+    /// arrived earlier would wrongly confirm its leadership.
     async fn send_responses(&self, leader_link: &LeaderLink) -> io::Result<()> {
         let (cluster, push) =
             (self.cluster(), |message| leader_link.outbox.push(self.cluster().own, &Frame::Replication(message)));

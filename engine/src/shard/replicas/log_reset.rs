@@ -1,10 +1,14 @@
-//! Adjusts a follower's log when it cannot accept the leader's next batches. The follower truncates the log, empties
-//! it, or copies the offsets that record how far the leader has compacted.
+//! Adjusts a follower's log when it cannot append the batches that the leader pushes to it. The follower does one of
+//! these:
 //!
-//! These operations wait for the disk, so they run in a separate task while the leader is asked to retry.
+//! - Truncates the log.
+//! - Empties the log.
+//! - Adopts the leader's record of how far the log has been compacted.
 //!
-//! Invariant: the replica accepts neither appends nor metadata updates in the meantime, so it cannot become leader with
-//! a log that is about to change.
+//! These operations wait for the disk, so they run in a separate task. The follower asks the leader to resend later.
+//!
+//! Invariant: the follower accepts neither appends nor metadata updates in the meantime, so it cannot become leader
+//! with a log that is about to change.
 
 use std::io;
 use std::rc::Rc;

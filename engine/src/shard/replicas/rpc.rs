@@ -1,7 +1,7 @@
-//! Wire format of the shard requests that one broker may send to another, and of their responses.
+//! The wire format of inter-broker RPC requests and responses.
 //!
-//! They correspond to Kafka's inter-broker WriteTxnMarkers, AddPartitionsToTxn and share group state APIs, plus a
-//! request for batches with which to repair a corrupt range.
+//! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn and the share group state APIs. One more fetches
+//! batches from another replica to repair corrupt data.
 
 use bytes::Bytes;
 

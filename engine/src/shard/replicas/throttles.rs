@@ -7,7 +7,8 @@ use std::sync::{Arc, Weak};
 use crate::metadata::configs::list;
 use crate::metadata::image::Topic;
 
-/// Which throttle rates apply to an out-of-sync follower: the leader's, the follower's, or both.
+/// Which replication rate limits apply to an out-of-sync follower: `leader.replication.throttled.rate`,
+/// `follower.replication.throttled.rate`, both or neither.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Throttles {
     pub leader_side: bool,

@@ -1,4 +1,5 @@
-//! Applies share group acknowledgements and releases, and persists them through the share coordinator.
+//! Handles share consumers (KIP-932) acknowledging or releasing the records that they acquired. The resulting record
+//! states are persisted through the share coordinator.
 
 use std::rc::Rc;
 
@@ -23,15 +24,16 @@ const NOT_LOADED: ShareRejection = ShareRejection(
 const NOT_AVAILABLE: ShareRejection =
     ShareRejection(ErrorCode::CoordinatorNotAvailable, "The share coordinator is not available.");
 
-/// The result of acknowledging or releasing records in one share partition: the state to persist, `None` if nothing
-/// changed, or an error.
+/// The state change from acknowledging or releasing records in one share partition. It is
+/// `Ok(Some((load id, state to persist)))`, `Ok(None)` if nothing changed, or an error.
 ///
-/// The `u64` is an id that changes each time the share partition is loaded into memory. It reveals whether a reload
-/// happened before the state is written.
+/// The load id changes each time the share partition is loaded into memory. It lets the writer detect that the
+/// partition was reloaded after this change was made.
 type Change = (PartitionId, Result<Option<(u64, StateWrite)>, ShareRejection>);
 
 impl Shares {
-    /// Applies a member's acknowledgements and waits until they are on stable storage.
+    /// Applies a share consumer's acknowledgements of the records that it acquired, and waits until they are on stable
+    /// storage. Returns one result per partition.
     pub(in crate::shard) async fn acknowledge_shares(
         self: &Rc<Self>,
         request: ShareAcknowledge,
@@ -51,8 +53,8 @@ impl Shares {
         self.persist_all(&request.group, changes).await
     }
 
-    /// Releases the records that a member holds in the given share partitions, and waits until that is on stable
-    /// storage.
+    /// Releases the records that the share consumer `member` has acquired in the partitions `targets`. Waits until the
+    /// change is on stable storage.
     pub(in crate::shard) async fn release_shares(
         self: &Rc<Self>,
         member: &str,

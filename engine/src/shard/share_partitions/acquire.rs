@@ -109,7 +109,9 @@ impl Shares {
         Ok(None)
     }
 
-    /// Returns true if the group should keep waiting for another replica to repair the corruption at `offset`.
+    /// Returns true if the corrupt records at `offset` may still be repaired from another replica. The share group then
+    /// waits instead of skipping them. Returns false if there is no other replica, or the group has already waited for
+    /// `REPAIR_TIMEOUT`.
     fn may_be_repaired(&self, id: PartitionId, group: &str, offset: i64) -> bool {
         let now = self.context.io.now();
         let since = self.with(id, group, |entry| {
@@ -119,9 +121,11 @@ impl Shares {
         self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_TIMEOUT)
     }
 
-    /// Returns `(load id, next offset to fetch)` for a share partition, or `None` if no records can be acquired now.
-    /// Starts loading the share partition's state on first use. The load id changes on every load, so that the caller
-    /// can detect a reload.
+    /// Returns the offset from which a share group should next read a partition, as `(load id, offset)`. Returns `None`
+    /// if no records can be acquired now.
+    ///
+    /// The first call starts loading the share partition's state into memory. Each such load gets a new id, so that the
+    /// caller can detect a reload.
     fn share_offset(
         self: &Rc<Self>,
         id: PartitionId,
@@ -194,7 +198,8 @@ impl Shares {
         ShareAcquired::Records { records, acquired }
     }
 
-    /// Registers `pending` to complete when one of the share partitions may have records to acquire.
+    /// Registers the waiting ShareFetch request `pending`, so that it is woken when one of its partitions may have
+    /// records to acquire.
     pub(in crate::shard) async fn wait_for_shares(&self, wait: ShareAwait, pending: &Rc<PendingAwait>) {
         let group = self.share_rules(&wait.group);
         let yield_budget = YieldBudget::new(&self.context.io);
@@ -237,8 +242,8 @@ impl Shares {
 /// Batches read from a share partition's log, not yet acquired.
 #[derive(Default)]
 struct ShareLogRead {
-    /// An id that changes each time the share partition's state is loaded into memory. If it has changed since this
-    /// read began, the read is discarded.
+    /// The share partition's load id when this read began. The id changes each time the share partition's state is
+    /// loaded into memory. If it no longer matches, the read is stale and is discarded.
     load: u64,
     offset: i64,
     /// True if the read stopped at its size limit although more records were available.

@@ -1,5 +1,7 @@
-//! Copies recovered records into new journal files at startup, which is called adoption. This applies to records that
-//! crash recovery found but that are not yet part of their log's segments.
+//! Carries recovered records over into the new journal (write-ahead log) at startup, which is called *adoption*.
+//!
+//! Each startup begins new journal files. Records that are not yet part of their partition's segments are copied into
+//! them, so that the old files can be reused.
 
 use std::io;
 use std::rc::Rc;
@@ -28,9 +30,11 @@ impl Adopter {
         Adopter { context: context.clone(), store: store.clone() }
     }
 
-    /// At startup, applies to partition `id` the recovered changes that its segments do not reflect yet. Each of
-    /// `pieces` appends batches, truncates the log or marks offsets as corrupt. Startup begins new journal files, and
-    /// the batches are copied into them.
+    /// Restores (adopts) at startup the changes to partition `id` that were recovered from the previous run's
+    /// write-ahead log and are not in segments yet.
+    ///
+    /// Each of `pieces` appends batches, truncates the log or marks offsets as corrupt. Appended batches are copied
+    /// into this run's write-ahead log.
     pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
         for piece in pieces {
             match piece {
@@ -66,8 +70,8 @@ impl Adopter {
         Ok(())
     }
 
-    /// At startup, repeats a truncation to offset `at` that the journal recorded but the last checkpoint does not
-    /// reflect.
+    /// Replays at startup a truncation of the partition's log to offset `at`. The truncation was recovered from the
+    /// write-ahead log, and the last checkpoint does not include it.
     async fn adopt_truncation(&self, id: PartitionId, at: i64) -> io::Result<()> {
         let log = self
             .context
@@ -82,9 +86,10 @@ impl Adopter {
         Ok(())
     }
 
-    /// At startup, marks as corrupt the offsets whose records could not be recovered. They run from the end of the
-    /// log's durable records up to `end`. First waits for the records recovered so far to become durable, so that they
-    /// are not marked too.
+    /// Records at startup that the partition's next records could not be recovered. Marks the offsets from the log's
+    /// durable end offset up to `end` as corrupt.
+    ///
+    /// First waits for the records recovered so far to be flushed, so that they fall outside that range.
     async fn adopt_corruption(&self, id: PartitionId, end: i64) {
         self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         self.with_log(id, |log| {
@@ -94,8 +99,10 @@ impl Adopter {
         });
     }
 
-    /// At startup, appends recovered batches to the journal. If they do not fit into one journal file together, they
-    /// are appended one at a time. That can happen if journal files were larger before the restart.
+    /// Copies the recovered batches in `bytes` into the new journal (write-ahead log) at startup.
+    ///
+    /// If they do not fit into one journal file together, they are appended one at a time. That can happen if journal
+    /// files were larger before the restart.
     async fn adopt_bytes(&self, id: PartitionId, entry: &Entry, bytes: &Bytes) -> io::Result<()> {
         if bytes.len() <= self.context.max_batch_bytes {
             return self.adopt_whole(id, entry, bytes).await;

@@ -1,8 +1,10 @@
-//! Placement of a shard's partitions in the broker's data directories.
+//! Places a shard's partitions in the broker's data directories, and tracks the disk space that they may use.
 //!
-//! An existing partition stays where its directory is, even if the set of disks changes. A new partition goes to the
-//! data directory with the most free space per partition. Each directory also has a quota of bytes that producers may
-//! append, which the disk quota task grants to the shards.
+//! An existing partition stays where it is, even if the set of disks changes. A new partition goes to the data
+//! directory with the most free space per partition.
+//!
+//! A background task divides each directory's free space among the shards. A shard's portion is its disk quota: the
+//! bytes that its producers may still append there.
 
 use std::cell::Cell;
 use std::io;
@@ -28,7 +30,8 @@ struct DataDir {
     /// Number of this shard's partitions in the directory.
     partitions: Cell<usize>,
     free_bytes: Cell<u64>,
-    /// Bytes that producers may still append to this directory through this shard.
+    /// This shard's remaining disk space quota: the bytes that its producers may still append to this directory. The
+    /// directory's free space is divided among the shards.
     quota: Cell<u64>,
     /// Size in bytes of the largest batch that is waiting for space in this directory. Each shard is allotted a share
     /// of the free space, and a batch waits if it does not fit into that share.
@@ -73,32 +76,39 @@ impl DirAssignment {
         self.dir.is_full.get()
     }
 
-    /// Returns true if a batch of `size` bytes fits into this shard's remaining share of the directory's free space.
+    /// Returns true if a batch of `size` bytes fits within this shard's remaining disk space quota. The quota is the
+    /// shard's portion of the data directory's free space.
     pub(crate) fn has_quota(&self, size: usize) -> bool {
         self.dir.quota.get() >= size as u64
     }
 
-    /// Returns true if a batch of `size` bytes should be rejected rather than wait for disk space. That is the case if
-    /// an earlier wait timed out and this shard's share of the free space has not been raised since. In either case,
-    /// also requests a share large enough for the batch.
+    /// Requests disk space for a batch of `size` bytes, and returns true if this shard is starved of space in the
+    /// directory.
+    ///
+    /// Starved means that an earlier batch timed out waiting for space, and the shard has been granted none since. The
+    /// caller should then reject the batch instead of waiting. The request is made regardless, so that a retry can
+    /// succeed.
     pub(crate) fn is_starved_for(&self, size: usize) -> bool {
         self.request_quota(size);
         self.dir.is_starved.get()
     }
 
-    /// Records that a batch timed out waiting for space in this directory. Later batches then fail without waiting,
-    /// until this shard's share of the free space is raised.
+    /// Marks this shard as starved of disk space in the directory, after a batch timed out waiting for space. Later
+    /// batches then fail without waiting, until the shard is granted more space.
     pub(crate) fn mark_starved(&self) {
         self.dir.is_starved.set(true);
     }
 
-    /// Requests that this shard's share of the free disk space be raised to fit a batch of `size` bytes. Other batches
-    /// may use the added space first, so a caller that is still waiting must repeat the request.
+    /// Asks for enough disk space quota to append a batch of `size` bytes. The quota is this shard's portion of the
+    /// data directory's free space.
+    ///
+    /// Other batches may use up the granted space first, so a caller that is still waiting must ask again.
     pub(crate) fn request_quota(&self, size: usize) {
         self.dir.requested_bytes.update(|requested_bytes| requested_bytes.max(size as u64));
     }
 
-    /// Deducts an appended batch of `size` bytes from this shard's share of the directory's free space.
+    /// Deducts an appended batch of `size` bytes from this shard's disk space quota, its portion of the data
+    /// directory's free space.
     pub(crate) fn consume_quota(&self, size: usize) {
         self.dir
             .quota
@@ -116,7 +126,8 @@ impl Drop for DirAssignment {
 }
 
 impl DataDirs {
-    /// Creates the state for the directories at `paths`. Their free space is not known yet.
+    /// Creates a shard's view of the data directories at `paths`. Only the first `active_count` accept new partitions.
+    /// Their free space is not measured yet.
     pub(crate) fn new(paths: &[PathBuf], active_count: usize, shard: usize) -> DataDirs {
         let dir = |path: &PathBuf| DataDir {
             path: path.clone(),
@@ -189,8 +200,10 @@ impl DataDirs {
         assignment
     }
 
-    /// Checks that a partition of size `bytes` fits into the data directory with index `number`. Usage must also stay
-    /// below the level at which the disk usage `limit` causes old segments to be deleted.
+    /// Checks that a partition of size `bytes` fits into the data directory with index `number`.
+    ///
+    /// `limit` is an optional cap on disk usage, which the broker enforces by deleting old segments. The partition must
+    /// fit without triggering such deletions.
     ///
     /// # Errors
     /// `ENOSPC` if it does not fit, or the error from querying the free space.
@@ -220,9 +233,10 @@ impl DataDirs {
         }
     }
 
-    /// Halves this shard's quota in each data directory, so that the other half can be redistributed among the shards.
-    /// The quota is the number of bytes that the shard may still append. Returns, per directory, the remaining quota
-    /// and the size of the largest batch waiting for space.
+    /// Gives up half of this shard's disk space quota in each data directory, for redistribution among the shards. The
+    /// quota is the shard's portion of the directory's free space.
+    ///
+    /// Returns, per directory, the remaining quota and the size of the largest batch waiting for space.
     pub(super) fn release_quota(&self) -> Vec<DirUsage> {
         let of_dir = |dir: &Rc<DataDir>| {
             dir.quota.update(|quota| quota / 2);
@@ -231,8 +245,10 @@ impl DataDirs {
         self.all.iter().map(of_dir).collect()
     }
 
-    /// Adds `grants` to this shard's quotas, the bytes that it may still append to each data directory. A grant also
-    /// says whether the directory's disk is full. Returns true if any directory has just become full.
+    /// Raises this shard's disk space quotas, the bytes that it may still append to each data directory.
+    ///
+    /// `grants` has one entry per directory, with the bytes to add and whether the disk is full. Returns true if any
+    /// directory has just become full.
     pub(super) fn add_quota(&self, grants: &[QuotaGrant]) -> bool {
         assert_eq!(grants.len(), self.all.len(), "a quota grant must cover every data directory");
         let mut became_full = false;

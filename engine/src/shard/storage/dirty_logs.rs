@@ -1,9 +1,12 @@
 //! Tracks which logs need background work, so that this work does not have to scan every partition.
 //!
+//! Records first become durable in the write-ahead journal. Background work later writes them to segment files, and
+//! saves each log's state in a checkpoint.
+//!
 //! Invariants:
 //! - A log with records not yet written to segments is in the `busy` list.
-//! - A log with changes that no checkpoint has recorded is in the `changed` list. An appended record counts as a change
-//!   only when it becomes durable, and again when it is written to its segment.
+//! - A log with changes not yet saved in a checkpoint is in the `changed` list. A new record counts as a change at two
+//!   points only: when it becomes durable, and when it is written to its segment.
 
 use std::cell::{Cell, RefCell};
 
@@ -14,12 +17,12 @@ use crate::log::partition::{DirtyList, SharedLog};
 /// checkpoint.
 #[derive(Default)]
 pub(crate) struct DirtyLogs {
-    /// Logs with records to write from the journal to segments, or with segments to delete. The housekeeping task
-    /// examines them on every iteration.
+    /// The logs with pending background work: records to copy from the write-ahead journal to segment files, or
+    /// segments to delete. The task that does this work checks them on every iteration.
     busy: RefCell<Vec<SharedLog>>,
     /// Logs marked dirty since the last checkpoint.
     changed: RefCell<Vec<SharedLog>>,
-    /// Total segment bytes of all logs, as last counted by the background housekeeping task.
+    /// The total size in bytes of the segments of all logs on this shard, as last updated by a background task.
     bytes: Cell<u64>,
 }
 

@@ -21,8 +21,7 @@ use crate::shard::context::ShardContext;
 /// Delay before retrying after a full disk or an unwritable segment file.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying a disk operation that ran out of file descriptors or memory. It is short because such
-/// shortages pass quickly. Producers may also be waiting for the retry, since a full journal blocks them until its
-/// records are written to segments.
+/// shortages pass quickly, and producers may be blocked until the retry succeeds.
 const SHORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Minimum interval between log messages about ongoing resource exhaustion.
 const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
@@ -67,7 +66,8 @@ impl DiskHealth {
         &self.reserve
     }
 
-    /// Notified when a disk fills up or the shard stops. A waiting append must then check whether it is rejected.
+    /// Returns the signal that fires when appends become blocked, because a disk has filled up or the shard is
+    /// stopping. Tasks that are waiting to append listen to it, so that they can fail instead of waiting on.
     pub(in crate::shard) fn appends_blocked(&self) -> &Notify {
         &self.notify
     }
@@ -78,13 +78,14 @@ impl DiskHealth {
         !self.disk_full.get() && !self.context.failure.is_set() && !self.context.stopping.get()
     }
 
-    /// Returns true if the broker's own records, such as committed offsets, may be appended.
+    /// Returns true if the broker may append its internal records, such as committed offsets.
     ///
-    /// Journal files are preallocated, so these records are accepted even on a full disk, as long as both of these
-    /// hold:
-    /// - A restart would still have enough disk space.
-    /// - The records waiting in memory to be written to segments use less than twice their normal limit. The limit is
-    ///   doubled because on a full disk, producers may already have reached it.
+    /// Unlike produced records, these are accepted even on a full disk, since the write-ahead journal's files are
+    /// preallocated. Both of these must then hold:
+    ///
+    /// - The disk space reserved for a restart is still sufficient.
+    /// - Records not yet written to segments use less than twice their normal memory limit. The extra allowance is
+    ///   needed because producers may have used up the normal one.
     pub(in crate::shard) fn accepts_internal_appends(&self) -> bool {
         let is_running = !self.context.failure.is_set() && !self.context.stopping.get();
         let has_memory = self.store.tails.undrained() < 2 * self.store.tails.undrained_limit();
@@ -132,8 +133,8 @@ impl DiskHealth {
 
     /// Returns true if the disk space set aside for startup would suffice for a restart now.
     ///
-    /// Startup needs space to copy all records not yet in segments into new journal files. The estimate uses twice the
-    /// size of those records, because large batches can leave each file half empty.
+    /// At startup, records that exist only in the write-ahead journal are copied into new journal files. The estimate
+    /// allows twice their size, because large batches can leave each file half empty.
     fn has_space_to_restart(&self) -> bool {
         let undrained = self.store.tails.undrained_total().bytes();
         self.reserve.held() >= startup_bytes(2 * undrained as u64, self.context.journal.file_bytes())
@@ -145,8 +146,8 @@ impl DiskHealth {
         self.reserve.is_scarce(self.context.shards).await
     }
 
-    /// Returns true if the journal's disk has enough space and inodes to write all records that are only in the journal
-    /// to their segments.
+    /// Returns true if the disk has enough space and inodes to drain the write-ahead journal, that is, to copy all its
+    /// pending records to their segment files. Only the journal's own disk is checked.
     async fn has_space_to_drain(&self) -> bool {
         let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
         space.is_ok_and(|space| {
@@ -166,8 +167,9 @@ impl DiskHealth {
         }
     }
 
-    /// Logs resource exhaustion and pauses before the failed operation is retried. Records stay in the journal in the
-    /// meantime.
+    /// Sleeps before the caller retries a write that ran out of disk space, file descriptors or memory. Logs the
+    /// shortage, and marks the disk as full if space ran out. The unwritten records stay safe in the write-ahead
+    /// journal.
     async fn back_off(&self, exhausted: Exhausted, error: &io::Error) {
         if exhausted == Exhausted::Space {
             self.mark_disk_full(&error.to_string());
@@ -211,8 +213,10 @@ impl DiskHealth {
         if broken { Ok(()) } else { self.fail_if_fatal("writing records to a segment file", result) }
     }
 
-    /// Fails the shard immediately if `result` is a fatal error, without waiting for concurrent operations that may be
-    /// stuck on a stalled disk. Returns `result` unchanged.
+    /// Signals a disk failure, which stops the shard, if `result` is any error other than resource exhaustion. Returns
+    /// `result` unchanged.
+    ///
+    /// This lets one of several concurrent disk operations report its failure at once, even if the others hang.
     pub(super) fn fail_if_fatal<T>(&self, operation: &str, result: io::Result<T>) -> io::Result<T> {
         if let Err(error) = &result
             && !matches!(DiskFault::classify(error), DiskFault::Exhausted(_))

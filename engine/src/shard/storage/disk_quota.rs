@@ -1,12 +1,14 @@
-//! Disk quotas: how many bytes producers may append to each disk.
+//! Limits how much disk space producers may fill.
 //!
-//! Every second, shard 0 measures the free space and distributes it to all shards as a quota per data directory. If a
-//! disk has no space left and none is being freed, produce requests to its partitions are rejected until space is
-//! available. Everything else keeps working, because part of each disk is reserved for writing journaled records to
-//! segments and for the broker's internal records. Which segments to delete is decided by the `--max-disk` logic.
+//! Every second, shard 0 measures the free space and divides it among all shards. A shard's portion is its *quota*: the
+//! bytes that it may still append to a data directory.
 //!
-//! Invariant: the shards' usage plus their unused quota exceeds neither a `--max-disk` byte limit nor any disk's
-//! capacity. A producer that writes faster than old segments are deleted therefore waits.
+//! If a disk is full and no space is being freed, produce requests to its partitions are rejected. Everything else
+//! keeps working, because part of each disk is reserved for the broker's own writes. Old segments are deleted
+//! elsewhere, by the code that enforces the `--max-disk` size limit.
+//!
+//! Invariant: used space plus unused quota never exceeds a disk's capacity or a `--max-disk` byte limit. A producer
+//! that writes faster than old segments are deleted therefore waits.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -50,7 +52,7 @@ pub(crate) struct Disk {
     /// Bytes that will be written to this disk even if no more records arrive: journaled records not yet in segments,
     /// and journal files not created yet.
     pending_writes: u64,
-    /// Bytes that the shards have been allowed to append to this disk and have not used yet.
+    /// Bytes of this disk's free space that have been granted to shards for future appends, but not used yet.
     pub(super) granted: u64,
     /// True if a produced batch is waiting for space on this disk.
     pub(crate) has_waiters: bool,
@@ -69,8 +71,9 @@ impl Disk {
         self.space.bytes_available as i64 - self.pending_writes as i64 - self.reserved_bytes() as i64
     }
 
-    /// Returns how many bytes of old segments to delete from a nearly full disk. The broker keeps a safety margin of
-    /// free space for its own use. Deletion aims to make the same amount available to producers, on top of that margin.
+    /// Returns by how many bytes the space available to producers falls short of its target. This is how much old data
+    /// to delete from a nearly full disk. The target has the same size as the broker's own safety margin,
+    /// `reserved_bytes`.
     pub(super) fn shortfall(&self) -> u64 {
         (self.reserved_bytes() as i64 - self.available_to_producers().max(0)).max(0) as u64
     }
@@ -83,8 +86,9 @@ impl Disk {
     }
 }
 
-/// Manages this shard's disk quota, the bytes that its producers may still append: reports usage and receives grants.
-/// On shard 0, also divides the free space among all shards.
+/// Manages this shard's allowance of disk space: the bytes that producers may still append to its partitions.
+///
+/// Every shard reports its disk usage to shard 0. Shard 0 divides the free space and sends each shard its allowance.
 pub(crate) struct DiskQuota {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
@@ -92,7 +96,7 @@ pub(crate) struct DiskQuota {
     housekeeper: Rc<Housekeeper>,
     max_disk_enforcer: MaxDiskEnforcer,
     router: Upcall<dyn RequestRouter>,
-    /// Notified when this shard is granted a share of the free disk space.
+    /// Wakes this shard's waiting tasks when the shard is granted disk space for appends.
     quota_granted: Notify,
     /// Notified on shard 0, which divides the free disk space among the shards, when any shard needs more.
     quota_needed: Notify,
@@ -119,7 +123,8 @@ impl DiskQuota {
         }
     }
 
-    /// Notified each time shard 0 grants this shard a share of the free disk space.
+    /// Returns the signal that fires whenever this shard is granted disk space for appends. The grants come from shard
+    /// 0, which divides the free space among all shards.
     pub(in crate::shard) fn quota_granted(&self) -> &Notify {
         &self.quota_granted
     }
@@ -227,7 +232,8 @@ impl DiskQuota {
         disks.into_values().collect()
     }
 
-    /// Handles a disk usage or quota request from another shard, usually shard 0.
+    /// Handles a message about disk space from another shard. Most come from shard 0, which manages the free space: it
+    /// asks for usage, grants space for appends, or has old segments deleted.
     pub(in crate::shard) async fn handle_disk_request(&self, request: DiskRequest) -> DiskReply {
         match request {
             DiskRequest::Usage => self.disk_usage().await,

@@ -35,11 +35,11 @@ use crate::shard::context::{ShardContext, logs};
 
 /// Interval between checks that the journal and metadata log files have not been deleted externally.
 pub(crate) const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Size below which a log's records are copied to the current journal file instead of being written to their segment.
-/// It is compared with the log's bytes that are not in segments yet.
+/// A log with fewer than this many bytes waiting to be written to segments has them copied forward to the current
+/// journal file instead.
 ///
-/// Records must be moved out of an old journal file before it can be reused. Copying within the journal costs one write
-/// for many logs. Writing to segments costs two writes and a flush for each log.
+/// The journal is a write-ahead log whose files are reused, so records must be moved out of old files. Copying is
+/// cheaper for small amounts: one write serves many logs, whereas segments need two writes and a flush per log.
 const COPY_FORWARD_BYTES: usize = 16 << 10;
 /// Interval between scans for expired producers. One eighth of `producer.id.expiration.ms` is used if that is shorter.
 const PRODUCER_EXPIRATION_CHECK: Duration = Duration::from_mins(10);
@@ -59,9 +59,11 @@ pub(crate) struct Housekeeper {
     notify: Notify,
     /// True while the housekeeping task is writing segments, writing a checkpoint or deleting files.
     is_busy: Cell<bool>,
-    /// The files to which checkpoints are written. `None` while a write in progress has taken ownership of them.
+    /// The files to which recovery checkpoints are written. The writing task takes them out of this field, so it is
+    /// `None` during a write.
     checkpoint: RefCell<Option<Checkpoint>>,
-    /// Total bytes that the journal had written when the last checkpoint started.
+    /// The total number of bytes written to the journal (write-ahead log) as of the start of the last checkpoint. Used
+    /// to measure how much has been written since, and so when the next checkpoint is due.
     checkpointed: Cell<u64>,
     /// Sequence number of the last checkpoint started. `last_durable` and `last_requested` use the same numbering.
     last_started: Cell<u64>,
@@ -271,7 +273,8 @@ impl Housekeeper {
         }
     }
 
-    /// Deletes a log's obsolete files for a limited time, and leaves the rest to the background housekeeping task.
+    /// Deletes the files of segments that are no longer part of the log. Stops after a short time limit and leaves any
+    /// remaining files to the background housekeeping task.
     pub(in crate::shard) async fn prune(&self, log: &SharedLog) {
         if !self.remove_unknown_files(log, self.context.io.now() + REMOVAL_TIME_SLICE).await {
             self.outdated.borrow_mut().push(log.clone());
@@ -313,10 +316,11 @@ impl Housekeeper {
         }
     }
 
-    /// Writes records from the journal to segments for each log with a large backlog, a few logs at a time.
+    /// Writes records from the journal (write-ahead log) to segment files, for each log that has many bytes waiting.
+    /// Handles a few logs at a time.
     ///
-    /// If the memory for transaction state is used up, logs whose backlog contains transaction markers are included
-    /// too. Writing a marker to its segment frees memory for new transactions.
+    /// If the memory for transaction state is used up, it also handles logs that have transaction markers waiting. A
+    /// transaction holds that memory until its marker is in a segment.
     async fn drain_large(self: &Rc<Self>) {
         let (is_due, is_full) = (self.is_broken_retry_due(), self.store.producers.is_pinned_limit_reached());
         let needs_drain = |log: &SharedLog| {
@@ -519,11 +523,12 @@ impl Housekeeper {
         not_copied
     }
 
-    /// Waits briefly for journal space to copy `len` bytes of the log out of an old journal file, so that the file can
-    /// be reused. Returns true if there is space.
+    /// Returns true if the journal (write-ahead log) has space for a copy of `len` bytes of the log's records, waiting
+    /// briefly if needed. Records are copied from an old journal file to the current one so that the old file can be
+    /// reused.
     ///
     /// If the log's segment is unwritable, waits longer and may use extra journal files. Copying is then the only way
-    /// to move the records, which would otherwise block the reuse of the old file and all later ones.
+    /// to free the old file and all later ones.
     async fn has_space_to_copy(&self, log: &SharedLog, len: usize) -> bool {
         let mut is_broken = log.borrow().is_broken();
         if planted!(UnwritablePartitionPinsJournal) {
@@ -668,8 +673,9 @@ impl Housekeeper {
         self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
     }
 
-    /// Waits until the journal has space for `len` bytes. Returns false on timeout or disk failure. A full disk does
-    /// not end the wait, since journal files are preallocated.
+    /// Waits until the journal (write-ahead log) has space for `len` bytes. Returns false on timeout or disk failure.
+    ///
+    /// It keeps waiting on a full disk, because the journal gains space by reusing its preallocated files.
     pub(in crate::shard) async fn wait_for_journal_space(&self, len: usize, deadline: Instant) -> bool {
         self.notify.notify();
         let space = async {
@@ -687,8 +693,11 @@ impl Housekeeper {
         or(space, or(timeout, failed)).await
     }
 
-    /// Advances a log's start offset as its retention settings require. With `now_ms` of `None`, only the size limit
-    /// applies. If the journal is full, a later call retries.
+    /// Advances a log's start offset as its retention settings require. If `now_ms` is `None`, only size-based
+    /// retention applies.
+    ///
+    /// The new offset must be recorded in the journal (write-ahead log). If the journal is full, the change is left to
+    /// a later call.
     pub(in crate::shard) fn apply_retention(&self, log: &SharedLog, now_ms: Option<i64>) {
         let mut state = log.borrow_mut();
         if state.is_deleted() {

@@ -102,10 +102,11 @@ impl JournalBypass {
         self.bytes.get() < self.max_bytes
     }
 
-    /// Returns true if a checkpoint is due because much data has bypassed the journal.
+    /// Returns true if so many extents have been written since the last checkpoint that a new one is due. An extent is
+    /// a run of batches written directly to a segment, bypassing the write-ahead journal.
     ///
-    /// Crash recovery must read all bytes written directly to segments since the last checkpoint, so their total is
-    /// limited. This function updates that total and checks whether it has reached a quarter of the limit.
+    /// Crash recovery must read these extents back, so their total size is limited. This recomputes and stores the
+    /// total. A checkpoint is due at a quarter of the limit.
     pub(super) fn has_many_extents(&self) -> bool {
         let bytes: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
         self.bytes.set(bytes);

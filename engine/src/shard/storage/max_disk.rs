@@ -1,8 +1,10 @@
-//! Enforces `--max-disk`: as usage nears the limit, the oldest segments are deleted from topics that allow it.
+//! Enforces `--max-disk`: as disk usage nears the limit, the oldest segments are deleted from topics that allow it.
 //!
-//! Shard 0 finds the shard with the oldest segment and asks it to delete segments. Every such deletion is logged. If
-//! nothing can be deleted, produce requests are rejected until space is available again. Measuring usage and granting
-//! space to producers is the job of the disk quota task.
+//! Each shard (CPU core) owns some of the logs. Shard 0 finds the shard with the oldest segment and asks it to delete
+//! segments. Every such deletion is logged. If nothing can be deleted, produce requests are rejected until space is
+//! available again.
+//!
+//! A separate module, `disk_quota`, measures disk usage and decides how many bytes producers may still write.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,7 +47,8 @@ impl MaxDisk {
         }
     }
 
-    /// Returns the usage, in bytes, above which old segments are deleted on a filesystem of size `bytes`.
+    /// Returns the low-water mark for a filesystem of size `bytes`: the usage, in bytes, down to which old segments are
+    /// deleted.
     pub(super) fn low_water_of(self, bytes: u64) -> u64 {
         match self {
             MaxDisk::Percent(percent) => bytes / 100 * u64::from(percent) / 100 * LOW_WATER_PERCENT,
@@ -132,8 +135,9 @@ impl MaxDiskEnforcer {
     }
 
     /// Deletes old segments if usage is close to the `--max-disk` limit or to a disk's capacity. Returns:
-    /// - how many more bytes producers may be allowed to append, if `--max-disk` is given in bytes;
-    /// - for each data directory, whether it is full.
+    /// - The bytes below `--max-disk` that are neither used nor reserved for producers. This is effectively unlimited
+    ///   unless `--max-disk` is given in bytes.
+    /// - For each data directory, whether it is full.
     pub(super) async fn enforce_disk_limits(
         &self,
         states: &mut LimitStates,

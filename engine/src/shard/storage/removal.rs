@@ -36,7 +36,8 @@ use crate::shard::context::ShardContext;
 // The prefix is part of the on-disk format.
 pub(crate) const PENDING_DELETE_PREFIX: &str = "@doomed-";
 
-/// Maximum number of in-memory batches of a deleted log that are freed before yielding.
+/// Maximum number of chunks of a deleted log that are freed in one time slice, before yielding to other tasks. A chunk
+/// is a run of consecutive batches held in memory.
 const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 
 /// Outstanding cleanup work for removed partitions.
@@ -45,7 +46,7 @@ pub(crate) struct Removal {
     store: Rc<LogStore>,
     /// Deleted partitions whose deletion has not been recorded in a checkpoint yet.
     removed: RefCell<Vec<PartitionId>>,
-    /// True if the in-memory cache of recent batches may still hold batches of removed partitions.
+    /// True if the in-memory cache may still hold the tails (most recent batches) of deleted partitions' logs.
     has_stale_tails: Cell<bool>,
     /// Names of deleted topics whose partition directories are being renamed. A directory is renamed before it is
     /// deleted, so that a new topic can use its name.
@@ -75,23 +76,23 @@ impl Removal {
         self.removed.borrow().clone()
     }
 
-    /// Removes the first `count` deleted partitions from [`Self::uncheckpointed`]. Called once a durable checkpoint has
-    /// recorded their deletion.
+    /// Notes that a durable checkpoint has recorded the oldest `count` pending partition deletions.
+    /// [`Self::uncheckpointed`] no longer returns those partitions.
     pub(super) fn mark_checkpointed(&self, count: usize) {
         self.removed.borrow_mut().drain(..count);
     }
 
-    /// Returns true if a partition was deleted since the last call. This tells the caller that the in-memory cache may
-    /// still hold batches of deleted partitions.
+    /// Returns true if a partition was deleted since the last call, and clears that flag. If true, the in-memory cache
+    /// of recent batches may still hold batches of deleted partitions.
     pub(super) fn take_deletion_flag(&self) -> bool {
         self.has_stale_tails.take()
     }
 
-    /// Queues the directories of `logs`, which belong to the deleted `topics`, for deletion. They are renamed first, so
-    /// that new topics can use their names.
+    /// Starts removing `logs`, the partition logs of the deleted `topics`. Renames their directories, so that new
+    /// topics can use the names, and queues them for deletion.
     ///
-    /// If `max_wait` is set, waits at most that long for the renames, which then continue in the background. In that
-    /// mode, a rename error stops the shard instead of being returned.
+    /// If `max_wait` is set, the renames run in a background task, and this call waits at most that long for them. A
+    /// rename error then stops the shard, because this call may already have returned.
     pub(in crate::shard) async fn remove_logs(
         self: &Rc<Self>,
         topics: &[Uuid],

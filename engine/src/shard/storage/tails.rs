@@ -16,16 +16,18 @@ use crate::log::partition::undrained::UndrainedTotal;
 use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::shard::context::ShardContext;
 
-/// Number of cache entries examined before yielding to other tasks, when dropping the batches of removed partitions.
+/// Maximum number of cached chunks of batches that are examined in one time slice, before yielding to other tasks.
+/// Applies while deleted partitions are purged from the cache.
 const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 
-/// Keeps the cache of each log's most recent batches within its memory budget, and counts the bytes not yet written to
-/// segments.
+/// Manages the memory of a shard's log tails. A tail is a log's most recent batches, which are kept in memory.
+///
+/// It evicts batches to stay within the memory budget, and counts the bytes not yet written to segment files.
 pub(crate) struct Tails {
     context: Rc<ShardContext>,
     cache: RefCell<TailCache>,
-    /// Total bytes of records that are held in memory until they are written to segments. Appends wait once this
-    /// reaches [`Tails::max_undrained`].
+    /// Total bytes of undrained records: those not yet written to segment files, which must therefore stay in memory.
+    /// Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
     max_undrained: usize,
     /// Two memory reservations: one for batches not yet written to segments, one for the other cached batches.
@@ -45,12 +47,14 @@ impl Tails {
         }
     }
 
-    /// The byte counts of records that are not yet in a segment, summed over all logs.
+    /// Returns the byte counters for the undrained records of all of this shard's logs. A record is undrained until it
+    /// has been written to a segment file.
     pub(in crate::shard) fn undrained_total(&self) -> &UndrainedTotal {
         &self.undrained
     }
 
-    /// Returns the limit on bytes held in memory and not yet written to segments. Appends wait once it is reached.
+    /// Returns the limit in bytes on undrained records: those held in memory because they are not yet in a segment
+    /// file. Appends wait once it is reached.
     pub(in crate::shard) fn undrained_limit(&self) -> usize {
         self.max_undrained
     }
@@ -60,8 +64,10 @@ impl Tails {
         self.cache.borrow().bytes()
     }
 
-    /// Adds `buffer` to the read cache once its batches have become durable. The buffer can hold batches of several
-    /// partitions. `ends` gives the partition and end offset for each run of batches in it.
+    /// Adds `buffer`, which holds record batches that have become durable, to the read cache.
+    ///
+    /// The batches may belong to several partitions. `ends` has one `(partition, end offset)` pair for each run of
+    /// consecutive batches of one partition.
     pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, ends: Vec<(PartitionId, i64)>) {
         self.cache.borrow_mut().insert(buffer, ends);
     }
@@ -93,7 +99,8 @@ impl Tails {
         self.update_tail_memory();
     }
 
-    /// Drops the cached batches of removed partitions, yielding periodically.
+    /// Evicts the cached recent batches (log tails) of partitions that were removed from this shard. Yields to other
+    /// tasks periodically.
     pub(super) async fn evict_removed_tails(&self) {
         let mut from = Some(0);
         while let Some(next) = from {
@@ -115,30 +122,35 @@ impl Tails {
         cache_memory.force_resize(self.cache.borrow().bytes().saturating_sub(undrained));
     }
 
-    /// Returns true if there is memory to append more records. Records stay in memory until they are written to
-    /// segments, and that memory is limited. Records that are stuck because their segment is unwritable may also use
-    /// the read cache's memory.
+    /// Returns true if there is memory to append more records.
+    ///
+    /// Appended records stay in memory until they are written to segment files, and their total size is limited.
+    /// Records whose segment is unwritable are charged to the read cache first, and only the excess counts towards that
+    /// limit.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
         undrained < self.max_undrained || undrained == 0
     }
 
-    /// Returns the bytes of records held in memory until they are written to segments. [`Tails::has_memory`] compares
-    /// this value with its limit. Records whose segment is unwritable count only as far as they exceed the read cache's
-    /// budget.
+    /// Returns the bytes of undrained records: those held in memory because they are not yet in a segment file.
+    /// [`Tails::has_memory`] uses this to decide whether appends must wait.
+    ///
+    /// Records whose segment is unwritable are charged to the read cache first. Only the amount that exceeds the
+    /// cache's budget is included here.
     pub(super) fn undrained(&self) -> usize {
         let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
         self.undrained.waiting() + self.undrained.direct() + beyond_cache
     }
 }
 
-/// Returns how many bytes of recent batches may be kept in memory. This is the sum of:
+/// Returns the memory budget in bytes for log tails, the most recent batches of each log. It is the sum of:
+///
 /// - the read cache's limit;
 /// - the limit for records not yet written to segments;
-/// - a share of the core's unused memory, at most as large as the read cache's limit.
+/// - part of the core's unused memory.
 ///
-/// The share is capped because unused memory is computed from the core's other memory limits. Unlike the read cache's
-/// limit, those are not scaled down on a core with very little memory, so they can overstate what is free.
+/// The last term is capped at the read cache's limit, because unused memory is overestimated on a core with very little
+/// memory.
 fn tail_budget(memory_budget: &MemoryBudget) -> usize {
     let own = memory_budget.limit(Memory::TailCache);
     own + memory_budget.limit(Memory::Undrained) + (memory_budget.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own)

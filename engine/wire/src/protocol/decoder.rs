@@ -317,7 +317,10 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// The end of a tagged field, expressed as the number of input bytes that follow it.
+/// Marks the position in the input at which a tagged field ends.
+///
+/// The decoder tracks its position by how many bytes are still unread. The value is what that count will be once the
+/// field has been read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TaggedEnd(usize);
 

@@ -62,7 +62,8 @@ pub struct Encoder {
     /// at which it belongs in the main output buffer, `small`.
     spliced: Vec<(usize, Bytes)>,
     framed: bool,
-    /// Minimum value written to a response's `ThrottleTimeMs` field.
+    /// The quota throttle time to report to the client, in milliseconds. If a response's own `ThrottleTimeMs` is lower,
+    /// this value is written instead.
     throttle_time_ms: i32,
     error: Option<EncodeError>,
 }
@@ -121,7 +122,8 @@ impl Encoder {
         Ok(chunks)
     }
 
-    /// Returns the output as a single buffer, which copies any records.
+    /// Finishes encoding and returns the output as one contiguous buffer. Unlike `finish`, this copies any record
+    /// batches in the message.
     pub fn finish_contiguous(self) -> Result<Bytes, EncodeError> {
         let mut chunks = self.finish()?;
         match chunks.len() {

@@ -97,7 +97,8 @@ const MAX_RETAINED_CONTEXT_BYTES: usize = 16 * 1024 * 1024;
 ///
 /// With snappy-java ("xerial") framing a block holds 32 KiB, but without framing one block holds an entire batch.
 const MAX_SNAPPY_BLOCK: usize = 64 * 1024 * 1024;
-/// Snappy's maximum expansion ratio: a 3-byte element can produce 64 bytes.
+/// The largest factor by which Snappy data can grow when decompressed. Three input bytes can produce 64 output bytes,
+/// and 64 / 3 rounds up to 22.
 const SNAPPY_MAX_EXPANSION: usize = 22;
 
 /// The highest zstd compression level at which the compressor's memory use is not capped. Up to this level, zstd

@@ -29,11 +29,11 @@ const LAST_LITERALS: usize = 5;
 /// The LZ4 format requires the last match (back-reference) of a full block to start at least this many bytes before the
 /// block's end.
 const MATCH_LIMIT: usize = 12;
-/// Minimum number of bytes that must remain in an LZ4 block after a run of literal bytes, unless that run ends the
-/// block.
+/// Minimum number of bytes that must follow a run of literal (uncompressed) bytes in an LZ4 block, unless the run ends
+/// the block.
 ///
-/// The rest of the block must hold a 2-byte back-reference offset, the byte that starts the next run, and the final
-/// literal bytes.
+/// LZ4 data consists of *sequences*: a token byte, literals and a back-reference. The minimum is 2 bytes for this
+/// sequence's back-reference, 1 for the next token, and the literals that must end every block.
 const MIN_SEQUENCE: usize = 2 + 1 + LAST_LITERALS;
 const SHORTEST_MATCH: usize = 4;
 

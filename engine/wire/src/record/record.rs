@@ -315,10 +315,10 @@ async fn skip_nullable(
     Ok(Some(()))
 }
 
-/// Fixed cost, in bytes, added to the parser's count of processed bytes for each record field.
+/// The fixed cost of parsing one record field, expressed as an equivalent number of bytes.
 ///
-/// That count decides when the parser yields to other tasks. The fixed cost makes it yield even in a record with
-/// millions of empty fields.
+/// The parser yields to other tasks after processing a certain number of bytes. Without this cost, it would yield too
+/// rarely in a record with millions of empty fields.
 const FIELD_COST_BYTES: usize = 8;
 
 type Header<B> = (B, Option<B>);

@@ -41,7 +41,8 @@ pub struct BatchFilter {
     plain: Vec<u8>,
 }
 
-/// Number of record bytes processed between calls to the progress callback, which may yield to other tasks.
+/// Number of record bytes that log compaction processes in one step. After each step it calls a progress callback,
+/// which may yield to other tasks.
 const STEP_BYTES: usize = 32 << 10;
 
 /// The number of record bytes that compaction has processed since it last called its progress callback. That callback

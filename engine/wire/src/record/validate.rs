@@ -231,8 +231,8 @@ pub struct Rejected {
     pub message: Option<String>,
     /// The response's recordErrors, limited to the first [`MAX_RECORD_ERRORS`].
     pub record_errors: Vec<RecordError>,
-    /// Whether the Produce error response reports the partition's log start offset, rather than -1. This mirrors Kafka,
-    /// where it depends on which validation layer rejects the batch.
+    /// True if the Produce error response reports the partition's log start offset, and false if it reports -1. Kafka
+    /// includes the offset for only some validation errors, and Corelog does the same.
     pub includes_log_start: bool,
 }
 

@@ -14,11 +14,10 @@ use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::protocol::ErrorCode;
 use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
-/// The minimum extra time, in milliseconds, that a rebalance waits for JoinGroup requests when it cannot elect a group
-/// leader.
+/// The minimum time by which a rebalance extends its wait for JoinGroup requests, in milliseconds.
 ///
-/// This happens when only static members remain and none of them has rejoined. If their rebalance timeout is longer, it
-/// is used instead.
+/// The wait is extended if only static members remain and none has rejoined, because then none can become group leader.
+/// The extension is the group's rebalance timeout, but at least this long.
 const MIN_JOIN_WAIT_MS: u64 = 1_000;
 
 impl ClassicGroup {

@@ -232,8 +232,8 @@ impl ConsumerGroup {
     }
 }
 
-/// Fails if a heartbeat's subscription regex could not be matched against the topic names. `None` means that no
-/// matching was needed, and is accepted.
+/// Checks that the subscription regex in a consumer group heartbeat is valid, given the result of evaluating it. `None`
+/// means that no regex needed evaluating, and passes the check.
 ///
 /// # Errors
 /// INVALID_REGULAR_EXPRESSION, with the reason.

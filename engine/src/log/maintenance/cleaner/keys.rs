@@ -13,12 +13,16 @@ use crate::memory::Reservation;
 
 /// Minimum initial capacity, in entries, of the hash table that maps record keys to offsets for compaction.
 const MIN_SLOTS: usize = 1024;
-/// Slots migrated from the old table on each insert. Rehashing is incremental so that no insert blocks the core, and it
-/// finishes long before the next resize.
+/// The number of slots that each insert moves from the old hash table to the new one during a resize.
+///
+/// Spreading the work keeps any one insert from blocking the thread. At this rate, the move finishes long before the
+/// next resize.
 const REHASH_STEP_SLOTS: usize = 8;
 
-/// The two halves of a key's hash, then its offset plus one; all zero for a free slot. A plain array, so that the table
-/// is allocated as zero pages that the kernel maps on first use.
+/// One slot of the hash table that maps record keys to offsets. The first two elements hold the key's 128-bit hash. The
+/// third holds the offset plus one, so that only a free slot is all zeros.
+///
+/// It is a plain array so that the table can be allocated as zeroed pages, which take no memory until first used.
 type Entry = [u64; 3];
 
 /// An open-addressing hash table with linear probing.
@@ -50,7 +54,8 @@ impl Table {
 pub(super) struct OffsetMap {
     secret: [u64; 2],
     table: Table,
-    /// The previous table during an incremental resize. Its first `moved` slots have been migrated.
+    /// The old hash table, whose entries move to the new one a few at a time during a resize. The `moved` field counts
+    /// the slots already moved.
     old_table: Table,
     moved: usize,
     used: usize,
@@ -122,7 +127,8 @@ impl OffsetMap {
         used * 4 <= slots * 3 || self.grow() || used * 8 <= slots * 7
     }
 
-    /// Returns the initial slot count, chosen so that repeated doubling reaches the maximum size.
+    /// Returns the hash table's initial number of slots. The table grows by doubling, so this is its maximum size
+    /// divided by a power of two.
     fn initial_slots(&self) -> usize {
         let max_slots = (self.max_bytes / size_of::<Entry>()).max(MIN_SLOTS);
         max_slots >> (max_slots / MIN_SLOTS).ilog2()

@@ -1,11 +1,11 @@
 //! Throttles compaction to `log.cleaner.io.max.bytes.per.second` and gives producers priority.
 //!
-//! The task scheduler limits compaction's CPU time, but two kinds of contention remain:
+//! The task scheduler already limits compaction's CPU time. While producers are writing to the journal (write-ahead
+//! log), compaction also pauses:
 //!
-//! - Disk bandwidth. Compaction pauses after each read or write during which producers wrote to the journal. The pause
-//!   is proportional to the time that the I/O took, and so grows with the disk queue.
-//! - The kernel threads that complete journal writes on the same CPU. To let them run, compaction then processes its
-//!   next batches in small portions, with a pause after each.
+//! - After each read or write, to leave them disk bandwidth. The pause is proportional to the time that the I/O took,
+//!   so it is longer on a busy disk.
+//! - After each small amount of processing. This frees the CPU for the kernel threads that complete journal writes.
 //!
 //! Compaction does not pause while compacted logs grow faster than it cleans them, because they would fill the disk.
 
@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use crate::io::{Instant, Io, RateLimiter};
 
-/// How often a throttled pass checks whether the rate limit has changed.
+/// How often log compaction rereads its configured I/O rate limit while it sleeps to obey that limit.
 const RATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Ratio of pause time to the preceding work time. While producers are writing, compaction gets one eighth of the time.
+/// How many times longer log compaction pauses than it works while producers are writing. For example, 1 ms of work is
+/// followed by a 7 ms pause.
 const PAUSE_TO_WORK_RATIO: u32 = 7;
 /// The longest that compaction pauses at a time to give producers priority.
 ///
@@ -26,9 +27,11 @@ const MAX_PAUSE: Duration = Duration::from_millis(100);
 /// Bytes of batches that compaction processes before it may pause to give producers priority: about 0.2 ms of work with
 /// small records.
 const STEP_BYTES: usize = 48 << 10;
-/// Bytes of I/O that compaction must do to keep up with one byte appended to a compacted log. At the default dirty
-/// ratio, it reads and writes about four bytes per new byte. The value is twice that, to allow for logs that take
-/// several passes.
+/// Estimated bytes of compaction I/O that become necessary for each byte appended to a compacted log. Used to tell
+/// whether compaction is falling behind.
+///
+/// About 4 bytes are needed at the default `min.cleanable.dirty.ratio`. This is doubled to 8 to allow for logs that
+/// take several passes.
 const OWED_PER_BYTE: u64 = 8;
 
 /// The current values that decide how a compaction pass is throttled.
@@ -36,11 +39,14 @@ const OWED_PER_BYTE: u64 = 8;
 pub(crate) struct ThrottleInputs {
     /// Limit on compaction reads plus writes, in bytes per second.
     pub max_bytes_per_second: f64,
-    /// Total bytes written to the core's journal so far.
+    /// Total bytes written to this CPU core's journal (write-ahead log) so far. An increase tells compaction that
+    /// producers are writing.
     pub journal_bytes: u64,
-    /// Total bytes appended to the core's compacted logs so far.
+    /// Total bytes appended so far to the compacted logs on this CPU core. Appended bytes are "dirty" until compaction
+    /// has processed them.
     pub dirtied_bytes: u64,
-    /// True if the pass must stop, because the log no longer needs it or the shard is shutting down.
+    /// True if the running compaction must stop, because the log no longer needs compacting or the broker is shutting
+    /// down.
     pub is_cancelled: bool,
 }
 
@@ -48,12 +54,13 @@ pub(crate) struct ThrottleInputs {
 pub(super) struct Throttle<'a> {
     io: &'a Io,
     traffic: &'a dyn Fn() -> ThrottleInputs,
-    /// Counts the bytes read and written since the configured rate last changed.
+    /// Enforces compaction's limit on bytes read and written per second. Replaced when the configured limit changes.
     limiter: RateLimiter,
-    /// The compaction I/O rate that `limiter` enforces, kept to detect a configuration change. 0 before the first read
-    /// or write.
+    /// The configured compaction I/O limit as last read, kept to detect a configuration change. 0 until compaction
+    /// first reads or writes.
     bytes_per_second: f64,
-    /// The rate limit and write counters as sampled after compaction's previous read or write.
+    /// The previous sample of the throttle's inputs, taken after compaction's last read or write. Comparing it with a
+    /// new sample shows how much producers wrote in between.
     seen: ThrottleInputs,
     /// True if compaction should pause to give producers priority. Both of these must hold:
     ///
@@ -63,15 +70,18 @@ pub(super) struct Throttle<'a> {
     /// When compaction last resumed work after a pause or a rate-limit wait. The next pause is proportional to the time
     /// since then.
     work_began: Instant,
-    /// Bytes of batches compacted since the last opportunity to pause, which comes every `STEP_BYTES`.
+    /// Bytes that compaction has processed in its current step. A step is `STEP_BYTES` of record batches, after which
+    /// compaction may pause to give producers priority.
     step_bytes: usize,
-    /// Compaction's backlog in bytes of I/O. It grows with appends to compacted logs, and shrinks as compaction reads
-    /// and writes. Compaction pauses for producers only while this is zero.
+    /// Estimated bytes that compaction must still read and write to catch up with appends to compacted logs.
+    ///
+    /// Compaction normally pauses to give producers priority. It skips those pauses while this is above zero.
     owed_bytes: u64,
 }
 
 impl<'a> Throttle<'a> {
-    /// Creates a throttle and starts measuring compaction's work time, which determines the length of its pauses.
+    /// Creates the throttle for one compaction pass. `traffic` returns the current rate limit and how much producers
+    /// have written so far.
     pub(super) fn new(io: &'a Io, traffic: &'a dyn Fn() -> ThrottleInputs) -> Throttle<'a> {
         Throttle {
             io,

@@ -152,9 +152,10 @@ impl TransactionScan {
         covered.into_iter().for_each(|covered| self.offset = self.offset.max(covered.end));
     }
 
-    /// Handles any unreadable batches between the scan's position and `offset`. They may have held transaction markers.
-    /// Under the `MarkUnknown` policy, this adds an "outcome unknown" entry for them and advances the scan to `offset`.
-    /// Otherwise it does nothing.
+    /// Advances the scan to `offset`, skipping unreadable batches. They may have held commit or abort markers, so an
+    /// "outcome unknown" entry for them is added to the rebuilt transaction index.
+    ///
+    /// Does nothing if the scan has already reached `offset`, or is set to ignore unreadable batches.
     fn skip_to(&mut self, offset: i64) {
         if offset <= self.offset || self.gaps == GapPolicy::Ignore {
             return;

@@ -23,17 +23,17 @@ const FRAME_HEAD_BYTES: usize = 52;
 /// Byte position at which CRC coverage starts, directly after the CRC field.
 const CRC_FROM: usize = 8;
 
-/// The header of a metadata log file, identical in both copies of the log.
+/// The header of a metadata log file. A node stores the log in two mirrored files, which have identical headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FileHeader {
     /// A counter that increases by one each time the log is rewritten from a snapshot. It tells which of two files is
     /// newer.
     pub(super) generation: u64,
-    /// A random number repeated in every frame of the file, so that leftover frames of an earlier file are not
-    /// accepted.
+    /// A random number that identifies this log file. Every batch in the file is stored with it, so that stale data
+    /// from an earlier file can be recognized and rejected.
     pub(super) nonce: u64,
-    /// Byte position of the end of the snapshot with which the file begins. Everything before it was flushed before the
-    /// file was renamed into place.
+    /// The byte position at which the file's snapshot ends. A metadata log file holds a snapshot followed by later
+    /// records. The snapshot is flushed before the file gets its final name.
     pub(super) snapshot_end: u64,
     /// The index of the last record that the snapshot covers; −1 for none.
     pub(super) snapshot_index: i64,
@@ -73,8 +73,8 @@ impl FileHeader {
         })
     }
 
-    /// Returns the header fields that mark a stored batch as the first of this file: the file's nonce, with 0 as the
-    /// sequence number and previous CRC.
+    /// Returns the header fields that the first frame (stored batch) in this file must have: the file's random id
+    /// (`nonce`), sequence number 0 and previous CRC 0.
     pub(super) fn first_frame(&self) -> ChainLink {
         ChainLink { nonce: self.nonce, sequence: 0, previous_crc: 0 }
     }
@@ -89,13 +89,13 @@ pub(super) struct ChainLink {
     pub(super) nonce: u64,
     /// The frame's index within the file, starting at 0.
     pub(super) sequence: u64,
-    /// The CRC of the frame before; 0 for the first.
+    /// The CRC of the previous frame (stored batch) in the metadata log file; 0 for the first frame.
     pub(super) previous_crc: u32,
 }
 
 impl ChainLink {
-    /// Returns the header fields that tie the next stored batch to this one, whose checksum is `crc`. The file's nonce
-    /// stays the same, and the sequence number increases by one.
+    /// Returns the `ChainLink` for the next batch in the log file, given this batch's checksum `crc`. It has the same
+    /// `nonce`, the next sequence number, and `crc` as its `previous_crc`.
     pub(super) fn after(&self, crc: u32) -> ChainLink {
         ChainLink { nonce: self.nonce, sequence: self.sequence + 1, previous_crc: crc }
     }

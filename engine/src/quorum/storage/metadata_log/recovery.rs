@@ -34,18 +34,23 @@ impl MirrorContents {
 
 /// The metadata log as reconstructed from the intact portions of its copies.
 pub(super) struct MergedLog {
-    /// The bytes that an intact copy of the log must contain.
+    /// The reconstructed contents of the metadata log file. The log is stored in two redundant files, and an intact one
+    /// holds exactly these bytes.
     pub(super) content: Vec<u8>,
-    /// The snapshot's batches, followed by the batches appended since.
+    /// The metadata log's batches in order: first those of the snapshot with which the log starts, then those appended
+    /// after it.
     pub(super) batches: Vec<Batch>,
     /// The header fields that the next batch must have in order to continue this log: the file's nonce, the next
     /// sequence number and the previous batch's CRC.
     pub(super) next: ChainLink,
-    /// The index of the next record.
+    /// The Raft log index that the next record of the metadata log must have.
     pub(super) next_index: i64,
 }
 
-/// Merges `copies`, which must all have `header`, into one log. Fails if acknowledged records may be lost.
+/// Reconstructs the metadata log from its redundant files, `copies`, taking each batch from any file in which it is
+/// intact. All files must have the file header `header`.
+///
+/// Fails if acknowledged records may have been lost.
 pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result<MergedLog, MetadataLogError> {
     let mut merged = MergedLog {
         content: header.encode().to_vec(),
@@ -68,8 +73,8 @@ pub(super) fn recover(header: &FileHeader, copies: &[&MirrorContents]) -> Result
 }
 
 impl MergedLog {
-    /// Extends the reconstructed log by its next batch, read from `copy`, one of the log's redundant files. Returns
-    /// false if the batch is missing or corrupt there.
+    /// Appends the next frame, the on-disk form of one batch, to the metadata log being reconstructed. The frame is
+    /// read from `copy`, one of the log's redundant files. Returns false if it is missing or corrupt there.
     fn take_frame(&mut self, header: &FileHeader, copy: &MirrorContents) -> bool {
         let position = self.content.len();
         let Some(found) = copy.bytes.get(position..).and_then(frame::decode) else { return false };
@@ -89,8 +94,10 @@ impl MergedLog {
         true
     }
 
-    /// Returns true if the file `copy` has a valid batch of this log at or beyond the point where recovery stopped. If
-    /// so, recovery stopped at corruption and not at the true end of the log.
+    /// Returns true if `copy`, one of the metadata log's redundant files, has a valid frame at or beyond the point
+    /// where recovery stopped. A frame is the on-disk form of one batch.
+    ///
+    /// Such a frame shows that recovery stopped at corruption and not at the true end of the log.
     fn has_later_frame(&self, copy: &MirrorContents) -> bool {
         (self.content.len()..copy.bytes.len()).step_by(BLOCK).any(|position| {
             let found = frame::decode(&copy.bytes[position..]);

@@ -99,7 +99,8 @@ pub(crate) struct Common {
     /// Random seed for arrival times and payloads. The same seed gives the same schedule and payload bytes
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Process id of a broker on this machine. Its CPU time is reported per GB and per million records
+    /// Process id of a broker on this machine. loadgen reports the CPU time that this broker uses per GB and per
+    /// million records
     #[arg(long, value_name = "PID")]
     pub(crate) broker_pid: Option<u32>,
     /// Write a JSON report with the command, machine details, summary and per-second results
@@ -127,7 +128,7 @@ pub(crate) struct ProduceArgs {
     /// Topic config for --create, such as flush.messages=1. May be repeated
     #[arg(long, value_name = "NAME=VALUE", requires = "create")]
     pub(crate) topic_config: Vec<String>,
-    /// Size of each record value. The minimum is 32, the size of the verification header
+    /// Size of each record value. The minimum is 32, because loadgen stores 32 bytes of verification data in each value
     #[arg(long, value_name = "BYTES", default_value_t = 1024)]
     pub(crate) record_bytes: usize,
     /// Number of records per batch
@@ -145,7 +146,8 @@ pub(crate) struct ProduceArgs {
     /// Maximum number of unacknowledged requests per connection
     #[arg(long, value_name = "N", default_value_t = 5)]
     pub(crate) in_flight: usize,
-    /// Required acknowledgements: all, 1 or 0. With 0, the producer cannot verify anything
+    /// Required acknowledgements: all, 1 or 0. With 0, the broker sends no responses, so loadgen cannot check that the
+    /// records were written
     #[arg(long, default_value = "all")]
     pub(crate) acks: Acks,
     /// Send this many records per second in total, regardless of how fast the broker responds (open loop). Latency is
@@ -153,7 +155,7 @@ pub(crate) struct ProduceArgs {
     /// fast as --in-flight allows, and latency is measured from the send
     #[arg(long, value_name = "RECORDS/S")]
     pub(crate) rate: Option<f64>,
-    /// Distribution of request times when --rate is set
+    /// How requests are spaced over time when --rate is set
     #[arg(long, value_enum, default_value_t = Arrival::Uniform, requires = "rate")]
     pub(crate) arrival: Arrival,
     /// Number of requests per burst, for --arrival burst
@@ -166,14 +168,15 @@ pub(crate) struct ProduceArgs {
     /// Record contents: random is incompressible, text compresses about 3:1, and zeros compresses almost completely
     #[arg(long, value_enum, default_value_t = Filler::Random)]
     pub(crate) payload: Filler,
-    /// Give each record one of N random keys, as compacted topics require. `consume` reports records removed by
-    /// compaction as missing
+    /// Give each record a key, chosen at random from N distinct keys. Compacted topics require keys. If compaction
+    /// removes records, a later `loadgen consume` run reports them as missing
     #[arg(long, value_name = "N")]
     pub(crate) keys: Option<u64>,
     /// Use an idempotent producer on each connection
     #[arg(long)]
     pub(crate) idempotent: bool,
-    /// Allow for other producers on the same partitions: acknowledged offsets must increase, but may have gaps
+    /// Use this when other producers write to the same partitions. loadgen then accepts gaps between the offsets
+    /// acknowledged to it, and checks only that they increase
     #[arg(long)]
     pub(crate) shared: bool,
     /// Fail the run if an acknowledgement takes longer than this

@@ -112,7 +112,8 @@ impl Producer {
         let (led, requested) = (job.assignment.partitions.len(), job.args.partitions_per_request);
         ensure!(
             led >= requested,
-            "only {led} partitions are assigned, but --partitions-per-request is {requested}; use fewer --connections"
+            "only {led} partitions are assigned to this connection, but --partitions-per-request is {requested}; \
+             lower that option, or use fewer --connections"
         );
         let mut connection = Connection::open(&io, job.assignment.address).await?;
         let version = connection.versions.highest(ApiKey::Produce)?;

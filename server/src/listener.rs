@@ -80,7 +80,7 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize) {
             Some(Err(error)) => {
                 // Typically out of file descriptors or memory. New clients wait in the kernel's backlog.
                 warnings.warn(broker.io().now(), || {
-                    format!("cannot accept connections; new clients wait while the broker retries: {error}")
+                    format!("cannot accept connections ({error}); new clients wait while the broker retries")
                 });
                 broker.io().stats().connections.rejected.resources.add(1);
                 broker.io().sleep(limits::ACCEPT_PAUSE).await;
@@ -185,8 +185,9 @@ async fn wait_for_capacity(broker: &Broker, index: usize, warnings: &mut Warning
         let max = broker.max_connections().min(listener_limit());
         warnings.warn(broker.io().now(), || {
             format!(
-                "all {max} connections are in use; new clients wait. The limit is max.connections, or lower if \
-                 file descriptors, memory or cores do not allow that many"
+                "all {max} connections are in use; new clients wait until a connection closes. The limit is \
+                 max.connections, or lower if the broker has too few file descriptors or cores, or too little \
+                 memory"
             )
         });
     }

@@ -81,7 +81,7 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
                 .as_mut()
                 .map_or_else(|| io::stdout().write_all(line.as_bytes()), |file| file.write_all(line.as_bytes()));
             if let (false, Err(error)) = (std::mem::replace(&mut has_failed, written.is_err()), written) {
-                tracing::error!("cannot write to the audit log; entries are lost until writes succeed again: {error}");
+                tracing::error!("cannot write to the audit log ({error}); entries are lost until writes succeed again");
             }
         }
     };

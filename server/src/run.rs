@@ -35,7 +35,10 @@ pub enum FatalError {
     #[error("{0}")]
     Expelled(String),
     /// The shutdown was not clean; the cause has been logged. All acknowledged records are durable.
-    #[error("stopped, but not cleanly: some records are only in the journal and will be replayed at the next start")]
+    #[error(
+        "stopped, but not cleanly: some records are only in the journal (write-ahead log), and will be written to \
+         their segment files at the next start"
+    )]
     UncleanShutdown,
     /// The disk failed while the node was running. Acknowledged records are durable and are recovered at the next
     /// start.

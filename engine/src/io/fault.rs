@@ -83,7 +83,10 @@ pub(crate) async fn retry_on_exhaustion<T>(
         match work().await {
             Err(error) if DiskFault::exhausted(&error).is_some() => {
                 if tries.is_multiple_of(RETRIES_PER_WARNING) {
-                    tracing::warn!("{operation} failed because a resource is exhausted, and will be retried: {error}");
+                    tracing::warn!(
+                        "{operation} failed because a resource is exhausted ({error}); the operation will be \
+                         retried"
+                    );
                 }
                 io.sleep(EXHAUSTION_RETRY_DELAY).await;
             }

@@ -440,7 +440,11 @@ impl File {
             match self.read_block_with_retries(io, block).await {
                 Ok(bytes) => whole.extend_from_slice(&bytes),
                 Err(error) if fault::DiskFault::is_file_error(&error) => {
-                    tracing::error!(block, "cannot read a disk block despite retries: {error}");
+                    tracing::error!(
+                        block,
+                        "cannot read a disk block despite retries ({error}); the data in that block is treated as \
+                         corrupt. Check the device"
+                    );
                     unreadable.push(block);
                     whole.extend_from_slice(&[0; BLOCK]);
                 }

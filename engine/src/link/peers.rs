@@ -303,7 +303,8 @@ impl<M: Field + 'static> Peers<M> {
             Channel::Shards(route) if self.is_cluster_member(from) => return Ok((from, route)),
             Channel::Shards(_) => {
                 return Err(io::Error::other(
-                    "rejected a shard connection because one of the two nodes has not joined a cluster yet",
+                    "rejected a broker-to-broker connection because one of the two nodes has not joined a cluster \
+                     yet",
                 ));
             }
             Channel::Metadata if from.cluster_id.is_zero() => {}

@@ -327,8 +327,8 @@ impl Core {
                 match disk.write(update.node_info.disk_generation + 1).await {
                     Ok(()) => update.node_info.disk_generation += 1,
                     Err(error) => tracing::warn!(
-                        "failed to update the disk generation file, which detects restored disks; will retry: \
-                         {error}"
+                        "failed to update the disk generation file ({error}); will retry. The cluster uses this \
+                         file to detect restored disks (older backups or snapshots)"
                     ),
                 }
             }

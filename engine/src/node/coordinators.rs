@@ -76,7 +76,8 @@ pub async fn ensure_topic(core: &Core, kind: CoordinatorKind) -> Result<Result<(
             tracing::error!(
                 topic = kind.topic(),
                 error = rejection.error.name(),
-                "failed to create an internal topic; its coordinators are unavailable"
+                "failed to create an internal topic; requests to the coordinators that store their state in this \
+                 topic fail with COORDINATOR_NOT_AVAILABLE until it is created"
             );
             Err(ErrorCode::CoordinatorNotAvailable)
         }

@@ -44,7 +44,11 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
     match flushed {
         // The parent of a directory created by the operator may be unreadable to this process.
         Err(error) if existed && error.kind() == io::ErrorKind::PermissionDenied => {
-            tracing::warn!(dir = %dir.display(), "cannot flush the parent directory, so this directory's entry may not be on stable storage: {error}");
+            tracing::warn!(
+                dir = %dir.display(),
+                "cannot flush the parent directory ({error}); if this directory was just created, it may disappear \
+                 in a power failure"
+            );
             Ok(())
         }
         flushed => flushed,

@@ -223,7 +223,7 @@ impl Directories {
             match write(io, dir, &desired.text()).await {
                 Ok(()) => *stored = Some(desired.clone()),
                 Err(error) => {
-                    tracing::warn!("failed to write {}/{NAME}; continuing without updating it: {error}", dir.display())
+                    tracing::warn!("failed to write {}/{NAME} ({error}); continuing without updating it", dir.display())
                 }
             }
         }
@@ -270,7 +270,7 @@ async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
         }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!("failed to read {}/{NAME}; continuing without it: {error}", dir.display());
+                tracing::warn!("failed to read {}/{NAME} ({error}); continuing without it", dir.display());
             }
             None
         }

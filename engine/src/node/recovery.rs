@@ -208,8 +208,11 @@ impl Core {
             let mut log = Log::restore(recovered.record, dir, Default::default());
             log.set_owner_epoch(owner_epoch);
             if config.accept_loss && log.is_suspended() {
-                tracing::warn!(partition = %log.id, "records may be missing from the end of this log; resuming the partition because of \
-                     --accept-loss");
+                tracing::warn!(
+                    partition = %log.id,
+                    "records may be missing from the end of this log; the partition accepts produce requests again \
+                     because the broker was started with --accept-loss"
+                );
                 log.accept_loss();
             }
             let id = log.id;

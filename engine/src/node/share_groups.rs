@@ -53,7 +53,13 @@ pub async fn initialize(core: &Core, group: &str, initialization: &Initializatio
     let outcomes = create_states(core, group, initialization).await?;
     let failed = outcomes.iter().find_map(|((topic, partition), outcome)| Some((topic, partition, outcome.err()?)));
     if let Some((topic, partition, (error, message))) = failed {
-        tracing::warn!(group, %topic, partition, error = error.name(), "failed to initialize a share partition; will retry: {message}");
+        tracing::warn!(
+            group,
+            %topic,
+            partition,
+            error = error.name(),
+            "failed to initialize a share partition ({message}); will retry"
+        );
     }
     finish_initialization(core, group, &outcomes).await
 }
@@ -78,7 +84,8 @@ pub async fn finish_initialization(
             tracing::warn!(
                 group,
                 error = error.name(),
-                "failed to record share partition initialization in the group coordinator"
+                "failed to notify the group coordinator of the result of initializing a share group's partitions; \
+                 assigning these partitions to consumers may be delayed"
             );
         }
     }

@@ -115,7 +115,7 @@ impl Core {
             partitions = recovered.logs.len(),
             corrupt_groups = recovered.corrupt_groups,
             millis = io.now().since(started).as_millis() as u64,
-            "finished reading journals"
+            "finished reading journals (write-ahead logs) for startup recovery"
         );
         let scan_failed = "failed to scan the data directories";
         let image = match &source {
@@ -210,7 +210,8 @@ impl Core {
                 StartupReserve::from_existing(&self.0.io, &journal.dir, self.0.config.startup_reserve_bytes()).await;
             if let Err(error) = reserve.release_if_needed(shards).await {
                 tracing::warn!(
-                    "{}: failed to release the disk space reserved for startup: {error}",
+                    "failed to release the disk space reserved for startup in {} ({error}); startup continues, but \
+                     may fail if the disk is full. In that case, free some space and restart",
                     journal.dir.display()
                 );
             }
@@ -265,7 +266,11 @@ impl Core {
         for journal in journals {
             if let Err(error) = self.remove_journal(&journal).await {
                 // Harmless: all its entries have an older owner epoch than the adopted logs.
-                tracing::warn!("failed to delete {} ({error}); will retry at the next startup", journal.dir.display());
+                tracing::warn!(
+                    "failed to delete {} ({error}); this journal (write-ahead log) is no longer needed, and \
+                     deleting it will be retried at the next startup",
+                    journal.dir.display()
+                );
             }
         }
         early.into_iter().for_each(|message| self.receive(message));

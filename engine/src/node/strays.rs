@@ -227,7 +227,11 @@ impl<'a> DirScan<'a> {
             }
             Ok(Disposition::FinishDelete) => delete_renamed(io, data_dir, &dir).await,
             Err(error) => {
-                tracing::warn!("failed to read the directory {}: {error}", dir.display());
+                tracing::warn!(
+                    "failed to read the directory {} while checking for stray partitions ({error}); leaving the \
+                     directory in place. Check its permissions and the device",
+                    dir.display()
+                );
                 // Go by the name: if it is a partition's, that partition must not be recreated on another disk.
                 let unknown = DirContents { has_foreign: true, ..DirContents::default() };
                 return match owner_of(directory, &unknown, self.recovered, self.image) {

@@ -170,9 +170,9 @@ impl<'a> EventLoop<'a> {
         // Nothing was sent yet, so drop the identity to allow a restart with a different controller list.
         log.reset(Vec::new()).await?;
         Err(io::Error::other(format!(
-            "node {node_id} expects this node to belong to cluster {cluster_id}, but its data directory is \
-             empty; not bootstrapping a second cluster. If the disk is just not mounted, mount it; if it is \
-             lost, add the other voters to --controllers"
+            "node {node_id} expects this node to belong to cluster {cluster_id}, but this node's data directory is \
+             empty; not bootstrapping a second cluster. If the disk is just not mounted, mount it; if it is lost, \
+             add the other voters to --controllers"
         )))
     }
 
@@ -272,8 +272,9 @@ impl<'a> EventLoop<'a> {
                 let survivor = *bootstrap.voters.keys().next().unwrap_or(&from.node_id);
                 log.join_cluster_epoch(bootstrap, epochs).await?;
                 return Err(io::Error::other(format!(
-                    "force-standalone was run on node {survivor}, so this node has discarded its metadata \
-                     and its vote; restart it with that node in --controllers"
+                    "force-standalone was run on node {survivor}, making that node the only voter of the \
+                     controller quorum. This node has therefore discarded its metadata and is no longer a voter; \
+                     restart it with that node in --controllers"
                 )));
             }
             _ => self.warn_periodically(|| {
@@ -296,9 +297,9 @@ impl<'a> EventLoop<'a> {
         let (last, node_id) = (log.persistent().last_index(), self.identity.node_id);
         log.replace_directory_id(random_id(&mut || self.io.random_u64()), None).await?;
         Err(io::Error::other(format!(
-            "this voter had acknowledged entry {lost}, but its log ends at {last}: the data directory is an \
-             older copy and has now lost its vote; start with the original directory, or restart with this \
-             one and run `corelog cluster replace-disk {node_id}`"
+            "this controller had acknowledged entry {lost} of the metadata log, but its log ends at {last}, so the \
+             data directory is an older copy. The node has lost its vote in the controller quorum; start with the \
+             original directory, or restart with this one and run `corelog cluster replace-disk {node_id}`"
         )))
     }
 
@@ -482,8 +483,9 @@ impl<'a> EventLoop<'a> {
             }
             if self.config.is_sole_controller() && image.voters.len() > 1 && self.member.image().voters.len() <= 1 {
                 tracing::warn!(
-                    "--controllers lists only this node; add the other voters before the next restart, or \
-                     starting on an empty disk could bootstrap a second cluster"
+                    "--controllers lists only this node, but the controller quorum has more voters. If this node \
+                     is ever started on an empty disk, it could bootstrap a second cluster. In --controllers, add \
+                     the other voters before the next restart"
                 );
             }
             let was_registered = self.member.is_registered();

@@ -205,7 +205,9 @@ impl SingleNodeController {
             Ok(()) => decided.into_iter().map(|(reply, ..)| reply).collect(),
             Err(error) => {
                 let api_error = storage_error(&error);
-                tracing::error!("failed to write to the metadata log; rejecting the pending metadata changes: {error}");
+                tracing::error!(
+                    "failed to write to the metadata log ({error}); rejecting the pending metadata changes"
+                );
                 let replies = decided.into_iter().map(|(reply, request, depends)| match request {
                     Some(request) if depends => request.rejected(&api_error),
                     _ => reply,
@@ -241,7 +243,10 @@ impl SingleNodeController {
         }
         let snapshot = snapshot_batches(self.controller.image());
         if let Err(error) = self.log.compact(TERM, snapshot).await {
-            tracing::warn!("failed to compact the metadata log: {error}");
+            tracing::warn!(
+                "failed to compact the metadata log ({error}); the log keeps growing until a later compaction \
+                 succeeds"
+            );
         }
     }
 }

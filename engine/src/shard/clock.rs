@@ -52,7 +52,8 @@ impl SteadyClock {
                 away_hours = downtime_s / 3600,
                 behind_s,
                 "the broker was down for more than a day, or the system clock is or was wrong; time-based \
-                 retention is suspended for one hour, check the clock"
+                 retention is suspended for one hour so that a wrong clock does not delete records too early. \
+                 Check the system clock"
             );
         }
         SteadyClock {

@@ -692,7 +692,12 @@ impl Coordinators {
         let (mut first_offset, epoch) = (None, self.context.leads_in(id));
         for batch in batches {
             if batch.len() > self.context.max_batch_bytes {
-                tracing::error!(partition = %id, bytes = batch.len(), "coordinator record is too large for the journal and cannot be appended");
+                tracing::error!(
+                    partition = %id,
+                    bytes = batch.len(),
+                    "a group, transaction or share coordinator cannot save a state change, because the record \
+                     batch is too large for the journal (write-ahead log); the change fails"
+                );
                 return false;
             }
             if !self.context.journal.has_capacity(batch.len()) {
@@ -732,8 +737,13 @@ impl Coordinators {
         self.context.io.spawn(Class::Background, async move {
             let deadline = Instant(this.context.io.now().0.saturating_add(DELETE_RECORDS_TIMEOUT.as_nanos() as u64));
             if let Err(error) = this.deleter.delete_internal_records(id, offset, deadline).await {
-                tracing::warn!(partition = %id, offset, error = error.name(), "failed to delete obsolete records from a coordinator log; they are kept until the next \
-                     snapshot");
+                tracing::warn!(
+                    partition = %id,
+                    offset,
+                    error = error.name(),
+                    "failed to delete obsolete records from a coordinator's internal topic; they use disk space \
+                     until the coordinator's next periodic cleanup deletes them"
+                );
             }
         });
     }

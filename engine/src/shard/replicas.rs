@@ -283,8 +283,9 @@ impl Shard {
         if is_unassigned && may_be_only_copy && epoch_before.is_none() {
             tracing::warn!(
                 partition = &*partition.name,
-                "no longer a replica of this partition; keeping the log because after force-standalone it \
-                 may be the only copy"
+                "this broker is no longer a replica of this partition, but keeps the log because it may be the \
+                 only copy: `corelog metadata force-standalone` may have undone the reassignment that moved the \
+                 partition here"
             );
         }
         drop(log);

@@ -154,7 +154,10 @@ fn replace_disk(node: &RunningNode) -> Result<(), String> {
     let quorum = admin.quorum()?;
     let old = removable_voter(&quorum, id)?;
     if old.is_responsive {
-        return Err(format!("Node {id} is running on the disk that holds its vote; there is nothing to replace"));
+        return Err(format!(
+            "Node {id} is running on the disk that the controller quorum has registered for it; there is nothing \
+             to replace"
+        ));
     }
     let new = running_observer(&quorum, id)?;
     admin.remove_voter(old)?;

@@ -87,8 +87,8 @@ impl Serve {
                 () if file[name].is_empty() => ignored.push(name.clone()),
                 () => {
                     return Err(format!(
-                        "{name} is not supported, and ignoring it could allow more than intended; remove it \
-                         from the configuration file if that is acceptable."
+                        "{name} is not supported, and ignoring it could give clients more access than intended; to \
+                         start without this setting, remove it from the configuration file."
                     ));
                 }
             }

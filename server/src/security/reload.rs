@@ -125,7 +125,7 @@ pub async fn reload(broker: &Broker) -> Vec<String> {
         .io()
         .spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| vec![format!("cannot check for changed certificates; will retry: {error}")])
+        .unwrap_or_else(|error| vec![format!("cannot check for changed certificates ({error}); will retry")])
 }
 
 fn jwks(listener: &Listener) -> Option<&Jwks> {
@@ -149,8 +149,8 @@ async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>)
     loop {
         if let (Err(reason), 0) = (&fetched, failures) {
             tracing::warn!(
-                "cannot refresh the OAuth signing keys (JWKS); the listener {} keeps its current keys and \
-                 will retry: {reason}",
+                "cannot refresh the OAuth signing keys (JWKS) ({reason}); the listener {} keeps its current keys \
+                 and will retry",
                 listener.config.name()
             );
         }

@@ -180,7 +180,10 @@ impl Journal {
         for file in files.free.drain(..surplus) {
             self.io.spawn(Class::Background, async move {
                 if let Err(error) = file.truncate(0).await {
-                    tracing::warn!("cannot truncate a surplus journal file to release its disk space: {error}");
+                    tracing::warn!(
+                        "cannot truncate a journal (write-ahead log) file that is no longer needed ({error}); the \
+                         file keeps using disk space"
+                    );
                 }
             });
         }
@@ -284,7 +287,8 @@ impl Journal {
             if let Err(error) = created {
                 // Not fatal: appends wait for files to be released, and creation is retried.
                 tracing::warn!(
-                    "cannot create a journal file ({error}); retrying in one second, and writes may be delayed"
+                    "cannot create a journal file ({error}); produce requests may be delayed, because the journal \
+                     is the broker's write-ahead log. Retrying in one second"
                 );
                 self.io.sleep(Duration::from_secs(1)).await;
             }
@@ -350,7 +354,11 @@ impl Journal {
                 if let Err(remove_error) = self.io.remove_file(&path).await
                     && remove_error.kind() != io::ErrorKind::NotFound
                 {
-                    tracing::warn!(path = %path.display(), "cannot remove a partly created journal file: {remove_error}");
+                    tracing::warn!(
+                        path = %path.display(),
+                        "cannot remove a partly created journal (write-ahead log) file ({remove_error}); the file \
+                         holds no records, but may use disk space"
+                    );
                 }
                 return Err(error);
             }

@@ -53,7 +53,7 @@ impl DiskFailure {
         if self.is_set() {
             return;
         }
-        tracing::error!("fatal error; this node stops acknowledging writes and will exit: {message}");
+        tracing::error!("fatal error ({message}); this node stops acknowledging writes and will exit");
         *self.0.borrow_mut() = Some(message);
         self.1.notify();
     }

@@ -120,7 +120,8 @@ impl StartupReserve {
         if existed {
             tracing::warn!(
                 reserve = self.wanted(),
-                "the disk is nearly full; using the space reserved for startup recovery"
+                "the disk is nearly full; using the space reserved for startup recovery so that the broker can \
+                 start. Free some disk space"
             );
         }
         Ok(())
@@ -162,8 +163,9 @@ impl StartupReserve {
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
             Err(error) if DiskFault::exhausted(&error) != Some(Exhausted::Space) => {
                 tracing::error!(
-                    "cannot reserve disk space for the next startup; if the disk fills up, free some space \
-                     before restarting: {error}"
+                    "cannot reserve disk space for the next startup ({error}). The broker keeps running, but log \
+                     recovery at startup needs free space, so a restart on a full disk may fail. If the disk fills \
+                     up, free some space before restarting"
                 );
                 Ok(())
             }
@@ -201,8 +203,9 @@ impl StartupReserve {
         for path in self.empty_files() {
             if let Err(error) = self.io.open(&path, OpenMode::Create).await {
                 tracing::error!(
-                    "cannot reserve inodes for the next startup; if the file system runs out of inodes (df \
-                     -i), remove some files before restarting: {error}"
+                    "cannot reserve inodes for the next startup ({error}). The broker keeps running, but must \
+                     create files at startup, so a restart without free inodes may fail. If `df -i` shows no free \
+                     inodes, remove some files before restarting"
                 );
                 return;
             }

@@ -380,9 +380,9 @@ impl<'a> CompactionPass<'a> {
                 tracing::warn!(
                     partition = %log.id,
                     offset = self.first_skipped,
-                    "compaction skipped a batch that decompresses to more than {} bytes; later tombstones \
-                     are kept until the broker is restarted with more --memory, or restarted after the batch \
-                     has been deleted",
+                    "compaction skipped a batch that decompresses to more than {} bytes, which is too large for \
+                     this broker's memory. Tombstones after that batch are no longer removed. To resume removing \
+                     them, restart the broker with more --memory, or restart it after the batch has been deleted",
                     self.context.max_batch_bytes
                 );
             }

@@ -85,8 +85,13 @@ pub(super) async fn orphan_files(
     let orphans: Vec<_> =
         names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name))).collect();
     if !orphans.is_empty() && PartitionMetadataFile::read(io, dir).await?.belongs_to_other(id) {
-        tracing::warn!(partition = %id, "the partition.metadata in {} names a different partition; no files there will be deleted until it \
-             names this partition", dir.display());
+        tracing::warn!(
+            partition = %id,
+            "the partition.metadata file in {} names a different partition than the one that uses this directory; \
+             leftover segment files there are not deleted, because they may belong to the other partition. Check \
+             whether the directory was copied or renamed by hand",
+            dir.display()
+        );
         return Ok(Vec::new());
     }
     Ok(orphans)

@@ -317,7 +317,8 @@ impl<'a> Relocation<'a> {
         }
         Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
-            "the target log directory already contains both the usual and the fallback directory of this partition",
+            "cannot move the partition: both directory names that it can use (by topic name and by topic id) \
+             already exist in the target log directory",
         ))
     }
 

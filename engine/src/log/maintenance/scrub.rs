@@ -75,8 +75,12 @@ pub(crate) async fn scrub_step(
         drop(file);
         match repair_offset_index(io, log, &segment, &ranges).await {
             Err(error) if DiskFault::is_file_error(&error) => {
-                tracing::warn!(partition = %log.borrow().id, segment = segment.base_offset, "cannot rewrite the segment's corrupt offset index; it will be rebuilt in memory when \
-                     needed: {error}");
+                tracing::warn!(
+                    partition = %log.borrow().id,
+                    segment = segment.base_offset,
+                    "cannot rewrite the segment's corrupt offset index ({error}); it will be rebuilt in memory \
+                     when needed"
+                );
             }
             repaired => repaired?,
         }

@@ -114,8 +114,11 @@ async fn abandon_active(io: &Io, log: &SharedLog, reason: &io::Error) -> io::Res
     if let Some(write) = last_block
         && let Err(error) = write.run().await
     {
-        tracing::warn!(partition = %log.borrow().id, "cannot rewrite the segment's last block after a write error; the records in that block may be \
-             unreadable: {error}");
+        tracing::warn!(
+            partition = %log.borrow().id,
+            "cannot rewrite the segment's last block after a write error ({error}); the records in that block may \
+             be unreadable"
+        );
     }
     // Flush now, because the next checkpoint releases the journal's copy of this data.
     file.sync().await?;
@@ -127,7 +130,11 @@ async fn abandon_active(io: &Io, log: &SharedLog, reason: &io::Error) -> io::Res
         // The next segment will have the same file name and must not reuse the bad blocks.
         let aside = directory::deleted_path(&path);
         if let Err(error) = io.rename(&path, &aside).await {
-            tracing::warn!(path = %path.display(), "cannot rename an unwritable segment file to .deleted: {error}");
+            tracing::warn!(
+                path = %path.display(),
+                "cannot rename an empty, unwritable segment file to .deleted ({error}); the next segment reuses \
+                 this file, so writes may fail again. Check the device"
+            );
         }
     }
     log.borrow_mut().abandon_segment(reason);

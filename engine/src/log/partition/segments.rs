@@ -200,7 +200,11 @@ impl Segments {
     pub(super) fn abandon_last(&mut self, id: PartitionId, reason: &io::Error) {
         self.active = None;
         let Some(last) = self.list.last().copied() else { return };
-        tracing::error!(partition = %id, segment = last.base_offset, "cannot append to the active segment; continuing in a new segment: {reason}");
+        tracing::error!(
+            partition = %id,
+            segment = last.base_offset,
+            "cannot append to the active segment ({reason}); continuing in a new segment"
+        );
         match last.size {
             // The next segment will reuse the empty one's name.
             0 => drop(self.list.pop()),

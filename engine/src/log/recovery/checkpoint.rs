@@ -414,7 +414,12 @@ async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
                 if planted!(MirrorFaultEndsStart) {
                     return Err(io::Error::from_raw_os_error(libc::EIO));
                 }
-                tracing::error!(path = %path.display(), blocks = unreadable.len(), "one of the two checkpoint copies has unreadable blocks; trying the other copy for those blocks");
+                tracing::error!(
+                    path = %path.display(),
+                    blocks = unreadable.len(),
+                    "one of the two copies of the checkpoint file (the saved state of the partition logs) has \
+                     unreadable blocks; trying the other copy for those blocks. Check the device"
+                );
             }
             Ok(Some(bytes.freeze()))
         }

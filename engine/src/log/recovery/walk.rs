@@ -173,8 +173,8 @@ pub(super) async fn walk(
                     // The data was never acknowledged, so a full disk must not prevent startup here.
                     tracing::warn!(
                         name = file.name,
-                        "cannot save an incomplete journal write to the quarantine directory; continuing without \
-                         the copy: {error}"
+                        "cannot save an incomplete journal write to the quarantine directory ({error}); the copy \
+                         is only for diagnosis, so startup recovery continues without it"
                     );
                 }
                 result => result?,

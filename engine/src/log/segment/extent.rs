@@ -57,8 +57,13 @@ impl Extent {
         let path = Segment::new(self.segment).log_path(dir);
         let file = match io.open(&path, OpenMode::Read).await {
             Err(error) if DiskFault::is_file_error(&error) => {
-                tracing::error!(partition = %id, extent = ?self, "cannot open the segment that holds batches written directly to it (--journal-bypass); the \
-                     journal has no copy, so these batches are lost: {error}");
+                tracing::error!(
+                    partition = %id,
+                    extent = ?self,
+                    "cannot open the segment file during startup recovery ({error}); batches written directly to \
+                     it (--journal-bypass) are lost from this disk, because the write-ahead journal holds no copy \
+                     of them"
+                );
                 return Ok(None);
             }
             file => file?,
@@ -74,8 +79,12 @@ impl Extent {
         }
         let verified = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
         if verified.is_none() {
-            tracing::error!(partition = %id, extent = ?self, "batches written directly to their segment (--journal-bypass) are corrupt and cannot be \
-                 recovered from this disk");
+            tracing::error!(
+                partition = %id,
+                extent = ?self,
+                "startup recovery found corrupt batches in a segment file; they cannot be recovered from this \
+                 disk, because they were not also written to the write-ahead journal (see --journal-bypass)"
+            );
         }
         Ok(verified)
     }

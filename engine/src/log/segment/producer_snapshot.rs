@@ -40,8 +40,11 @@ pub(in crate::log) async fn store(
     }
     match written {
         Err(error) if DiskFault::is_file_error(&error) => {
-            tracing::warn!(partition = %id, "cannot write the producer snapshot for a new segment; a truncation will have to scan earlier \
-                 segments: {error}");
+            tracing::warn!(
+                partition = %id,
+                "cannot write the producer snapshot for a new segment ({error}); no records are lost, but a later \
+                 log truncation may be slower because it must rebuild the producer state from earlier segments"
+            );
             Ok(SavedProducers::NotSaved)
         }
         written => written.map(|()| SavedProducers::InFile(crc32c::crc32c(&bytes))),

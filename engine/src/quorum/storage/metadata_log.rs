@@ -537,7 +537,10 @@ async fn write_new(
     if capacity > content.len() as u64
         && let Err(error) = file.allocate(0, capacity).await
     {
-        tracing::warn!("cannot preallocate disk space for {}; the next append will try again: {error}", path.display());
+        tracing::warn!(
+            "cannot preallocate disk space for {} ({error}); the next append will try again",
+            path.display()
+        );
     }
     for (position, chunk) in (0..).step_by(CHUNK_BYTES).zip(content.chunks(CHUNK_BYTES)) {
         file.write_at(position, Buffer::copy_of(chunk).freeze()).await.with_path(&path)?;

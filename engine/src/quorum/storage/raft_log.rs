@@ -446,7 +446,7 @@ impl RaftLog {
             Ok(persistent) => self.persistent.snapshot_bytes = persistent.snapshot_bytes,
             Err(error) if self.files.has_failed() => return Err(error),
             Err(error) => {
-                tracing::warn!("failed to compact the metadata log; will retry later: {error}");
+                tracing::warn!("failed to compact the metadata log ({error}); will retry later");
                 return Ok(());
             }
         }
@@ -483,7 +483,7 @@ impl RaftLog {
                     return Ok(());
                 }
                 Err(error) if self.files.has_failed() => return Err(error),
-                Err(error) => tracing::warn!("failed to write a snapshot to the metadata log; retrying: {error}"),
+                Err(error) => tracing::warn!("failed to write a snapshot to the metadata log ({error}); retrying"),
             }
             self.io.sleep(SNAPSHOT_RETRY_DELAY).await;
         }

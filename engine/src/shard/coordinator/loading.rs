@@ -53,7 +53,11 @@ impl Coordinators {
     pub(super) fn reload_coordinator(self: &Rc<Self>, id: PartitionId) {
         let Some(mut slot) = self.slots.borrow_mut().remove(&id) else { return };
         slot.reject_tickets(ErrorCode::CoordinatorNotAvailable);
-        tracing::warn!(partition = %id, "failed to append coordinator records; reloading the coordinator from its log");
+        tracing::warn!(
+            partition = %id,
+            "a coordinator failed to write to its internal topic; reloading the coordinator from that topic, so \
+             its clients may have to retry"
+        );
         self.load_coordinator(id, slot.kind, slot);
     }
 
@@ -78,8 +82,9 @@ impl Coordinators {
                 partition = %id,
                 used,
                 limit,
-                "loaded coordinator state exceeds its share of --memory, so new groups or transactional ids \
-                 are rejected; give this broker as much memory as the previous coordinator had"
+                "the groups or transactions that this coordinator loaded need more than its share of --memory, so \
+                 new groups or transactional ids are rejected; raise --memory to match the broker that was the \
+                 coordinator before"
             );
         }
         self.push(Input::TopicsChanged(id, None));
@@ -132,8 +137,9 @@ impl Coordinators {
                         partition = %id,
                         from = replay.offset,
                         to = end,
-                        "skipping a corrupt range of a coordinator log; groups may lose committed offsets \
-                         and transactions may stay open (use kafka-transactions find-hanging and abort)"
+                        "skipping a corrupt range of an internal topic while loading a coordinator; groups may \
+                         lose committed offsets and transactions may stay open. Find open transactions with \
+                         `kafka-transactions.sh find-hanging`, then abort them"
                     );
                     replay.skip_lost(end);
                 }
@@ -143,13 +149,23 @@ impl Coordinators {
                     let segments = log.borrow().segments().to_vec();
                     let lost = segments.iter().find(|segment| segment.end_offset > replay.offset);
                     let end = lost.map_or(replay.offset + 1, |segment| segment.end_offset);
-                    tracing::error!(partition = %id, from = replay.offset, to = end, "skipping a missing segment of a coordinator log; the state stored in it is lost: {error}");
+                    tracing::error!(
+                        partition = %id,
+                        from = replay.offset,
+                        to = end,
+                        "skipping a missing segment of an internal topic while loading a coordinator ({error}); \
+                         the committed offsets or other group or transaction state in that segment are lost"
+                    );
                     replay.skip_lost(end);
                     tries = 0;
                 }
                 Err(error) => {
                     tries += 1;
-                    tracing::error!(partition = %id, "failed to read a coordinator log; retrying until it succeeds: {error}");
+                    tracing::error!(
+                        partition = %id,
+                        "failed to read an internal topic while loading a coordinator ({error}); the coordinator \
+                         is unavailable until a retry succeeds"
+                    );
                     self.context.io.sleep(LOAD_RETRY_DELAY).await;
                 }
             }
@@ -226,5 +242,10 @@ impl Replay {
 
 /// Logs a record that this version cannot decode. The record is skipped, since the rest of the log is still usable.
 fn warn_undecodable(id: PartitionId, offset: i64, error: &dyn std::fmt::Display) {
-    tracing::warn!(partition = %id, offset, "skipping an undecodable record in a coordinator log: {error}");
+    tracing::warn!(
+        partition = %id,
+        offset,
+        "skipping an undecodable record of an internal topic while loading a coordinator ({error}); the group or \
+         transaction update in that record is ignored"
+    );
 }

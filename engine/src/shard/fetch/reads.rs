@@ -195,7 +195,11 @@ impl Fetcher {
             }
             Ok(None) => unknown(ErrorCode::None),
             Err(error) => {
-                tracing::error!(partition = %part.id, "offset lookup by timestamp failed: {error}");
+                tracing::error!(
+                    partition = %part.id,
+                    "offset lookup by timestamp failed ({error}); the ListOffsets request gets KAFKA_STORAGE_ERROR \
+                     for this partition"
+                );
                 unknown(ErrorCode::KafkaStorageError)
             }
         }
@@ -227,7 +231,11 @@ fn read_failed(from: &ReadFrom, log: &SharedLog, error: &io::Error) -> ReadPart 
     if log.borrow().is_deleted() {
         return ReadPart::rejected(ErrorCode::UnknownTopicOrPartition);
     }
-    tracing::error!(partition = %from.id, "failed to read from the log: {error}");
+    tracing::error!(
+        partition = %from.id,
+        "failed to read from the log ({error}); the fetch returns an error for this partition. Check the device, \
+         and run `corelog log verify`"
+    );
     ReadPart::rejected(match error.kind() {
         // A missing segment file is reported like corruption: either way the records are lost.
         io::ErrorKind::InvalidData | io::ErrorKind::NotFound => ErrorCode::CorruptMessage,

@@ -251,8 +251,12 @@ impl Moves {
         let is_abandoned = DiskFault::exhausted(&error) == Some(Exhausted::Space);
         if is_abandoned {
             let to = pending.remove(&id).map(|pending_move| self.store.data_dirs.path(pending_move.to).display());
-            tracing::error!(partition = %id, "log directory move abandoned because {} has too little free space; the partition stays where it \
-                 is: {error}", to.expect("the move was just checked to be pending"));
+            tracing::error!(
+                partition = %id,
+                "log directory move abandoned because {} has too little free space ({error}); the partition stays \
+                 where it is",
+                to.expect("the move was just checked to be pending")
+            );
         } else if let Some(pending_move) = pending.get_mut(&id) {
             tracing::error!(partition = %id, "log directory move failed and will be retried: {error}");
             pending_move.due = self.context.io.now() + RETRY_DELAY;

@@ -54,7 +54,11 @@ impl RetentionEnforcer {
                 yield_budget.spend(1).await;
                 if let Err(error) = retention::backfill_receive_times(&self.context.io, &log).await {
                     let id = log.borrow().id;
-                    tracing::warn!(partition = %id, "failed to determine a segment's age for retention: {error}");
+                    tracing::warn!(
+                        partition = %id,
+                        "failed to determine a segment's age for retention ({error}); the segment may be deleted \
+                         late. Will retry at the next retention check"
+                    );
                 }
                 // Do not await between this correction and marking the log dirty, or a checkpoint could miss the
                 // change.

@@ -59,7 +59,12 @@ impl Scrubber {
                 .scrubbed_s
                 .set(i64::from(ceil_seconds(self.context.io.wall_clock_ms())));
             let (took, ranges) = (self.context.io.now().since(began), corruption.values().map(Vec::len).sum::<usize>());
-            tracing::info!(bytes, ?took, corrupt_ranges = ranges, "finished scrubbing this core's logs");
+            tracing::info!(
+                bytes,
+                ?took,
+                corrupt_ranges = ranges,
+                "finished scrubbing (verifying the checksums of) the partition logs handled by this CPU core"
+            );
             self.context.io.sleep(Duration::from_secs(1)).await;
             self.context.sleep_config_interval(began, "log.scrub.interval.ms").await;
         }
@@ -121,8 +126,12 @@ impl Scrubber {
                         continue;
                     }
                     for range in &corrupt {
-                        tracing::error!(partition = %log.borrow().id, ?range, "the scrub found corrupt records; fetches in this offset range will fail with \
-                             CORRUPT_MESSAGE");
+                        tracing::error!(
+                            partition = %log.borrow().id,
+                            ?range,
+                            "the scrub (background checksum verification) found corrupt records; fetches in this \
+                             offset range will fail with CORRUPT_MESSAGE"
+                        );
                     }
                     found.extend(corrupt);
                     offset = next_offset;
@@ -139,6 +148,10 @@ impl Scrubber {
     }
 
     fn warn_scrub_failed(&self, log: &SharedLog, error: &io::Error) {
-        tracing::warn!(partition = %log.borrow().id, "failed to scrub the log; skipping it until the next scrub: {error}");
+        tracing::warn!(
+            partition = %log.borrow().id,
+            "the scrub (background checksum verification) failed for this partition ({error}); skipping the \
+             partition until the next scrub"
+        );
     }
 }

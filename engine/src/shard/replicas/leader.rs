@@ -176,7 +176,11 @@ impl Shard {
             link.wait_for_capacity(CATCH_UP_READ_BYTES).await;
             let Some(id) = link.catching_up.pop() else { continue };
             if let Err(error) = self.send_piece(link, id).await {
-                tracing::error!(partition = %id, follower = link.broker, "failed to read the log for a follower that is catching up; will retry: {error}");
+                tracing::error!(
+                    partition = %id,
+                    follower = link.broker,
+                    "failed to read the log for a follower that is catching up ({error}); will retry"
+                );
                 self.with_replica(id, |it, _| {
                     it.replica.pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
                 });

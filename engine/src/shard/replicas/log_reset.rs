@@ -53,8 +53,11 @@ impl Shard {
                 return;
             };
             if let Err(error) = shard.reset_log(&log, reset, may_discard).await {
-                tracing::error!(partition = %id, "failed to align the follower's log with its leader ({reset:?}); replication of this \
-                     partition will be retried: {error}");
+                tracing::error!(
+                    partition = %id,
+                    "failed to truncate or empty this follower's log to match its leader ({error}); replication of \
+                     this partition will be retried. Attempted operation: {reset:?}"
+                );
                 shard.context.io.sleep(RETRY_DELAY).await;
             }
             // An image being applied may already have skipped this partition, so wait for it and then update the role.
@@ -104,7 +107,12 @@ impl Shard {
             self.context.failure.set("a flush failed while a follower's log was being emptied".to_owned());
         }
         emptied?;
-        tracing::info!(partition = %id, start, "discarded this replica's log; it now begins empty at the given offset");
+        tracing::info!(
+            partition = %id,
+            start,
+            "discarded this broker's copy of the partition; the local log is now empty and begins at the offset in \
+             the `start` field"
+        );
         if let Some(replicated) =
             self.context.partitions.borrow_mut().get_mut(&id).and_then(|partition| partition.replicated.as_mut())
         {

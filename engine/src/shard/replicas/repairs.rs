@@ -84,7 +84,12 @@ impl Repairs {
                 Err(error) if DiskFault::classify(&error) == DiskFault::Flush => {
                     self.context.failure.set("a flush failed while a segment was being repaired".to_owned());
                 }
-                Err(error) => tracing::error!(partition = %id, offset, "failed to repair corrupt records: {error}"),
+                Err(error) => tracing::error!(
+                    partition = %id,
+                    offset,
+                    "failed to repair corrupt records from another replica ({error}); these records remain \
+                     unreadable on this broker"
+                ),
             }
             pending.borrow_mut().remove(&(id, offset));
             last = Some((id, offset));

@@ -161,8 +161,8 @@ impl DiskHealth {
             self.notify.notify();
             let journal = self.store.data_dirs.path(self.store.journal_dir).display();
             tracing::error!(
-                "the disk is full ({reason}); rejecting produce requests to this core's partitions until space \
-                 is freed in {journal}, which holds the core's journal"
+                "the disk is full ({reason}); rejecting produce requests to the partitions whose journal \
+                 (write-ahead log) is in {journal}. Free some space on that disk to resume"
             );
         }
     }
@@ -180,7 +180,8 @@ impl DiskHealth {
         {
             self.exhaustion_logged_at.set(Some(self.context.io.now()));
             tracing::error!(
-                "out of {exhausted} ({error}); records stay in the journal and the write to segments will be retried"
+                "out of {exhausted} ({error}), so segment files cannot be written; records stay in the journal \
+                 (write-ahead log) and the write will be retried"
             );
         }
         self.context.io.sleep(if exhausted == Exhausted::Space { RETRY_DELAY } else { SHORT_RETRY_DELAY }).await;

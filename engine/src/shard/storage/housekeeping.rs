@@ -297,7 +297,10 @@ impl Housekeeper {
         self.store.drained.notify();
         removed.unwrap_or_else(|error| {
             let id = log.borrow().id;
-            tracing::warn!(partition = %id, "failed to delete old segment files; will retry after the next restart: {error}");
+            tracing::warn!(
+                partition = %id,
+                "failed to delete old segment files ({error}); will retry after the next restart"
+            );
             true
         })
     }

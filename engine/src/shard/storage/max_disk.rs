@@ -210,9 +210,10 @@ impl MaxDiskEnforcer {
             (true, false) => tracing::error!(
                 data_dirs,
                 left = disk.map_or(0, Disk::reserved_bytes),
-                "the disk is full except for the space reserved for coordinators and journals; rejecting \
-                 produce requests to its partitions until space is available. Delete topics or records, \
-                 shorten their retention, or set --max-disk to prevent this"
+                "the disk is full except for the space reserved for internal topics and write-ahead journals; \
+                 rejecting produce requests to the partitions on this disk until space is available. Delete topics \
+                 or records, or shorten their retention. To have the oldest segments deleted automatically, set \
+                 --max-disk"
             ),
             (false, _) => tracing::info!(data_dirs, "disk space is available again; accepting produce requests"),
         }
@@ -301,7 +302,14 @@ impl MaxDiskEnforcer {
                 continue;
             }
             let until_ms = i64::from(received_s) * 1000;
-            tracing::warn!(partition = %state.id, end_offset, bytes = segment_bytes, until_ms, "deleting the records before end_offset to stay within --max-disk");
+            tracing::warn!(
+                partition = %state.id,
+                end_offset,
+                bytes = segment_bytes,
+                until_ms,
+                "deleting this partition's oldest segment, regardless of the topic's retention settings, to stay \
+                 within --max-disk; raise --max-disk to keep records longer"
+            );
             state.advance_start(&self.context.journal, end_offset);
             self.store.dirty_logs.mark_dirty(&log, &mut state);
             self.store.dirty_logs.update_size(&mut state);

@@ -202,7 +202,7 @@ impl ConsumerGroup {
                 if let Some(entry) = self.regexes.get_mut(regex) {
                     tracing::warn!(
                         group = self.id,
-                        "failed to refresh a regex subscription; keeping its previous topics: {reason}"
+                        "failed to refresh a regex subscription ({reason}); keeping its previous topics"
                     );
                     (entry.resolved_at_ms, entry.refresh) = (Some(cx.context.now_ms), RefreshState::Idle);
                 }

@@ -26,7 +26,7 @@ secure_tools() {
   kcat+=(-X "ssl.certificate.location=$SECURE/client-admin.pem" -X "ssl.key.location=$SECURE/client-admin.pem")
   seq 200000 | timeout 300 "${kcat[@]}" -P
   same "$(timeout 300 "${kcat[@]}" -C -e -q | sha256sum)" "$(seq 200000 | sha256sum)"
-  eventually 60 grep -q '"api":"CreateTopics".*"principal":"User:CN=admin".*"secure"' "$SECURE"/?.log
+  eventually 60 grep -q '"api":"CreateTopics".*"secure".*"principal":"User:CN=admin"' "$SECURE"/?.log
 }
 secure_scan() {
   need sslscan sslscan || skip "sslscan cannot be installed"

@@ -51,7 +51,7 @@ impl Versions {
     pub(crate) fn highest(&self, key: ApiKey) -> Result<i16> {
         let ours = key.versions();
         let (min, max) =
-            *self.0.get(&key.code()).with_context(|| format!("the broker does not support {}", key.name()))?;
+            *self.0.get(&key.code()).with_context(|| format!("the broker does not support the {} API", key.name()))?;
         let version = max.min(*ours.end());
         ensure!(
             version >= min.max(*ours.start()),
@@ -92,7 +92,7 @@ impl FrameReader {
                 Ok(0) if self.buffer.is_empty() => return Ok(None),
                 Ok(0) => bail!("the broker closed the connection in the middle of a response"),
                 Ok(_) => {}
-                Err(error) => return Err(error).context("reading from the broker"),
+                Err(error) => return Err(error).context("failed while reading from the broker"),
             }
         }
     }
@@ -103,7 +103,7 @@ pub(crate) fn decode<'r, R: Request<'static>>(frame: &'r [u8], version: i16) -> 
     let mut d = Decoder::new(frame);
     let header = ResponseHeader::decode(&mut d, R::API_KEY, version)?;
     let body = R::Response::decode(&mut d, version)
-        .with_context(|| format!("decoding the response to {} version {version}", R::NAME))?;
+        .with_context(|| format!("failed while decoding the response to {} version {version}", R::NAME))?;
     d.finish()?;
     Ok((header.correlation_id, body))
 }
@@ -125,7 +125,8 @@ impl Connection {
         let reader = FrameReader::new(stream.clone());
         let mut connection =
             Connection { stream, reader, versions: Versions::default(), io: io.clone(), correlation_id: 0 };
-        connection.versions = connection.request_versions().await.context("requesting the broker's API versions")?;
+        connection.versions =
+            connection.request_versions().await.context("failed while requesting the broker's API versions")?;
         Ok(connection)
     }
 
@@ -155,7 +156,7 @@ impl Connection {
     async fn exchange<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<Bytes> {
         self.correlation_id += 1;
         let chunks = request_frame(version, self.correlation_id, Some(CLIENT_ID), request)?;
-        self.stream.write(chunks).await.context("writing to the broker")?;
+        self.stream.write(chunks).await.context("failed while writing to the broker")?;
         let frame = self.next_frame(RESPONSE_TIMEOUT).await?;
         let returned = frame.first_chunk().map(|id| i32::from_be_bytes(*id));
         ensure!(returned == Some(self.correlation_id), "the response has an unexpected correlation id");
@@ -166,7 +167,7 @@ impl Connection {
     pub(crate) async fn next_frame(&mut self, timeout: Duration) -> Result<Bytes> {
         let timed_out = async {
             self.io.sleep(timeout).await;
-            bail!("no response within {} s", timeout.as_secs())
+            bail!("no response within {} s from the broker", timeout.as_secs())
         };
         let frame = future::or(self.reader.next(), timed_out).await?;
         frame.context("the broker closed the connection")
@@ -272,7 +273,7 @@ impl Connection {
             let index = partition.partition_index;
             ensure!(
                 partition.error_code == 0,
-                "ListOffsets of partition {index}: {}",
+                "ListOffsets of partition {index} failed: {}",
                 error_name(partition.error_code)
             );
             offsets.insert(index, partition.offset);

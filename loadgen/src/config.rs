@@ -328,10 +328,12 @@ impl Common {
 
 /// Resolves `HOST:PORT` to one address, preferring IPv4.
 pub(crate) fn resolve(name: &str) -> Result<SocketAddr> {
-    let mut addresses: Vec<_> =
-        name.to_socket_addrs().with_context(|| format!("cannot resolve {name:?} (expected HOST:PORT)"))?.collect();
+    let mut addresses: Vec<_> = name
+        .to_socket_addrs()
+        .with_context(|| format!("cannot resolve broker address {name:?} (expected HOST:PORT)"))?
+        .collect();
     addresses.sort_by_key(SocketAddr::is_ipv6);
-    addresses.first().copied().with_context(|| format!("{name:?} resolves to no address"))
+    addresses.first().copied().with_context(|| format!("broker address {name:?} resolves to no address"))
 }
 
 impl ProduceArgs {

@@ -202,7 +202,7 @@ impl Consumer {
             ..Default::default()
         };
         let chunks = request_frame(self.version, self.fetches as i32, Some(CLIENT_ID), &request)?;
-        self.connection.stream.write(chunks).await.context("writing to the broker")
+        self.connection.stream.write(chunks).await.context("failed while writing to the broker")
     }
 
     /// Advances each partition's fetch offset past the batches in `response`, reading only the batch headers. Returns
@@ -212,7 +212,7 @@ impl Consumer {
         let mut fetched = Vec::new();
         for data in response.responses.iter().flat_map(|topic| &topic.partitions) {
             let index = data.partition_index;
-            ensure!(data.error_code == 0, "Fetch of partition {index}: {}", error_name(data.error_code));
+            ensure!(data.error_code == 0, "Fetch of partition {index} failed: {}", error_name(data.error_code));
             let slot = self.partitions.iter().position(|partition| partition.index == index);
             let slot =
                 slot.with_context(|| format!("the response includes partition {index}, which was not requested"))?;
@@ -241,7 +241,9 @@ impl Consumer {
                     }
                     Err(error) => {
                         let index = self.partitions[part.slot].index;
-                        self.job.run.fail(|| format!("partition {index}, batch at {}: {error:#}", batch.base_offset()));
+                        self.job
+                            .run
+                            .fail(|| format!("partition {index}, batch at offset {}: {error:#}", batch.base_offset()));
                     }
                 }
             }
@@ -282,7 +284,7 @@ impl Consumer {
             let stamped = match payload::read(value) {
                 Ok(stamped) => stamped,
                 Err(Unverifiable::Foreign) => bail!("the record at offset {offset} was not written by loadgen"),
-                Err(Unverifiable::Corrupt) => bail!("offset {offset} is corrupt"),
+                Err(Unverifiable::Corrupt) => bail!("the record at offset {offset} is corrupt"),
             };
             let written_to = stamped.partition.unwrap_or(partition.index);
             ensure!(

@@ -75,7 +75,7 @@ fn produce(args: ProduceArgs) -> Result<bool> {
         run.fail(|| format!("the broker does not keep up with --rate: {behind:.0} ms behind schedule, and growing"));
     }
     let latency = match (args.rate, args.acks.0) {
-        (_, 0) => "one sample per request: until it was written to the socket (acks=0)",
+        (_, 0) => "one sample per request: until the request was written to the socket (acks=0)",
         (Some(_), _) => "one sample per request: from its scheduled time until its acknowledgement",
         (None, _) => "one sample per request: from its send until its acknowledgement",
     };

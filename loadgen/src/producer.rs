@@ -270,7 +270,11 @@ impl Producer {
         }
         if let Err(error) = self.stream.write(chunks).await {
             // If another task closed the connection, it has already reported the reason.
-            return if self.state(|s| s.closed) { Ok(()) } else { Err(error).context("writing to the broker") };
+            return if self.state(|s| s.closed) {
+                Ok(())
+            } else {
+                Err(error).context("failed while writing to the broker")
+            };
         }
         if self.job.args.acks == Acks(0) {
             while let Some(sent) = self.state(|s| s.in_flight.pop_front()) {
@@ -316,14 +320,18 @@ impl Producer {
                 .context("the response includes a partition that was not in the request")?;
             if partition.error_code != 0 {
                 let message = partition.error_message.as_deref().unwrap_or_default();
-                bail!("partition {}: {} {message}", partition.index, error_name(partition.error_code));
+                bail!(
+                    "Produce failed for partition {}: {} {message}",
+                    partition.index,
+                    error_name(partition.error_code)
+                );
             }
             self.check_offset(slot, partition.base_offset)?;
             acknowledged += 1;
         }
         ensure!(
             acknowledged == sent.parts.len(),
-            "the response covers {acknowledged} of {} partitions",
+            "the Produce response covers {acknowledged} of {} partitions in the request",
             sent.parts.len()
         );
         self.complete(sent);
@@ -382,7 +390,10 @@ impl Producer {
                     return;
                 }
                 if oldest.is_some_and(|sent_ns| Instant(sent_ns) + timeout < self.io.now()) {
-                    return self.abort(&format!("no acknowledgement within {} s", timeout.as_secs_f64()));
+                    return self.abort(&format!(
+                        "a Produce request got no acknowledgement within {} s",
+                        timeout.as_secs_f64()
+                    ));
                 }
             }
         });

@@ -301,7 +301,9 @@ impl Serve {
         let is_metrics_address =
             |address: &SocketAddr| address.port() != 0 && metrics.is_some_and(|metrics| metrics.address == *address);
         if let Some(address) = listeners.iter().map(|it| it.address).find(is_metrics_address) {
-            return Err(format!("--metrics and --listen both use {address}; choose another port for --metrics."));
+            return Err(format!(
+                "--metrics and --listen both use address {address}; choose another port for --metrics."
+            ));
         }
         let cores = |flag: &str, text: &Option<String>| {
             text.as_deref().map(|text| parse_cores(text).map_err(|reason| format!("--{flag}: {reason}."))).transpose()
@@ -359,7 +361,7 @@ impl Serve {
             })?;
             if is_secret(key.trim()) && !value.contains(ENV_PREFIX) {
                 return Err(format!(
-                    "{key} is a secret, and command lines are visible to all users of this machine; put it \
+                    "{key} is a secret, and command lines are visible to all users of this machine; put the setting \
                      in the --config file, or use '{key}=${{env:NAME}}'."
                 ));
             }
@@ -392,7 +394,8 @@ impl Serve {
     /// flag given on the command line takes precedence.
     fn apply_file_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
         let number = |name: &str, text: String| {
-            text.parse().map_err(|_| format!("{name} in the configuration file is {text}, which is not a number."))
+            text.parse()
+                .map_err(|_| format!("The setting {name} in the configuration file is {text}, which is not a number."))
         };
         let mut take = |name: &str| file.remove(name);
         for (name, dirs) in [("data-dir", &mut self.data_dir), ("retire-dir", &mut self.retire_dir)] {
@@ -441,7 +444,7 @@ impl Serve {
     fn apply_kafka_aliases(&mut self, configs: &mut BTreeMap<String, String>) -> Result<(), String> {
         for name in ["node.id", "broker.id"] {
             let Some(text) = configs.remove(name) else { continue };
-            let id = text.parse().map_err(|_| format!("{name} is {text}, which is not a number."))?;
+            let id = text.parse().map_err(|_| format!("The setting {name} is {text}, which is not a number."))?;
             if let Some(flag) = self.node_id.replace(id).filter(|flag| *flag != id) {
                 return Err(format!(
                     "{name} is {id}, but the node id is also set to {flag}; leave one of the two settings out."
@@ -453,7 +456,7 @@ impl Serve {
             && cluster::parse_roles(&other)? != cluster::parse_roles(roles)?
         {
             return Err(format!(
-                "process.roles is {roles}, but the roles are also set to {other}; remove one of them."
+                "process.roles is {roles}, but the roles are also set to {other}; remove one of the two settings."
             ));
         }
         fill_list(&mut self.listen, configs.remove("listeners"));
@@ -495,18 +498,19 @@ fn expand_env(name: &str, value: &str) -> Result<String, String> {
         |word: &str| word != "env" && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if value.split("${").skip(1).filter_map(|rest| rest.split_once(':')).any(|(word, _)| is_provider(word)) {
         return Err(format!(
-            "{name} uses an unsupported config provider; set the value directly, or use ${{env:NAME}}."
+            "The setting {name} uses an unsupported config provider; set the value directly, or use ${{env:NAME}}."
         ));
     }
     let mut parts = value.split(ENV_PREFIX);
     let first = parts.next().unwrap_or_default().to_owned();
     parts.try_fold(first, |text, part| {
-        let (variable, rest) =
-            part.split_once('}').ok_or(format!("{name} has a {ENV_PREFIX} reference without a closing }}."))?;
+        let (variable, rest) = part
+            .split_once('}')
+            .ok_or(format!("The setting {name} has a {ENV_PREFIX} reference without a closing }}."))?;
         let set = std::env::var(variable).map_err(|_| {
             format!(
-                "{name} refers to the environment variable {variable}, which is missing; set it before starting \
-                 the broker."
+                "The setting {name} refers to the environment variable {variable}, which is missing; set it before \
+                 starting the broker."
             )
         })?;
         Ok(text + &set + rest)
@@ -550,7 +554,8 @@ fn format_value(name: &str, value: &toml::Value) -> Result<String, String> {
         }
         toml::Value::Table(_) | toml::Value::Datetime(_) => {
             return Err(format!(
-                "{name} in the configuration file must be a string, a number, a boolean or an array of these."
+                "The setting {name} in the configuration file must be a string, a number, a boolean or an array of \
+                 these."
             ));
         }
     })
@@ -704,7 +709,10 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     };
     let number: u64 =
         number.parse().map_err(|_| format!("\"{text}\" is not a size; expected a value such as 512MiB or 8GiB"))?;
-    number.checked_mul(1 << shift).filter(|size| *size > 0).ok_or_else(|| format!("\"{text}\" is out of range"))
+    number
+        .checked_mul(1 << shift)
+        .filter(|size| *size > 0)
+        .ok_or_else(|| format!("the size \"{text}\" is out of range"))
 }
 
 #[cfg(test)]

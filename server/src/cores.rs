@@ -111,7 +111,7 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
         };
         let (first, last) = (number(first)?, number(last)?);
         if first > last {
-            return Err(format!("the range \"{part}\" ends before it starts"));
+            return Err(format!("the core range \"{part}\" ends before it starts"));
         }
         for core in first..=last {
             if cores.contains(&core) {

@@ -36,12 +36,16 @@ pub async fn listen(broker: &Broker, config: &ListenerConfig) -> Result<Listener
 fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::AddrInUse => format!(
-            "Port {} of {} is in use by another process; stop that process, or choose another port with {flag}.",
+            "Port {} of address {} is in use by another process; stop that process, or choose another port with \
+             {flag}.",
             address.port(),
             address.ip()
         ),
         io::ErrorKind::AddrNotAvailable => {
-            format!("{} is not an address of this machine; choose another with {flag}.", address.ip())
+            format!(
+                "The listen address {} is not an address of this machine; choose another with {flag}.",
+                address.ip()
+            )
         }
         io::ErrorKind::PermissionDenied => {
             format!(

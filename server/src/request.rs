@@ -46,7 +46,7 @@ pub enum ConnectionError {
     #[error("the request has more than {0} array elements; the limit is one element per 4 KiB of --memory")]
     TooManyElements(usize),
     /// The API or its version is not supported.
-    #[error("{} version {version} is not supported", api_key.name())]
+    #[error("API {} version {version} is not supported", api_key.name())]
     Unsupported {
         /// The API key in the request header.
         api_key: ApiKey,

@@ -68,7 +68,8 @@ pub async fn verify(
         if !record.segments.is_empty() && label.belongs_to_other(*id) {
             report(file_finding(
                 &dir,
-                "the directory's partition.metadata names another partition; replace it with the correct directory",
+                "the directory's partition.metadata names another partition; replace the directory with the correct \
+                 directory",
             ));
             continue;
         }
@@ -190,7 +191,7 @@ async fn verify_segment(
     let path = segment.log_path(dir);
     let file = match io.open(&path, OpenMode::Read).await {
         Err(error) if DiskFault::is_file_error(&error) => {
-            let finding = format!("{} cannot be read: {error}", path.display());
+            let finding = format!("segment file {} cannot be read: {error}", path.display());
             found.push(offsets_finding(name, segment.base_offset, segment.end_offset, &finding));
             return Ok(());
         }

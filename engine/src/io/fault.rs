@@ -52,7 +52,7 @@ impl fmt::Display for Exhausted {
 
 /// Wraps the kernel error of a failed flush.
 #[derive(Debug, thiserror::Error)]
-#[error("a flush failed: {0}")]
+#[error("a flush failed on the disk: {0}")]
 struct FlushFailed(io::Error);
 
 /// Wraps `error` so that it is classified as a failed flush, which means that the preceding writes must be considered

@@ -606,7 +606,7 @@ impl Future for Operation {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let (result, op) = match std::mem::replace(&mut self.state, Progress::Taken) {
             Progress::Rejected(op) => (-libc::ECANCELED, op),
-            Progress::Taken => unreachable!("an operation was polled after it completed"),
+            Progress::Taken => unreachable!("an io_uring operation was polled after it completed"),
             Progress::Queued(index) => match self.ring.poll_slot(index, cx) {
                 Poll::Ready(done) => done,
                 Poll::Pending => {

@@ -86,7 +86,7 @@ pub async fn open(io: &Io, trust: &Trust, address: &str, local: Sender, preamble
         }
     }
     let most_relevant = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
-    Err(most_relevant.unwrap_or_else(|| io::Error::other("the host name did not resolve to any address")))
+    Err(most_relevant.unwrap_or_else(|| io::Error::other("the other node's host name did not resolve to any address")))
 }
 
 /// Reads the next message, skipping keep-alives, and returns it with its sender and frame size. `max_bytes` returns the
@@ -106,7 +106,8 @@ pub async fn read<M: Field>(
         let Sender { node_id, cluster_id, .. } = header.sender;
         if max_bytes(header.sender).is_none_or(|max| header.body_bytes > max) {
             return Err(io::Error::other(format!(
-                "rejected a frame from node {node_id} of cluster {cluster_id}: unexpected sender or oversized frame"
+                "rejected a frame from node {node_id} of cluster {cluster_id}: either that node is not the sender \
+                 expected on this inter-node connection, or the frame exceeds the connection's size limit"
             )));
         }
         if header.body_bytes > 0 {

@@ -339,7 +339,7 @@ impl<M: Field + 'static> Peers<M> {
             result.as_ref().err().filter(|error| error.kind() == io::ErrorKind::InvalidData && self.may_warn())
         {
             tracing::warn!(
-                "inter-node authentication with {peer} failed ({error}); all nodes need the same \
+                "inter-node authentication with peer {peer} failed ({error}); all nodes need the same \
                  --cluster-secret, or certificates signed by the same --tls-ca"
             );
         }
@@ -362,8 +362,9 @@ impl<M: Field + 'static> Peers<M> {
         if !either_has_no_cluster && !self.is_cluster_member(from) && self.may_warn() {
             let (node, peer_cluster, local_cluster) = (from.node_id, from.cluster_id, self.identity().cluster_id);
             tracing::warn!(
-                "rejected node {node}: it belongs to cluster {peer_cluster}, but this node belongs to cluster \
-                 {local_cluster}; check the data directories of both nodes and the addresses in --controllers"
+                "rejected node {node}: that node belongs to cluster {peer_cluster}, but this node belongs to \
+                 cluster {local_cluster}; check the data directories of both nodes and the addresses in \
+                 --controllers"
             );
         }
         if self.is_cluster_member(from) {

@@ -102,7 +102,7 @@ impl NodeConfig {
 pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
     let directory = find_metadata(io, data_dirs).await?.join(METADATA_DIRECTORY);
     if !MetadataLog::exists_in(io, &directory).await.unwrap_or(false) {
-        return Err(StartError(format!("no metadata log found in {}", directory.display())));
+        return Err(StartError(format!("no metadata log found in directory {}", directory.display())));
     }
     let mut locks = Vec::new();
     for data_dir in data_dirs {
@@ -143,9 +143,12 @@ fn warn_if_overridden(image: &MetadataImage, name: &str, value: i16) {
     let reason = match image.broker_min_isr(name) {
         Some((effective, _)) if usize::try_from(value) == Ok(effective) => None,
         _ if image.has_legacy_min_isr() => Some("not every node has started with this version of Corelog yet"),
-        None => Some("it would lower the minimum, and other brokers do not set it; use one value on all nodes"),
+        None => Some(
+            "this node's value would lower the cluster's minimum ISR size, and other brokers do not set \
+             that value; use one value on all nodes",
+        ),
         Some((_, ConfigSource::StaticBroker)) => Some("another node sets a higher value; use one value on all nodes"),
-        Some(_) => Some("a dynamic broker config takes precedence; change it with kafka-configs.sh"),
+        Some(_) => Some("a dynamic broker config takes precedence; change the dynamic config with kafka-configs.sh"),
     };
     if let Some(reason) = reason {
         tracing::warn!("the static setting {name}={value} is not in effect: {reason}");
@@ -226,8 +229,8 @@ impl Core {
             suspect_logs(recovered, config.accept_loss, DiskGeneration::new(self.io(), data_dir).read().await);
         if suspects.is_older_copy(&member.image(), config.node_id) {
             tracing::warn!(
-                "{} is empty or was restored from an older copy; this broker leaves every ISR until it has \
-                 caught up",
+                "data directory {} is empty or was restored from an older copy; this broker leaves every ISR until \
+                 it has caught up",
                 data_dir.display()
             );
         }

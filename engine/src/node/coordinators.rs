@@ -77,7 +77,7 @@ pub async fn ensure_topic(core: &Core, kind: CoordinatorKind) -> Result<Result<(
                 topic = kind.topic(),
                 error = rejection.error.name(),
                 "failed to create an internal topic; requests to the coordinators that store their state in this \
-                 topic fail with COORDINATOR_NOT_AVAILABLE until it is created"
+                 topic fail with COORDINATOR_NOT_AVAILABLE until the topic is created"
             );
             Err(ErrorCode::CoordinatorNotAvailable)
         }

@@ -193,9 +193,9 @@ pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Resul
         };
         if has_journals || entries.iter().any(|entry| entry.is_dir && is_partition(&entry.name)) {
             return Err(StartError(format!(
-                "the data directory {} is older than the others: the broker has run without it, or it was \
-                 restored from a copy; remove it from --data-dir, restore all directories to the same point \
-                 in time, or move its contents away to reuse it",
+                "the data directory {} is older than the others: the broker has run without this directory, or the \
+                 directory was restored from a copy; remove it from --data-dir, restore all directories to the same \
+                 point in time, or move its contents away to reuse it",
                 data_dir.display()
             )));
         }
@@ -214,7 +214,7 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, S
             io::ErrorKind::NotADirectory => "--data-dir must name a directory",
             _ => "the data directory must be writable and on a filesystem with direct I/O (ext4, XFS)",
         };
-        StartError::io(format!("{} cannot be opened; {hint}", path.display()))(error)
+        StartError::io(format!("lock file {} cannot be opened; {hint}", path.display()))(error)
     })?;
     match lock(io, &file).await {
         Ok(()) => Ok(file),

@@ -35,7 +35,7 @@ const CRC_FROM: usize = 8;
 /// If the directory belongs to another node or has an unsupported format, or on an I/O error.
 pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i32) -> Result<(), StartError> {
     let directory = data_dir.display();
-    let failed = || StartError::io(format!("the data directory {directory}"));
+    let failed = || StartError::io(format!("cannot read or write the @lock file in the data directory {directory}"));
     let (block, lost) = file.read_skipping_bad_blocks(io, 0, BLOCK).await.map_err(failed())?;
     let unreadable = !lost.is_empty();
     let is_known = |version| (OLDEST_VERSION..=VERSION).contains(&version);
@@ -47,14 +47,14 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
         ))),
         Some((version, _)) if !is_known(version) => Err(StartError(format!(
             "the data directory {directory} has format {version}, but this version of Corelog supports up to \
-             {VERSION}; run the version that wrote it, or use another --data-dir"
+             {VERSION}; run the version that wrote the directory, or use another --data-dir"
         ))),
         _ => match file.write_durable_at(0, encode(VERSION, node_id).freeze()).await {
             Err(error) if unreadable => {
                 tracing::warn!(
-                    "{directory}/@lock can be neither read nor written ({error}); starting without checking that \
-                     the data directory belongs to this node and has a supported format. Check the file's \
-                     permissions and the device"
+                    "the file {directory}/@lock can be neither read nor written ({error}); starting without \
+                     checking that the data directory belongs to this node and has a supported format. Check the \
+                     file's permissions and the device"
                 );
                 Ok(())
             }

@@ -64,7 +64,8 @@ pub(crate) async fn dry_run_startup_checks(
     image: &MetadataImage,
 ) -> io::Result<Vec<String>> {
     let (mut found, mut node_id) = (Vec::new(), None);
-    let corrupt = |path: PathBuf| format!("{} is corrupt or missing; the next startup will rewrite it", path.display());
+    let corrupt =
+        |path: PathBuf| format!("file {} is corrupt or missing; the next startup will rewrite it", path.display());
     for data_dir in data_dirs {
         match identity::node_of(io, data_dir).await {
             Some(owner) => node_id = Some(owner),
@@ -88,9 +89,9 @@ pub(crate) async fn dry_run_startup_checks(
 /// evidence is that topics exist but no journal checkpoint was found.
 fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.has_no_checkpoints() && has_had_topics {
-        let problem = "holds no checkpoint although topics exist; restore its latest state, or restore the whole data \
-             directory to one point in time. With --accept-loss, partitions that have no segment files yet are \
-             recreated empty";
+        let problem = "holds no checkpoint although topics exist; restore the latest state of this journal \
+             directory, or restore the whole data directory to one point in time. With --accept-loss, partitions \
+             that have no segment files yet are recreated empty";
         return Err(StartError(format!("{} {problem}", root.display())));
     }
     Ok(())
@@ -103,9 +104,9 @@ fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool
 fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
     Err(StartError(format!(
-        "@journal/{number} is missing or has no checkpoint, so the state of some partitions is unknown; \
-         restore it, restore the whole data directory to one point in time, or start with --accept-loss if \
-         losing their records is acceptable"
+        "the journal directory @journal/{number} is missing or has no checkpoint, so the state of some partitions \
+         is unknown; restore that directory, restore the whole data directory to one point in time, or start with \
+         --accept-loss if losing their records is acceptable"
     )))
 }
 
@@ -121,8 +122,9 @@ fn check_stale_metadata(data_dir: &Path, recovered: &Recovered, image: &Metadata
         return Ok(());
     }
     Err(StartError(format!(
-        "{} is an older copy: the journals hold records of {unknown} partitions that it does not list; \
-         restore the latest metadata log, or start with --accept-loss if losing these records is acceptable",
+        "the metadata log in {} is an older copy: the journals hold records of {unknown} partitions that this copy \
+         does not list; restore the latest metadata log, or start with --accept-loss if losing these records is \
+         acceptable",
         data_dir.join(METADATA_DIRECTORY).display()
     )))
 }
@@ -143,7 +145,7 @@ fn check_missing_directory(missing: &[String], lost: usize, journals_missing: bo
     let problem =
         if lost > 0 { format!("the files of at least {lost} partitions are") } else { "a journal may be".to_owned() };
     Err(StartError(format!(
-        "the data directory {first} is no longer configured or its disk was replaced, and {problem} missing; \
-         add it with --data-dir, or start with --accept-loss if its contents are lost"
+        "the data directory {first} is no longer configured or its disk was replaced, and {problem} missing; add \
+         the directory with --data-dir, or start with --accept-loss if its contents are lost"
     )))
 }

@@ -223,7 +223,10 @@ impl Directories {
             match write(io, dir, &desired.text()).await {
                 Ok(()) => *stored = Some(desired.clone()),
                 Err(error) => {
-                    tracing::warn!("failed to write {}/{NAME} ({error}); continuing without updating it", dir.display())
+                    tracing::warn!(
+                        "failed to write the file {}/{NAME} ({error}); continuing without updating that file",
+                        dir.display()
+                    )
                 }
             }
         }
@@ -246,7 +249,7 @@ fn check(dir: &Path, found: &MetaProperties, cluster_id: &str, node_id: i32) -> 
     }
     Err(StartError(format!(
         "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster \
-         {cluster_id}; remove it from --data-dir, or pass only that node's directories",
+         {cluster_id}; remove the directory from --data-dir, or pass only that node's directories",
         dir.display(),
         found.node_id,
         found.cluster_id
@@ -264,13 +267,16 @@ async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
         Ok(text) => {
             let found = MetaProperties::parse(&text);
             if found.is_none() {
-                tracing::warn!("{}/{NAME} is corrupt and will be rewritten", dir.display());
+                tracing::warn!("the file {}/{NAME} is corrupt and will be rewritten", dir.display());
             }
             found
         }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!("failed to read {}/{NAME} ({error}); continuing without it", dir.display());
+                tracing::warn!(
+                    "failed to read the file {}/{NAME} ({error}); continuing without that file",
+                    dir.display()
+                );
             }
             None
         }

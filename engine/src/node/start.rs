@@ -210,8 +210,8 @@ impl Core {
                 StartupReserve::from_existing(&self.0.io, &journal.dir, self.0.config.startup_reserve_bytes()).await;
             if let Err(error) = reserve.release_if_needed(shards).await {
                 tracing::warn!(
-                    "failed to release the disk space reserved for startup in {} ({error}); startup continues, but \
-                     may fail if the disk is full. In that case, free some space and restart",
+                    "failed to release the disk space reserved for startup in directory {} ({error}); startup \
+                     continues, but may fail if the disk is full. In that case, free some space and restart",
                     journal.dir.display()
                 );
             }
@@ -267,8 +267,8 @@ impl Core {
             if let Err(error) = self.remove_journal(&journal).await {
                 // Harmless: all its entries have an older owner epoch than the adopted logs.
                 tracing::warn!(
-                    "failed to delete {} ({error}); this journal (write-ahead log) is no longer needed, and \
-                     deleting it will be retried at the next startup",
+                    "failed to delete directory {} ({error}); this journal (write-ahead log) is no longer needed, \
+                     and deleting it will be retried at the next startup",
                     journal.dir.display()
                 );
             }

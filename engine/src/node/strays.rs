@@ -209,8 +209,8 @@ impl<'a> DirScan<'a> {
                 directory::create_at(io, &other, id).await?;
                 tracing::error!(
                     directory,
-                    "the journal is corrupt and no longer lists this partition; keeping the old directory \
-                     and recreating the partition in {}",
+                    "the journal is corrupt and no longer lists this partition; keeping the old directory and \
+                     recreating the partition in directory {}",
                     other.display()
                 );
                 locations.found.insert(id, FoundDir { data_dir: number, has_alternate_name: true });
@@ -309,7 +309,7 @@ impl<'a> DirScan<'a> {
                  move the wrong one away";
             return Err(io::Error::new(
                 io::ErrorKind::AlreadyExists,
-                format!("{} and {} {problem}", one.display(), other.display()),
+                format!("the directories {} and {} {problem}", one.display(), other.display()),
             ));
         }
         if recency(&duplicates[0]) < recency(&duplicates[1]) {
@@ -323,23 +323,26 @@ impl<'a> DirScan<'a> {
         let old_path = path(older);
         let Some((newer_contents, older_contents)) = newer_contents.zip(older_contents) else {
             tracing::warn!(
-                "ignoring {}: it belongs to a different partition than its name suggests",
+                "ignoring directory {}: it belongs to a different partition than its name suggests",
                 old_path.display()
             );
             return Ok(());
         };
         if !older_contents.segments.is_subset(&newer_contents.segments) {
             tracing::error!(
-                "{} has segments that are missing from {}, the partition's current directory; stop the \
-                 broker and move them there",
+                "directory {} has segments that are missing from {}, the partition's current directory; stop the \
+                 broker and move those segments to the current directory",
                 old_path.display(),
                 path(newer).display()
             );
             return Ok(());
         }
-        tracing::info!("removing {}, left over from a log directory move", old_path.display());
+        tracing::info!("removing directory {}, left over from a log directory move", old_path.display());
         if let Err(error) = remove_partition_dir(self.io, &self.data_dirs[older.data_dir], &old_path).await {
-            tracing::warn!("failed to delete {} ({error}); will retry at the next startup", old_path.display());
+            tracing::warn!(
+                "failed to delete the old partition directory {} ({error}); will retry at the next startup",
+                old_path.display()
+            );
         }
         Ok(())
     }
@@ -369,15 +372,15 @@ async fn classify(
     let is_unknown =
         |id| !recovered.logs.contains_key(&id) || journals_missing && recovered.may_have_lost_segments_of(id);
     Ok(match owner_of(name, &contents, recovered, image) {
-        Owner::Known(id) if !is_named_after(id) || contents.metadata.belongs_to_other(id) => {
-            Disposition::KeepAndWarn("its name does not match the partition in its partition.metadata".to_owned())
-        }
+        Owner::Known(id) if !is_named_after(id) || contents.metadata.belongs_to_other(id) => Disposition::KeepAndWarn(
+            "the directory's name does not match the partition in its partition.metadata".to_owned(),
+        ),
         Owner::Known(id) if contents.has_records && is_unknown(id) => Disposition::NotInJournal(id),
         Owner::Known(id) => Disposition::Partition(id),
         // Only topic deletion creates such a name.
         Owner::UnknownTopic(_) if deleted_topic(name).is_some() => Disposition::FinishDelete,
         Owner::UnknownTopic(topic_id) if !image.deleted.contains(&topic_id) => Disposition::KeepAndWarn(format!(
-            "the metadata log has no record of its topic {topic_id}, not even a deletion"
+            "the metadata log has no record of the partition's topic {topic_id}, not even a deletion"
         )),
         Owner::UnknownTopic(_)
             if contents
@@ -386,18 +389,22 @@ async fn classify(
                 .zip(partition_of(name))
                 .is_some_and(|(labelled, named)| labelled != named) =>
         {
-            Disposition::KeepAndWarn("it belongs to a deleted partition but was renamed externally".to_owned())
+            Disposition::KeepAndWarn(
+                "the directory belongs to a deleted partition but was renamed externally".to_owned(),
+            )
         }
         _ if contents.has_foreign => {
-            Disposition::KeepAndWarn("it contains files that the broker did not create".to_owned())
+            Disposition::KeepAndWarn("the directory contains files that the broker did not create".to_owned())
         }
-        Owner::UnknownTopic(topic_id) => Disposition::Delete(format!("its topic {topic_id} has been deleted")),
+        Owner::UnknownTopic(topic_id) => {
+            Disposition::Delete(format!("the partition's topic {topic_id} has been deleted"))
+        }
         Owner::Unidentified if contents.has_records => {
-            Disposition::KeepAndWarn("it holds records but does not identify their topic".to_owned())
+            Disposition::KeepAndWarn("the directory holds records but does not identify their topic".to_owned())
         }
         // An empty directory may not be ours, and uses no space.
         Owner::Unidentified if contents.is_empty => Disposition::Keep,
-        Owner::Unidentified => Disposition::Delete("it holds no records".to_owned()),
+        Owner::Unidentified => Disposition::Delete("the directory holds no records".to_owned()),
     })
 }
 
@@ -427,8 +434,8 @@ fn default_name(image: &MetadataImage, id: PartitionId) -> Option<String> {
 }
 
 fn lost_journal(dir: &Path) -> io::Error {
-    let problem = "holds records, but no journal or checkpoint in @journal lists it; restore @journal, or move the \
-         directory away if losing its records is acceptable";
+    let problem = "holds records, but no journal or checkpoint in @journal lists this partition directory; restore \
+         @journal, or move the directory away if losing its records is acceptable";
     io::Error::new(io::ErrorKind::InvalidData, format!("{} {problem}", dir.display()))
 }
 

@@ -304,7 +304,9 @@ impl QuorumController {
 /// Decodes the metadata log entry `data`, applies its records to `controller`, and returns them.
 fn apply(controller: &mut Controller, index: u64, data: Bytes) -> io::Result<Vec<MetadataRecord>> {
     let unknown = |problem: &dyn std::fmt::Display| {
-        io::Error::other(format!("entry {index} of the metadata log contains {problem}"))
+        io::Error::other(format!(
+            "entry {index} of the metadata log contains a record that cannot be applied: {problem}"
+        ))
     };
     let records = MetadataRecord::decode_all(data).map_err(|error| unknown(&error))?;
     controller.apply(&records, index as i64).map_err(|error| unknown(&error))?;

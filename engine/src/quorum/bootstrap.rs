@@ -102,9 +102,9 @@ impl std::fmt::Display for BootstrapWait {
             }
             BootstrapWait::BootstrappedWithout(bootstrap) => write!(
                 f,
-                "cluster {} was bootstrapped with a different data directory for this node, so it joins as a \
-                 non-voter; if the original disk is just not mounted, stop the node and mount it; if the disk was \
-                 replaced, restore the vote with `corelog cluster replace-disk ID`",
+                "cluster {} was bootstrapped with a different data directory for this node, so this node joins as a \
+                 non-voter; if the original disk is just not mounted, stop the node and mount the disk; if the disk \
+                 was replaced, restore the vote with `corelog cluster replace-disk ID`",
                 bootstrap.cluster_id
             ),
             BootstrapWait::InProgress => write!(f, "cluster bootstrap is in progress"),

@@ -150,7 +150,8 @@ impl<'a> EventLoop<'a> {
             let wait = self.bootstrapper.as_ref().and_then(Bootstrapper::wait_reason);
             self.warn_periodically(|| {
                 wait.map_or(
-                    "waiting to join: no node in --controllers has reported a running cluster yet".to_owned(),
+                    "waiting to join the cluster: no node in --controllers has reported a running cluster yet"
+                        .to_owned(),
                     |it| it.to_string(),
                 )
             });
@@ -171,8 +172,8 @@ impl<'a> EventLoop<'a> {
         log.reset(Vec::new()).await?;
         Err(io::Error::other(format!(
             "node {node_id} expects this node to belong to cluster {cluster_id}, but this node's data directory is \
-             empty; not bootstrapping a second cluster. If the disk is just not mounted, mount it; if it is lost, \
-             add the other voters to --controllers"
+             empty; not bootstrapping a second cluster. If the disk is just not mounted, mount it; if the disk is \
+             lost, add the other voters to --controllers"
         )))
     }
 
@@ -272,9 +273,9 @@ impl<'a> EventLoop<'a> {
                 let survivor = *bootstrap.voters.keys().next().unwrap_or(&from.node_id);
                 log.join_cluster_epoch(bootstrap, epochs).await?;
                 return Err(io::Error::other(format!(
-                    "force-standalone was run on node {survivor}, making that node the only voter of the \
-                     controller quorum. This node has therefore discarded its metadata and is no longer a voter; \
-                     restart it with that node in --controllers"
+                    "force-standalone was run on node {survivor}, making that node the only voter of the controller \
+                     quorum. This node has therefore discarded its metadata and is no longer a voter; restart it \
+                     with that node (the only voter) in --controllers"
                 )));
             }
             _ => self.warn_periodically(|| {
@@ -297,9 +298,9 @@ impl<'a> EventLoop<'a> {
         let (last, node_id) = (log.persistent().last_index(), self.identity.node_id);
         log.replace_directory_id(random_id(&mut || self.io.random_u64()), None).await?;
         Err(io::Error::other(format!(
-            "this controller had acknowledged entry {lost} of the metadata log, but its log ends at {last}, so the \
-             data directory is an older copy. The node has lost its vote in the controller quorum; start with the \
-             original directory, or restart with this one and run `corelog cluster replace-disk {node_id}`"
+            "this controller had acknowledged entry {lost} of the metadata log, but its log ends at entry {last}, \
+             so the data directory is an older copy. The node has lost its vote in the controller quorum; start \
+             with the original directory, or restart with this one and run `corelog cluster replace-disk {node_id}`"
         )))
     }
 
@@ -421,7 +422,7 @@ impl<'a> EventLoop<'a> {
         } else if self.has_id_of_controller(from, &node_heartbeat, &image) {
             // That node sends its controller messages to itself, so only the other voters can report the conflict.
             let reason = format!(
-                "Another running process has node id {}. Start this one with a different --node-id.",
+                "Another running process has node id {}. Start this node with a different --node-id.",
                 from.node_id
             );
             self.peers.reply(from, Message::NotRegistered(reason));

@@ -179,7 +179,7 @@ impl Member {
         let own = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
         let listener = io.listen(config.listen).await.map_err(|error| {
             io::Error::other(format!(
-                "cannot listen for other nodes on {}: {error}; see --cluster-listen",
+                "cannot listen for other nodes on address {}: {error}; see --cluster-listen",
                 config.listen
             ))
         })?;
@@ -511,15 +511,14 @@ async fn convert_single_node(
     let (node_id, directory) = (config.settings.node_id, config.directory.display());
     if !config.is_sole_controller() {
         return Err(io::Error::other(format!(
-            "{directory} holds single-node data. To convert it, start with only --controllers \
-             {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new voter. To join \
-             another cluster, empty the directory"
+            "metadata log directory {directory} holds single-node data. To convert this node to a cluster, start \
+             with only --controllers {node_id}@HOST:PORT, then run `corelog cluster add-controller` for each new \
+             voter. To join another cluster, empty the directory"
         )));
     }
-    let cluster_id = image
-        .cluster_id
-        .parse()
-        .map_err(|_| io::Error::other(format!("{directory} does not contain a valid cluster id")))?;
+    let cluster_id = image.cluster_id.parse().map_err(|_| {
+        io::Error::other(format!("the metadata log in {directory} does not contain a valid cluster id"))
+    })?;
     let identity =
         Identity { node_id, directory_id: random_id(&mut || io.random_u64()), controllers: [node_id].into() };
     let bootstrap = BootstrapRecord { cluster_id, voters: [(node_id, identity.directory_id)].into() };
@@ -540,8 +539,8 @@ async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Resu
             format!("{directory} belongs to node {}, but this is node {node_id}", stored.node_id)
         }
         Some(stored) if stored.controllers != list && log.persistent().bootstrap.is_none() => format!(
-            "{directory} was initialized with the controllers {:?}, but --controllers now lists {list:?}; to \
-             change the list before bootstrap completes, empty this directory on every node",
+            "metadata log directory {directory} was initialized with the controllers {:?}, but --controllers now \
+             lists {list:?}; to change the list before bootstrap completes, empty this directory on every node",
             stored.controllers
         ),
         Some(stored) => return Ok(stored),

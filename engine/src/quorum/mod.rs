@@ -53,10 +53,10 @@ pub(crate) enum QuorumError {
     #[error(transparent)]
     Log(#[from] MetadataLogError),
     /// The log contains a record that cannot be decoded.
-    #[error("the metadata log contains {0}")]
+    #[error("the metadata log contains a record that cannot be decoded: {0}")]
     Record(#[from] RecordError),
     /// The log contains a record that is inconsistent with earlier ones.
-    #[error("the metadata log contains {0}")]
+    #[error("the metadata log contains a record that cannot be applied: {0}")]
     Apply(#[from] ApplyError),
     /// A batch's record count does not match its header.
     #[error("the metadata log batch at index {index} declares {count} records but contains {found}")]
@@ -69,7 +69,10 @@ pub(crate) enum QuorumError {
         found: usize,
     },
     /// The log in this directory was written in cluster mode.
-    #[error("{0} belongs to a node of a cluster; start it with --controllers")]
+    #[error(
+        "metadata log directory {0} belongs to a node of a cluster, but this broker was started as a single \
+         node; start the broker with --controllers"
+    )]
     ClusterMode(PathBuf),
     /// The initial records of a new cluster could not be written.
     #[error("{path}: {source}")]

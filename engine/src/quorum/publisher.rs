@@ -178,7 +178,10 @@ impl Publisher {
         let reason = match self.newest(*id) {
             _ if image.voters.contains_key(id) => return Ok(()),
             Some(it) if it.node_heartbeat.directory_id != voter.directory_id => {
-                format!("Node {id} has directory id {}, not {}.", it.node_heartbeat.directory_id, voter.directory_id)
+                format!(
+                    "Node {id} has directory id {}, not the requested directory id {}.",
+                    it.node_heartbeat.directory_id, voter.directory_id
+                )
             }
             Some(it) if self.io.wall_clock_ms() - it.caught_up_ms < CAUGHT_UP_WITHIN_MS => return Ok(()),
             _ => format!("Node {id} is not replicating the metadata log, or has not caught up yet."),

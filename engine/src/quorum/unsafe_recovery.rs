@@ -122,14 +122,14 @@ pub async fn abort_bootstrap(io: &Io, directory: &Path) -> io::Result<()> {
         has_entries = false;
     }
     let error = match log.persistent() {
-        state if state.bootstrap.is_none() => "this node has no bootstrap to abort",
+        state if state.bootstrap.is_none() => "this node has no cluster bootstrap to abort",
         _ if has_entries => {
             "this node's cluster has already been running; if its quorum is lost, see `corelog metadata \
              force-standalone`"
         }
         state if !state.bootstrap_failed => {
-            "this node's bootstrap may still succeed; start all nodes listed in --controllers, and this node \
-             will log a warning if it cannot"
+            "this node's bootstrap may still succeed; start all nodes listed in --controllers, and this node will \
+             log a warning if the bootstrap cannot succeed"
         }
         _ => {
             if planted!(AbandonKeepsDirectory) {
@@ -156,8 +156,8 @@ pub async fn mark_restored(io: &Io, directory: &Path) -> io::Result<i32> {
     let image = take_voter_image(&mut log, &identity)?;
     if image.as_ref().is_some_and(|image| image.voters.len() == 1) {
         return Err(io::Error::other(
-            "this node is the only voter and has the only copy of the metadata; start it without marking it as \
-             restored",
+            "this node is the only voter and has the only copy of the metadata; start the node without marking it \
+             as restored",
         ));
     }
     log.replace_directory_id(random_id(&mut || io.random_u64()), image.as_ref()).await.map(|()| identity.node_id)

@@ -283,8 +283,8 @@ impl Shard {
         if is_unassigned && may_be_only_copy && epoch_before.is_none() {
             tracing::warn!(
                 partition = &*partition.name,
-                "this broker is no longer a replica of this partition, but keeps the log because it may be the \
-                 only copy: `corelog metadata force-standalone` may have undone the reassignment that moved the \
+                "this broker is no longer a replica of this partition, but keeps the log because that log may be \
+                 the only copy: `corelog metadata force-standalone` may have undone the reassignment that moved the \
                  partition here"
             );
         }

@@ -89,8 +89,9 @@ fn main() -> Result<()> {
     for round in 1..=settings.rounds {
         for &partitions in &settings.partitions {
             for layout in [Layout::Journal, Layout::Files] {
-                let outcome = measure(&settings, layout, partitions)
-                    .with_context(|| format!("{} with {partitions} partitions", layout.name()))?;
+                let outcome = measure(&settings, layout, partitions).with_context(|| {
+                    format!("failed to measure layout {} with {partitions} partitions", layout.name())
+                })?;
                 print(round, layout, partitions, settings.bytes, &outcome);
             }
         }
@@ -264,7 +265,9 @@ impl JournalCommits {
         let (sender, durable) = oneshot();
         self.waiting.borrow_mut()[partition] = Some(sender);
         self.journal.append(self.next_entry(partition), payload, |_| {});
-        durable.await.with_context(|| format!("the journal has failed: {}", self.failure.is_set()))
+        durable.await.with_context(|| {
+            format!("a journal append was never confirmed as durable (journal failed: {})", self.failure.is_set())
+        })
     }
 
     fn next_entry(&self, partition: usize) -> Entry {

@@ -30,8 +30,9 @@ pub(crate) struct Password {
 impl Credentials {
     pub(crate) fn read(path: &Path) -> Result<Credentials, String> {
         let configs = properties::parse(&read_file(path)?)?;
-        let (scope, file_error) =
-            (Scope::global(&configs), |reason| format!("Invalid client configuration {}: {reason}", path.display()));
+        let (scope, file_error) = (Scope::global(&configs), |reason| {
+            format!("Invalid client configuration file {}: {reason}", path.display())
+        });
         let protocol = scope.text("security.protocol").map_or(Some(Protocol::Plaintext), Protocol::from_name);
         let protocol = protocol.ok_or_else(|| {
             file_error("security.protocol must be PLAINTEXT, SSL, SASL_PLAINTEXT or SASL_SSL".to_owned())

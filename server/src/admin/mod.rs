@@ -158,7 +158,7 @@ impl Admin {
         let response = self.exchange(&frame.concat());
         let failed = |error: &dyn std::fmt::Display| {
             format!(
-                "No valid Kafka response from {}: {error}. If the listener uses TLS or SASL, check \
+                "No valid Kafka response from the broker at {}: {error}. If the listener uses TLS or SASL, check \
                  --command-config.",
                 self.address
             )
@@ -191,7 +191,7 @@ impl Admin {
 
     /// Sends AddRaftVoter. Without `address`, the controller uses the address from the node's broker registration.
     pub(crate) fn add_voter(&mut self, node: &QuorumNode, address: Option<&str>) -> Result<(), String> {
-        let parse = |address| host_and_port(address).ok_or(format!("{address} is not HOST:PORT."));
+        let parse = |address| host_and_port(address).ok_or(format!("The address {address} is not HOST:PORT."));
         let listener = |(host, port): (String, u16)| Listener { name: "CONTROLLER".into(), host: host.into(), port };
         let request = AddRaftVoterRequest {
             cluster_id: None,
@@ -223,7 +223,8 @@ fn open(address: &str, credentials: &Credentials) -> io::Result<Box<dyn Duplex>>
 }
 
 pub(crate) fn check_error(code: i16, message: Option<&str>) -> Result<(), String> {
-    let name =
-        || format!("The broker returned {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name));
+    let name = || {
+        format!("The broker returned error {}.", ErrorCode::from_code(code).map_or("an unknown error", ErrorCode::name))
+    };
     if code == 0 { Ok(()) } else { Err(message.filter(|message| !message.is_empty()).map_or_else(name, str::to_owned)) }
 }

@@ -53,7 +53,7 @@ pub fn generate(args: &CertArgs) -> Result<(), String> {
         return Err(format!("\"{name}\" is not a valid certificate name; use up to 64 letters, digits and . : _ - @"));
     }
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
-    created.map_err(|error| format!("Cannot create {}: {error}", args.dir.display()))?;
+    created.map_err(|error| format!("Cannot create directory {}: {error}", args.dir.display()))?;
     let (ca, ca_pem) = load_or_create_ca(&args.dir)?;
     for hosts in &args.node {
         let hosts: Vec<&str> = hosts.split(',').collect();
@@ -104,7 +104,8 @@ fn load_or_create_ca(dir: &Path) -> Result<(Issuer<'static, KeyPair>, String), S
     let (certificate, key) = (read_text(&certificate)?, read_text(&key)?);
     let issuer = KeyPair::from_pem(&key).and_then(|key| Issuer::from_ca_cert_pem(&certificate, key));
     Ok((
-        issuer.map_err(|error| format!("ca.pem and ca.key in {} are not a valid CA: {error}", dir.display()))?,
+        issuer
+            .map_err(|error| format!("ca.pem and ca.key in directory {} are not a valid CA: {error}", dir.display()))?,
         certificate,
     ))
 }
@@ -146,5 +147,5 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
     let written = file.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
     written
         .and_then(|()| std::fs::rename(&new, path))
-        .map_err(|error| format!("{} cannot be written: {error}", path.display()))
+        .map_err(|error| format!("File {} cannot be written: {error}", path.display()))
 }

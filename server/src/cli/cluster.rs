@@ -155,8 +155,8 @@ fn replace_disk(node: &RunningNode) -> Result<(), String> {
     let old = removable_voter(&quorum, id)?;
     if old.is_responsive {
         return Err(format!(
-            "Node {id} is running on the disk that the controller quorum has registered for it; there is nothing \
-             to replace"
+            "Node {id} is running on the disk that the controller quorum has registered for that node; there is \
+             nothing to replace"
         ));
     }
     let new = running_observer(&quorum, id)?;
@@ -169,9 +169,9 @@ fn replace_disk(node: &RunningNode) -> Result<(), String> {
 }
 
 fn running_observer(quorum: &Quorum, id: i32) -> Result<&QuorumNode, String> {
-    quorum
-        .observer(id)
-        .ok_or(format!("Node {id} is not replicating the cluster metadata; start it with this cluster's --controllers"))
+    quorum.observer(id).ok_or(format!(
+        "Node {id} is not replicating the cluster metadata; start that node with this cluster's --controllers"
+    ))
 }
 
 /// Returns voter `id` if it can safely be removed from the metadata quorum. That requires a majority of the other

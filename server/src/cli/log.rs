@@ -165,7 +165,7 @@ async fn run_on(io: &Io, command: &LogCommand) -> Result<ExitCode, String> {
 }
 
 fn cannot_read(path: String) -> impl FnOnce(io::Error) -> String {
-    move |error| format!("{path} cannot be read: {error}")
+    move |error| format!("Path {path} cannot be read: {error}")
 }
 
 async fn verify(io: &Io, data_dirs: &[PathBuf], json: bool) -> Result<ExitCode, String> {
@@ -195,7 +195,8 @@ async fn verify(io: &Io, data_dirs: &[PathBuf], json: bool) -> Result<ExitCode, 
 fn warn_if_in_use(data_dirs: &[PathBuf]) -> bool {
     let Some(process) = data_dirs.iter().find_map(|data_dir| lock_holder(data_dir)) else { return false };
     eprintln!(
-        "A broker is using this directory (process {process}); data written after its last checkpoint is skipped."
+        "A broker is using this directory (process {process}); data written after that broker's last checkpoint is \
+         skipped."
     );
     true
 }

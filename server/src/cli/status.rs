@@ -218,7 +218,7 @@ impl Status {
         }
         if self.unhealthy_partitions.len() > MAX_LISTED_PARTITIONS {
             parts.push(format!(
-                "And {} more; use --json to list them all.",
+                "And {} more unhealthy partitions; use --json to list them all.",
                 self.unhealthy_partitions.len() - MAX_LISTED_PARTITIONS
             ));
         }

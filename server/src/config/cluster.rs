@@ -88,7 +88,7 @@ impl Serve {
         }
         if listeners.iter().any(|it| it.address == listen) {
             return Err(format!(
-                "A client listener and the inter-node listener both use {listen}; give --listen another port."
+                "A client listener and the inter-node listener both use address {listen}; give --listen another port."
             ));
         }
         Ok((
@@ -120,7 +120,7 @@ fn parse_controllers(text: &str) -> Result<BTreeMap<i32, String>, String> {
         })?;
         if controllers.values().any(|other| other == address) || controllers.insert(id, address.to_owned()).is_some() {
             return Err(format!(
-                "The id or address of {item} appears twice in --controllers; each node needs its own id and \
+                "The id or address of entry {item} appears twice in --controllers; each node needs its own id and \
                  address."
             ));
         }

@@ -78,7 +78,9 @@ pub(super) fn read(
         });
     }
     match advertised_by_name.keys().next() {
-        Some(name) => Err(format!("{name} is advertised, but there is no such listener; add it with --listen.")),
+        Some(name) => {
+            Err(format!("The listener name {name} is advertised, but there is no such listener; add it with --listen."))
+        }
         None => Ok(listeners),
     }
 }
@@ -93,8 +95,8 @@ pub(super) fn advertised(name: &str, flag: Option<&str>, listen: SocketAddr) -> 
     };
     if host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
         return Err(format!(
-            "{host} is a wildcard address, which clients cannot connect to; set a reachable address with \
-             {name} HOST:PORT."
+            "The advertised host {host} is a wildcard address, which clients cannot connect to; set a reachable \
+             address with {name} HOST:PORT."
         ));
     }
     Ok((host, port))

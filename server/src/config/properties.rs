@@ -49,7 +49,7 @@ pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
     let read = java_properties::PropertiesIter::new(bytes)
         .read_into(|name, value| drop(configs.insert(name, value.trim().to_owned())));
     read.map(|()| configs).map_err(|error| {
-        format!("Line {} of the file is not in Java properties format.", error.line_number().unwrap_or(0))
+        format!("Line {} of the configuration file is not in Java properties format.", error.line_number().unwrap_or(0))
     })
 }
 
@@ -87,8 +87,8 @@ impl Serve {
                 () if file[name].is_empty() => ignored.push(name.clone()),
                 () => {
                     return Err(format!(
-                        "{name} is not supported, and ignoring it could give clients more access than intended; to \
-                         start without this setting, remove it from the configuration file."
+                        "The setting {name} is not supported, and ignoring it could give clients more access than \
+                         intended; to start without this setting, remove it from the configuration file."
                     ));
                 }
             }
@@ -178,7 +178,7 @@ fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> b
     let implies_cluster = |name: &str| name == "zookeeper.connect" || name.starts_with("controller.quorum.");
     // An empty value counts too: it is usually a template variable that was not set.
     match file.keys().find(|name| implies_cluster(name)) {
-        Some(name) => Err(format!("{name} implies a cluster, but no controllers are configured. {REMEDY}")),
+        Some(name) => Err(format!("The setting {name} implies a cluster, but no controllers are configured. {REMEDY}")),
         None => Ok(()),
     }
 }

@@ -261,9 +261,9 @@ async fn check_security(broker: &Broker, requested: &mut ControllerRequest, reje
         let checked = match set {
             _ if *resource == own && is_open => Ok(false),
             _ if *resource == own => check_own_security(broker, replaces, &settings).await,
-            Some((name, _)) => {
-                Err(format!("{name} can only be changed by a request sent directly to the broker it applies to."))
-            }
+            Some((name, _)) => Err(format!(
+                "The config {name} can only be changed by a request sent directly to the broker it applies to."
+            )),
             None => Ok(false),
         };
         match checked {

@@ -146,7 +146,7 @@ async fn disk_space(broker: &Broker, data_dir: usize) -> (i64, i64) {
     match broker.io().disk_space(&broker.config.node.data_dirs[data_dir]).await {
         Ok(space) => (bytes(space.bytes), bytes(space.bytes_available)),
         Err(error) => {
-            tracing::warn!(%error, "cannot query free disk space; DescribeLogDirs reports it as unknown");
+            tracing::warn!(%error, "cannot query free disk space; DescribeLogDirs reports the free space as unknown");
             (-1, -1)
         }
     }

@@ -65,8 +65,8 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
                     if node::share_groups::initialize(&task_broker.core, &group, &initialization).await.is_err() {
                         tracing::debug!(
                             group,
-                            "shutdown interrupted the initialization of share partitions; it is retried after \
-                             the restart"
+                            "shutdown interrupted the initialization of share partitions; the initialization is \
+                             retried after the restart"
                         );
                     }
                 });

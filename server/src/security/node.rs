@@ -273,28 +273,29 @@ fn check_prefixes(listeners: &[ListenerConfig], configs: &Configs) -> Result<(),
         match () {
             () if PER_LISTENER_LIMITS.contains(&base_name) && !is_mechanism_config(name) => {}
             () if !is_security_config(name) => tracing::warn!(
-                "{name} has no effect: {base_name} applies to all listeners and cannot be set per listener"
+                "the setting {name} has no effect: {base_name} applies to all listeners and cannot be set per listener"
             ),
             () if is_mechanism_config(name)
                 && LISTENER_WIDE_PREFIXES.iter().any(|prefix| base_name.starts_with(prefix)) =>
             {
                 return Err(format!(
-                    "{name} has no effect: {base_name} applies to all mechanisms of a listener; remove the \
-                     mechanism from the name."
+                    "The setting {name} has no effect: {base_name} applies to all mechanisms of a listener; remove \
+                     the mechanism from the name."
                 ));
             }
             () if NODE_WIDE_PREFIXES.iter().any(|prefix| base_name.starts_with(prefix)) => {
                 return Err(format!(
-                    "{name} has no effect: {base_name} applies to all listeners; remove the listener prefix."
+                    "The setting {name} has no effect: {base_name} applies to all listeners; remove the listener \
+                     prefix."
                 ));
             }
             () if has_prefix(&served) => {}
             () if has_prefix(&other_listeners) => {
-                tracing::warn!("{name} has no effect: this node has no such listener")
+                tracing::warn!("the setting {name} has no effect: this node has no such listener")
             }
             () => {
                 return Err(format!(
-                    "{name} refers to an unknown listener; the valid prefixes are {}",
+                    "The setting {name} refers to an unknown listener; the valid prefixes are {}",
                     served.join(" ")
                 ));
             }
@@ -312,7 +313,7 @@ impl MetricsAuth {
         };
         if secret.len() < MIN_METRICS_SECRET_BYTES || secret.contains('\n') {
             return Err(format!(
-                "{} must contain one line with a token or USER:PASSWORD; the token or password must be \
+                "the file {} must contain one line with a token or USER:PASSWORD; the token or password must be \
                  {MIN_METRICS_SECRET_BYTES} bytes or more",
                 path.display()
             ));
@@ -379,7 +380,7 @@ fn read_users(path: &Path) -> Result<Vec<(String, String)>, String> {
             .split_once('=')
             .filter(|(name, password)| !name.trim().is_empty() && name.is_ascii() && !password.is_empty());
         let user = user.map(|(name, password)| (name.trim().to_owned(), password.to_owned()));
-        user.ok_or_else(|| format!("line {number} of {} is not NAME=PASSWORD with an ASCII name", path.display()))
+        user.ok_or_else(|| format!("line {number} of file {} is not NAME=PASSWORD with an ASCII name", path.display()))
     };
     lines.map(user).collect()
 }

@@ -110,8 +110,8 @@ pub async fn reload(broker: &Broker) -> Vec<String> {
             }
             match tls.expiry_s().map(|expiry_s| (expiry_s - now_s).div_euclid(86_400)) {
                 Some(..0) => warnings.push(format!(
-                    "the certificate of the listener {name} has expired; replace it, or clients will fail to \
-                     connect"
+                    "the certificate of the listener {name} has expired; replace the certificate, or clients will \
+                     fail to connect"
                 )),
                 Some(days @ ..limits::EXPIRY_WARNING_DAYS) => {
                     warnings.push(format!("the certificate of the listener {name} expires within {} day(s)", days + 1));

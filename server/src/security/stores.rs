@@ -80,7 +80,7 @@ impl Stores {
         let password = self.password.as_deref().ok_or("the private key is encrypted: set ssl.key.password")?;
         let encrypted = BASE64_STANDARD.decode(encrypted).unwrap_or_default();
         let encrypted = pkcs8::EncryptedPrivateKeyInfoRef::try_from(&encrypted[..]).map_err(|_| {
-            "the private key's encryption scheme is not supported: convert it with `openssl pkcs8 -topk8 -v2 \
+            "the private key's encryption scheme is not supported: convert the key with `openssl pkcs8 -topk8 -v2 \
              aes-256-cbc -in OLD -out NEW`"
         })?;
         if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| has_acceptable_cost(&it.kdf)) {
@@ -148,8 +148,8 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     match read {
-        Err(error) => Err(format!("{} cannot be read: {error}", path.display())),
-        Ok(read) if read as u64 > MAX_FILE_BYTES => Err(format!("{} is larger than 1 MiB", path.display())),
+        Err(error) => Err(format!("file {} cannot be read: {error}", path.display())),
+        Ok(read) if read as u64 > MAX_FILE_BYTES => Err(format!("file {} is larger than 1 MiB", path.display())),
         Ok(_) => Ok(bytes),
     }
 }
@@ -159,7 +159,7 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
 /// # Errors
 /// If the file cannot be read, is too large or is not UTF-8.
 pub fn read_text(path: &Path) -> Result<String, String> {
-    String::from_utf8(read_file(path)?).map_err(|_| format!("{} is not UTF-8", path.display()))
+    String::from_utf8(read_file(path)?).map_err(|_| format!("file {} is not UTF-8", path.display()))
 }
 
 fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<String>, String> {
@@ -174,14 +174,14 @@ fn read_store(scope: &Scope<'_>, store: &str, inline: &[&str]) -> Result<Option<
     }
     // Reading a pipe could block forever.
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
-        return Err(format!("{path} is not a file"));
+        return Err(format!("the keystore or truststore path {path} is not a file"));
     }
     let is_pem = scope.text(&format!("ssl.{store}.type")).is_none_or(|kind| kind.eq_ignore_ascii_case("PEM"));
     let text =
         String::from_utf8(read_file(Path::new(path))?).ok().filter(|text| is_pem && text.contains("-----BEGIN "));
     text.map(Some).ok_or_else(|| {
         format!(
-            "{path} is not PEM, or ssl.{store}.type is not PEM. Convert PKCS#12 with `openssl pkcs12 -in \
+            "file {path} is not PEM, or ssl.{store}.type is not PEM. Convert PKCS#12 with `openssl pkcs12 -in \
              {path} -nodes -out {store}.pem`. Convert JKS to PKCS#12 first, with `keytool -importkeystore \
              -srckeystore {path} -destkeystore {store}.p12 -deststoretype PKCS12`"
         )

@@ -35,7 +35,10 @@ pub(super) async fn listen(io: &UringIo, address: SocketAddr) -> io::Result<Urin
             break;
         }
         if tries == 0 {
-            tracing::info!("{address} is in use: waiting up to {:?} for it to become free", BIND_PAUSE * BIND_TRIES);
+            tracing::info!(
+                "listen address {address} is in use: waiting up to {:?} for it to become free",
+                BIND_PAUSE * BIND_TRIES
+            );
         }
         io.sleep(BIND_PAUSE).await;
         socket = TcpListener::bind(address);

@@ -65,8 +65,8 @@ impl CoreSpec {
 pub enum StartError {
     /// A requested CPU is not in the process's affinity mask.
     #[error(
-        "core {core} cannot run on CPU {cpu}: this process may use {available:?}; choose among these or \
-         widen its cpuset"
+        "core {core} cannot run on CPU {cpu}: this process may use only CPUs {available:?}; choose among these or \
+         widen the process's cpuset"
     )]
     CpuUnavailable {
         /// The core's index.
@@ -86,7 +86,8 @@ pub enum StartError {
     Kernel(#[source] io::Error),
     /// The locked memory limit (RLIMIT_MEMLOCK) is too low.
     #[error(
-        "only {limit} bytes may be locked in memory, {needed} are needed: raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=)"
+        "only {limit} bytes may be locked in memory, but {needed} bytes are needed: raise RLIMIT_MEMLOCK (ulimit \
+         -l, LimitMEMLOCK=)"
     )]
     LockedMemory {
         /// The limit in bytes.

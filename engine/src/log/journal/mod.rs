@@ -732,7 +732,9 @@ pub(crate) async fn lock(io: &Io, file: &File) -> io::Result<()> {
             return Ok(());
         }
         if tries == 10 {
-            tracing::info!("the data files are locked by another process; waiting up to 30 seconds for it to exit");
+            tracing::info!(
+                "the data files are locked by another process; waiting up to 30 seconds for that process to exit"
+            );
         }
         io.sleep(std::time::Duration::from_millis(100)).await;
     }

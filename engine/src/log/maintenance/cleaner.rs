@@ -382,7 +382,8 @@ impl<'a> CompactionPass<'a> {
                     offset = self.first_skipped,
                     "compaction skipped a batch that decompresses to more than {} bytes, which is too large for \
                      this broker's memory. Tombstones after that batch are no longer removed. To resume removing \
-                     them, restart the broker with more --memory, or restart it after the batch has been deleted",
+                     them, restart the broker with more --memory, or restart the broker after the batch has been \
+                     deleted",
                     self.context.max_batch_bytes
                 );
             }

@@ -147,7 +147,12 @@ impl<'a> Relocation<'a> {
         match self.copy_chunk(segment).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if self.log.borrow().requires_segment(segment.name()) {
-                    tracing::error!(partition = %self.log.borrow().id, segment = segment.base_offset, "a segment file is missing; the partition is moved to the new log directory without it");
+                    tracing::error!(
+                        partition = %self.log.borrow().id,
+                        segment = segment.base_offset,
+                        "a segment file is missing; the partition is moved to the new log directory without that \
+                         segment"
+                    );
                 }
                 if self.log.borrow().has_segment(segment.name()) {
                     self.copied.entry(segment.name()).or_default().complete = Some(*segment);

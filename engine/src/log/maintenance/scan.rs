@@ -49,7 +49,7 @@ impl Scan {
             Some(first) if self.position == first.position => *first,
             _ => {
                 return Err(corruption_error(format!(
-                    "the index has no entry for byte {} of {}",
+                    "the offset index has no entry for byte {} of the segment's {} bytes",
                     self.position, self.size
                 )));
             }

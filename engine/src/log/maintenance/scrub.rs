@@ -78,8 +78,8 @@ pub(crate) async fn scrub_step(
                 tracing::warn!(
                     partition = %log.borrow().id,
                     segment = segment.base_offset,
-                    "cannot rewrite the segment's corrupt offset index ({error}); it will be rebuilt in memory \
-                     when needed"
+                    "cannot rewrite the segment's corrupt offset index ({error}); the index will be rebuilt in \
+                     memory when needed"
                 );
             }
             repaired => repaired?,

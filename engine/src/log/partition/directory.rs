@@ -183,8 +183,8 @@ pub(crate) async fn check_ownership(io: &Io, log: &SharedLog) -> io::Result<()> 
     if log.borrow().dir_ownership != DirOwnership::Unchecked || is_owned_by_log(io, log).await? {
         return Ok(());
     }
-    let message = "belongs to another partition according to its partition.metadata and will not be used; replace it \
-         with the correct directory";
+    let message = "belongs to another partition according to the directory's partition.metadata file and will not \
+         be used; replace this directory with the correct directory";
     Err(io::Error::other(format!("{} {message}", log.borrow().dir.display())))
 }
 

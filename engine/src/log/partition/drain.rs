@@ -474,7 +474,10 @@ async fn flush_files(io: &Io, sync: Option<&SegmentSync>, directory: Option<&Pat
 async fn sync_dir_if_exists(io: &Io, dir: &Path) -> io::Result<()> {
     match io.sync_dir(dir).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            tracing::error!(dir = %dir.display(), "the partition directory no longer exists; its segments are lost");
+            tracing::error!(
+                dir = %dir.display(),
+                "the partition directory no longer exists; the partition's segments are lost"
+            );
             Ok(())
         }
         result => result,

@@ -389,8 +389,8 @@ pub(crate) async fn load(io: &Io, dir: &Path) -> io::Result<(Vec<CheckpointConte
     }
     if found.is_empty() && is_any_named {
         let message = format!(
-            "no checkpoint in {} is readable: both copies are corrupt. Restore the whole data directory from \
-             one point in time; restoring only an older checkpoint would discard newer data",
+            "no checkpoint in directory {} is readable: both copies are corrupt. Restore the whole data directory \
+             from one point in time; restoring only an older checkpoint would discard newer data",
             dir.display()
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));

@@ -61,8 +61,8 @@ impl Extent {
                     partition = %id,
                     extent = ?self,
                     "cannot open the segment file during startup recovery ({error}); batches written directly to \
-                     it (--journal-bypass) are lost from this disk, because the write-ahead journal holds no copy \
-                     of them"
+                     that file (--journal-bypass) are lost from this disk, because the write-ahead journal holds no \
+                     copy of them"
                 );
                 return Ok(None);
             }

@@ -148,7 +148,7 @@ pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -
             Err(error) => tracing::warn!(
                 segment = segment.base_offset,
                 dir = %dir.display(),
-                "cannot write the rebuilt transaction index ({error}); it will be rebuilt again when needed"
+                "cannot write the rebuilt transaction index ({error}); the index will be rebuilt again when needed"
             ),
         }
     }

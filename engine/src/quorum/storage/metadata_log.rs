@@ -55,7 +55,10 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 #[derive(Debug, Error)]
 pub(crate) enum MetadataLogError {
     /// Neither of the log's two copies has a valid file header.
-    #[error("both copies of the metadata log in {0} have a corrupt header; restore either file from the newest backup")]
+    #[error(
+        "both copies of the metadata log in directory {0} have a corrupt header; restore either file from the \
+         newest backup"
+    )]
     NoHeader(PathBuf),
     /// Acknowledged records are corrupt in both copies of the log.
     #[error(
@@ -73,7 +76,7 @@ pub(crate) enum MetadataLogError {
         position: u64,
     },
     /// Another process holds the lock on this file.
-    #[error("{0} is locked by another process")]
+    #[error("metadata log file {0} is locked by another process")]
     Locked(PathBuf),
     /// A file system operation failed.
     #[error("{path}: {source}")]
@@ -538,7 +541,7 @@ async fn write_new(
         && let Err(error) = file.allocate(0, capacity).await
     {
         tracing::warn!(
-            "cannot preallocate disk space for {} ({error}); the next append will try again",
+            "cannot preallocate disk space for metadata log file {} ({error}); the next append will try again",
             path.display()
         );
     }
@@ -603,11 +606,11 @@ async fn repair(
         }
         Some(_) => {
             recovered.was_repaired = true;
-            "was corrupt, outdated or incomplete; it was rebuilt from its mirror"
+            "was corrupt, outdated or incomplete; this copy of the metadata log was rebuilt from its mirror"
         }
         None => {
             recovered.was_repaired = true;
-            "was missing; it was rebuilt from its mirror"
+            "was missing; this copy of the metadata log was rebuilt from its mirror"
         }
     };
     recovered.repairs.push(format!("{} {description}", path.display()));

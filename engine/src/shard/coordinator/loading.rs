@@ -82,9 +82,9 @@ impl Coordinators {
                 partition = %id,
                 used,
                 limit,
-                "the groups or transactions that this coordinator loaded need more than its share of --memory, so \
-                 new groups or transactional ids are rejected; raise --memory to match the broker that was the \
-                 coordinator before"
+                "the groups or transactions that this coordinator loaded need more than the coordinator's share of \
+                 --memory, so new groups or transactional ids are rejected; raise --memory to match the broker that \
+                 was the coordinator before"
             );
         }
         self.push(Input::TopicsChanged(id, None));

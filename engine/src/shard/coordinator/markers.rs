@@ -132,8 +132,8 @@ fn should_retry(error: ErrorCode) -> bool {
         ErrorCode::InvalidProducerEpoch | ErrorCode::TransactionCoordinatorFenced => {
             tracing::warn!(
                 error = error.name(),
-                "a partition rejected a transaction marker because it has seen a newer epoch of the producer or \
-                 coordinator; the marker is obsolete and is not sent again"
+                "a partition rejected a transaction marker because the partition has seen a newer epoch of the \
+                 producer or coordinator; the marker is obsolete and is not sent again"
             );
             false
         }

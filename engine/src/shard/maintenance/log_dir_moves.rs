@@ -253,8 +253,8 @@ impl Moves {
             let to = pending.remove(&id).map(|pending_move| self.store.data_dirs.path(pending_move.to).display());
             tracing::error!(
                 partition = %id,
-                "log directory move abandoned because {} has too little free space ({error}); the partition stays \
-                 where it is",
+                "log directory move abandoned because target directory {} has too little free space ({error}); the \
+                 partition stays where it is",
                 to.expect("the move was just checked to be pending")
             );
         } else if let Some(pending_move) = pending.get_mut(&id) {
@@ -378,7 +378,10 @@ impl Moves {
             // A log without segments has no directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!("failed to delete {} ({error}); will retry at the next startup", dir.display());
+                tracing::warn!(
+                    "failed to delete the leftover partition directory {} ({error}); will retry at the next startup",
+                    dir.display()
+                );
             }
             Ok(()) => {}
         }

@@ -114,8 +114,8 @@ impl Shard {
                 // simulated fault may cause it.
                 let (name, leader) = (&partition.name, leader_link.broker());
                 let violation = format!(
-                    "broker {leader} leads {name} but is missing committed records from offset {at} onward \
-                     (replication invariant S2: committed records are never truncated)"
+                    "broker {leader} leads partition {name} but is missing committed records from offset {at} \
+                     onward (replication invariant S2: committed records are never truncated)"
                 );
                 debug_assert!(false, "{violation}");
                 tracing::error!(

@@ -332,8 +332,8 @@ impl Shard {
                 next_warning = self.context.io.now() + WARNING_INTERVAL;
                 let (broker, address) = (link.broker, &target.address);
                 tracing::warn!(
-                    "cannot reach broker {broker} at {address} ({error}) although the controller considers \
-                     it alive; check that broker's --cluster-advertise"
+                    "cannot reach broker {broker} at {address} ({error}) although the controller considers that \
+                     broker alive; check that broker's --cluster-advertise"
                 );
             }
             link.outbox.clear();

@@ -108,7 +108,9 @@ impl Repairs {
                 RangeStatus::Intact => return Ok(()),
                 RangeStatus::Unknown => return Err(io::Error::other("no index entry describes the corrupt range")),
                 RangeStatus::Corrupt(extent) if last.as_ref() == Some(&extent) => {
-                    return Err(io::Error::other("the range is still corrupt after being rewritten"));
+                    return Err(io::Error::other(
+                        "the repaired range of records is still corrupt after being rewritten",
+                    ));
                 }
                 RangeStatus::Corrupt(extent) => self.rewrite_from_replicas(&log, last.insert(extent)).await?,
             }
@@ -138,7 +140,7 @@ impl Repairs {
                 return Ok(());
             }
         }
-        Err(io::Error::other("no reachable replica has an identical copy of the range"))
+        Err(io::Error::other("no reachable replica has an identical copy of the records needed for the repair"))
     }
 
     async fn copy_from(&self, broker: i32, id: PartitionId, extent: &RepairRegion) -> Option<Vec<u8>> {

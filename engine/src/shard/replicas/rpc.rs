@@ -124,7 +124,7 @@ impl RpcResponse {
             Reply::Coordinate(coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
             Reply::CopyRange(chunks) => RpcResponse::CopyRange(chunks),
-            other => unreachable!("not a reply to an inter-broker request: {other:?}"),
+            other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
     }
 

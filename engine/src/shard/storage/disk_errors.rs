@@ -162,7 +162,7 @@ impl DiskHealth {
             let journal = self.store.data_dirs.path(self.store.journal_dir).display();
             tracing::error!(
                 "the disk is full ({reason}); rejecting produce requests to the partitions whose journal \
-                 (write-ahead log) is in {journal}. Free some space on that disk to resume"
+                 (write-ahead log) is in directory {journal}. Free some space on that disk to resume"
             );
         }
     }

@@ -204,7 +204,7 @@ impl DiskQuota {
             let is_known = found.is_ok();
             let space = found.unwrap_or_else(|error| {
                 tracing::warn!(
-                    "failed to measure the free disk space of {} ({error}); assuming that space is available",
+                    "failed to measure the free disk space of directory {} ({error}); assuming that space is available",
                     path.display()
                 );
                 // Assume unlimited space. If the disk is full, the next write will report it.

@@ -203,7 +203,10 @@ impl Removal {
 }
 
 fn warn_not_deleted(dir: &Path, error: &io::Error) {
-    tracing::warn!("failed to delete {} ({error}); will retry at the next startup", dir.display());
+    tracing::warn!(
+        "failed to delete the removed partition's directory {} ({error}); will retry at the next startup",
+        dir.display()
+    );
 }
 
 /// Renames a partition directory for later deletion, which frees its name, and returns true. If the disk is too full

@@ -60,7 +60,7 @@ pub enum DecodeError {
     #[error("a tagged field does not have its declared size")]
     TaggedFieldSize,
     /// The message version is not supported.
-    #[error("unsupported version {version} of {name}")]
+    #[error("unsupported version {version} of message type {name}")]
     UnsupportedVersion {
         /// The name of the message type.
         name: &'static str,

@@ -15,7 +15,7 @@ use super::types::{Records, Shared, Uuid};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// A null in a field that is not nullable in this version.
-    #[error("{0} must not be null in this message version")]
+    #[error("field {0} must not be null in this message version")]
     UnexpectedNull(&'static str),
     /// A string longer than [`MAX_STRING_BYTES`].
     #[error("a string of {0} bytes exceeds the protocol limit of 32767 bytes")]
@@ -24,7 +24,7 @@ pub enum EncodeError {
     #[error("a length of {0} does not fit an int32")]
     LengthTooLarge(usize),
     /// The message version is not supported.
-    #[error("unsupported version {version} of {name}")]
+    #[error("unsupported version {version} of message type {name}")]
     UnsupportedVersion {
         /// The name of the message type.
         name: &'static str,

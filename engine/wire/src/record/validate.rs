@@ -435,7 +435,10 @@ fn check_envelope(batch: &BatchView<'_>, rules: &TopicRules, origin: Origin) -> 
         return Err(too_large());
     }
     if !batch.crc_ok() {
-        return Err(Rejected::without_log_start(RejectReason::CorruptMessage, "the CRC does not match"));
+        return Err(Rejected::without_log_start(
+            RejectReason::CorruptMessage,
+            "the CRC does not match the batch's contents",
+        ));
     }
     Ok(())
 }

@@ -202,7 +202,8 @@ impl ConsumerGroup {
                 if let Some(entry) = self.regexes.get_mut(regex) {
                     tracing::warn!(
                         group = self.id,
-                        "failed to refresh a regex subscription ({reason}); keeping its previous topics"
+                        "failed to refresh a regex subscription ({reason}); keeping the topics that the regex \
+                         matched before"
                     );
                     (entry.resolved_at_ms, entry.refresh) = (Some(cx.context.now_ms), RefreshState::Idle);
                 }

@@ -8,8 +8,8 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 # CI builds a clean checkout once, so incremental state would never be reused.
 export CARGO_INCREMENTAL=0
-# One codegen unit avoids compiling code twice, and the simulations repay the higher optimization level.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=1 CARGO_PROFILE_DEV_OPT_LEVEL=2
+# One codegen unit avoids compiling generic code several times.
+export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
 step_packages() {
   install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \
@@ -24,7 +24,7 @@ step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --doc
 step_quick_models() { scripts/check/models.sh quick; }
 step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
 step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
-step_interop() { timeout 1500 scripts/interop/run.sh; }
+step_interop() { timeout 2100 scripts/interop/run.sh; }
 
 run_steps packages format test build planted-absent flush-count
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.

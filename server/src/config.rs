@@ -644,9 +644,9 @@ pub fn check_memory(bytes: u64, shards: u64, max: u64) -> Result<u64, String> {
     if bytes >= min {
         return Ok(bytes);
     }
-    let cores = if shards == 1 { "one core needs" } else { &format!("{shards} cores need") };
+    let cores_need = if shards == 1 { "one core needs" } else { &format!("{shards} cores need") };
     Err(format!(
-        "--memory is {bytes} bytes, but {cores} at least {}MiB; increase --memory, or use fewer --cores",
+        "--memory is {bytes} bytes, but {cores_need} at least {}MiB; increase --memory, or use fewer --cores",
         min >> 20
     ))
 }

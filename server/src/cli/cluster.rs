@@ -58,7 +58,7 @@ pub enum MetadataCommand {
         /// The surviving controller.
         #[command(flatten)]
         node: StoppedNode,
-        /// Confirm with the cluster id instead of typing it at the prompt
+        /// Skip the confirmation prompt by passing the cluster id
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
     },

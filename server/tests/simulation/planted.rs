@@ -2,7 +2,7 @@
 //! `COUNT_ALL=1` every seed runs, and the output shows how many detect the bug.
 //!
 //! Run `cargo test -p corelog --features planted --test simulation planted --
-//! --nocapture`. `SEEDS` sets the seeds per bug (default 200) and `BUG` selects one bug.
+//! --nocapture`. `SEEDS` sets the maximum number of seeds per bug and `BUG` selects one bug.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,8 +57,8 @@ const STUCK_DIRECTORY_BUGS: [Bug; 4] = [
     Bug::QueueWaitsForItsHead,
 ];
 
-/// A bug that about one seed in a thousand detects. It gets ten times as many seeds.
-const RARE: Bug = Bug::IgnorePreviousDirectory;
+/// Seeds to try per bug. Most bugs are detected within a few dozen seeds, the rarest by about one in a thousand.
+const MAX_SEEDS: u64 = 2_000;
 
 /// Returns the seeds that detect the bug, and the failure message of the first.
 fn detecting_seeds(kind: WorkloadSpec, bug: Option<Bug>, seeds: u64, threads: usize) -> (Vec<u64>, String) {
@@ -87,7 +87,7 @@ fn detecting_seeds(kind: WorkloadSpec, bug: Option<Bug>, seeds: u64, threads: us
 
 #[test]
 fn planted_bugs_are_found() {
-    let seeds = env_number("SEEDS").unwrap_or(200);
+    let seeds = env_number("SEEDS").unwrap_or(MAX_SEEDS);
     let threads = env_number("THREADS").unwrap_or(2) as usize;
     let only = std::env::var("BUG").ok();
     std::panic::set_hook(Box::new(|_| {}));
@@ -122,7 +122,6 @@ fn planted_bugs_are_found() {
             }
             continue;
         }
-        let seeds = if bug == RARE { 10 * seeds } else { seeds };
         let kind = if COORDINATOR_BUGS.contains(&bug) {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {

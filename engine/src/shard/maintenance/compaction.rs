@@ -160,7 +160,7 @@ impl Compactor {
                 .context
                 .steady_clock
                 .trusted_now_ms(&self.context.io)
-                .ok_or_else(|| io::Error::other("the system clock has jumped"))?,
+                .ok_or_else(|| io::Error::other("record ages are unreliable after a jump of the system clock"))?,
         };
         self.compacting.set(Some(log.borrow().id));
         let result = self.run_compaction_pass(&context, log, plan).await;

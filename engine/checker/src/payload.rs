@@ -1,7 +1,7 @@
 //! Self-verifying record values for tests.
 //!
 //! A value is `tag | number | length | filler`, little-endian. The filler is derived from the number, so a reader can
-//! verify every byte. [`read`] accepts only the exact output of [`write`].
+//! verify every byte. [`read`] accepts only the exact output of [`write()`].
 
 const TAG: [u8; 4] = *b"clv1";
 const HEADER_BYTES: usize = 16;
@@ -24,7 +24,7 @@ pub fn write(number: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// Returns the number of `value`, or `None` if any byte differs from the output of [`write`].
+/// Returns the number of `value`, or `None` if any byte differs from the output of [`write()`].
 pub fn read(value: &[u8]) -> Option<u64> {
     let number = u64::from_le_bytes(value.get(4..12)?.try_into().ok()?);
     let len = u32::from_le_bytes(value.get(12..HEADER_BYTES)?.try_into().ok()?) as usize;

@@ -645,7 +645,7 @@ fn found(bug: engine::planted::Bug, seeds: u64) -> Vec<u64> {
 #[test]
 fn planted_bugs_are_found() {
     use engine::planted::Bug;
-    let seeds = 12;
+    let seeds = 200;
     let only = std::env::var("BUG").ok();
     let bugs = [
         Bug::StartAheadOfJournal,

@@ -51,8 +51,8 @@ impl Serve {
         let listens_elsewhere = listed.zip(self.cluster_listen.as_deref()).is_some_and(|(listed, own)| listed != own);
         if self.node_id.is_none() && controllers.len() == 1 && listens_elsewhere {
             return Err(format!(
-                "This node has no id, and the default id would make it the only controller ({list}). Give every node \
-                 its own node.id or --node-id."
+                "This node has no id, and the controller list ({list}) has one entry. Every node without an id would \
+                 act as that controller and start a separate cluster. Give every node its own node.id or --node-id."
             ));
         }
         let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {

@@ -115,7 +115,7 @@ impl<T: IntoStatic> IntoStatic for Vec<T> {
 }
 
 /// An array that can occur several times in a response, but is stored and encoded only once (see
-/// [`super::Encoder::shared_array`]).
+/// `super::Encoder::shared_array`).
 pub struct Shared<T>(Arc<SharedElements<T>>);
 
 struct SharedElements<T> {

@@ -15,7 +15,7 @@
 //! The CRC does not cover the base offset and leader epoch, so a broker can set them without recomputing it.
 //!
 //! Invariant: a [`BatchView`] has magic 2 and spans exactly the length that its header declares. Other fields are
-//! unchecked; use [`BatchView::crc_ok`] and [`super::validate`] to check them.
+//! unchecked; use [`BatchView::crc_ok`] and [`super::validate()`] to check them.
 
 use thiserror::Error;
 
@@ -33,7 +33,7 @@ pub const MAGIC: i8 = 2;
 
 /// The producer id of a batch from a non-idempotent producer.
 pub(crate) const NO_PRODUCER_ID: i64 = -1;
-/// The producer epoch used with [`NO_PRODUCER_ID`].
+/// The producer epoch used with `NO_PRODUCER_ID`.
 pub(crate) const NO_PRODUCER_EPOCH: i16 = -1;
 /// The base sequence of a batch without sequence numbers, such as a transaction marker.
 pub const NO_SEQUENCE: i32 = -1;
@@ -265,7 +265,7 @@ impl<'a> BatchView<'a> {
         i64::from_be_bytes(array(self.bytes, MAX_TIMESTAMP))
     }
 
-    /// Returns the producer id, or [`NO_PRODUCER_ID`].
+    /// Returns the producer id, or `NO_PRODUCER_ID`.
     pub fn producer_id(&self) -> i64 {
         i64::from_be_bytes(array(self.bytes, PRODUCER_ID))
     }

@@ -1,6 +1,6 @@
 //! Builds record batches. Used by coordinators, the log cleaner, load generators and tests.
 //!
-//! Invariant: the output of [`BatchBuilder::finish`] passes the structural checks of [`super::validate`], unless the
+//! Invariant: the output of [`BatchBuilder::finish`] passes the structural checks of [`super::validate()`], unless the
 //! caller chose the offset deltas.
 
 use super::batch::{
@@ -116,7 +116,7 @@ impl BatchBuilder {
     }
 
     /// Appends a record at the next offset. `timestamp` is in ms since 1970, or
-    /// [`NO_TIMESTAMP`].
+    /// `NO_TIMESTAMP`.
     pub fn append(
         &mut self,
         timestamp: i64,

@@ -110,7 +110,7 @@ pub(crate) fn control_record_type(batch: &BatchView<'_>) -> Result<ControlRecord
 /// control record.
 ///
 /// # Errors
-/// Fails in the same cases as [`control_record_type`], or if the marker's value is malformed.
+/// Fails if the batch has no valid control record, or if the marker's value is malformed.
 pub fn parse_marker(batch: &BatchView<'_>) -> Result<Option<EndTransactionMarker>, ControlError> {
     let (kind, value) = control_record(batch)?;
     let committed = match kind {

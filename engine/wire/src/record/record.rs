@@ -4,7 +4,7 @@
 //! delta, a varint offset delta, the key, the value, a varint header count and the headers. Keys and values have a
 //! varint length prefix, -1 for null. A header is a non-null key and a value.
 //!
-//! The parser is generic over a [`Source`]: from a slice it returns subslices, and from a decompressing stream it
+//! The parser is generic over a `Source`: from a slice it returns subslices, and from a decompressing stream it
 //! returns only the numeric fields.
 //!
 //! Invariant: the fields of a returned record exactly fill its declared length.

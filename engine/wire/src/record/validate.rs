@@ -107,7 +107,7 @@ pub struct Validated<'a> {
     pub record_count: i32,
     /// Last offset minus base offset.
     pub last_offset_delta: i32,
-    /// Greatest timestamp (ms since 1970), or [`NO_TIMESTAMP`].
+    /// Greatest timestamp (ms since 1970), or `NO_TIMESTAMP`.
     pub max_timestamp: i64,
     /// Offset delta of the first record with the maximum timestamp.
     pub max_timestamp_delta: i32,
@@ -229,7 +229,7 @@ pub struct Rejected {
     pub detail: &'static str,
     /// The response's errorMessage (Produce v8 and later). Kafka sets it only when there are record errors.
     pub message: Option<String>,
-    /// The response's recordErrors, limited to the first [`MAX_RECORD_ERRORS`].
+    /// The response's recordErrors, limited to the first `MAX_RECORD_ERRORS`.
     pub record_errors: Vec<RecordError>,
     /// True if the Produce error response reports the partition's log start offset, and false if it reports -1. Kafka
     /// includes the offset for only some validation errors, and Corelog does the same.

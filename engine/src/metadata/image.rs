@@ -58,7 +58,7 @@ pub struct MetadataImage {
     pub brokers: BTreeMap<i32, Arc<Broker>>,
     /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
-    /// What each controller and broker last reported about itself, such as its supported features, by node id.
+    /// The latest information from each controller and broker, such as its supported features, by node id.
     pub node_infos: Map<i32, NodeInfo>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,

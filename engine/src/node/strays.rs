@@ -36,7 +36,7 @@ enum Owner {
     Unidentified,
 }
 
-/// What startup does with a subdirectory of a data directory that none of the recovered partition logs refers to.
+/// The startup action for a subdirectory of a data directory that none of the recovered partition logs refers to.
 enum Disposition {
     Keep,
     /// Keep the directory and log this reason.

@@ -304,7 +304,7 @@ impl<'a> EventLoop<'a> {
         )))
     }
 
-    /// Checks whether forming a new cluster has failed for good, because too many initial voters have lost their disks
+    /// Checks whether forming a new cluster has failed permanently, because too many initial voters have lost their disks
     /// to reach a majority. If so, records the failure on disk and warns the operator. Does nothing once the Raft log
     /// has an entry.
     ///

@@ -18,7 +18,7 @@ use crate::protocol::Uuid;
 /// [`UNSAFE_RECOVERY_EPOCH_BUMP`] does the same for epochs, the Raft term and the metadata offset.
 const PRODUCER_ID_LEAP: i64 = 1 << 32;
 
-/// A stopped node from whose metadata the quorum can be rebuilt after a majority of voters is lost for good. The
+/// A stopped node from whose metadata the quorum can be rebuilt after a majority of voters is lost permanently. The
 /// `force-standalone` command makes it the only voter.
 ///
 /// The node must be a voter, or have been one until an operator marked its disk as restored from a backup.

@@ -31,7 +31,7 @@ use leader::Leader;
 use lease::LeaderLease;
 use message::{Append, AppendResponse};
 
-/// Caps the exponential backoff between a leader's attempts to give up leadership because of a slow or full disk: the
+/// Caps the exponential backoff between a leader's attempts to resign leadership because of a slow or full disk: the
 /// delay doubles at most this many times.
 const MAX_HANDOVER_BACKOFF_SHIFT: u32 = 6;
 
@@ -93,7 +93,7 @@ pub struct ReplicationTimeouts {
     /// - It takes longer than this to store appended records.
     /// - It stays far slower than the other replicas for this long.
     ///
-    /// A follower that is too slow is removed from the ISR. A leader that is too slow gives up leadership.
+    /// A follower that is too slow is removed from the ISR. A leader that is too slow resigns leadership.
     pub lag: Duration,
     /// How long a partition leader waits before it retries a rejected or unanswered request. It also waits this long
     /// before adding a follower that was just removed back to the ISR.
@@ -126,7 +126,7 @@ pub struct Replica {
     is_unelectable: bool,
     /// Broker ids of the partition's former leaders that this replica still has to tell that they were replaced.
     deposed: Vec<i32>,
-    /// The number of times that this replica has asked to give up leadership because of a slow or failing disk. Used
+    /// The number of times that this replica has asked to resign leadership because of a slow or failing disk. Used
     /// for backoff between such requests. Reset when it appends records as leader.
     handovers: u32,
 }
@@ -314,7 +314,7 @@ impl Replica {
     }
 
     /// Records that the leader rejected a produce request because its own disk is full or failing. If that continues,
-    /// it gives up leadership.
+    /// it resigns leadership.
     pub fn on_storage_error(&mut self, now: Instant, log: LogView<'_>) {
         if let Role::Leader(leader) = &mut self.role {
             leader.on_storage_error(now, log);

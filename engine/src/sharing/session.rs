@@ -48,7 +48,7 @@ pub struct ShareSessionRequest {
     pub connection: u64,
 }
 
-/// What the broker must do for a ShareFetch request after checking its share session: fetch records or close the
+/// The action to take for a ShareFetch request after checking its share session: fetch records or close the
 /// session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShareFetchAction {

@@ -1,4 +1,4 @@
-//! What the broker shows of itself: in Prometheus' format, by the names of `docs/metrics.md`, and true.
+//! Checks that the metrics use the Prometheus format, match `docs/metrics.md`, and report correct values.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

@@ -341,7 +341,7 @@ impl Fnv {
     }
 }
 
-/// What a member reports about itself, such as its subscription and owned partitions, in a ConsumerGroupHeartbeat or
+/// The state that a member reports, such as its subscription and owned partitions, in a ConsumerGroupHeartbeat or
 /// classic JoinGroup request.
 struct MemberUpdate<'r> {
     member_id: &'r str,

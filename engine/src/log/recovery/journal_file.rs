@@ -246,7 +246,7 @@ impl JournalFile {
     }
 }
 
-/// What recovery found by scanning past an invalid write in a journal file: the next valid write, and how far the
+/// The result of scanning past an invalid write in a journal file: the next valid write, and how far the
 /// journal had been flushed.
 #[derive(Default)]
 pub(super) struct Lookahead {

@@ -20,7 +20,7 @@ use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 
-/// What a follower does next after trying to append the batches that its leader sent.
+/// A follower's next action after trying to append the batches that its leader sent.
 enum NextStep {
     Done,
     /// Process the leader's append request again from the start, because the follower's log has changed.

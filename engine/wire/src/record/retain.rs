@@ -9,7 +9,7 @@ use super::builder::BatchBuilder;
 use super::compression::{Codec, CompressionError, Scratch, decompress_yielding};
 use super::record::{Malformed, Record, Records};
 
-/// What remains of a batch after log compaction has filtered its records.
+/// The remainder of a batch after log compaction has filtered its records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Retained {
     /// Compaction kept every record and left the batch unchanged.

@@ -399,7 +399,7 @@ fn parse_single_batch(records: &[u8], origin: Origin) -> Result<BatchView<'_>, R
     }
 }
 
-/// What follows the first batch in the records that a Produce request holds for one partition. The cases match those of
+/// The data after the first batch in one partition's records of a Produce request. The cases match those of
 /// Kafka's `ByteBufferLogInputStream`.
 enum TrailingData {
     /// Nothing follows the first produced batch, or only an incomplete batch, which is ignored.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that must pass before a merge. Every step always runs, and a step that cannot run fails.
 # Ends with a table of steps and times. Longer checks are in nightly.sh.
-# Needs root, for loop devices and to install Debian packages.
+# Needs root, for loop devices and to install Debian packages. The workspace tests run as an ordinary user.
 #   CARGO  cargo command (default: cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -13,10 +13,11 @@ export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
 step_packages() {
   install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \
-    openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount
+    openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux
 }
 step_format() { "$CARGO" fmt --all --check; }
-step_test() { "$CARGO" test --workspace; }
+step_shared_engine() { scripts/check/shared-engine.sh; }
+step_test() { test_unprivileged --workspace; }
 step_build() { "$CARGO" build --release --package corelog; }
 step_planted_absent() { scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
@@ -26,7 +27,7 @@ step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
 step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-run_steps packages format test build planted-absent flush-count
+run_steps packages format shared-engine test build planted-absent flush-count
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
 run_steps_in_background clippy doc quick-models
 run_steps bad-disk interop

@@ -9,13 +9,15 @@
 #   CLUSTER_SEEDS  seeds per cluster simulation test (100)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
+#   BROKER         existing broker binary for power-cut and large-machines (a new release build)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams log-cleanup soak)
+ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams power-cut
+  large-machines many-cpus log-cleanup soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -27,6 +29,20 @@ cargo_deny() {
 cargo_test() {
   "$CARGO" test --no-fail-fast "$@" | tee "$STEP_DIR/test.log"
   grep -q '^running [1-9]' "$STEP_DIR/test.log" || { echo "no test matches: $*"; return 1; }
+}
+# Installs the tools that power-cut.py needs, and sets PYTHON and BROKER.
+prepare_emulator() {
+  install_missing qemu-system-x86_64:qemu-system-x86 busybox:busybox-static strip:binutils cpio:cpio depmod:kmod \
+    xz:xz-utils mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs python3:python3-venv
+  source scripts/lib/python-client.sh
+  [ -n "${BROKER:-}" ] || { build_release; BROKER=${CARGO_TARGET_DIR:-target}/release/corelog; }
+}
+# emulate STATUS ARGUMENT...: runs power-cut.py, which must exit with STATUS.
+emulate() {
+  local status=0
+  echo "--- power-cut.py ${*:2}"
+  timeout 3600 "$PYTHON" scripts/chaos/power-cut.py "$BROKER" "${@:2}" || status=$?
+  [ "$status" = "$1" ] || { echo "power-cut.py exited with status $status; expected $1"; return 1; }
 }
 
 step_deny() { cargo_deny bans licenses sources; }
@@ -44,6 +60,34 @@ step_faults() {
 }
 step_kill9() { build_release; scripts/chaos/kill9.sh; }
 step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; }
+step_power_cut() {
+  local failed=0
+  prepare_emulator
+  emulate 0 --cuts 10 --fs ext4 || failed=1
+  emulate 0 --cuts 10 --fs xfs --sector 4096 --kernel 6.12 || failed=1
+  echo "The next run is the control: it must lose or corrupt data."
+  emulate 3 --cuts 10 --ignore-flushes || failed=1
+  return $failed
+}
+step_large_machines() {
+  local failed=0
+  prepare_emulator
+  # Linux 6.18 charges io_uring's rings to the locked memory limit. A bare -- selects the broker's default flags.
+  emulate 0 --cuts 0 --kernel 6.18 --cpus 16 || failed=1
+  emulate 0 --cuts 0 --kernel 6.18 --cpus 32 -- || failed=1
+  # Isolated CPUs are missing from the inherited affinity mask.
+  emulate 0 --cuts 0 --cpus 4 --boot isolcpus=2,3 -- --cores 2-3 --metadata-cores 1 || failed=1
+  # The default journals must fit on the 6 GiB disk.
+  emulate 0 --cuts 0 --cpus 16 -- || failed=1
+  # Two hardware threads per physical core. The console shows the CPUs that the broker chose.
+  emulate 0 --cuts 0 --cpus 16,sockets=2,cores=4,threads=2 --console || failed=1
+  return $failed
+}
+step_many_cpus() {
+  install_missing cc:gcc setpriv:util-linux
+  cc -shared -fPIC scripts/check/many-cpus.c -o "$STEP_DIR/many-cpus.so"
+  CPUS=16 RUST_TEST_THREADS=16 TEST_PRELOAD=$STEP_DIR/many-cpus.so test_unprivileged --workspace --no-fail-fast
+}
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
 step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
 

@@ -51,6 +51,11 @@ report() {
   [ "$failed" = 0 ]
 }
 
+# test_unprivileged ARGUMENT...: `cargo test`, with the test binaries run by an ordinary user under the usual limits.
+test_unprivileged() {
+  "$CARGO" test --config "target.'cfg(unix)'.runner = 'scripts/check/unprivileged.sh'" "$@"
+}
+
 # install_missing COMMAND:PACKAGE...: installs the Debian package of each command that is not on the PATH.
 install_missing() {
   local entry packages=() sudo=()

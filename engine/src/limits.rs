@@ -41,6 +41,9 @@ pub(crate) const JOURNAL_FILE_STEP: u64 = 64 << 10;
 /// the default maximum size (see `max_ordinary_batch_bytes`).
 pub const MIN_JOURNAL_BYTES: u64 = JOURNAL_FILES as u64 * (4 << 20);
 
+/// Journals grow under load only while their combined size stays below the free disk space divided by this number.
+pub const JOURNAL_FREE_SPACE_DIVISOR: u64 = 8;
+
 /// Returns the size of the largest record batch that may be stored in an ordinary journal file, whose size is
 /// `file_bytes`. A larger batch gets a journal file of its own.
 ///
@@ -179,9 +182,9 @@ pub(crate) const COPIED_SLICE_BYTES: usize = 4 << 10;
 /// The files stay open while this many bytes are checked.
 pub(crate) const SCRUB_BYTES: u64 = 16 << 20;
 
-/// Minimum scrub rate, in bytes per second per core. Scrubbing reads stored records in the background to detect
+/// Minimum scrub rate, in bytes per second per node. Scrubbing reads stored records in the background to detect
 /// corruption. The minimum lets a broker with little data finish quickly.
-pub(crate) const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
+pub(crate) const SCRUB_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// The decompressed batch size, in bytes, that the log cleaner can compact however little memory the broker has.
 ///
@@ -200,7 +203,7 @@ pub(crate) const SEGMENT_STEP: u64 = 1 << 20;
 ///
 /// The remaining space is kept for the broker's own records, and for moving accepted batches from the write-ahead
 /// journal to segments.
-pub(crate) fn disk_full_threshold(bytes: u64) -> u64 {
+pub fn disk_full_threshold(bytes: u64) -> u64 {
     (256 << 20).min(bytes / 50)
 }
 

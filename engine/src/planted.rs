@@ -732,7 +732,7 @@ impl Bug {
     ];
 
     /// The deliberate bugs in general broker code, which belong to none of the more specific `*_BUGS` lists.
-    pub const BROKER_BUGS: [Bug; 50] = [
+    pub const BROKER_BUGS: [Bug; 49] = [
         Bug::AcknowledgeBeforeFlush,
         Bug::WriteWithoutFlush,
         Bug::AcknowledgePastGap,
@@ -741,7 +741,6 @@ impl Bug {
         Bug::RetryFailedFlush,
         Bug::TruncateAtCorruptMiddle,
         Bug::ForgetProducerState,
-        Bug::IgnorePreviousDirectory,
         Bug::RecycleBeforeSegmentFlush,
         Bug::CheckpointAheadOfFlush,
         Bug::ServeBeforeRecoveryFlush,

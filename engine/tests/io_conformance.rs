@@ -106,10 +106,11 @@ fn on_uring(name: &str) {
     let _ = std::fs::remove_dir_all(&dir);
     std::fs::create_dir_all(&dir).unwrap();
     let world = World::new(dir.clone());
-    // Small queues, so that the cases fill them; no spinning, so that every wait sleeps.
+    // Small queues, so that the cases fill and overflow them; no spinning, so that every wait sleeps.
     let small = |core| CoreSpec {
-        submission_entries: 64,
-        completion_entries: 256,
+        submission_entries: 8,
+        completion_entries: 8,
+        max_operations: 256,
         ..CoreSpec::new(format!("core-{core}"), None, Duration::ZERO)
     };
     let body = case.body;

@@ -38,9 +38,6 @@ use run::{Outcome, Phases, Run, Watcher};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Size of each core's io_uring completion queue: enough for one read and one write per connection, plus timers.
-const COMPLETIONS: u32 = 32 << 10;
-
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let outcome = cli.validate().and_then(|()| match cli.command {
@@ -234,7 +231,7 @@ where
 
 fn cores(common: &Common) -> Vec<CoreSpec> {
     let spin = Duration::from_micros(common.spin_us);
-    let spec = |name: String, cpu| CoreSpec { completion_entries: COMPLETIONS, ..CoreSpec::new(name, cpu, spin) };
+    let spec = |name: String, cpu| CoreSpec::new(name, cpu, spin);
     match &common.cores {
         None => vec![spec("loadgen".into(), None)],
         Some(list) => list.0.iter().map(|cpu| spec(format!("loadgen-{cpu}"), Some(*cpu))).collect(),

@@ -69,18 +69,19 @@ pub struct Serve {
     /// Rack of this broker. The replicas of a partition are spread across racks
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// CPUs to run on, such as 0-3,6. Each runs one thread that owns a share of the partitions [default: all CPUs
-    /// available to the process]
+    /// CPUs to run on, such as 0-3,6. Each runs one thread that owns a share of the partitions. Isolated CPUs are
+    /// allowed [default: the CPUs in the affinity mask of the process]
     #[arg(long, value_name = "LIST")]
     cores: Option<String>,
-    /// CPU for the cluster metadata thread [default: the last CPU if there are four or more, otherwise a CPU shared
-    /// with partitions]
+    /// CPU for the cluster metadata thread [default: the last CPU. With four or more CPUs it serves no partitions, and
+    /// with eight or more physical cores neither does its hyperthread sibling]
     #[arg(long, value_name = "LIST")]
     metadata_cores: Option<String>,
     /// Total memory to use, such as 8GiB [default: 1GiB per core, at most half of the available memory]
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
-    /// Total size of the on-disk write-ahead journal across all cores, such as 2GiB [default: 256MiB per core]
+    /// Total size of the on-disk write-ahead journal across all cores, such as 2GiB [default: starts small and
+    /// grows with load to 256MiB per core, or less on a small disk]
     #[arg(long, value_name = "SIZE")]
     journal: Option<String>,
     /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). The oldest records are deleted to

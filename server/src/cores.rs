@@ -1,9 +1,35 @@
 //! Assigns CPU cores to the shards (the threads that serve partitions and clients) and to the metadata thread. This
 //! module only plans; it starts no threads.
 //!
-//! Invariant: no two shards share a core, and every assigned core is available to the process.
+//! Invariant: every assigned CPU is online and in the process's cpuset. Two shards share a CPU only if `--cores` repeats
+//! it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+use engine::io::uring;
+
+/// The CPUs on which the process can run.
+#[derive(Debug, Clone)]
+pub struct Topology {
+    /// The CPUs of the inherited affinity mask, which are used by default.
+    inherited: Vec<usize>,
+    /// Maps each CPU that a flag may name to its physical core, which is identified by its lowest CPU number.
+    permitted: BTreeMap<usize, usize>,
+}
+
+impl Topology {
+    /// Reads the topology from the kernel. If `/sys` is not mounted, every CPU counts as a physical core.
+    #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
+    pub fn detect() -> Topology {
+        let physical_core = |cpu| {
+            let list = std::fs::read(format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")).ok()?;
+            parse_cores(str::from_utf8(&list).ok()?).ok()?.into_iter().min()
+        };
+        let permitted = uring::permitted_cpus().into_iter().map(|cpu| (cpu, physical_core(cpu).unwrap_or(cpu)));
+        Topology { inherited: uring::inherited_cpus(), permitted: permitted.collect() }
+    }
+}
 
 /// The assignment of a node's threads to CPU cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,13 +46,16 @@ pub struct CorePlan {
 /// with a thread that serves partitions.
 const MIN_CORES_FOR_DEDICATED_METADATA: usize = 4;
 
+/// Minimum number of physical cores at which the metadata thread gets a whole one, including its hyperthread siblings.
+const MIN_PHYSICAL_CORES_FOR_WHOLE_CORE: usize = 8;
+
 impl CorePlan {
-    /// Builds a plan from the `available` cores, `--cores` (`wanted`; all if `None`) and `--metadata-cores`
-    /// (`metadata`).
+    /// Builds a plan from `--cores` (`wanted`; the inherited CPUs if `None`) and `--metadata-cores` (`metadata`). If both
+    /// are given, they are used exactly as they are.
     ///
     /// # Errors
     /// If a requested core is unavailable, there are no cores, or `metadata` is not exactly one core.
-    pub fn new(available: &[usize], wanted: Option<&[usize]>, metadata: Option<&[usize]>) -> Result<CorePlan, String> {
+    pub fn new(topology: &Topology, wanted: Option<&[usize]>, metadata: Option<&[usize]>) -> Result<CorePlan, String> {
         let metadata = match metadata {
             None => None,
             Some([one]) => Some(*one),
@@ -36,24 +65,30 @@ impl CorePlan {
                 );
             }
         };
-        let mut shards = wanted.unwrap_or(available).to_vec();
-        for core in shards.iter().chain(&metadata) {
-            if !available.contains(core) {
-                return Err(format!(
-                    "Core {core} is not available to this process; the available cores are {}. Choose from \
-                     these with --cores.",
-                    CoreList(available)
-                ));
-            }
-        }
-        if wanted.is_none() && metadata.is_some() && shards.len() > 1 {
-            shards.retain(|core| Some(*core) != metadata);
+        let Topology { inherited, permitted } = topology;
+        let mut shards = wanted.unwrap_or(inherited).to_vec();
+        let cpus: BTreeSet<usize> = shards.iter().copied().chain(metadata).collect();
+        if let Some(cpu) = cpus.iter().find(|cpu| !permitted.contains_key(cpu)) {
+            return Err(format!(
+                "CPU {cpu} is offline or outside the cpuset of this process. Choose from CPUs {} with --cores and \
+                 --metadata-cores, or widen the cpuset.",
+                CoreList(&permitted.keys().copied().collect::<Vec<_>>())
+            ));
         }
         let last = *shards.last().ok_or("There is no core to run on; specify at least one with --cores.")?;
-        if metadata.is_none() && shards.len() >= MIN_CORES_FOR_DEDICATED_METADATA {
-            shards.pop();
+        let is_dedicated = match metadata {
+            None => cpus.len() >= MIN_CORES_FOR_DEDICATED_METADATA,
+            Some(_) => wanted.is_none() && cpus.len() > 1,
+        };
+        let metadata = metadata.unwrap_or(last);
+        if is_dedicated {
+            shards.retain(|cpu| *cpu != metadata);
+            let physical_cores: BTreeSet<usize> = cpus.iter().map(|cpu| permitted[cpu]).collect();
+            if physical_cores.len() >= MIN_PHYSICAL_CORES_FOR_WHOLE_CORE {
+                shards.retain(|cpu| permitted[cpu] != permitted[&metadata]);
+            }
         }
-        Ok(CorePlan { shards, metadata: metadata.unwrap_or(last) })
+        Ok(CorePlan { shards, metadata })
     }
 
     /// Returns true if the metadata thread shares its CPU core with a thread that serves partitions.
@@ -97,10 +132,10 @@ impl fmt::Display for CoreList<'_> {
     }
 }
 
-/// Parses a CPU list such as `0-3,6`.
+/// Parses a CPU list such as `0-3,6`. A CPU may be repeated, which runs several shards on it.
 ///
 /// # Errors
-/// A message that names the invalid item or the duplicate core.
+/// A message that names the invalid item.
 pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
     let mut cores = Vec::new();
     for part in text.split(',') {
@@ -113,11 +148,9 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
         if first > last {
             return Err(format!("the core range \"{part}\" ends before it starts"));
         }
-        for core in first..=last {
-            if cores.contains(&core) {
-                return Err(format!("core {core} is listed twice"));
-            }
-            cores.push(core);
+        cores.extend(first..=last);
+        if cores.len() > MAX_CORES {
+            return Err(format!("the list has more than {MAX_CORES} cores"));
         }
     }
     Ok(cores)
@@ -131,19 +164,48 @@ const MAX_CORES: usize = 4096;
 mod tests {
     use super::*;
 
+    /// Returns a machine without hyperthreads or isolated CPUs.
+    fn plain(cpus: &[usize]) -> Topology {
+        Topology { inherited: cpus.to_vec(), permitted: cpus.iter().map(|cpu| (*cpu, *cpu)).collect() }
+    }
+
+    #[test]
+    fn isolated_cpus_are_used_only_on_request() {
+        let machine = Topology { inherited: vec![0, 1], ..plain(&[0, 1, 2, 3]) };
+        let plan = |wanted, metadata| CorePlan::new(&machine, wanted, metadata);
+        assert_eq!(plan(Some(&[2, 3]), Some(&[1])), Ok(CorePlan { shards: vec![2, 3], metadata: 1 }));
+        assert_eq!(plan(None, Some(&[3])), Ok(CorePlan { shards: vec![0, 1], metadata: 3 }));
+        assert_eq!(plan(None, None), Ok(CorePlan { shards: vec![0, 1], metadata: 1 }));
+    }
+
+    #[test]
+    fn metadata_gets_a_whole_physical_core_with_eight_or_more() {
+        let plan = |cpus: usize, physical_core: fn(usize) -> usize, metadata: Option<&[usize]>| {
+            let permitted = (0..cpus).map(|cpu| (cpu, physical_core(cpu))).collect();
+            let machine = Topology { inherited: (0..cpus).collect(), permitted };
+            CorePlan::new(&machine, None, metadata).expect("the plan is valid").to_string()
+        };
+        assert_eq!(plan(16, |cpu| cpu & !1, None), "shards on cores 0-13, metadata on core 15");
+        assert_eq!(plan(16, |cpu| cpu % 8, None), "shards on cores 0-6,8-14, metadata on core 15");
+        assert_eq!(plan(16, |cpu| cpu % 8, Some(&[0])), "shards on cores 1-7,9-15, metadata on core 0");
+        assert_eq!(plan(14, |cpu| cpu & !1, None), "shards on cores 0-12, metadata on core 13");
+    }
+
     #[test]
     fn core_lists_round_trip() {
         assert_eq!(parse_cores("0-3,6"), Ok(vec![0, 1, 2, 3, 6]));
         assert_eq!(CoreList(&[0, 1, 2, 3, 6]).to_string(), "0-3,6");
         assert_eq!(parse_cores("5"), Ok(vec![5]));
-        for bad in ["", "a", "3-1", "1,1", "0-2,1", "1-", "-1", "0-99999999"] {
+        assert_eq!(parse_cores("0-1,1"), Ok(vec![0, 1, 1]));
+        for bad in ["", "a", "3-1", "0-4000,0-4000", "1-", "-1", "0-99999999"] {
             assert!(parse_cores(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn metadata_gets_a_dedicated_core_with_four_or_more() {
-        let plan = |available: &[usize]| CorePlan::new(available, None, None).expect("the default plan is valid");
+        let plan =
+            |available: &[usize]| CorePlan::new(&plain(available), None, None).expect("the default plan is valid");
         assert_eq!(plan(&[0, 1, 2, 3]), CorePlan { shards: vec![0, 1, 2], metadata: 3 });
         assert_eq!(plan(&[0, 1]), CorePlan { shards: vec![0, 1], metadata: 1 });
         assert!(plan(&[0, 1]).metadata_shares_core());
@@ -153,11 +215,16 @@ mod tests {
 
     #[test]
     fn explicit_cores_are_used() {
-        let plan = |wanted: &[usize], metadata: &[usize]| CorePlan::new(&[0, 1, 2, 3, 4], Some(wanted), Some(metadata));
+        let plan = |wanted: &[usize], metadata: &[usize]| {
+            CorePlan::new(&plain(&[0, 1, 2, 3, 4]), Some(wanted), Some(metadata))
+        };
         assert_eq!(plan(&[1, 2], &[0]), Ok(CorePlan { shards: vec![1, 2], metadata: 0 }));
         assert_eq!(plan(&[1, 2], &[2]), Ok(CorePlan { shards: vec![1, 2], metadata: 2 }));
-        assert_eq!(CorePlan::new(&[0, 1, 2], None, Some(&[1])), Ok(CorePlan { shards: vec![0, 2], metadata: 1 }));
+        assert_eq!(
+            CorePlan::new(&plain(&[0, 1, 2]), None, Some(&[1])),
+            Ok(CorePlan { shards: vec![0, 2], metadata: 1 })
+        );
         let error = plan(&[1, 9], &[0]).expect_err("core 9 is unavailable");
-        assert!(error.contains("Core 9") && error.contains("0-4"), "{error}");
+        assert!(error.contains("CPU 9") && error.contains("0-4"), "{error}");
     }
 }

@@ -48,6 +48,7 @@ pub mod request;
 pub mod response_memory;
 pub mod run;
 pub mod security;
+pub mod sizing;
 pub mod stats;
 
 #[cfg(test)]

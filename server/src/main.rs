@@ -14,14 +14,15 @@ use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, SharedState};
 use corelog::cli::{self, Cli, Command};
 use corelog::config::{self, Settings, check_address_space, check_descriptors, check_memory};
-use corelog::cores::CorePlan;
+use corelog::cores::{CorePlan, Topology};
 use corelog::security::audit::{Actor, Audit};
 use corelog::security::node::Security;
+use corelog::sizing::{self, DefaultJournal, JournalDisk};
 use corelog::{http, logging, run};
 use engine::io::Io;
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec};
-use engine::limits::{MIN_JOURNAL_BYTES, MIN_MEMORY_PER_CORE};
+use engine::limits::MIN_JOURNAL_BYTES;
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
@@ -31,12 +32,6 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Assumed machine memory in bytes, if the real amount cannot be determined.
 const FALLBACK_MEMORY: u64 = 2 << 30;
-/// Default memory in bytes for each core that serves partitions. Half of it caches recently written records. More would
-/// be wasted: consumers that keep up need far less, and lagging ones read from disk anyway.
-const MEMORY_PER_SHARD: u64 = 1 << 30;
-/// Default size in bytes of each shard's write-ahead journal. Crash recovery reads about three eighths of the journal,
-/// which at this size takes a fraction of a second.
-const JOURNAL_PER_SHARD: u64 = 256 << 20;
 
 fn main() -> ExitCode {
     let cli = Cli::parse();
@@ -65,10 +60,9 @@ fn exit_code(result: Result<ExitCode, String>) -> ExitCode {
 }
 
 fn run(settings: &Settings) -> Result<(), String> {
-    let available: Vec<usize> = core_affinity::get_core_ids().unwrap_or_default().iter().map(|core| core.id).collect();
-    let mut plan = CorePlan::new(&available, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
-    plan.shards.retain(|_| settings.is_broker);
-    let config = broker_config(settings, &plan)?;
+    let descriptors = uring::raise_descriptor_limit();
+    let plan = core_plan(settings, descriptors)?;
+    let config = broker_config(settings, &plan, descriptors)?;
     allocator::tune_for_limit(config.node.memory_bytes);
     if let Some(listener) = http::listen(settings.metrics)? {
         http::serve(listener, config.clone(), &plan)
@@ -80,24 +74,41 @@ fn run(settings: &Settings) -> Result<(), String> {
     uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
 }
 
-fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfig>, String> {
+fn core_plan(settings: &Settings, descriptors: Option<usize>) -> Result<CorePlan, String> {
+    let mut plan = CorePlan::new(&Topology::detect(), settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
+    plan.shards.retain(|_| settings.is_broker);
+    let memory_bytes = settings.memory_bytes.unwrap_or_else(|| available_memory().unwrap_or(FALLBACK_MEMORY) / 2);
+    let (max_shards, setting) = sizing::max_default_shards(memory_bytes, descriptors);
+    if settings.cores.is_none() && plan.shards.len() > max_shards {
+        tracing::warn!(
+            "serving partitions on only {max_shards} of {} CPUs; raise {setting} to use more",
+            plan.shards.len()
+        );
+        plan.shards.truncate(max_shards);
+    }
+    Ok(plan)
+}
+
+fn broker_config(
+    settings: &Settings,
+    plan: &CorePlan,
+    descriptors: Option<usize>,
+) -> Result<Arc<BrokerConfig>, String> {
     // A dedicated controller gets the memory of one shard.
     let shards = plan.shards.len().max(1) as u64;
     let memory_bytes = match settings.memory_bytes {
         Some(bytes) => check_memory(bytes, shards, available_memory().unwrap_or(u64::MAX))?,
-        None => (available_memory().unwrap_or(FALLBACK_MEMORY) / 2)
-            .min(MEMORY_PER_SHARD * shards)
-            .max(MIN_MEMORY_PER_CORE * shards),
+        None => sizing::default_memory(available_memory().unwrap_or(FALLBACK_MEMORY), shards),
     };
     check_address_space(memory_bytes, uring::max_address_space())?;
-    let descriptors = uring::raise_descriptor_limit();
     check_descriptors(plan.shards.len(), descriptors.unwrap_or(usize::MAX))?;
-    let node = NodeConfig {
+    let mut node = NodeConfig {
         data_dirs: settings.data_dirs.clone(),
         retired_dirs: settings.retired_dirs,
         node_id: settings.node_id,
         shards: plan.shards.len(),
-        journal_bytes: settings.journal_bytes.unwrap_or(JOURNAL_PER_SHARD * shards).max(MIN_JOURNAL_BYTES * shards),
+        journal_bytes: settings.journal_bytes.unwrap_or(0).max(MIN_JOURNAL_BYTES * shards),
+        initial_journal_bytes: None,
         memory_bytes,
         settings: BrokerSettings::new(settings.node_id, settings.static_configs())?,
         accept_loss: settings.accept_loss,
@@ -107,6 +118,15 @@ fn broker_config(settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfi
         max_disk: settings.max_disk,
         cluster: settings.cluster.clone(),
     };
+    let disks = JournalDisk::measure(&node);
+    if settings.journal_bytes.is_none() {
+        let DefaultJournal { initial, max } = DefaultJournal::new(shards, &disks, settings.max_disk);
+        (node.initial_journal_bytes, node.journal_bytes) = (Some(initial * shards), max * shards);
+    }
+    // A broker that has data must start even on a full disk, so that the operator can delete topics.
+    if !node.journal_roots().any(|root| root.exists()) {
+        disks.iter().try_for_each(|disk| disk.check_space(node.new_journal_disk_bytes()))?;
+    }
     let security = security(settings, &node.settings)?;
     Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, shared: SharedState::default() }))
 }

@@ -55,19 +55,15 @@ pub fn check_name(name: &str) -> Result<(), ApiError> {
 struct PartitionBudget {
     in_request: usize,
     in_memory: usize,
-    /// How to refer to this node, such as "The broker", in the error message that says it has too little memory for
-    /// more partitions.
-    node: String,
+    /// The node id of the active controller, or `None` on a single-node broker.
+    controller_id: Option<i32>,
 }
 
 impl PartitionBudget {
     fn new(context: &Context<'_>) -> PartitionBudget {
         let in_memory = context.limits.partitions.saturating_sub(context.image.partition_count);
-        let node = match context.image.voters.is_empty() {
-            true => "The broker".to_owned(),
-            false => format!("The active controller, node {},", context.settings.node_id),
-        };
-        PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, node }
+        let controller_id = (!context.image.voters.is_empty()).then_some(context.settings.node_id);
+        PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, controller_id }
     }
 
     /// Deducts the new `partitions` of `topic` from the number that the request may still create. Fails with
@@ -80,10 +76,15 @@ impl PartitionBudget {
         let reserved = if is_internal(topic) { 0 } else { INTERNAL_PARTITIONS };
         let in_memory = self.in_memory.saturating_sub(reserved);
         if partitions > in_memory {
-            return rejected(format!(
-                "{} has memory for {in_memory} more partitions. Increase --memory to create more.",
-                self.node
-            ));
+            return rejected(match self.controller_id {
+                None => {
+                    format!("The broker has memory for {in_memory} more partitions. Increase --memory to create more.")
+                }
+                Some(id) => format!(
+                    "The active controller, node {id}, has memory for {in_memory} more partitions. Increase --memory \
+                     to create more."
+                ),
+            });
         }
         self.in_request -= partitions;
         self.in_memory -= partitions;

@@ -285,7 +285,7 @@ fn dump_groups(bytes: &Bytes, emit: LineSink<'_>) -> io::Result<()> {
             emit(
                 ReportLine::nested()
                     .with("kind", kind)
-                    .with("partition", entry.id.to_string())
+                    .with("partition", entry.id.to_id_string())
                     .with("ownerEpoch", entry.owner_epoch)
                     .with("truncations", entry.truncations)
                     .with("baseOffset", entry.base_offset)

@@ -166,7 +166,7 @@ async fn journals(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(PathBuf, us
 fn name_of(image: &MetadataImage, id: PartitionId) -> String {
     match image.topics.get(&id.topic_id) {
         Some(topic) => format!("{}-{}", topic.name, id.partition),
-        None => id.to_string(),
+        None => id.to_id_string(),
     }
 }
 

@@ -440,11 +440,13 @@ impl File {
             match self.read_block_with_retries(io, block).await {
                 Ok(bytes) => whole.extend_from_slice(&bytes),
                 Err(error) if fault::DiskFault::is_file_error(&error) => {
-                    tracing::error!(
-                        block,
-                        "cannot read a disk block despite retries ({error}); the data in that block is treated as \
-                         corrupt. Check the device"
-                    );
+                    if unreadable.is_empty() {
+                        tracing::error!(
+                            first_block = block,
+                            "cannot read one or more disk blocks despite retries ({error}); the data in those blocks \
+                             is treated as corrupt. Check the device"
+                        );
+                    }
                     unreadable.push(block);
                     whole.extend_from_slice(&[0; BLOCK]);
                 }

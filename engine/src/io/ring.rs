@@ -3,8 +3,8 @@
 //! Invariants:
 //! - The ring owns all memory that an operation points to, from queueing until its completion is reaped, even if the
 //!   operation's future is dropped.
-//! - The number of operations in the kernel never exceeds the size of the completion queue. The excess waits in a
-//!   backlog.
+//! - The number of operations in the kernel is limited, and the excess waits in a backlog. The completion queue
+//!   normally has an entry for each of them. If it is smaller, the kernel buffers any overflow (`IORING_FEAT_NODROP`).
 //! - Network operations, which may wait for a peer indefinitely, always leave capacity for other operations.
 //!
 //! This module knows nothing about tasks, executors or file contents. [`system`] wraps the few other system calls that
@@ -69,6 +69,8 @@ struct Inner {
     control: VecDeque<squeue::Entry>,
     /// Number of operations that have been pushed to the io_uring submission queue and have not yet completed.
     in_flight: usize,
+    /// The limit on `in_flight`.
+    max_operations: usize,
     timespec: Box<Timespec>,
     /// The deadline for which the io_uring timer is armed, in monotonic nanoseconds. `None` if it is not armed.
     armed: Option<u64>,
@@ -91,10 +93,9 @@ struct KindQueue {
     limit: usize,
 }
 
-/// Returns how many io_uring operations of `kind` may be in flight at once, given a completion queue with `completions`
-/// entries.
-fn max_in_flight(kind: Kind, completions: usize) -> usize {
-    let entries = completions.saturating_sub(RESERVED_CONTROL_ENTRIES);
+/// Returns how many io_uring operations of `kind` may be in flight at once, out of `max_operations` in total.
+fn max_in_flight(kind: Kind, max_operations: usize) -> usize {
+    let entries = max_operations.saturating_sub(RESERVED_CONTROL_ENTRIES);
     match kind {
         Kind::Other => entries,
         Kind::Send => entries / 4,
@@ -122,7 +123,7 @@ impl Ring {
     ///
     /// # Errors
     /// ENOSYS or EPERM if io_uring is disabled, or EINVAL if the kernel is too old.
-    pub(super) fn new(entries: u32, completions: u32, cpu: Option<usize>) -> io::Result<Ring> {
+    pub(super) fn new(entries: u32, completions: u32, max_operations: usize, cpu: Option<usize>) -> io::Result<Ring> {
         let ring: IoUring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -139,11 +140,10 @@ impl Ring {
         }
         let mut probe = Probe::new();
         submitter.register_probe(&mut probe)?;
-        let completions = ring.params().cq_entries() as usize;
         let kinds = [Kind::Other, Kind::Send, Kind::Receive].map(|kind| KindQueue {
             backlog: VecDeque::new(),
             in_flight: 0,
-            limit: max_in_flight(kind, completions),
+            limit: max_in_flight(kind, max_operations),
         });
         Ok(Ring(Rc::new(RefCell::new(Some(Inner {
             ring,
@@ -153,6 +153,7 @@ impl Ring {
             free: Vec::new(),
             control: VecDeque::new(),
             in_flight: 0,
+            max_operations,
             timespec: Box::new(Timespec::new()),
             armed: None,
             woken: Vec::new(),
@@ -317,9 +318,9 @@ impl Inner {
 
     /// Pushes `entry` to the io_uring submission queue. Returns false, without pushing, in either of these cases:
     /// - The submission queue is full.
-    /// - Fewer than `spare` completion queue entries would remain free. Each operation in flight counts as using one.
+    /// - Fewer than `spare` further operations could be started afterwards.
     fn push(&mut self, entry: &squeue::Entry, spare: usize) -> bool {
-        if self.in_flight + spare >= self.ring.params().cq_entries() as usize {
+        if self.in_flight + spare >= self.max_operations {
             return false;
         }
         // SAFETY: the memory that the entry points to is owned by its slot until the completion is reaped. The timer's
@@ -382,7 +383,7 @@ impl Inner {
 
     /// Returns true if an operation that had to wait because the io_uring was at capacity can now be submitted.
     fn can_submit_backlog(&mut self) -> bool {
-        let entries = self.ring.params().cq_entries() as usize;
+        let entries = self.max_operations;
         let control = !self.control.is_empty() && self.in_flight < entries;
         let waits = |kind: &KindQueue| !kind.backlog.is_empty() && kind.in_flight < kind.limit;
         control || self.in_flight + RESERVED_CONTROL_ENTRIES < entries && self.kinds.iter().any(waits)
@@ -640,7 +641,7 @@ mod tests {
 
     #[test]
     fn network_limits_leave_capacity_for_disk_io() {
-        // The default completion queue size; see `CoreSpec`.
+        // The default limit on operations; see `CoreSpec`.
         let [other, send, receive] = [Kind::Other, Kind::Send, Kind::Receive].map(|kind| max_in_flight(kind, 32 << 10));
         assert!(send + receive + 4_000 < other, "{send} {receive} {other}");
         assert!(CONNECTIONS_PER_CORE + 100 < receive, "every connection must be able to have a read in flight");

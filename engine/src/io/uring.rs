@@ -8,6 +8,7 @@
 
 mod blocking;
 mod file;
+mod locked_memory;
 mod net;
 mod reactor;
 mod remote_waker;
@@ -34,7 +35,7 @@ use super::{Class, DirEntry, DiskSpace, Instant, OpenMode};
 use remote_waker::RemoteWaker;
 use timers::Timers;
 
-pub use super::ring::system::{max_address_space, raise_descriptor_limit};
+pub use super::ring::system::{disk_space, inherited_cpus, max_address_space, permitted_cpus, raise_descriptor_limit};
 pub(super) use blocking::{resolve, spawn_blocking};
 pub use file::UringFile;
 pub use net::{DetachedUringStream, UringListener, UringStream};

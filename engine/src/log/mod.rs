@@ -32,6 +32,9 @@ use crate::link::field::fields;
 use crate::protocol::Uuid;
 
 /// Identifies a partition by topic id, so a topic recreated under the same name has different partitions.
+///
+/// This type deliberately does not implement `Display`, because operators know topics by name. Messages use
+/// `Log::name` or `ShardContext::partition_name`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionId {
     /// The topic's id.
@@ -41,8 +44,10 @@ pub struct PartitionId {
 }
 fields!(PartitionId { topic_id, partition });
 
-impl std::fmt::Display for PartitionId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}-{}", self.topic_id, self.partition)
+impl PartitionId {
+    /// Returns `<topic id>-<partition>`. File names and checksums on disk depend on this format. A message may use it
+    /// only if the topic's name is unknown.
+    pub fn to_id_string(self) -> String {
+        format!("{}-{}", self.topic_id, self.partition)
     }
 }

@@ -189,10 +189,10 @@ pub enum ApplyError {
     },
     /// The record's partition index is out of range: it is neither an existing partition of the topic nor the next one
     /// to be added.
-    #[error("metadata record refers to partition {partition} of topic id {id}, which is out of range")]
+    #[error("metadata record refers to partition {topic}-{partition}, which is out of range")]
     NoPartition {
-        /// The topic's id.
-        id: Uuid,
+        /// The topic's name.
+        topic: String,
         /// The partition index in the record.
         partition: i32,
     },
@@ -473,14 +473,15 @@ impl MetadataImage {
 
     fn set_partition(&mut self, id: Uuid, partition: i32, state: &PartitionState) -> Result<(), ApplyError> {
         let topic = Arc::make_mut(self.topics.get_mut(&id).ok_or(ApplyError::NoTopic(id))?);
-        let index = usize::try_from(partition).map_err(|_| ApplyError::NoPartition { id, partition })?;
+        let index = usize::try_from(partition)
+            .map_err(|_| ApplyError::NoPartition { topic: topic.name.to_string(), partition })?;
         match index.cmp(&topic.partitions.len()) {
             Ordering::Less => topic.partitions[index] = state.clone(),
             Ordering::Equal => {
                 topic.partitions.push(state.clone());
                 self.partition_count += 1;
             }
-            Ordering::Greater => return Err(ApplyError::NoPartition { id, partition }),
+            Ordering::Greater => return Err(ApplyError::NoPartition { topic: topic.name.to_string(), partition }),
         }
         Ok(())
     }

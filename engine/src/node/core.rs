@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::shard::message::{Reply, Request, owner};
+use crate::shard::node_events::NodeEvents;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
 
 use crate::shard::{PublishedImage, Shard};
@@ -119,6 +120,7 @@ pub struct ShardRecovery {
     pub(super) locations: PartitionLocations,
     /// Identifies this node as the sender in its messages to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
+    pub(super) node_events: Arc<NodeEvents>,
 }
 
 /// A future for the reply to a long-poll request. Dropping it cancels the wait on the shard.

@@ -101,7 +101,14 @@ pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Res
     let needed = CHECKPOINT_RESERVE_BYTES + MetadataLog::max_mirror_bytes(io, &metadata).await;
     match StartupReserve::new(io, &journal_dir(data_dir, number), needed).release_if_needed(1).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+        Ok(true) => {
+            tracing::warn!(
+                "the disk is nearly full; using the space reserved for startup to open the metadata log. Free some \
+                 disk space"
+            );
+            Ok(())
+        }
+        result => result.map(drop),
     }
 }
 
@@ -128,21 +135,23 @@ pub(super) fn warn_if_too_many_partitions(image: &MetadataImage, max_partitions:
 pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Result<&'a Path, StartError> {
     let (mut with_records, mut with_metadata) = (None, None);
     for data_dir in data_dirs {
-        let entries = io.read_dir(data_dir).await.map_err(StartError::io(data_dir.display()))?;
+        let entries =
+            io.read_dir(data_dir).await.map_err(StartError::io_at("cannot list the data directory", data_dir))?;
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
         let holds_records =
             has("@journal") || entries.iter().any(|entry| entry.is_dir && looks_like_partition(&entry.name));
         with_records = with_records.or(holds_records.then_some(data_dir));
         let metadata = data_dir.join(METADATA_DIRECTORY);
         let has_metadata = has(METADATA_DIRECTORY)
-            && MetadataLog::exists_in(io, &metadata).await.map_err(StartError::io(metadata.display()))?;
+            && MetadataLog::exists_in(io, &metadata)
+                .await
+                .map_err(StartError::io_at("cannot look for a metadata log in", &metadata))?;
         match with_metadata {
             Some(other) if has_metadata => {
-                let problem = "both hold a metadata log, so they belong to different brokers; remove one of them from \
-                     --data-dir";
                 let (one, other): (&PathBuf, &PathBuf) = (data_dir, other);
                 return Err(StartError(format!(
-                    "the data directories {} and {} {problem}",
+                    "the data directories {} and {} both hold a metadata log, so they belong to different brokers; \
+                     remove one of them from --data-dir",
                     other.display(),
                     one.display()
                 )));
@@ -153,11 +162,11 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
     }
     match (with_metadata, with_records) {
         (Some(data_dir), _) => Ok(data_dir),
-        (None, Some(data_dir)) => {
-            let problem = "holds records but no metadata log; pass all of the broker's data directories, restore the \
-                 latest @metadata, or move the directory away to start empty";
-            Err(StartError(format!("the data directory {} {problem}", data_dir.display())))
-        }
+        (None, Some(data_dir)) => Err(StartError(format!(
+            "the data directory {} holds records but no metadata log; pass all of the broker's data directories, \
+             restore the latest @metadata, or move the directory away to start empty",
+            data_dir.display()
+        ))),
         (None, None) => Ok(&data_dirs[0]),
     }
 }
@@ -185,11 +194,12 @@ pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) ->
 /// be used, because newer versions exist elsewhere.
 pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Result<(), StartError> {
     for data_dir in stale {
-        let entries = io.read_dir(data_dir).await.map_err(StartError::io(data_dir.display()))?;
+        let entries =
+            io.read_dir(data_dir).await.map_err(StartError::io_at("cannot list the data directory", data_dir))?;
         let is_partition = |name: &str| looks_like_partition(name) || parse_fallback_name(name).is_some();
         let has_journals = match recovery::journals(io, &journals_dir(data_dir)).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-            journals => !journals.map_err(StartError::io(data_dir.display()))?.is_empty(),
+            journals => !journals.map_err(StartError::io_at("cannot list the journals in", data_dir))?.is_empty(),
         };
         if has_journals || entries.iter().any(|entry| entry.is_dir && is_partition(&entry.name)) {
             return Err(StartError(format!(
@@ -214,7 +224,7 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, S
             io::ErrorKind::NotADirectory => "--data-dir must name a directory",
             _ => "the data directory must be writable and on a filesystem with direct I/O (ext4, XFS)",
         };
-        StartError::io(format!("lock file {} cannot be opened; {hint}", path.display()))(error)
+        StartError::io(format!("lock file {} cannot be opened", path.display()))(error).with_remedy(hint)
     })?;
     match lock(io, &file).await {
         Ok(()) => Ok(file),

@@ -89,10 +89,12 @@ pub(crate) async fn dry_run_startup_checks(
 /// evidence is that topics exist but no journal checkpoint was found.
 fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.has_no_checkpoints() && has_had_topics {
-        let problem = "holds no checkpoint although topics exist; restore the latest state of this journal \
+        return Err(StartError(format!(
+            "the journal directory {} holds no checkpoint although topics exist; restore the latest state of this \
              directory, or restore the whole data directory to one point in time. With --accept-loss, partitions \
-             that have no segment files yet are recreated empty";
-        return Err(StartError(format!("{} {problem}", root.display())));
+             that have no segment files yet are recreated empty",
+            root.display()
+        )));
     }
     Ok(())
 }
@@ -142,10 +144,15 @@ fn check_missing_directory(missing: &[String], lost: usize, journals_missing: bo
         );
         return Ok(());
     }
-    let problem =
-        if lost > 0 { format!("the files of at least {lost} partitions are") } else { "a journal may be".to_owned() };
-    Err(StartError(format!(
-        "the data directory {first} is no longer configured or its disk was replaced, and {problem} missing; add \
-         the directory with --data-dir, or start with --accept-loss if its contents are lost"
-    )))
+    let error = match lost {
+        0 => format!(
+            "the data directory {first} is no longer configured or its disk was replaced, and a journal may be missing"
+        ),
+        _ => format!(
+            "the data directory {first} is no longer configured or its disk was replaced, and the files of at least \
+             {lost} partitions are missing"
+        ),
+    };
+    Err(StartError(error)
+        .with_remedy("add the directory with --data-dir, or start with --accept-loss if its contents are lost"))
 }

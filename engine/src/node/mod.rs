@@ -31,7 +31,7 @@ pub use crate::shard::storage::max_disk::MaxDisk;
 
 use std::cell::{Cell, RefCell};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -42,7 +42,9 @@ use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::{Class, Io, LocalFuture};
 use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES};
 use crate::log::journal::DiskFailure;
+use crate::log::journal::growth::resumed_file_bytes;
 use crate::log::journal::reserve::startup_bytes;
+use crate::log::recovery::RecoveredJournal;
 use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
 use crate::metadata::Settings;
 
@@ -62,6 +64,9 @@ pub struct NodeConfig {
     /// Limit on the combined size of the node's journals (write-ahead logs), in bytes. A batch too large for a regular
     /// journal file gets its own file, which does not count towards the limit.
     pub journal_bytes: u64,
+    /// The combined size in bytes with which new journals start. Each journal then grows with its load, up to its share
+    /// of `journal_bytes`. `None` gives the journals their full size from the start.
+    pub initial_journal_bytes: Option<u64>,
     /// Memory budget of the whole process, in bytes.
     pub memory_bytes: u64,
     /// The broker's static settings.
@@ -112,18 +117,28 @@ impl NodeConfig {
 
     /// Returns the total size of the journal files of all shards, in bytes.
     pub(super) fn all_journal_bytes(&self) -> u64 {
-        self.journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
+        self.max_journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
     }
 
-    /// Returns how many bytes of disk space each CPU core reserves for the next startup. Startup copies recovered
-    /// records into new write-ahead log files, and that must succeed even on a full disk.
-    pub(super) fn startup_reserve_bytes(&self) -> u64 {
-        let max_undrained = self.core_memory_bytes() / 4;
-        startup_bytes(max_undrained, self.journal_file_bytes())
+    /// Returns the limit on the bytes of batches that a shard holds only in its journal. A startup copies those batches,
+    /// so the limit determines the disk space that is reserved for the next startup.
+    pub(super) fn max_undrained_bytes(&self) -> u64 {
+        self.core_memory_bytes() / 4
+    }
+
+    /// Returns the disk space in bytes that one new journal needs, including the space reserved for the next startup.
+    pub fn new_journal_disk_bytes(&self) -> u64 {
+        let file_bytes = self.journal_file_bytes(None);
+        file_bytes * JOURNAL_FILES as u64 + startup_bytes(self.max_undrained_bytes(), file_bytes)
+    }
+
+    /// Returns the directories that contain the journals, one per data directory. A broker's first startup creates them.
+    pub fn journal_roots(&self) -> impl Iterator<Item = PathBuf> {
+        self.data_dirs.iter().map(|dir| data_dir::journals_dir(dir))
     }
 
     /// Returns the index of the data directory for a shard's journal. Journals are assigned round-robin.
-    pub(super) fn journal_data_dir(&self, shard: usize) -> usize {
+    pub fn journal_data_dir(&self, shard: usize) -> usize {
         shard % self.active_dirs()
     }
 
@@ -138,7 +153,15 @@ impl NodeConfig {
         data_dir::journal_dir(&self.data_dirs[self.journal_data_dir(shard)], shard)
     }
 
-    pub(super) fn journal_file_bytes(&self) -> u64 {
+    /// Returns the file size in bytes with which a journal starts. `existing` is the journal of the previous run, if any.
+    pub(super) fn journal_file_bytes(&self, existing: Option<&RecoveredJournal>) -> u64 {
+        let max = self.max_journal_file_bytes();
+        let per_file = |bytes: u64| 1 << (bytes / (self.shards * JOURNAL_FILES) as u64).max(JOURNAL_FILE_STEP).ilog2();
+        let initial = self.initial_journal_bytes.map_or(max, per_file).min(max);
+        existing.map_or(initial, |journal| resumed_file_bytes(initial, max, journal.file_lengths.iter().copied()))
+    }
+
+    pub(super) fn max_journal_file_bytes(&self) -> u64 {
         let bytes = self.journal_bytes / (self.shards as u64 * JOURNAL_FILES as u64);
         bytes.max(JOURNAL_FILE_STEP).next_multiple_of(JOURNAL_FILE_STEP)
     }
@@ -152,6 +175,11 @@ pub struct StartError(pub String);
 impl StartError {
     pub(super) fn io(context: impl std::fmt::Display) -> impl FnOnce(io::Error) -> StartError {
         move |error| StartError(format!("{context}: {error}"))
+    }
+
+    /// Like [`StartError::io`] for an operation on `path`. `failure` is a whole clause that names the operation.
+    pub(super) fn io_at(failure: &str, path: &Path) -> impl FnOnce(io::Error) -> StartError {
+        move |error| StartError(format!("{failure} {}: {error}", path.display()))
     }
 
     fn with_remedy(self, remedy: &str) -> StartError {

@@ -90,7 +90,8 @@ impl Core {
             let data_dir = &self.0.config.data_dirs[data_dir];
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
             let read = recovery::read_journal(&self.0.io, &root, number, Some(&quarantine)).await;
-            readings.push(read.map_err(StartError::io(journal_dir(data_dir, number).display()))?);
+            readings
+                .push(read.map_err(StartError::io_at("cannot read the journal in", &journal_dir(data_dir, number)))?);
         }
         Ok(readings)
     }
@@ -100,7 +101,10 @@ impl Core {
     async fn release(&self, old: Option<&RecoveredJournal>) -> Result<(), StartError> {
         let Some(shard) = self.0.shard.borrow().clone() else { return Ok(()) };
         match old {
-            Some(old) => self.recycle_old_files(old, &shard).await.map_err(StartError::io(old.dir.display()))?,
+            Some(old) => self
+                .recycle_old_files(old, &shard)
+                .await
+                .map_err(StartError::io_at("cannot recycle the old journal files in", &old.dir))?,
             None => {
                 shard.health.ensure_startup_reserve().await;
             }
@@ -118,7 +122,7 @@ impl Core {
         let dir = config.own_journal_dir(self.0.io.core());
         let Err(error) = self.adopt_into(start, dir.clone()).await else { return Ok(()) };
         let exhausted = DiskFault::exhausted(&error);
-        let error = StartError::io(dir.display())(error);
+        let error = StartError::io_at("cannot recover the logs and start the journal in", &dir)(error);
         if exhausted != Some(Exhausted::Space) {
             return Err(error);
         }
@@ -135,8 +139,9 @@ impl Core {
     async fn adopt_into(&self, start: ShardRecovery, dir: PathBuf) -> io::Result<()> {
         let (io, config) = (&self.0.io, &self.0.config);
         assert!(self.0.shard.borrow().is_none(), "a shard must run startup recovery only once");
-        let file_bytes = config.journal_file_bytes();
         let known = start.journal;
+        let max_file_bytes = config.max_journal_file_bytes();
+        let file_bytes = config.journal_file_bytes(known.as_ref());
         make_dir(io, &dir).await?;
         let free = known.as_ref().map(|journal| journal.free.clone()).unwrap_or_default();
         let reusable = open_reusable(io, &dir, &free, file_bytes, JOURNAL_FILES).await?;
@@ -146,13 +151,13 @@ impl Core {
         let generation = known.as_ref().map_or(0, |journal| journal.generation);
         let journal = Journal::new(
             io.clone(),
-            JournalConfig { dir: dir.clone(), file_bytes },
+            JournalConfig { dir: dir.clone(), file_bytes, max_file_bytes },
             begin,
             reusable,
             next_name,
             self.0.failure.clone(),
         );
-        let reserve = StartupReserve::from_existing(io, &dir, config.startup_reserve_bytes()).await;
+        let reserve = StartupReserve::from_existing(io, &dir, config.max_undrained_bytes(), file_bytes).await;
         let mut checkpoint = Checkpoint::after(io.clone(), dir.clone(), generation);
         if known.is_none_or(|journal| journal.generation == 0 && journal.needed.is_empty()) {
             checkpoint.write_first(begin.file_sequence).await?;
@@ -178,12 +183,12 @@ impl Core {
             number: (io.core(), config.shards),
             journal: journal.clone(),
             failure: self.0.failure.clone(),
-            max_batch_bytes: max_ordinary_batch_bytes(file_bytes),
+            max_batch_bytes: max_ordinary_batch_bytes(max_file_bytes),
             checkpoint,
             memory_budget: self.0.memory_budget.clone(),
             journal_bypass: config.journal_bypass_bytes.unwrap_or(usize::MAX),
             snapshot_after_bytes: config.snapshot_after_bytes.unwrap_or(COORDINATOR_SNAPSHOT_BYTES),
-            max_extent_bytes: (file_bytes * JOURNAL_FILES as u64).min(memory.max(MIN_MEMORY_PER_CORE) / 2),
+            max_extent_bytes: memory.max(MIN_MEMORY_PER_CORE) / 2,
             max_replay_bytes: memory.max(MIN_MEMORY_PER_CORE) / 2,
             descriptors: segment_descriptors(config.descriptors, config.shards),
             found_dirs: start.locations.found,
@@ -191,6 +196,7 @@ impl Core {
             max_disk: config.max_disk,
             journal_bytes: config.all_journal_bytes(),
             clock_s: start.clock_s,
+            node_events: start.node_events,
         });
         shard.spawn_commit_task();
         let configs = TopicConfigResolver::new(start.image.broker_values(&config.settings));
@@ -205,18 +211,18 @@ impl Core {
                 .expect("every recovered log must belong to a topic in the image");
             let owner_epoch = recovered.record.owner_epoch + 1;
             let (assignment, dir) = shard.locate_partition(topic, recovered.record.id);
-            let mut log = Log::restore(recovered.record, dir, Default::default());
+            let mut log = Log::restore(recovered.record, &topic.name, dir, Default::default());
             log.set_owner_epoch(owner_epoch);
             if config.accept_loss && log.is_suspended() {
                 tracing::warn!(
-                    partition = %log.id,
+                    partition = %log.name,
                     "records may be missing from the end of this log; the partition accepts produce requests again \
                      because the broker was started with --accept-loss"
                 );
                 log.accept_loss();
             }
             let id = log.id;
-            assert_eq!(owner(id, config.shards), io.core(), "partition {id} was recovered on the wrong shard");
+            assert_eq!(owner(id, config.shards), io.core(), "{} was recovered on the wrong shard", log.name);
             let known = last.filter(|(topic_id, _)| *topic_id == topic.id);
             let (_, topic_config) = *last.insert(known.unwrap_or_else(|| (topic.id, configs.resolve(&topic.configs))));
             shard.add_partition(topic, &topic_config, log, assignment);
@@ -254,7 +260,7 @@ impl Core {
             true => old.needed.len().saturating_sub(shard.adopter.journal_files_created()),
             false => JOURNAL_FILES,
         };
-        let mut files = open_reusable(io, &old.dir, &old.needed, self.0.config.journal_file_bytes(), max_files).await?;
+        let mut files = open_reusable(io, &old.dir, &old.needed, shard.adopter.journal_file_bytes(), max_files).await?;
         while !shard.health.ensure_startup_reserve().await
             && let Some((path, _)) = files.pop()
         {

@@ -53,10 +53,10 @@ pub async fn initialize(core: &Core, group: &str, initialization: &Initializatio
     let outcomes = create_states(core, group, initialization).await?;
     let failed = outcomes.iter().find_map(|((topic, partition), outcome)| Some((topic, partition, outcome.err()?)));
     if let Some((topic, partition, (error, message))) = failed {
+        let topic = core.image().topics.get(topic).map_or_else(|| topic.to_string(), |found| found.name.to_string());
         tracing::warn!(
             group,
-            %topic,
-            partition,
+            partition = %format_args!("{topic}-{partition}"),
             error = error.name(),
             "failed to initialize a share partition ({message}); will retry"
         );

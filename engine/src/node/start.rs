@@ -13,6 +13,7 @@ use crate::link::frame::Sender;
 use crate::quorum::SingleNodeController;
 use crate::quorum::member::Member;
 use crate::shard::message::owner;
+use crate::shard::node_events::NodeEvents;
 
 use super::core::{Core, Message, ShardRecovery};
 use super::data_dir::{
@@ -94,7 +95,9 @@ impl Core {
         let lock_files = self.claim_data_dirs().await?;
         let data_dir = find_metadata(io, data_dirs).await?;
         check_metadata_dir_active(data_dir, config)?;
-        free_space_for_metadata(io, data_dir).await.map_err(StartError::io(data_dir.display()))?;
+        free_space_for_metadata(io, data_dir)
+            .await
+            .map_err(StartError::io_at("cannot free disk space for the metadata log in", data_dir))?;
         let source = self.open_metadata(data_dir).await?;
         let (cluster_id, sender) = match &source {
             MetadataSource::SingleNode(controller) => (controller.image().cluster_id.clone(), None),
@@ -104,9 +107,13 @@ impl Core {
         check_stale_directories(io, &directories.stale).await?;
         for data_dir in data_dirs {
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
-            make_dir(io, &root).await.map_err(StartError::io(root.display()))?;
-            remove_deleted_journals(io, &root).await.map_err(StartError::io(root.display()))?;
-            make_dir(io, &quarantine).await.map_err(StartError::io(quarantine.display()))?;
+            make_dir(io, &root).await.map_err(StartError::io_at("cannot create the journal directory", &root))?;
+            remove_deleted_journals(io, &root)
+                .await
+                .map_err(StartError::io_at("cannot delete the obsolete journals in", &root))?;
+            make_dir(io, &quarantine)
+                .await
+                .map_err(StartError::io_at("cannot create the quarantine directory", &quarantine))?;
         }
         let started = io.now();
         let mut recovered = self.recover().await?;
@@ -171,7 +178,9 @@ impl Core {
         let mut parts = vec![Vec::new(); self.shards()];
         for (at, data_dir) in self.0.config.data_dirs.iter().enumerate() {
             let root = journals_dir(data_dir);
-            let numbers = recovery::journals(&self.0.io, &root).await.map_err(StartError::io(root.display()))?;
+            let numbers = recovery::journals(&self.0.io, &root)
+                .await
+                .map_err(StartError::io_at("cannot list the journals in", &root))?;
             numbers.into_iter().for_each(|number| parts[number % self.shards()].push((at, number)));
         }
         for (shard, journals) in parts.into_iter().enumerate() {
@@ -205,16 +214,28 @@ impl Core {
         let Recovered { logs, mut journals, has_unknown_loss, clock_s, .. } = recovered;
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
         // their logs.
+        let max_undrained = self.config().max_undrained_bytes();
+        let (mut has_released, mut failed) = (false, None);
         for journal in &journals {
-            let reserve =
-                StartupReserve::from_existing(&self.0.io, &journal.dir, self.0.config.startup_reserve_bytes()).await;
-            if let Err(error) = reserve.release_if_needed(shards).await {
-                tracing::warn!(
-                    "failed to release the disk space reserved for startup in directory {} ({error}); startup \
-                     continues, but may fail if the disk is full. In that case, free some space and restart",
-                    journal.dir.display()
-                );
+            let file_bytes = self.config().journal_file_bytes(Some(journal));
+            let reserve = StartupReserve::from_existing(&self.0.io, &journal.dir, max_undrained, file_bytes).await;
+            match reserve.release_if_needed(shards).await {
+                Ok(released) => has_released |= released,
+                Err(error) => failed = Some((&journal.dir, error)),
             }
+        }
+        if has_released {
+            tracing::warn!(
+                "the disk is nearly full; using the space reserved for startup recovery so that the broker can \
+                 start. Free some disk space"
+            );
+        }
+        if let Some((dir, error)) = failed {
+            tracing::warn!(
+                "failed to release the disk space reserved for startup in directory {} ({error}); startup \
+                 continues, but may fail if the disk is full. In that case, free some space and restart",
+                dir.display()
+            );
         }
         // A journal that is not in its shard's data directory is adopted and then deleted, like that of a removed core.
         let mut journal_of = |shard| {
@@ -222,6 +243,7 @@ impl Core {
             let at = journals.iter().position(|journal| journal.dir == dir);
             at.map(|at| journals.remove(at))
         };
+        let node_events = Arc::new(NodeEvents::default());
         let start = |shard| ShardRecovery {
             image: image.clone(),
             journal: journal_of(shard),
@@ -230,6 +252,7 @@ impl Core {
             clock_s,
             locations: locations.for_shard(shard, shards),
             sender,
+            node_events: node_events.clone(),
         };
         let mut starts: Vec<ShardRecovery> = (0..shards).map(start).collect();
         for (id, log) in logs {

@@ -305,11 +305,14 @@ impl<'a> DirScan<'a> {
         // disk.
         if recency(&duplicates[0]).is_some() && recency(&duplicates[0]) == recency(&duplicates[1]) {
             let (one, other) = (path(before), path(found));
-            let problem = "both appear to be the current directory of the same partition; merge their files into one, or \
-                 move the wrong one away";
             return Err(io::Error::new(
                 io::ErrorKind::AlreadyExists,
-                format!("the directories {} and {} {problem}", one.display(), other.display()),
+                format!(
+                    "the directories {} and {} both appear to be the current directory of the same partition; merge \
+                     their files into one, or move the wrong one away",
+                    one.display(),
+                    other.display()
+                ),
             ));
         }
         if recency(&duplicates[0]) < recency(&duplicates[1]) {
@@ -434,9 +437,12 @@ fn default_name(image: &MetadataImage, id: PartitionId) -> Option<String> {
 }
 
 fn lost_journal(dir: &Path) -> io::Error {
-    let problem = "holds records, but no journal or checkpoint in @journal lists this partition directory; restore \
-         @journal, or move the directory away if losing its records is acceptable";
-    io::Error::new(io::ErrorKind::InvalidData, format!("{} {problem}", dir.display()))
+    let message = format!(
+        "the partition directory {} holds records, but no journal or checkpoint in @journal lists this directory; \
+         restore @journal, or move the directory away if losing its records is acceptable",
+        dir.display()
+    );
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
 fn owner_of(name: &str, contents: &DirContents, recovered: &Recovered, image: &MetadataImage) -> Owner {

@@ -535,9 +535,11 @@ async fn identity(io: &Io, log: &mut RaftLog, config: &MemberConfig) -> io::Resu
     let (node_id, list) = (config.settings.node_id, config.controllers.keys().copied().collect::<BTreeSet<i32>>());
     let directory = config.directory.display();
     let error = match log.persistent().identity.clone() {
-        Some(stored) if stored.node_id != node_id => {
-            format!("{directory} belongs to node {}, but this is node {node_id}", stored.node_id)
-        }
+        Some(stored) if stored.node_id != node_id => format!(
+            "metadata log directory {directory} belongs to node {0}, but this is node {node_id}; start with \
+             --node-id {0}, or with another --data-dir",
+            stored.node_id
+        ),
         Some(stored) if stored.controllers != list && log.persistent().bootstrap.is_none() => format!(
             "metadata log directory {directory} was initialized with the controllers {:?}, but --controllers now \
              lists {list:?}; to change the list before bootstrap completes, empty this directory on every node",

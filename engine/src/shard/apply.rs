@@ -130,7 +130,7 @@ impl Shard {
             return;
         }
         let (assignment, dir) = self.locate_partition(topic, id);
-        let mut log = Log::restore(LogCheckpoint::new(id), dir, Default::default());
+        let mut log = Log::restore(LogCheckpoint::new(id), &topic.name, dir, Default::default());
         log.set_owner_epoch(1);
         self.add_partition(topic, config, log, assignment);
     }
@@ -184,8 +184,11 @@ impl Shard {
                 }
                 self.apply_partition(topic, &config, id);
                 if has_lost(id) {
-                    tracing::error!(partition = %id, "this partition may have lost records; produce requests are rejected until an operator \
-                         accepts the loss (see server/docs/recovery.md)");
+                    tracing::error!(
+                        partition = %self.context.partition_name(id),
+                        "this partition may have lost records; produce requests are rejected until an operator \
+                         accepts the loss (see server/docs/recovery.md)"
+                    );
                     self.adopter.with_log(id, Log::suspend);
                 }
             }

@@ -85,6 +85,9 @@ impl SteadyClock {
             }
             if jump_ms > JUMP_MS {
                 self.jumped.set(Some(now));
+            }
+            // Every shard sees the same jump.
+            if jump_ms > JUMP_MS && io.core() == 0 {
                 tracing::warn!(
                     jump_ms,
                     "the system clock has jumped; time-based retention is suspended until the clock is stable"

@@ -6,10 +6,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::clock::SteadyClock;
+use super::node_events::NodeEvents;
 use super::partition::Partition;
 use super::storage::data_dirs::DirAssignment;
 use crate::io::{Instant, Io};
@@ -46,12 +48,21 @@ pub(crate) struct ShardContext {
     pub(super) stopping: Cell<bool>,
     pub(super) memory_budget: MemoryBudget,
     pub(super) steady_clock: SteadyClock,
+    pub(super) node_events: Arc<NodeEvents>,
 }
 
 impl ShardContext {
     /// Returns the latest metadata image that this shard has applied.
     pub(super) fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
+    }
+
+    /// Returns `<topic>-<partition>` for a message. The topic id replaces the name if the topic has been deleted.
+    pub(super) fn partition_name(&self, id: PartitionId) -> Rc<str> {
+        let in_image = self.image().topics.get(&id.topic_id).map(|topic| format!("{}-{}", topic.name, id.partition));
+        // The partitions and the image differ while an image is being applied. The caller may have borrowed the map.
+        let in_shard = || Some(self.partitions.try_borrow().ok()?.get(&id)?.name.clone());
+        in_image.map(Rc::from).or_else(in_shard).unwrap_or_else(|| id.to_id_string().into())
     }
 
     /// Returns true if the shard has failed or is stopping, in which case background tasks must exit.

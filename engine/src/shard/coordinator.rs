@@ -264,7 +264,11 @@ impl Coordinators {
     /// transactional id may be sent.
     pub(super) fn end_sending(&self, id: PartitionId, markers: &Markers) {
         let was_sending = self.sending.borrow_mut().remove(&(id, markers.transactional_id.clone()));
-        assert!(was_sending, "{id}: the delivery of a transaction's markers must be reported as finished exactly once");
+        assert!(
+            was_sending,
+            "{}: the delivery of a transaction's markers must be reported as finished exactly once",
+            self.context.partition_name(id)
+        );
         self.markers_notify.notify();
     }
 
@@ -693,7 +697,7 @@ impl Coordinators {
         for batch in batches {
             if batch.len() > self.context.max_batch_bytes {
                 tracing::error!(
-                    partition = %id,
+                    partition = %self.context.partition_name(id),
                     bytes = batch.len(),
                     "a group, transaction or share coordinator cannot save a state change, because the record \
                      batch is too large for the journal (write-ahead log); the change fails"
@@ -738,7 +742,7 @@ impl Coordinators {
             let deadline = Instant(this.context.io.now().0.saturating_add(DELETE_RECORDS_TIMEOUT.as_nanos() as u64));
             if let Err(error) = this.deleter.delete_internal_records(id, offset, deadline).await {
                 tracing::warn!(
-                    partition = %id,
+                    partition = %this.context.partition_name(id),
                     offset,
                     error = error.name(),
                     "failed to delete obsolete records from a coordinator's internal topic; they use disk space \
@@ -766,7 +770,11 @@ impl Coordinators {
         let mut slots = self.slots.borrow_mut();
         let (Some(slot), Some((end, committed_end))) = (slots.get_mut(&id), ends) else { return };
         let is_in_order = slot.deferred.back().is_none_or(|(last, _)| *last <= end);
-        assert!(is_in_order, "{id}: coordinator responses must be sent in the order in which they were produced");
+        assert!(
+            is_in_order,
+            "{}: coordinator responses must be sent in the order in which they were produced",
+            self.context.partition_name(id)
+        );
         for (ticket, reply) in step.replies {
             let to = slot.tickets.remove(&ticket).expect("each coordinator request must get exactly one response");
             let mut end = end;

@@ -132,7 +132,9 @@ pub enum Reply {
     EpochEnd(Vec<EpochEndResult>),
     /// This replica's copy of the batches that another replica requested to repair its corrupt log. May be incomplete
     /// or empty.
-    CopyRange(Vec<Bytes>),
+    ///
+    /// `None` if the replica is not ready to serve its copy.
+    CopyRange(Option<Vec<Bytes>>),
     /// One result per partition, in request order.
     VerifyTransactions(Vec<Result<Verification, ErrorCode>>),
     /// One error code per marker, in request order; `NONE` on success.

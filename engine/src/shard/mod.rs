@@ -11,9 +11,11 @@ mod apply;
 mod clock;
 mod context;
 mod coordinator;
+mod corruption_log;
 mod fetch;
 mod maintenance;
 pub mod message;
+pub(crate) mod node_events;
 pub(crate) mod partition;
 mod produce;
 pub(crate) mod purgatory;
@@ -52,6 +54,7 @@ use maintenance::retention::RetentionEnforcer;
 use maintenance::scrub::Scrubber;
 use maintenance::truncation::Truncator;
 use message::{Reply, Request, owner};
+use node_events::{NodeEvents, NodeWarning};
 use produce::backpressure::Backpressure;
 use produce::queue::{ProduceQueue, SlowPath};
 use purgatory::{PendingAwait, Purgatory};
@@ -184,6 +187,8 @@ pub(crate) struct ShardStart {
     /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
     /// Used to detect a wrong clock at startup.
     pub clock_s: u32,
+    /// Shared by all shards of the node.
+    pub node_events: Arc<NodeEvents>,
 }
 
 impl Shard {
@@ -203,6 +208,7 @@ impl Shard {
     ) -> Shard {
         let context = Rc::new(ShardContext {
             steady_clock: SteadyClock::new(&start.io, start.clock_s),
+            node_events: start.node_events,
             io: start.io,
             settings: start.settings,
             number: start.number.0,
@@ -522,7 +528,10 @@ impl Shard {
         self.store.drained.wait_until(|| is_idle().then_some(())).await;
         self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         let result = self.housekeeper.stop_cleanly().await;
-        if let Err(error) = &result {
+        self.repairs.corruption_log.flush();
+        if let Err(error) = &result
+            && self.context.node_events.claim_warning(NodeWarning::UncleanShutdown, self.context.io.now())
+        {
             tracing::warn!("clean shutdown did not complete ({error}); the next startup will replay the journal");
         }
         result.is_ok()

@@ -167,7 +167,7 @@ impl Partition {
     pub(crate) fn new(log: Log, data_dir: DirAssignment, topic: &Topic, config: &TopicConfig) -> Partition {
         let memory = log.producer_memory();
         let mut partition = Partition {
-            name: format!("{}-{}", topic.name, log.id.partition).into(),
+            name: log.name.clone(),
             log: Rc::new(RefCell::new(log)),
             replicated: None,
             data_dir,

@@ -428,8 +428,12 @@ impl Shard {
         let lease_expired = self.with_replica(id, |replicated, log| {
             if let Some(change) = replicated.replica.isr_change(self.context.io.now(), log, cluster.timeouts) {
                 if let Some(successor) = change.successor() {
-                    tracing::warn!(partition = %id, successor, "this broker's disk is full, failing or slow; transferring partition leadership to \
-                         another replica");
+                    tracing::warn!(
+                        partition = %self.context.partition_name(id),
+                        successor,
+                        "this broker's disk is full, failing or slow; transferring partition leadership to another \
+                         replica"
+                    );
                 }
                 cluster.isr_changes.borrow_mut().insert(id, change);
                 cluster.isr_notify.notify();
@@ -460,7 +464,11 @@ impl Shard {
     /// Handles the controller's response to an ISR change.
     pub(crate) fn on_isr_change(&self, id: PartitionId, change: &IsrChange, result: Result<(), ErrorCode>) {
         if let Err(error) = result {
-            tracing::debug!(partition = %id, error = error.name(), "the controller rejected an ISR change");
+            tracing::debug!(
+                partition = %self.context.partition_name(id),
+                error = error.name(),
+                "the controller rejected an ISR change"
+            );
             self.with_replica(id, |it, _| it.replica.on_isr_change_rejected(change));
         }
     }

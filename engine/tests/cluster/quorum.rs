@@ -594,7 +594,8 @@ fn disk_of_another_node_is_rejected() {
     }
     cluster.start(1);
     cluster.wait_for("the node to exit", ms(1_000), |it| it.nodes[1].error.borrow().is_some());
-    assert_eq!(cluster.nodes[1].error.take().as_deref(), Some("/a belongs to node 0, but this is node 1"));
+    let error = cluster.nodes[1].error.take().expect("the node must not start");
+    assert!(error.starts_with("metadata log directory /a belongs to node 0, but this is node 1;"), "{error}");
 }
 
 #[test]

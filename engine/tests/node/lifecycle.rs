@@ -330,7 +330,7 @@ impl Client {
         assert_ne!(
             results[0].error,
             ErrorCode::OutOfOrderSequenceNumber,
-            "{id}: the next sequence number must be accepted"
+            "{id:?}: the next sequence number must be accepted"
         );
         (results[0].error == ErrorCode::None).then_some(results[0].base_offset)
     }
@@ -521,6 +521,7 @@ fn config(seed: u64, run: u64) -> NodeConfig {
         settings: Settings::new(1, settings).expect("valid settings"),
         journal_bypass_bytes: [None, Some(400), Some(1)][(seed % 3) as usize],
         journal_bytes: [8 * (64 << 10), 1 << 20, 64 << 20][((seed + run) % 3) as usize],
+        initial_journal_bytes: (seed % 2 == 1).then_some(0),
         ..TestNode::config([1, 3, 2][((seed + run) % 3) as usize])
     }
 }

@@ -4,6 +4,7 @@
 mod appends;
 mod backpressure;
 mod broker;
+mod captured_log;
 mod clock;
 mod committed;
 mod compaction;
@@ -15,7 +16,9 @@ mod disk_limit;
 mod formats;
 mod full_disk;
 mod idle_partitions;
+mod journal_growth;
 mod lifecycle;
+mod log_lines;
 mod maintenance;
 mod reads;
 mod rng;

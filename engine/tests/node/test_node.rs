@@ -33,6 +33,7 @@ impl TestNode {
             node_id: 1,
             shards,
             journal_bytes: 64 << 20,
+            initial_journal_bytes: None,
             memory_bytes: 64 << 20,
             settings: Settings::new(1, BTreeMap::new()).expect("the defaults are valid"),
             accept_loss: false,

@@ -250,7 +250,7 @@ impl JournalCommits {
         let mut id = [0; 16];
         id[..8].copy_from_slice(&io.random_u64().to_le_bytes());
         let start = JournalStart { journal: id, file_sequence: 1, last_sequence: 0, last_crc: 0 };
-        let config = JournalConfig { dir: dir.to_owned(), file_bytes: JOURNAL_FILE_BYTES };
+        let config = JournalConfig::fixed(dir.to_owned(), JOURNAL_FILE_BYTES);
         let failure = DiskFailure::default();
         let journal = Journal::new(io.clone(), config, start, ready, JOURNAL_FILES_READY, failure.clone());
         journal.start().await?;

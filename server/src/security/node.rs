@@ -346,28 +346,28 @@ fn check_exposure(listener: &Listener, configs: &Configs) -> Result<(), String> 
     let is_anonymous_restricted = !super_users(all.text("super.users")).any(|it| it == principal_of(ANONYMOUS));
     let authenticates_clients = listener.sasl.is_some() || matches!(config.peer_auth(configs), PeerAuth::Required);
     let validator = listener.sasl.as_ref().and_then(|sasl| sasl.validator.as_ref());
-    let (danger, remedy) = match (&listener.tls, &listener.sasl) {
-        _ if validator.is_some_and(|validator| validator.jwks.is_insecure()) => (
-            "a network attacker forge OAuth tokens, because sasl.oauthbearer.jwks.endpoint.url does not use TLS",
-            "Use an https URL",
+    let address = config.address;
+    Err(match (&listener.tls, &listener.sasl) {
+        _ if validator.is_some_and(|validator| validator.jwks.is_insecure()) => format!(
+            "Listening on {address} lets a network attacker forge OAuth tokens, because \
+             sasl.oauthbearer.jwks.endpoint.url does not use TLS. Use an https URL"
         ),
-        _ if is_local(config.address) => return Ok(()),
-        (None, None) => (
-            "anyone who can reach this machine read and write all data, because the listener has no \
-             encryption or authentication",
-            "Listen on 127.0.0.1, or on SSL://HOST:PORT with certificates from `corelog cert`",
+        _ if is_local(address) => return Ok(()),
+        (None, None) => format!(
+            "Listening on {address} lets anyone who can reach this machine read and write all data, because the \
+             listener has no encryption or authentication. Listen on 127.0.0.1, or on SSL://HOST:PORT with \
+             certificates from `corelog cert`"
         ),
-        (None, Some(_)) => {
-            ("an eavesdropper read records and credentials, because the listener has no encryption", "Use SASL_SSL")
-        }
+        (None, Some(_)) => format!(
+            "Listening on {address} lets an eavesdropper read records and credentials, because the listener has no \
+             encryption. Use SASL_SSL"
+        ),
         _ if authenticates_clients || denies_by_default && is_anonymous_restricted => return Ok(()),
-        _ => (
-            "anyone who can reach this machine read and write data, because the listener does not \
-             authenticate clients",
-            "Require client certificates with --tls-ca FILE, or use SASL_SSL",
+        _ => format!(
+            "Listening on {address} lets anyone who can reach this machine read and write data, because the listener \
+             does not authenticate clients. Require client certificates with --tls-ca FILE, or use SASL_SSL"
         ),
-    };
-    Err(format!("Listening on {} lets {danger}. {remedy}", config.address))
+    })
 }
 
 /// Reads a file of `NAME=PASSWORD` lines. A password extends to the end of its line. Empty lines and `#` comments are

@@ -68,7 +68,7 @@ impl Exited {
 
 /// Returns the base command for a one-core broker. Flags added later cannot override these.
 pub(crate) fn command(folder: &Folder) -> Command {
-    let core = core_affinity::get_core_ids().expect("the CPU list is available")[0].id;
+    let core = engine::io::uring::inherited_cpus()[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &core.to_string(), "--memory", "64MiB", "--journal", "16MiB", "--data-dir"]);
     command.arg(folder.data()).env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());

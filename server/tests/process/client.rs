@@ -29,6 +29,8 @@ pub(crate) struct Client {
     stream: TcpStream,
     arrived: BytesMut,
     sent: i32,
+    /// The partition to produce to and consume from.
+    pub(crate) partition: i32,
 }
 
 impl Client {
@@ -37,7 +39,7 @@ impl Client {
         stream.set_read_timeout(Some(TIMEOUT))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
         stream.set_nodelay(true)?;
-        Ok(Client { stream, arrived: BytesMut::new(), sent: 0 })
+        Ok(Client { stream, arrived: BytesMut::new(), sent: 0, partition: 0 })
     }
 
     /// Encodes a request with the next correlation id.
@@ -91,8 +93,11 @@ impl Client {
     }
 
     pub(crate) fn create_topic(&mut self) -> io::Result<i16> {
-        let topic =
-            CreatableTopic { name: TOPIC.into(), num_partitions: 1, replication_factor: 1, ..Default::default() };
+        self.create_partitioned_topic(1)
+    }
+
+    pub(crate) fn create_partitioned_topic(&mut self, num_partitions: i32) -> io::Result<i16> {
+        let topic = CreatableTopic { name: TOPIC.into(), num_partitions, replication_factor: 1, ..Default::default() };
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 10_000, validate_only: false };
         self.request(&request, 7, |response: CreateTopicsResponse<'_>| response.topics[0].error_code)
     }
@@ -105,7 +110,9 @@ impl Client {
     }
 
     pub(crate) fn produce_batch(&mut self, batch: Vec<u8>) -> io::Result<(i16, i64)> {
-        self.request(&produce_request(batch), PRODUCE, |response: ProduceResponse<'_>| {
+        let mut request = produce_request(batch);
+        request.topic_data[0].partition_data[0].index = self.partition;
+        self.request(&request, PRODUCE, |response: ProduceResponse<'_>| {
             let partition = &response.responses[0].partition_responses[0];
             (partition.error_code, partition.base_offset)
         })
@@ -116,7 +123,7 @@ impl Client {
         let mut values = Vec::new();
         loop {
             let partition = FetchPartition {
-                partition: 0,
+                partition: self.partition,
                 fetch_offset: values.len() as i64,
                 partition_max_bytes: 1 << 20,
                 ..Default::default()

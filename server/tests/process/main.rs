@@ -12,6 +12,7 @@ mod disk_faults;
 mod few_descriptors;
 mod first_checkpoint;
 mod large_batches;
+mod large_machines;
 mod log;
 mod log_command;
 mod metrics;

@@ -182,9 +182,9 @@ fn explicit_metrics_port_in_use_fails_startup() {
 fn default_metrics_port_in_use_only_warns() {
     let folder = Folder::new("metrics-default");
     let occupied = TcpListener::bind("127.0.0.1:9644");
-    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_corelog"));
-    command.args(["--memory", "64MiB", "--journal", "16MiB", "--listen", "127.0.0.1:0", "--data-dir"]);
-    let broker = Broker::spawn(&folder, command.arg(folder.data())).expect("the broker starts without metrics");
+    let mut command = command(&folder);
+    command.args(["--listen", "127.0.0.1:0"]);
+    let broker = Broker::spawn(&folder, &mut command).expect("the broker starts without metrics");
     assert_eq!(
         broker.log().matches("metrics are disabled: cannot listen on 127.0.0.1:9644").count(),
         1,

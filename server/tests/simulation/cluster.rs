@@ -41,6 +41,8 @@ const DISK_BYTES: u64 = 1 << 40;
 pub(crate) struct BrokerOptions {
     /// Journal size per shard. Kept small so that journal files are reused within one seed.
     pub(crate) journal_bytes: u64,
+    /// Whether journals start with the smallest files and grow to `journal_bytes`.
+    pub(crate) journal_grows: bool,
     /// Memory per shard. Kept small so that reads go to disk.
     pub(crate) memory_bytes: u64,
     /// Broker configs that differ from their defaults.
@@ -212,6 +214,7 @@ impl Broker {
             node_id: self.node_id,
             shards,
             journal_bytes: options.journal_bytes * shards as u64,
+            initial_journal_bytes: options.journal_grows.then_some(0),
             memory_bytes: options.memory_bytes * shards as u64,
             settings: Settings::new(self.node_id, options.settings).expect("the test's settings are valid"),
             accept_loss,

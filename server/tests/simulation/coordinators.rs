@@ -35,7 +35,8 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     if !load.clocks_jump {
         faults.clock_jump = 0.0;
     }
-    let cluster = Cluster::new(world, faults, random_options(&mut rng), ready);
+    let options = BrokerOptions { journal_grows: seed % 3 == 2, ..random_options(&mut rng) };
+    let cluster = Cluster::new(world, faults, options, ready);
     crate::guarded::prepare(&cluster);
     let shared = Shared::new(world, load, vec![cluster.address]);
     start(&shared, &cluster);
@@ -84,6 +85,7 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bypass_bytes: *rng.pick(&[None, Some(1), Some(1500), Some(6000)]),
         snapshot_after_bytes: *rng.pick(&[Some(400), Some(2_000), Some(10_000), None]),
         segment_descriptors: None,
+        journal_grows: false,
         settings: settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
         data_dirs: 1,
     }

@@ -265,6 +265,7 @@ impl ScriptRun {
             journal_bypass_bytes: script.journal_bypass_bytes,
             snapshot_after_bytes: None,
             segment_descriptors: None,
+            journal_grows: false,
             data_dirs: 1,
         };
         let cluster = Cluster::new(number, Faults::none(), options, Rc::default());

@@ -22,6 +22,8 @@
 //! the count, `SEED` the first seed (default 0) and `THREADS` the parallelism (default 2). `SEED=123 cargo test -p
 //! corelog --test simulation NAME` replays one seed of the named test; add `CORELOG_LOG=info` for the broker's log.
 
+#[path = "../../../engine/tests/node/captured_log.rs"]
+mod captured_log;
 mod classic;
 mod clients;
 mod cluster;

@@ -69,7 +69,8 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     let mut rng = TestRng::new(seed, 0);
     let mut faults = Faults::swarm(seed, false);
     crate::seed::add_exhaustion_faults(seed, &mut faults);
-    let cluster = cluster_of(World::new(seed, faults), (0..count).map(|_| broker_options(&mut rng)).collect());
+    let options = (0..count).map(|_| BrokerOptions { journal_grows: seed % 3 == 2, ..broker_options(&mut rng) });
+    let cluster = cluster_of(World::new(seed, faults), options.collect());
     crate::guarded::prepare(&cluster);
     cluster.form_cluster(*rng.pick(&[3, 3, count]));
     let topics: &[Topic] = match has_coordinators {
@@ -173,6 +174,7 @@ fn broker_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bypass_bytes: *rng.pick(&[None, None, None, Some(600)]),
         snapshot_after_bytes: Some(2_000),
         segment_descriptors: None,
+        journal_grows: false,
         data_dirs: 1,
     }
 }

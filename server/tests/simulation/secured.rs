@@ -394,6 +394,7 @@ fn run_seed(seed: u64) -> (Vec<String>, u64) {
         journal_bypass_bytes: None,
         snapshot_after_bytes: None,
         segment_descriptors: None,
+        journal_grows: false,
         data_dirs: 1,
     };
     let (cluster, mut rng) = (Cluster::new(seed, Faults::none(), options, Rc::default()), TestRng::new(seed, 0));

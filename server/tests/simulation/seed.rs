@@ -69,6 +69,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     let mut options = random_options(&mut rng);
     options.journal_bypass_bytes =
         *TestRng::new(seed, JOURNAL_BYPASS_STREAM).pick(&[None, Some(1), Some(1500), Some(6000)]);
+    options.journal_grows = seed % 3 == 2;
     options.segment_descriptors =
         *TestRng::new(seed, DESCRIPTOR_STREAM).pick(&[None, None, Some(4), Some(8), Some(16)]);
     // Seeds with corruption do not move logs: the ledger expects records in the files they were written to.
@@ -179,6 +180,7 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bypass_bytes: None,
         snapshot_after_bytes: None,
         segment_descriptors: None,
+        journal_grows: false,
         data_dirs: 1,
     }
 }

@@ -182,6 +182,7 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bypass_bytes: *rng.pick(&[None, None, Some(6000)]),
         snapshot_after_bytes: None,
         segment_descriptors: None,
+        journal_grows: false,
         data_dirs: 1,
     }
 }

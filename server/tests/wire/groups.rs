@@ -40,6 +40,7 @@ fn options() -> BrokerOptions {
         journal_bypass_bytes: None,
         snapshot_after_bytes: None,
         segment_descriptors: None,
+        journal_grows: false,
         data_dirs: 1,
     }
 }

@@ -35,6 +35,7 @@ impl TestBroker {
             journal_bypass_bytes: None,
             snapshot_after_bytes: None,
             segment_descriptors: None,
+            journal_grows: false,
             data_dirs: 1,
         };
         let broker = TestBroker(Cluster::new(seed, Faults::none(), options, Rc::default()));

@@ -57,9 +57,59 @@ pub fn raise_descriptor_limit() -> Option<usize> {
     (limit.rlim_cur != libc::RLIM_INFINITY).then(|| usize::try_from(limit.rlim_cur).unwrap_or(usize::MAX))
 }
 
-/// Returns the locked memory limit (RLIMIT_MEMLOCK) in bytes, or `u64::MAX` if unlimited.
-pub(in crate::io) fn max_locked_memory() -> u64 {
+/// Sets the soft limit on locked memory (RLIMIT_MEMLOCK) to `bytes`, or to the hard limit if that is lower. Returns the
+/// effective limit in bytes, or `u64::MAX` if unlimited.
+pub(in crate::io) fn set_locked_memory_limit(bytes: u64) -> u64 {
+    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
+    // SAFETY: `limit` is valid for both calls. If either fails, the old limit stays in effect.
+    unsafe {
+        if libc::getrlimit(libc::RLIMIT_MEMLOCK, &raw mut limit) == 0 {
+            limit.rlim_cur = bytes.min(limit.rlim_max);
+            libc::setrlimit(libc::RLIMIT_MEMLOCK, &raw const limit);
+        }
+    }
     soft_limit(libc::RLIMIT_MEMLOCK)
+}
+
+/// Returns the size of a memory page in bytes.
+pub(in crate::io) fn page_bytes() -> u64 {
+    // SAFETY: the call takes no pointers.
+    u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("Linux always reports its page size")
+}
+
+/// Returns the number that the kernel would give to the next new file descriptor.
+pub(in crate::io) fn lowest_free_descriptor() -> io::Result<i32> {
+    eventfd().map(|event| event.as_raw_fd())
+}
+
+/// Releases the buffers that are registered with the io_uring instance `descriptor`. Does nothing if the descriptor is
+/// not an io_uring instance or has no buffers.
+pub(in crate::io) fn unregister_ring_buffers(descriptor: i32) {
+    const IORING_UNREGISTER_BUFFERS: libc::c_long = 1;
+    let (descriptor, unused) = (libc::c_long::from(descriptor), 0 as libc::c_long);
+    // SAFETY: the call takes no pointers and frees no memory of the process. No operation uses registered buffers.
+    let _ =
+        unsafe { libc::syscall(libc::SYS_io_uring_register, descriptor, IORING_UNREGISTER_BUFFERS, unused, unused) };
+}
+
+/// Returns the CPUs in the current thread's affinity mask, in ascending order. The mask that a process inherits leaves
+/// out the CPUs that are isolated with `isolcpus`.
+pub fn inherited_cpus() -> Vec<usize> {
+    core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|core| core.id).collect()
+}
+
+/// Returns the CPUs to which a thread can be pinned, in ascending order: the online CPUs of the process's cpuset,
+/// including isolated ones.
+pub fn permitted_cpus() -> Vec<usize> {
+    // The kernel reduces a request for all CPUs to the permitted ones. A separate thread keeps the caller's mask intact.
+    let probe = || {
+        let all = [libc::c_ulong::MAX; size_of::<libc::cpu_set_t>() / size_of::<libc::c_ulong>()];
+        // SAFETY: `all` has the size and alignment of a CPU set. If the call fails, the inherited mask stays in effect.
+        let _ = unsafe { libc::sched_setaffinity(0, size_of_val(&all), all.as_ptr().cast()) };
+        inherited_cpus()
+    };
+    let probed = std::thread::Builder::new().spawn(probe).ok().and_then(|thread| thread.join().ok());
+    probed.unwrap_or_else(inherited_cpus)
 }
 
 /// Returns the address space limit (RLIMIT_AS) in bytes, or `u64::MAX` if unlimited.
@@ -172,7 +222,10 @@ pub(in crate::io) fn path(path: &Path) -> io::Result<CString> {
 }
 
 /// Returns the size and free space of the filesystem that contains the path `at`.
-pub(in crate::io) fn disk_space(at: &Path) -> io::Result<DiskSpace> {
+///
+/// # Errors
+/// If the path does not exist or cannot be accessed.
+pub fn disk_space(at: &Path) -> io::Result<DiskSpace> {
     let name = path(at)?;
     // SAFETY: the name ends with a zero byte, and the result is valid memory of the right type.
     let stat = unsafe {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use glommio::{GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares};
 
+use super::locked_memory::{EXECUTOR_DEPTH, LockedMemory};
 use super::reactor::{OTHER_QUEUES, QueueBarrier, poll_remote_wakeups, run_reactor};
 use super::remote_waker::RemoteWaker;
 use super::timers::Timers;
@@ -20,9 +21,6 @@ use crate::io::{Class, Io};
 /// Bytes of locked memory that each glommio executor allocates for its I/O buffers. The buffers are never used, because
 /// the broker uses glommio only to schedule tasks.
 const EXECUTOR_MEMORY: usize = 64 << 10;
-/// Queue depth of the io_uring instances that the glommio executor creates. The broker does not use them: it does its
-/// I/O through a separate io_uring.
-const EXECUTOR_DEPTH: usize = 256;
 /// The glommio executor's preemption interval, set so high that preemption is effectively off. Tasks yield voluntarily
 /// instead: the I/O event loop does so after each iteration, and long-running work must call [`Io::yield_now`].
 ///
@@ -30,10 +28,6 @@ const EXECUTOR_DEPTH: usize = 256;
 /// until the next interrupt although tasks are runnable. The cause is that `run_task_queues` returns early, and `park`
 /// counts only events that woke a task. With a 2 ms timer, this happened within seconds on a busy machine.
 const PREEMPT: Duration = Duration::from_secs(24 * 3600);
-/// Estimated locked memory that the io_uring instances of one CPU core need: 1.5 MiB.
-///
-/// In a measurement, three cores together needed an RLIMIT_MEMLOCK between 2 and 4 MiB, so at most about 1.3 MiB each.
-const LOCKED_BYTES: u64 = 3 << 19;
 /// How long a core waits at shutdown for its operations in flight, in nanoseconds.
 const CLOSE_TIMEOUT_NS: u64 = 60_000_000_000;
 
@@ -48,29 +42,35 @@ pub struct CoreSpec {
     pub spin: Duration,
     /// Size of the submission queue: the maximum number of operations submitted per system call.
     pub submission_entries: u32,
-    /// Size of the completion queue: the maximum number of operations in flight. Each idle connection uses one entry
-    /// for its pending read. Linux allows up to 65,536.
+    /// Size of the completion queue: the maximum number of completions collected per system call. Linux allows up to
+    /// 65,536. [`run`] shrinks both queues if locked memory is short.
     pub completion_entries: u32,
+    /// The maximum number of operations in flight. Each idle connection has one, its pending read.
+    pub max_operations: u32,
 }
 
 impl CoreSpec {
     /// Creates a core configuration with the default ring sizes.
     pub fn new(name: impl Into<String>, cpu: Option<usize>, spin: Duration) -> CoreSpec {
-        CoreSpec { name: name.into(), cpu, spin, submission_entries: 512, completion_entries: 32 << 10 }
+        CoreSpec {
+            name: name.into(),
+            cpu,
+            spin,
+            submission_entries: 512,
+            completion_entries: 32 << 10,
+            max_operations: 32 << 10,
+        }
     }
 }
 
 /// Why the cores could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A requested CPU is not in the process's affinity mask.
+    /// A requested CPU is offline or outside the process's cpuset.
     #[error(
-        "core {core} cannot run on CPU {cpu}: this process may use only CPUs {available:?}; choose among these or \
-         widen the process's cpuset"
+        "CPU {cpu} is offline or outside the cpuset of this process; choose from CPUs {available:?}, or widen the cpuset"
     )]
     CpuUnavailable {
-        /// The core's index.
-        core: usize,
         /// The requested CPU.
         cpu: usize,
         /// The CPUs that the process may use.
@@ -86,13 +86,30 @@ pub enum StartError {
     Kernel(#[source] io::Error),
     /// The locked memory limit (RLIMIT_MEMLOCK) is too low.
     #[error(
-        "only {limit} bytes may be locked in memory, but {needed} bytes are needed: raise RLIMIT_MEMLOCK (ulimit \
-         -l, LimitMEMLOCK=)"
+        "the limit on locked memory is {} KiB, but io_uring needs {} KiB for {threads} threads; raise RLIMIT_MEMLOCK \
+         (ulimit -l, LimitMEMLOCK=)",
+        limit >> 10,
+        needed >> 10
     )]
     LockedMemory {
         /// The limit in bytes.
         limit: u64,
         /// The required amount of locked memory, in bytes.
+        needed: u64,
+        /// The number of core threads.
+        threads: usize,
+    },
+    /// Other processes of the same user have taken too much of the locked memory limit.
+    #[error(
+        "io_uring needs {} KiB of locked memory, but other processes of this user leave too little of the shared limit \
+         of {} KiB; raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=), or use fewer --cores",
+        needed >> 10,
+        limit >> 10
+    )]
+    LockedMemoryInUse {
+        /// The limit in bytes.
+        limit: u64,
+        /// The amount of locked memory that this process needs, in bytes.
         needed: u64,
     },
     /// Any other operating system error.
@@ -113,7 +130,7 @@ pub enum StartError {
 ///
 /// # Errors
 /// Fails if any core cannot be started. In that case `main` has not run on any core.
-pub fn run<F, Fut>(cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
+pub fn run<F, Fut>(mut cores: Vec<CoreSpec>, main: F) -> Result<(), StartError>
 where
     F: Fn(Io) -> Fut + Clone + Send + 'static,
     Fut: Future<Output = ()> + 'static,
@@ -123,7 +140,10 @@ where
     abort_on_panic();
     system::disable_huge_pages();
     system::catch_termination().map_err(failed(0))?;
-    let needed = cores.len() as u64 * LOCKED_BYTES;
+    system::raise_descriptor_limit();
+    let locked_memory = LockedMemory::get();
+    locked_memory.fit(&mut cores)?;
+    let needed = locked_memory.charged_bytes(&cores);
     let remote_waker = |core| Ok(RemoteWaker::new(system::eventfd().map_err(failed(core))?));
     let remote_wakers: Arc<[RemoteWaker]> = (0..cores.len()).map(remote_waker).collect::<Result<Vec<_>, _>>()?.into();
     let (report, reports) = mpsc::channel();
@@ -150,21 +170,7 @@ where
     for thread in threads {
         thread.join().expect("a core thread panicked without aborting the process");
     }
-    ready.map_err(|error| diagnose_memlock_error(error, needed))
-}
-
-/// Attributes `error` to RLIMIT_MEMLOCK if that limit is too low. The kernel and glommio report this condition in
-/// several ways, including a plain ENOMEM.
-fn diagnose_memlock_error(error: StartError, needed: u64) -> StartError {
-    let limit = system::max_locked_memory();
-    match &error {
-        StartError::System { source, .. }
-            if limit < needed && source.raw_os_error().is_none_or(|code| code == libc::ENOMEM) =>
-        {
-            StartError::LockedMemory { limit, needed }
-        }
-        _ => error,
-    }
+    ready.map_err(|error| locked_memory.explain(error, needed))
 }
 
 /// The arguments passed to a new core thread.
@@ -238,15 +244,11 @@ fn abort_on_panic() {
 }
 
 fn check_cpus(cores: &[CoreSpec]) -> Result<(), StartError> {
-    let available: Vec<usize> = core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|id| id.id).collect();
-    for (core, spec) in cores.iter().enumerate() {
-        if let Some(cpu) = spec.cpu
-            && !available.contains(&cpu)
-        {
-            return Err(StartError::CpuUnavailable { core, cpu, available });
-        }
+    let available = system::permitted_cpus();
+    match cores.iter().filter_map(|spec| spec.cpu).find(|cpu| !available.contains(cpu)) {
+        Some(cpu) => Err(StartError::CpuUnavailable { cpu, available }),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn core_thread<F, Fut>(setup: CoreThreadArgs, main: F)
@@ -255,7 +257,8 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
-    let prepared = pin(&setup).and_then(|()| make_ring(&setup)).and_then(|ring| Ok((ring, make_executor(&setup)?)));
+    let create = || Ok((make_ring(&setup)?, make_executor(&setup)?));
+    let prepared = pin(&setup).and_then(|()| LockedMemory::get().create_rings(create));
     let (ring, executor) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => {
@@ -282,7 +285,8 @@ fn pin(setup: &CoreThreadArgs) -> Result<(), StartError> {
 
 fn make_ring(setup: &CoreThreadArgs) -> Result<Ring, StartError> {
     let spec = &setup.spec;
-    Ring::new(spec.submission_entries, spec.completion_entries, spec.cpu).map_err(|error| match error.raw_os_error() {
+    let ring = Ring::new(spec.submission_entries, spec.completion_entries, spec.max_operations as usize, spec.cpu);
+    ring.map_err(|error| match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => StartError::Forbidden(error),
         Some(libc::EINVAL) => StartError::Kernel(error),
         _ => StartError::System { core: setup.index, source: error },
@@ -293,7 +297,7 @@ fn make_executor(setup: &CoreThreadArgs) -> Result<LocalExecutor, StartError> {
     let builder = LocalExecutorBuilder::new(Placement::Unbound)
         .name(&setup.spec.name)
         .io_memory(EXECUTOR_MEMORY)
-        .ring_depth(EXECUTOR_DEPTH)
+        .ring_depth(EXECUTOR_DEPTH as usize)
         .preempt_timer(PREEMPT);
     builder.make().map_err(|error| StartError::System {
         core: setup.index,

@@ -213,7 +213,7 @@ impl CommitGroupBuilder {
     pub(crate) fn push(&mut self, mut entry: Entry, payload: &[u8], patch: impl FnOnce(&mut [u8])) {
         assert!(
             entry.base_offset <= entry.end_offset,
-            "{}: a journal entry's base offset must not exceed its end offset",
+            "{:?}: a journal entry's base offset must not exceed its end offset",
             entry.id
         );
         self.reserve(payload.len());

@@ -3,8 +3,11 @@
 //! Files are created in advance and zero-filled once, so later flushes do not update file system metadata. A failed
 //! creation is cleaned up and retried while appends wait.
 //!
-//! A batch larger than half a file gets its own *large file*, created on demand. Only one large file holds new data at
-//! a time, except during startup recovery.
+//! The size of ordinary files can [grow](super::growth). A smaller file stays in use until a larger one has been created
+//! to replace it, so growth never leaves the journal with fewer files, even if the disk fills up.
+//!
+//! A batch larger than half of the maximum file size gets its own *large file*, created on demand. Only one large file
+//! holds new data at a time, except during startup recovery.
 //!
 //! A file can be recycled once its batches are in their segment files. Recycling goes oldest first, so one unwritable
 //! segment would block it. A background task therefore copies that segment's batches into newer journal files.
@@ -41,16 +44,15 @@ pub(super) struct FullFile {
     ///
     /// `None` if the file will not be reused because the journal has too many files. Startup recovery can create such
     /// surplus files, and the next startup removes them.
-    pub file: Option<File>,
+    pub file: Option<SizedFile>,
     /// Set if the file is dedicated to one batch that is too large for an ordinary journal file.
     pub large: Option<LargeUse>,
 }
 
-/// Describes a large journal file that is in use: its size, and whether its data is new or copied from an older file. A
+/// Describes a large journal file that is in use: whether its data is new or copied from an older file. A
 /// large file holds a single batch that is too big for an ordinary journal file.
 #[derive(Clone, Copy)]
 pub(super) struct LargeUse {
-    pub bytes: u64,
     /// False if this journal file holds new data. True if it holds batches that were copied out of an older file so
     /// that the older file could be reused.
     pub holds_copy: bool,
@@ -65,8 +67,8 @@ enum NeededFile {
     Large(u64),
 }
 
-/// An unused journal file for a batch that is too large for an ordinary file.
-pub(super) struct LargeFile {
+/// An open journal file and its length in bytes.
+pub(super) struct SizedFile {
     pub file: File,
     pub bytes: u64,
 }
@@ -75,8 +77,8 @@ pub(super) struct LargeFile {
 pub(super) struct FilePool {
     /// Filled journal files that cannot be reused yet because their contents may still be needed, oldest first.
     pub full: VecDeque<FullFile>,
-    /// Zero-filled or recycled files of the configured size that are ready for use.
-    pub free: Vec<File>,
+    /// Zero-filled or recycled ordinary files that are ready for use, sorted by size. The last one is used next.
+    pub free: Vec<SizedFile>,
     /// The number of journal files, including the one being written. Files dedicated to a single oversized batch are
     /// not counted.
     pub count: usize,
@@ -86,7 +88,7 @@ pub(super) struct FilePool {
     /// so that those can be reused.
     pub reserved_for_copies: usize,
     /// Unused files for batches that are too large for an ordinary journal file.
-    pub free_large: Vec<LargeFile>,
+    pub free_large: Vec<SizedFile>,
     /// The requested size in bytes of the next large journal file, indexed by `AppendPurpose`. A large file holds a
     /// single batch that is too big for an ordinary file.
     ///
@@ -105,23 +107,26 @@ pub(super) struct FilePool {
     pub unbounded: bool,
     /// The error of the last attempt to create a file, if that attempt failed.
     pub create_error: Option<(io::ErrorKind, String)>,
+    /// Decides whether a failure to create a file is logged.
+    should_warn: Box<dyn Fn() -> bool>,
     /// The number for the name of the next file to create.
     next_name: u32,
 }
 
 impl FilePool {
-    pub(super) fn new(reusable: Vec<File>, next_name: u32) -> FilePool {
+    pub(super) fn new(reusable: Vec<File>, bytes: u64, next_name: u32) -> FilePool {
         FilePool {
             full: VecDeque::new(),
             count: reusable.len(),
             created: 0,
-            free: reusable,
+            free: reusable.into_iter().map(|file| SizedFile { file, bytes }).collect(),
             reserved_for_copies: 0,
             free_large: Vec::new(),
             wanted: [0; 2],
             large_waiting: [0; 2],
             unbounded: true,
             create_error: None,
+            should_warn: Box::new(|| true),
             next_name,
         }
     }
@@ -132,10 +137,24 @@ impl FilePool {
         JOURNAL_FILES + 2 * self.reserved_for_copies
     }
 
+    fn insert_free(&mut self, file: SizedFile) {
+        self.free.insert(self.free.partition_point(|free| free.bytes <= file.bytes), file);
+    }
+
+    /// Returns the number of free files that are smaller than `bytes`.
+    fn free_smaller_than(&self, bytes: u64) -> usize {
+        self.free.partition_point(|free| free.bytes < bytes)
+    }
+
+    /// Returns true if the next ordinary file is ready and can hold a write of `size` bytes.
+    pub(super) fn next_fits(&self, size: usize) -> bool {
+        self.free.last().is_some_and(|next| next.bytes >= FILE_GROUPS_START + size as u64)
+    }
+
     /// Finds the smallest unused journal file in `free_large` that can hold a write of `size` bytes. Returns its index,
     /// or `None` if no file is large enough.
     pub(super) fn large_for(&self, size: usize) -> Option<usize> {
-        let fit = |large: &LargeFile| large.bytes >= FILE_GROUPS_START + size as u64;
+        let fit = |large: &SizedFile| large.bytes >= FILE_GROUPS_START + size as u64;
         let fitting = self.free_large.iter().enumerate().filter(|(_, large)| fit(large));
         fitting.min_by_key(|(_, large)| large.bytes).map(|(at, _)| at)
     }
@@ -162,7 +181,7 @@ impl Journal {
     /// possible, the batches are copied to a reserved file instead, so that the old file can still be reused.
     pub(crate) fn reserve_for_copies(&self, bytes: usize) {
         // Every file is at least half filled.
-        let files = bytes.div_ceil(max_ordinary_batch_bytes(self.config.file_bytes));
+        let files = bytes.div_ceil(max_ordinary_batch_bytes(self.file_bytes()));
         let kept = if bytes == 0 { 0 } else { files + 1 };
         if std::mem::replace(&mut self.state.borrow_mut().files.reserved_for_copies, kept) != kept {
             self.truncate_surplus_files();
@@ -174,10 +193,18 @@ impl Journal {
     /// length. The next startup removes the empty files.
     fn truncate_surplus_files(&self) {
         let files = &mut self.state.borrow_mut().files;
-        let surplus =
-            if files.unbounded { 0 } else { files.count.saturating_sub(files.max_files()).min(files.free.len()) };
-        files.count -= surplus;
-        for file in files.free.drain(..surplus) {
+        if !files.unbounded {
+            let surplus = files.count.saturating_sub(files.max_files());
+            self.truncate_smallest_files(files, surplus);
+        }
+    }
+
+    /// Truncates up to `count` free files to zero length. Keeps the largest one, because the open commit group may have
+    /// been admitted on the condition that this file is available.
+    fn truncate_smallest_files(&self, files: &mut FilePool, count: usize) {
+        let count = count.min(files.free.len().saturating_sub(1));
+        files.count -= count;
+        for SizedFile { file, .. } in files.free.drain(..count) {
             self.io.spawn(Class::Background, async move {
                 if let Err(error) = file.truncate(0).await {
                     tracing::warn!(
@@ -189,10 +216,10 @@ impl Journal {
         }
     }
 
-    /// Requests a dedicated journal file if an entry of `len` bytes is too large for an ordinary one.
-    pub(super) fn request_large_file(&self, purpose: AppendPurpose, len: usize) {
+    /// Requests larger files, or a dedicated file, if an entry of `len` bytes is too large for the present ones.
+    pub(super) fn request_file_for(&self, purpose: AppendPurpose, len: usize) {
         if !self.is_large(len) {
-            return;
+            return self.request_growth_for(len);
         }
         if planted!(LargeBatchNotAdopted) && self.state.borrow().files.unbounded {
             return;
@@ -232,8 +259,8 @@ impl Journal {
             let FullFile { file, large, .. } =
                 state.files.full.pop_front().expect("the queue of full files is not empty");
             match (file, large) {
-                (Some(file), Some(LargeUse { bytes, .. })) => state.files.free_large.push(LargeFile { file, bytes }),
-                (Some(file), None) => state.files.free.push(file),
+                (Some(file), Some(_)) => state.files.free_large.push(file),
+                (Some(file), None) => state.files.insert_free(file),
                 (None, _) => {}
             }
         }
@@ -246,7 +273,7 @@ impl Journal {
     /// single oversized batch are not counted.
     pub(crate) fn remaining_growth_bytes(&self) -> u64 {
         let count = self.state.borrow().files.count;
-        JOURNAL_FILES.saturating_sub(count) as u64 * self.config.file_bytes
+        JOURNAL_FILES.saturating_sub(count) as u64 * self.file_bytes()
     }
 
     /// Returns the number of standard-size journal files created since startup, including any creation in progress.
@@ -268,9 +295,15 @@ impl Journal {
         let mut state = self.state.borrow_mut();
         files.truncate(JOURNAL_FILES.saturating_sub(state.files.count));
         state.files.count += files.len();
-        state.files.free.extend(files);
+        let bytes = state.growth.file_bytes();
+        files.into_iter().for_each(|file| state.files.insert_free(SizedFile { file, bytes }));
         drop(state);
         self.work_notify.notify();
+    }
+
+    /// Logs a failure to create a file only if `should_warn` returns true. On a full disk, all journals fail together.
+    pub(crate) fn limit_warnings(&self, should_warn: impl Fn() -> bool + 'static) {
+        self.state.borrow_mut().files.should_warn = Box::new(should_warn);
     }
 
     /// Background task that keeps one spare journal file ready, within the file limit, and creates dedicated files for
@@ -286,10 +319,12 @@ impl Journal {
             self.work_notify.notify();
             if let Err(error) = created {
                 // Not fatal: appends wait for files to be released, and creation is retried.
-                tracing::warn!(
-                    "cannot create a journal file ({error}); produce requests may be delayed, because the journal \
-                     is the broker's write-ahead log. Retrying in one second"
-                );
+                if (self.state.borrow().files.should_warn)() {
+                    tracing::warn!(
+                        "cannot create a journal file ({error}); produce requests may be delayed, because the journal \
+                         is the broker's write-ahead log. Retrying every second"
+                    );
+                }
                 self.io.sleep(Duration::from_secs(1)).await;
             }
         }
@@ -299,8 +334,9 @@ impl Journal {
     /// spare standard-size file has priority over a dedicated file for a very large batch.
     fn missing_file(&self) -> Option<NeededFile> {
         let state = self.state.borrow();
-        if state.files.free.len() <= state.files.reserved_for_copies
-            && (state.files.unbounded || state.files.count < state.files.max_files())
+        let outgrown = state.files.free_smaller_than(state.growth.file_bytes());
+        if state.files.free.len() - outgrown <= state.files.reserved_for_copies
+            && (state.files.unbounded || outgrown > 0 || state.files.count < state.files.max_files())
         {
             return Some(NeededFile::Ordinary);
         }
@@ -316,14 +352,18 @@ impl Journal {
         (wanted > 0 && is_missing).then_some(NeededFile::Large(wanted))
     }
 
-    /// Creates a standard-size journal file and adds it to the files that are ready for use.
+    /// Creates a standard-size journal file and adds it to the files that are ready for use, where it replaces a
+    /// smaller file if there is one.
     pub(super) async fn prepare_file(&self) -> io::Result<()> {
         self.state.borrow_mut().files.created += 1;
-        let created = self.create_file(self.config.file_bytes).await;
+        let bytes = self.file_bytes();
+        let created = self.create_file(bytes).await;
         let mut state = self.state.borrow_mut();
         let file = created.inspect_err(|_| state.files.created -= 1)?;
         state.files.count += 1;
-        state.files.free.push(file);
+        state.files.insert_free(SizedFile { file, bytes });
+        let replaced = state.files.free_smaller_than(bytes).min(1);
+        self.truncate_smallest_files(&mut state.files, replaced);
         Ok(())
     }
 
@@ -333,10 +373,10 @@ impl Journal {
         self.state.borrow_mut().files.wanted = [0; 2];
         let smaller = self.state.borrow_mut().files.free_large.pop();
         let created = match smaller {
-            None => Ok(LargeFile { file: self.create_file(bytes).await?, bytes }),
-            Some(LargeFile { file, bytes: before }) => match self.fill(&file, before, bytes).await {
-                Ok(()) => Ok(LargeFile { file, bytes }),
-                Err(error) => Err((LargeFile { file, bytes: before }, error)),
+            None => Ok(SizedFile { file: self.create_file(bytes).await?, bytes }),
+            Some(SizedFile { file, bytes: before }) => match self.fill(&file, before, bytes).await {
+                Ok(()) => Ok(SizedFile { file, bytes }),
+                Err(error) => Err((SizedFile { file, bytes: before }, error)),
             },
         };
         let (large, result) = created.map_or_else(|(large, error)| (large, Err(error)), |large| (large, Ok(())));
@@ -422,7 +462,7 @@ mod tests {
     async fn journal(io: Io) -> Journal {
         let dir = Path::new("/journal");
         io.create_dir(dir).await.expect("no faults");
-        let config = JournalConfig { dir: dir.to_owned(), file_bytes: FILE_BYTES };
+        let config = JournalConfig::fixed(dir.to_owned(), FILE_BYTES);
         let start = JournalStart::new(&io);
         let journal = Journal::new(io, config, start, Vec::new(), 0, DiskFailure::default());
         journal.start().await.expect("no faults");
@@ -452,7 +492,7 @@ mod tests {
         let journal = world.block_on(node, |io| async move {
             let dir = Path::new("/journal");
             io.create_dir(dir).await.expect("no faults");
-            let config = JournalConfig { dir: dir.to_owned(), file_bytes: FILE_BYTES };
+            let config = JournalConfig::fixed(dir.to_owned(), FILE_BYTES);
             let start = JournalStart::new(&io);
             let journal = Journal::new(io, config, start, Vec::new(), 0, DiskFailure::default());
             journal.start().await.expect("no faults");

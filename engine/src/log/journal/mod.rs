@@ -15,6 +15,7 @@
 
 pub mod commit_group;
 mod files;
+pub(crate) mod growth;
 pub(crate) mod reserve;
 
 use std::cell::RefCell;
@@ -25,7 +26,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use files::{AppendPurpose, FilePool, FullFile, LargeFile, LargeUse, LargeWaiter};
+use files::{AppendPurpose, FilePool, FullFile, LargeUse, LargeWaiter, SizedFile};
+use growth::Growth;
 
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::local::Notify;
@@ -74,8 +76,17 @@ impl DiskFailure {
 pub struct JournalConfig {
     /// The directory of the journal's files. It must already exist.
     pub dir: PathBuf,
-    /// Size of one journal file, in bytes. A journal normally has at most `JOURNAL_FILES` files.
+    /// Initial size of one journal file, in bytes. A journal normally has at most `JOURNAL_FILES` files.
     pub file_bytes: u64,
+    /// The size in bytes to which journal files may grow under load; at least `file_bytes`.
+    pub max_file_bytes: u64,
+}
+
+impl JournalConfig {
+    /// Returns the configuration of a journal in `dir` whose files always have `file_bytes`.
+    pub fn fixed(dir: PathBuf, file_bytes: u64) -> JournalConfig {
+        JournalConfig { dir, file_bytes, max_file_bytes: file_bytes }
+    }
 }
 
 /// The position at which a journal resumes writing after a restart: just after the last write that recovery accepted.
@@ -142,6 +153,7 @@ struct JournalState {
     start: JournalStart,
     current: Option<CurrentFile>,
     files: FilePool,
+    growth: Growth,
     /// True if `open`, the journal write being assembled, holds copied batches and is so large that it needs a journal
     /// file of its own. Batches are copied out of an old journal file so that the file can be reused.
     open_is_copy: bool,
@@ -207,7 +219,8 @@ impl Journal {
         let state = JournalState {
             start,
             current: None,
-            files: FilePool::new(reusable, next_name),
+            files: FilePool::new(reusable, config.file_bytes, next_name),
+            growth: Growth::new(config.file_bytes, config.max_file_bytes, io.now()),
             open_is_copy: false,
             open: CommitGroupBuilder::new(BLOCK),
             opened: Instant::default(),
@@ -299,12 +312,12 @@ impl Journal {
                 || state.files.free_large.iter().any(|large| large.bytes >= state.files.wanted[purpose as usize]);
             state.files.large_waiting[purpose as usize] > 0 && state.may_take_large(purpose) && is_ready()
         });
-        if large_has_priority || self.is_group_full(&state, len) {
+        if large_has_priority || !state.growth.fits(len) || self.is_group_full(&state, len) {
             return false;
         }
         let left = state.current.as_ref().map_or(0, |current| current.end - current.position);
         let kept = if purpose == AppendPurpose::CopyForward { 0 } else { state.files.reserved_for_copies };
-        size as u64 + reserved_in_last <= left || state.files.free.len() > kept
+        size as u64 + reserved_in_last <= left || state.files.free.len() > kept && state.files.next_fits(size)
     }
 
     /// Waits until the journal has space for `len` bytes of batches copied from one of its older files. Call this
@@ -322,7 +335,7 @@ impl Journal {
 
     /// Returns true if an entry of `len` bytes is too large for an ordinary journal file and needs a file of its own.
     fn is_large(&self, len: usize) -> bool {
-        len > max_ordinary_batch_bytes(self.config.file_bytes)
+        len > max_ordinary_batch_bytes(self.config.max_file_bytes)
     }
 
     /// Returns the maximum size in bytes of a group of entries that the journal commits in one disk write.
@@ -330,7 +343,7 @@ impl Journal {
     /// The limit is lower for small journal files. A file must fit the group plus overhead, since each write also
     /// repeats the previous write's entry list.
     fn max_group_bytes(&self) -> usize {
-        COMMIT_GROUP_BYTES.min(max_ordinary_batch_bytes(self.config.file_bytes))
+        COMMIT_GROUP_BYTES.min(max_ordinary_batch_bytes(self.file_bytes()))
     }
 
     /// Waits until an entry with `len` payload bytes can be appended.
@@ -342,7 +355,7 @@ impl Journal {
         let _waiting = self.is_large(len).then(|| LargeWaiter::new(self, purpose));
         self.work_notify
             .wait_until(|| {
-                self.request_large_file(purpose, len);
+                self.request_file_for(purpose, len);
                 let has_capacity = if purpose == AppendPurpose::CopyForward {
                     self.has_capacity_for(purpose, len, 0)
                 } else {
@@ -411,9 +424,8 @@ impl Journal {
         let state = self.state.borrow();
         let in_use = state.current.iter().map(|current| &current.file);
         let full = state.files.full.iter().filter_map(|full| full.file.as_ref());
-        let mut files =
-            in_use.chain(full).chain(&state.files.free).chain(state.files.free_large.iter().map(|large| &large.file));
-        files.all(File::is_linked)
+        let others = full.chain(&state.files.free).chain(&state.files.free_large);
+        in_use.chain(others.map(|sized| &sized.file)).all(File::is_linked)
     }
 
     /// Returns the sequence number of the last journal write submitted to the disk.
@@ -438,9 +450,9 @@ impl Journal {
         self.state.borrow().start.journal
     }
 
-    /// Returns the configured size of a journal file, in bytes.
+    /// Returns the size in bytes that the next ordinary journal file is created with.
     pub(crate) fn file_bytes(&self) -> u64 {
-        self.config.file_bytes
+        self.state.borrow().growth.file_bytes()
     }
 
     /// Returns the total bytes written to the journal since startup, excluding file headers.
@@ -533,22 +545,17 @@ impl Journal {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
         let holds_copy = std::mem::take(&mut state.open_is_copy);
-        let (file, end) = if to_large {
+        let SizedFile { file, bytes: end } = if to_large {
             let at = state.files.large_for(state.open.size(state.last_entries.len()));
-            let LargeFile { file, bytes } = state
-                .files
-                .free_large
-                .swap_remove(at.expect("a large batch is appended only once a large journal file is ready"));
-            (file, bytes)
+            let at = at.expect("a large batch is appended only once a large journal file is ready");
+            state.files.free_large.swap_remove(at)
         } else {
-            let file = state
-                .files
-                .free
-                .pop()
-                .expect("an append that overflows the current journal file waits for a free file");
-            (file, self.config.file_bytes)
+            state.files.free.pop().expect("an append that overflows the current journal file waits for a free file")
         };
-        let large = to_large.then_some(LargeUse { bytes: end, holds_copy });
+        if let Some(filled) = state.current.as_ref().filter(|_| !state.files.unbounded) {
+            state.growth.on_file_filled(filled.position, self.io.now());
+        }
+        let large = to_large.then_some(LargeUse { holds_copy });
         let file_sequence = state
             .current
             .as_ref()
@@ -570,7 +577,7 @@ impl Journal {
                 None => !state.files.unbounded || state.files.count <= state.files.max_files(),
             };
             state.files.count -= usize::from(!is_kept && large.is_none());
-            let file = is_kept.then_some(file);
+            let file = is_kept.then_some(SizedFile { file, bytes: header.span.bytes });
             state.files.full.push_back(FullFile { sequence: header.lineage.file_sequence, file, large });
         }
         let ticket = state.first_in_flight + state.in_flight.len() as u64;
@@ -700,7 +707,7 @@ impl Journal {
     pub(crate) async fn wait_for_capacity_at_startup(&self, len: usize) -> io::Result<()> {
         let _waiting = self.is_large(len).then(|| LargeWaiter::new(self, AppendPurpose::NewData));
         let poll_capacity = || {
-            self.request_large_file(AppendPurpose::NewData, len);
+            self.request_file_for(AppendPurpose::NewData, len);
             let has_capacity = self.has_capacity_for(AppendPurpose::NewData, len, 0);
             let state = self.state.borrow();
             match &state.files.create_error {

@@ -40,7 +40,10 @@ pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
 pub(crate) struct StartupReserve {
     io: Io,
     dir: PathBuf,
-    bytes: u64,
+    /// The bytes to reserve for journal files and a checkpoint of ordinary size.
+    bytes: Cell<u64>,
+    /// The limit on the bytes of batches that the next startup has to copy.
+    max_undrained: u64,
     /// Bytes of disk space reserved for a large checkpoint, on top of the standard allowance
     /// [`CHECKPOINT_RESERVE_BYTES`]. The next startup must be able to write that checkpoint even on a full disk. Zero
     /// if the standard allowance is enough.
@@ -59,7 +62,8 @@ impl StartupReserve {
         StartupReserve {
             io: io.clone(),
             dir: dir.to_owned(),
-            bytes: bytes + UNIT_BYTES,
+            bytes: Cell::new(bytes + UNIT_BYTES),
+            max_undrained: 0,
             large_checkpoint: Cell::default(),
             needs_growth: Cell::default(),
             held: Cell::default(),
@@ -68,14 +72,15 @@ impl StartupReserve {
 
     /// Creates the handle for the disk space that the previous run reserved for this startup in a placeholder file.
     ///
-    /// The amount to reserve is `bytes` or that file's size, whichever is larger. The file is larger if the previous
-    /// run expected a large checkpoint.
-    pub(crate) async fn from_existing(io: &Io, dir: &Path, bytes: u64) -> StartupReserve {
-        let reserve = StartupReserve::new(io, dir, bytes);
+    /// The amount to reserve is [`startup_bytes`] or that file's size, whichever is larger. The file is larger if the
+    /// previous run expected a large checkpoint.
+    pub(crate) async fn from_existing(io: &Io, dir: &Path, max_undrained: u64, file_bytes: u64) -> StartupReserve {
+        let bytes = startup_bytes(max_undrained, file_bytes);
+        let reserve = StartupReserve { max_undrained, ..StartupReserve::new(io, dir, bytes) };
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
             && let Ok(kept) = file.len().await
         {
-            reserve.large_checkpoint.set(kept.saturating_sub(reserve.bytes));
+            reserve.large_checkpoint.set(kept.saturating_sub(reserve.bytes.get()));
         }
         reserve
     }
@@ -89,13 +94,18 @@ impl StartupReserve {
         }
     }
 
+    /// Sets the amount to reserve for a journal whose files have `file_bytes`. [`StartupReserve::replenish`] applies it.
+    pub(crate) fn expect_journal_files(&self, file_bytes: u64) {
+        self.bytes.set(startup_bytes(self.max_undrained, file_bytes) + UNIT_BYTES);
+    }
+
     /// Returns true if the disk space needed for the next startup has grown since it was last allocated.
     pub(crate) fn needs_growth(&self) -> bool {
         self.needs_growth.get()
     }
 
     fn wanted(&self) -> u64 {
-        self.bytes + self.large_checkpoint.get()
+        self.bytes.get() + self.large_checkpoint.get()
     }
 
     /// Returns true if the disk has too little free space or too few free inodes for startup recovery. Each CPU core
@@ -111,20 +121,9 @@ impl StartupReserve {
     }
 
     /// Frees the disk space that the previous run set aside for this startup, if the disk is otherwise too full for
-    /// recovery. `cores` is the number of cores that must recover.
-    pub(crate) async fn release_if_needed(&self, cores: usize) -> io::Result<()> {
-        if !self.is_scarce(cores).await? {
-            return Ok(());
-        }
-        let existed = self.release().await?;
-        if existed {
-            tracing::warn!(
-                reserve = self.wanted(),
-                "the disk is nearly full; using the space reserved for startup recovery so that the broker can \
-                 start. Free some disk space"
-            );
-        }
-        Ok(())
+    /// recovery. `cores` is the number of cores that must recover. Returns true if space was freed.
+    pub(crate) async fn release_if_needed(&self, cores: usize) -> io::Result<bool> {
+        Ok(self.is_scarce(cores).await? && self.release().await?)
     }
 
     /// Removes the placeholder files that hold disk space and inodes for startup. Returns true if any existed.
@@ -145,14 +144,13 @@ impl StartupReserve {
     /// Returns how many bytes of disk space are currently held for the next startup, capped at the reserve's base size.
     /// Space added later because the checkpoint grew is not counted.
     pub(crate) fn held(&self) -> u64 {
-        self.held.get().min(self.bytes)
+        self.held.get().min(self.bytes.get())
     }
 
     /// Sets aside the disk space that the next startup needs, or as much of it as fits.
     ///
     /// # Errors
-    /// If the disk has too little space. Other errors are only logged, because this space matters only once the disk is
-    /// full.
+    /// If the disk has too little space, or the reserve file cannot be written.
     pub(crate) async fn replenish(&self) -> io::Result<()> {
         self.needs_growth.set(false);
         if planted!(StartKeepsNoReserve) {
@@ -161,14 +159,6 @@ impl StartupReserve {
         match self.allocate().await {
             // Not every file system supports preallocation.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(()),
-            Err(error) if DiskFault::exhausted(&error) != Some(Exhausted::Space) => {
-                tracing::error!(
-                    "cannot reserve disk space for the next startup ({error}). The broker keeps running, but log \
-                     recovery at startup needs free space, so a restart on a full disk may fail. If the disk fills \
-                     up, free some space before restarting"
-                );
-                Ok(())
-            }
             result => result,
         }
     }
@@ -186,10 +176,10 @@ impl StartupReserve {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             file => file?,
         };
-        if file.len().await? + UNIT_BYTES < self.bytes {
+        if file.len().await? + UNIT_BYTES < self.bytes.get() {
             return Ok(false);
         }
-        let left = self.bytes - CHECKPOINT_RESERVE_BYTES;
+        let left = self.bytes.get() - CHECKPOINT_RESERVE_BYTES;
         file.truncate(left).await?;
         self.held.set(left);
         // The file system may not make the space available before the sync.
@@ -199,17 +189,11 @@ impl StartupReserve {
 
     /// Creates empty files that the next startup can delete if it needs free inodes. They are not synced: if a power
     /// failure loses them, their inodes are free anyway.
-    pub(crate) async fn reserve_inodes(&self) {
+    pub(crate) async fn reserve_inodes(&self) -> io::Result<()> {
         for path in self.empty_files() {
-            if let Err(error) = self.io.open(&path, OpenMode::Create).await {
-                tracing::error!(
-                    "cannot reserve inodes for the next startup ({error}). The broker keeps running, but must \
-                     create files at startup, so a restart without free inodes may fail. If `df -i` shows no free \
-                     inodes, remove some files before restarting"
-                );
-                return;
-            }
+            self.io.open(&path, OpenMode::Create).await?;
         }
+        Ok(())
     }
 
     /// Resizes the placeholder file to the space that the next startup needs, as far as the disk allows. The allocation

@@ -378,7 +378,7 @@ impl<'a> CompactionPass<'a> {
             let mut log = self.log.borrow_mut();
             if self.advances_settled && (self.settled..mapped_to).contains(&self.first_skipped) {
                 tracing::warn!(
-                    partition = %log.id,
+                    partition = %log.name,
                     offset = self.first_skipped,
                     "compaction skipped a batch that decompresses to more than {} bytes, which is too large for \
                      this broker's memory. Tombstones after that batch are no longer removed. To resume removing \

@@ -10,7 +10,6 @@ use std::path::Path;
 
 use super::truncation;
 use crate::io::{Instant, Io};
-use crate::log::PartitionId;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::{Log, SharedLog};
@@ -42,12 +41,12 @@ pub(crate) async fn remove_orphan_files(io: &Io, log: &SharedLog, until: Instant
     }
     // Block segment creation, and also topic deletion, after which another topic could reuse the directory name.
     let Some(_guard) = Log::try_begin(log, Activity::Prune) else { return Ok(false) };
-    let (dir, id, known) = {
+    let (dir, known) = {
         let log = log.borrow();
         let known: Vec<SegmentName> = log.segments().iter().map(Segment::name).collect();
-        (log.dir().clone(), log.id, known)
+        (log.dir().clone(), known)
     };
-    match remove_all_but(io, &dir, id, &known, until).await {
+    match remove_all_but(io, &dir, log, &known, until).await {
         Ok(true) => truncation::remove_excess(io, log).await.map(|()| true),
         unfinished => unfinished,
     }
@@ -56,11 +55,11 @@ pub(crate) async fn remove_orphan_files(io: &Io, log: &SharedLog, until: Instant
 async fn remove_all_but(
     io: &Io,
     dir: &Path,
-    id: PartitionId,
+    log: &SharedLog,
     known: &[SegmentName],
     until: Instant,
 ) -> io::Result<bool> {
-    let mut orphans = orphan_files(io, dir, id, |name| known.binary_search(&name).is_ok()).await?;
+    let mut orphans = orphan_files(io, dir, log, |name| known.binary_search(&name).is_ok()).await?;
     if orphans.is_empty() {
         return Ok(true);
     }
@@ -74,19 +73,20 @@ async fn remove_all_but(
 }
 
 /// Lists the segment files in `dir` that the log no longer uses: those for which `is_known` returns false. The list is
-/// empty if the directory belongs to a partition other than `id`.
+/// empty if the directory belongs to a partition other than that of `log`.
 pub(super) async fn orphan_files(
     io: &Io,
     dir: &Path,
-    id: PartitionId,
+    log: &SharedLog,
     is_known: impl Fn(SegmentName) -> bool,
 ) -> io::Result<Vec<String>> {
     let names = io.read_dir(dir).await?.into_iter().map(|entry| entry.name);
     let orphans: Vec<_> =
         names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name))).collect();
+    let id = log.borrow().id;
     if !orphans.is_empty() && PartitionMetadataFile::read(io, dir).await?.belongs_to_other(id) {
         tracing::warn!(
-            partition = %id,
+            partition = %log.borrow().name,
             "the partition.metadata file in directory {} names a different partition than the one that uses this \
              directory; leftover segment files there are not deleted, because they may belong to the other \
              partition. Check whether the directory was copied or renamed by hand",

@@ -40,7 +40,7 @@ const SIDE_FILES: [fn(&Segment, &Path) -> PathBuf; 3] =
 /// Returns the name of the temporary directory into which partition `id` is copied while it moves to another log
 /// directory.
 pub(crate) fn staging_name(id: PartitionId) -> String {
-    format!("{MOVING}{id}")
+    format!("{MOVING}{}", id.to_id_string())
 }
 
 /// Returns the partition that a temporary directory named `@moving-<topic id>-<partition>` belongs to, or `None` for
@@ -148,7 +148,7 @@ impl<'a> Relocation<'a> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if self.log.borrow().requires_segment(segment.name()) {
                     tracing::error!(
-                        partition = %self.log.borrow().id,
+                        partition = %self.log.borrow().name,
                         segment = segment.base_offset,
                         "a segment file is missing; the partition is moved to the new log directory without that \
                          segment"
@@ -339,8 +339,8 @@ impl<'a> Relocation<'a> {
 /// Lists the segment files that are still on disk but no longer part of the log, for example because compaction
 /// replaced them. They are kept until the next checkpoint, because crash recovery may need them.
 async fn outdated_files(io: &Io, log: &SharedLog) -> io::Result<Vec<String>> {
-    let (dir, id) = (log.borrow().dir().clone(), log.borrow().id);
-    match prune::orphan_files(io, &dir, id, |name| log.borrow().has_segment(name)).await {
+    let dir = log.borrow().dir().clone();
+    match prune::orphan_files(io, &dir, log, |name| log.borrow().has_segment(name)).await {
         // A log without segments has no directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         files => files,

@@ -190,7 +190,7 @@ mod tests {
         let segments: Vec<_> = received.iter().enumerate().map(segment).collect();
         let drained_end_offset = segments.len() as i64 * 10;
         let record = LogCheckpoint { segments, drained_end_offset, ..LogCheckpoint::new(ID) };
-        Log::restore(record, "/t-0".into(), LogConfig { retention, ..LogConfig::default() })
+        Log::restore(record, "t", "/t-0".into(), LogConfig { retention, ..LogConfig::default() })
     }
 
     #[test]

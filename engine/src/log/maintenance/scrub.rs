@@ -76,7 +76,7 @@ pub(crate) async fn scrub_step(
         match repair_offset_index(io, log, &segment, &ranges).await {
             Err(error) if DiskFault::is_file_error(&error) => {
                 tracing::warn!(
-                    partition = %log.borrow().id,
+                    partition = %log.borrow().name,
                     segment = segment.base_offset,
                     "cannot rewrite the segment's corrupt offset index ({error}); the index will be rebuilt in \
                      memory when needed"

@@ -204,7 +204,7 @@ async fn try_truncate(context: &TruncationContext<'_>, log: &SharedLog, at: i64)
     let id = log.borrow().id;
     let new_end = log.borrow_mut().truncate_to(context.journal, at, below);
     context.opened.invalidate(id);
-    tracing::info!(partition = %id, end, new_end, "truncated the log");
+    tracing::info!(partition = %log.borrow().name, end, new_end, "truncated the log");
     let is_durable = || {
         if planted!(TruncationCountsBeforeDurable) {
             return true;

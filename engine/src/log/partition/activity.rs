@@ -130,7 +130,7 @@ mod tests {
 
     fn empty_log() -> RefCell<Log> {
         let id = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
-        RefCell::new(Log::restore(LogCheckpoint::new(id), "/t-0".into(), LogConfig::default()))
+        RefCell::new(Log::restore(LogCheckpoint::new(id), "t", "/t-0".into(), LogConfig::default()))
     }
 
     #[test]

@@ -101,7 +101,7 @@ impl PartitionMetadataFile {
 /// Formats the partition index for the `partition.metadata` file. A checksum is appended, so that an index with a
 /// corrupt digit is not mistaken for another partition's.
 fn partition_line(id: PartitionId) -> String {
-    format!("{} ({:08x})", id.partition, crc32c::crc32c(id.to_string().as_bytes()))
+    format!("{} ({:08x})", id.partition, crc32c::crc32c(id.to_id_string().as_bytes()))
 }
 
 /// A summary of the files in a partition directory.
@@ -183,9 +183,11 @@ pub(crate) async fn check_ownership(io: &Io, log: &SharedLog) -> io::Result<()> 
     if log.borrow().dir_ownership != DirOwnership::Unchecked || is_owned_by_log(io, log).await? {
         return Ok(());
     }
-    let message = "belongs to another partition according to the directory's partition.metadata file and will not \
-         be used; replace this directory with the correct directory";
-    Err(io::Error::other(format!("{} {message}", log.borrow().dir.display())))
+    Err(io::Error::other(format!(
+        "the directory {} belongs to another partition according to the directory's partition.metadata file and \
+         will not be used; replace this directory with the correct directory",
+        log.borrow().dir.display()
+    )))
 }
 
 /// Returns true if `entry` is one of a partition log's own files, judging by its name: a segment's file,
@@ -210,7 +212,7 @@ pub(super) fn deleted_path(path: &Path) -> PathBuf {
 
 /// Returns the directory name that a partition uses when its usual name is unavailable. No topic name starts with `@`.
 pub fn fallback_name(id: PartitionId) -> String {
-    format!("@{id}")
+    format!("@{}", id.to_id_string())
 }
 
 /// Parses a directory name of the form `@<topic id>-<partition>`, which a partition uses when its usual name is
@@ -238,8 +240,11 @@ pub(crate) fn fallback_partitions(entries: &[DirEntry]) -> BTreeSet<PartitionId>
 pub(crate) async fn create(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::Result<()> {
     match create_at(io, dir, id).await {
         Err(error) if DiskFault::is_file_error(&error) => {
-            tracing::warn!(partition = %id, "cannot use {} as the partition directory ({error}); using a directory named after the topic id \
-                 instead", dir.display());
+            tracing::warn!(
+                "cannot use {} as the partition directory ({error}); using a directory named after the topic id \
+                 instead",
+                dir.display()
+            );
             dir.set_file_name(fallback_name(id));
             create_at(io, dir, id).await
         }

@@ -115,7 +115,7 @@ async fn abandon_active(io: &Io, log: &SharedLog, reason: &io::Error) -> io::Res
         && let Err(error) = write.run().await
     {
         tracing::warn!(
-            partition = %log.borrow().id,
+            partition = %log.borrow().name,
             "cannot rewrite the segment's last block after a write error ({error}); the records in that block may \
              be unreadable"
         );
@@ -322,7 +322,8 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
         active => active?,
     };
     let known = log.borrow_mut().producers().at_drained_end();
-    active.segment.producers = producer_snapshot::store(io, id, known, &dir, &active.segment).await?;
+    let name = log.borrow().name.clone();
+    active.segment.producers = producer_snapshot::store(io, &name, known, &dir, &active.segment).await?;
     let mut log = log.borrow_mut();
     log.segments.push_active(active);
     log.directory_dirty = true;

@@ -50,6 +50,8 @@ pub(crate) type SharedLog = Rc<RefCell<Log>>;
 pub struct Log {
     /// The partition that this log stores.
     pub id: PartitionId,
+    /// `<topic>-<partition>`, for log and error messages.
+    pub(crate) name: Rc<str>,
     /// The partition directory. Readers hold a clone, so after a move the old directory is removed only when the last
     /// clone is dropped.
     pub(super) dir: Rc<Path>,
@@ -173,7 +175,7 @@ pub(in crate::log) struct RetainedPrefix {
 impl Log {
     /// Restores a log from its checkpointed state, with its files in `dir`. Recovered journal entries are then applied
     /// with [`Log::replay`].
-    pub(crate) fn restore(record: LogCheckpoint, dir: PathBuf, config: LogConfig) -> Log {
+    pub(crate) fn restore(record: LogCheckpoint, topic: &str, dir: PathBuf, config: LogConfig) -> Log {
         let end = record.drained_end_offset.max(record.corrupt_ranges.last().map_or(0, |range| range.1));
         let dir_ownership = if record.segments.is_empty() { DirOwnership::None } else { DirOwnership::Unchecked };
         let mut producers = ProducerStates::restore(record.producers);
@@ -182,6 +184,7 @@ impl Log {
         }
         Log {
             id: record.id,
+            name: format!("{topic}-{}", record.id.partition).into(),
             dir: dir.into(),
             config,
             owner_epoch: record.owner_epoch,
@@ -230,7 +233,7 @@ impl Log {
         assert!(
             drained <= durable && durable <= end,
             "{}: expected end of segments {drained} <= end of durable records {durable} <= log end {end}",
-            self.id
+            self.name
         );
     }
 
@@ -413,7 +416,7 @@ impl Log {
         assert!(
             self.is_running(Activity::Move) && !self.has_open_segment(),
             "{}: a log must be locked and have no open segment when its directory changes",
-            self.id
+            self.name
         );
         (self.dir, self.dir_ownership, self.directory_dirty) = (dir, DirOwnership::Verified, false);
     }
@@ -517,7 +520,7 @@ impl Log {
         assert!(
             self.deleted && !self.is_draining(),
             "{}: in-memory batches may be dropped only from a deleted log with no segment write in progress",
-            self.id
+            self.name
         );
         let has_more = self.tail.drop_first(chunks);
         if !has_more {
@@ -767,7 +770,11 @@ impl Log {
     /// The log must not be truncated below `end` afterwards. A key could otherwise vanish, with truncation removing its
     /// latest record and compaction removing its earlier ones.
     pub(in crate::log) fn raise_compaction_bounds(&mut self, end: i64) {
-        assert!(end <= self.last_stable_offset(), "{}: compaction must not go beyond the last stable offset", self.id);
+        assert!(
+            end <= self.last_stable_offset(),
+            "{}: compaction must not go beyond the last stable offset",
+            self.name
+        );
         let mut holes = self.committed_end();
         if planted!(HolesAtTheBound) {
             holes = end;
@@ -928,7 +935,7 @@ impl Log {
                 return Bytes::new();
             }
             EntryKind::Truncate => {
-                assert!(entry.truncations > self.truncations.1, "{}: truncation counts must increase", self.id);
+                assert!(entry.truncations > self.truncations.1, "{}: truncation counts must increase", self.name);
                 self.truncations.1 = entry.truncations;
                 return Bytes::new();
             }
@@ -953,7 +960,7 @@ impl Log {
             assert_eq!(
                 entry.base_offset, self.durable_end_offset,
                 "{}: durable entries must have contiguous offsets",
-                self.id
+                self.name
             );
             self.undrained.add(bytes.len());
             self.received_bytes += bytes.len() as u64;
@@ -1045,7 +1052,7 @@ impl Log {
         assert!(
             self.is_truncating() && self.is_quiescent() && self.is_draining(),
             "{}: a log must be locked and fully durable when it is truncated",
-            self.id
+            self.name
         );
         self.truncations.0 += 1;
         match below {
@@ -1132,7 +1139,7 @@ impl Log {
         assert!(
             self.is_truncating() && self.is_quiescent() && self.is_draining(),
             "{}: a log must be locked and fully durable when it is reset",
-            self.id
+            self.name
         );
         self.owner_epoch += 1;
         // The new truncation count marks copy-forwards that are still in flight as obsolete.
@@ -1164,7 +1171,7 @@ impl Log {
         assert_eq!(
             entry.base_offset, self.log_end_offset,
             "{}: recovered entries must have contiguous offsets",
-            self.id
+            self.name
         );
         self.log_end_offset = entry.end_offset;
         journal.append(entry, bytes, |_| {});
@@ -1241,7 +1248,7 @@ impl Log {
 
     /// Stops appending to the last segment because its file has failed.
     pub(super) fn abandon_segment(&mut self, reason: &io::Error) {
-        self.segments.abandon_last(self.id, reason);
+        self.segments.abandon_last(&self.name, reason);
         self.dirty = true;
     }
 

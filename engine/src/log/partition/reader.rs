@@ -420,8 +420,8 @@ impl DiskRead {
             if planted!(ReaderSkipsCorruption) {
                 continue;
             }
-            tracing::error!(partition = %self.id, base_offset = run.base_offset, "checksum mismatch in a segment file; the records in the affected range are corrupt and will not \
-                 be served");
+            // The caller reports the corruption, once for all ranges and retries.
+            tracing::debug!(dir = %self.dir.display(), run.base_offset, "checksum mismatch in a segment file");
             // Return no batch of this range: even one with a valid CRC may come from a misdirected write.
             if taken.is_empty() {
                 return Ok(SegmentRead::Found(ReadOutcome::Corrupt));

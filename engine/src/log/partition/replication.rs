@@ -61,11 +61,11 @@ impl Log {
     pub(crate) fn append_as_follower(&mut self, journal: &Journal, batch: &BatchView<'_>, epoch: i32) {
         let end = self.log_end_offset();
         self.forget_empty_epochs(end);
-        assert!(self.leader_epochs().latest() <= Some(epoch), "{}: leader epochs must not decrease", self.id);
+        assert!(self.leader_epochs().latest() <= Some(epoch), "{}: leader epochs must not decrease", self.name);
         assert!(
             batch.base_offset() == end || batch.record_count() == 0,
             "{}: a replicated batch must start at the log end offset",
-            self.id
+            self.name
         );
         self.append(journal, batch, epoch);
     }

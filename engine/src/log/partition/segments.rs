@@ -7,7 +7,6 @@ use std::io;
 use std::ops::Deref;
 
 use super::open_files::OpenFileSlot;
-use crate::log::PartitionId;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 
 /// Whether the checkpoint on disk is outdated, meaning that it still lists segments that have been removed from the
@@ -197,11 +196,11 @@ impl Segments {
     ///
     /// The segment is marked read-only as it is, without truncating it or completing its index. Its readable parts are
     /// still served, and the rest is reported as corrupt.
-    pub(super) fn abandon_last(&mut self, id: PartitionId, reason: &io::Error) {
+    pub(super) fn abandon_last(&mut self, partition: &str, reason: &io::Error) {
         self.active = None;
         let Some(last) = self.list.last().copied() else { return };
         tracing::error!(
-            partition = %id,
+            %partition,
             segment = last.base_offset,
             "cannot append to the active segment ({reason}); continuing in a new segment"
         );

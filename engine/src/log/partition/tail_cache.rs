@@ -288,7 +288,7 @@ mod tests {
             for (partition, len) in parts {
                 let id = id(*partition);
                 let log = self.logs.entry(id).or_insert_with(|| {
-                    Rc::new(RefCell::new(Log::restore(LogCheckpoint::new(id), "/t".into(), Default::default())))
+                    Rc::new(RefCell::new(Log::restore(LogCheckpoint::new(id), "t", "/t".into(), Default::default())))
                 });
                 let base_offset = log.borrow().durable_end_offset();
                 let entry = Entry {

@@ -95,6 +95,8 @@ pub(crate) struct RecoveredJournal {
     pub needed: Vec<String>,
     /// Names of the journal files that recovery does not need. They can be overwritten with new journal data.
     pub free: Vec<String>,
+    /// The lengths in bytes of all journal files, in no particular order.
+    pub file_lengths: Vec<u64>,
     /// The highest generation number among this journal's checkpoint files. Each full checkpoint starts a new
     /// generation, whose number is part of its file names.
     pub generation: u64,
@@ -230,7 +232,7 @@ pub(crate) async fn read_journal(
         tracing::debug!(dir = %dir.display(), generation, ?start, logs, "loaded checkpoint");
     }
     let mut bytes_read = 0;
-    let ReplayFiles { files, free, next_name, is_first_lost, is_last_lost } =
+    let ReplayFiles { files, file_lengths, free, next_name, is_first_lost, is_last_lost } =
         read_files(io, &dir, &contents, quarantine.is_none(), &mut bytes_read).await?;
     let mut walk = walk::walk(io, &files, &DrainedEnds::new(&contents), quarantine).await?;
     bytes_read += files.iter().map(|file| file.reader.bytes_read()).sum::<u64>();
@@ -246,7 +248,8 @@ pub(crate) async fn read_journal(
     }
     let needed = files.iter().map(|file| file.name.clone()).collect();
     let has_checkpoint = contents.iter().any(|contents| !contents.start.is_first());
-    let journal = RecoveredJournal { number, dir, start, needed, free, generation, has_checkpoint, next_name };
+    let journal =
+        RecoveredJournal { number, dir, start, needed, free, file_lengths, generation, has_checkpoint, next_name };
     Ok(JournalScan { journal, contents, walk, bytes_read })
 }
 
@@ -287,6 +290,8 @@ struct ReplayFiles {
     files: Vec<JournalFile>,
     /// Names of the journal files that are free for reuse, because recovery does not need to replay them.
     free: Vec<String>,
+    /// The lengths in bytes of all journal files.
+    file_lengths: Vec<u64>,
     /// The number to use in the file name when the next journal file is created.
     next_name: u32,
     /// True if the oldest journal file that recovery needs was not found. It is either missing, or so damaged that it
@@ -313,11 +318,12 @@ async fn read_files(
         }
         contents.is_empty() || contents.iter().any(|contents| contents.start.journal == lineage.journal)
     };
-    let (mut files, mut free, mut next_name) = (Vec::new(), Vec::new(), 0);
+    let (mut files, mut free, mut file_lengths, mut next_name) = (Vec::new(), Vec::new(), Vec::new(), 0);
     for entry in io.read_dir(dir).await? {
         let Some(number) = file_number(&entry.name) else { continue };
         next_name = next_name.max(number + 1);
         let reader = open_reader(io, dir.join(&entry.name), read_only).await?;
+        file_lengths.push(reader.len() as u64);
         let head = reader.read_at(0, FILE_GROUPS_START as usize + COMMIT_GROUP_BYTES).await?;
         reader.release();
         let header = header_of(&head, is_own);
@@ -348,7 +354,7 @@ async fn read_files(
     let is_last_lost = files.last().is_some_and(|last| last.header.span.has_next_file);
     *bytes_read += free.iter().map(|(_, reader)| reader.bytes_read()).sum::<u64>();
     let free = free.into_iter().map(|(name, _)| name).collect();
-    Ok(ReplayFiles { files, free, next_name, is_first_lost, is_last_lost })
+    Ok(ReplayFiles { files, file_lengths, free, next_name, is_first_lost, is_last_lost })
 }
 
 /// Opens a journal file for recovery to read. Unless `read_only` is set, the file is locked and flushed first. This
@@ -597,7 +603,7 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
                 let (drained, entry_end) = (drained_end, entry.end_offset);
                 assert!(
                     entry_end <= drained,
-                    "{}: the segments end at offset {drained}, but a checkpoint recorded that they reach \
+                    "{:?}: the segments end at offset {drained}, but a checkpoint recorded that they reach \
                      offset {entry_end}",
                     record.id
                 );
@@ -627,7 +633,17 @@ fn replay(mut record: LogCheckpoint, mut found: Vec<RecoveredEntry>, gaps: &[Gap
     }
     record.log_start_offset = record.log_start_offset.min(end);
     let (owner_epoch, truncations, start) = (record.owner_epoch, record.truncations, record.log_start_offset);
-    tracing::debug!(partition = %record.id, owner_epoch, truncations, start, drained_end, end, destroyed, suspended = record.suspended, "recovered log");
+    tracing::debug!(
+        partition_id = %record.id.to_id_string(),
+        owner_epoch,
+        truncations,
+        start,
+        drained_end,
+        end,
+        destroyed,
+        suspended = record.suspended,
+        "recovered log"
+    );
     RecoveredLog { record, steps }
 }
 

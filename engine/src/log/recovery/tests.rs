@@ -174,6 +174,27 @@ fn a_group_that_a_later_one_saw_synced_is_corrupt() {
 }
 
 #[test]
+fn offsets_of_a_corrupt_last_append_are_not_reused() {
+    let mut file = Writer::new(1, None);
+    file.group(0, &[entry(1, 0, 10)]);
+    file.group(1, &[entry(1, 10, 20)]);
+    // No later append reveals the lost offsets. Only this group's list of its predecessor's entries does.
+    file.group(2, &[]);
+    let mut entries = BTreeMap::new();
+    collect_entries(0, walked(vec![file.file(&[2])]), &mut entries);
+    let (steps, _) = replayed(LogCheckpoint::new(ID), entries.remove(&ID).expect("entries of the partition"), &[]);
+    assert_eq!(steps, [(10, true), (20, false)], "the lost offsets must stay assigned");
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "the lost offsets must stay assigned")]
+fn planted_ignored_previous_directory_is_found() {
+    crate::planted::plant(Some(crate::planted::Bug::IgnorePreviousDirectory));
+    offsets_of_a_corrupt_last_append_are_not_reused();
+}
+
+#[test]
 fn checkpointed_corruption_does_not_hide_earlier_entries() {
     let record = LogCheckpoint { corrupt_ranges: vec![(11, 15)], owner_epoch: 2, ..LogCheckpoint::new(ID) };
     let entries = vec![recovered_entry(2, 0..11, true), recovered_entry(2, 15..20, true)];

@@ -11,7 +11,6 @@ use super::Segment;
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
-use crate::log::PartitionId;
 
 /// The location of record batches in a segment file. Large batches can be written directly to their segment instead of
 /// going through the journal. The journal then stores only this location.
@@ -52,13 +51,14 @@ impl Extent {
     }
 
     /// Reads the batches at this segment location from the partition directory `dir`. Returns `None` if they are
-    /// missing or corrupt.
-    pub(crate) async fn read(&self, io: &Io, dir: &Path, id: PartitionId) -> io::Result<Option<Bytes>> {
+    /// missing or corrupt; the caller logs that loss.
+    pub(crate) async fn read(&self, io: &Io, dir: &Path, partition: &str) -> io::Result<Option<Bytes>> {
         let path = Segment::new(self.segment).log_path(dir);
         let file = match io.open(&path, OpenMode::Read).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) if DiskFault::is_file_error(&error) => {
                 tracing::error!(
-                    partition = %id,
+                    %partition,
                     extent = ?self,
                     "cannot open the segment file during startup recovery ({error}); batches written directly to \
                      that file (--journal-bypass) are lost from this disk, because the write-ahead journal holds no \
@@ -77,15 +77,6 @@ impl Extent {
         if planted!(NoCrcAtRecovery) && found.is_some() {
             return Ok(found);
         }
-        let verified = found.filter(|bytes| crc32c::crc32c(bytes) == self.crc);
-        if verified.is_none() {
-            tracing::error!(
-                partition = %id,
-                extent = ?self,
-                "startup recovery found corrupt batches in a segment file; they cannot be recovered from this \
-                 disk, because they were not also written to the write-ahead journal (see --journal-bypass)"
-            );
-        }
-        Ok(verified)
+        Ok(found.filter(|bytes| crc32c::crc32c(bytes) == self.crc))
     }
 }

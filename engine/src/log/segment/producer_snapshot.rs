@@ -11,7 +11,6 @@ use super::{SavedProducers, Segment};
 use crate::io::buffer::{Buffer, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
-use crate::log::PartitionId;
 use crate::log::producers::changes::ProducerChanges;
 
 /// Writes a snapshot of `known`, the producer state at the base offset of the new `segment`. The caller must sync the
@@ -21,7 +20,7 @@ use crate::log::producers::changes::ProducerChanges;
 /// On resource exhaustion or a disk failure.
 pub(in crate::log) async fn store(
     io: &Io,
-    id: PartitionId,
+    partition: &str,
     known: ProducerChanges,
     dir: &Path,
     segment: &Segment,
@@ -41,7 +40,7 @@ pub(in crate::log) async fn store(
     match written {
         Err(error) if DiskFault::is_file_error(&error) => {
             tracing::warn!(
-                partition = %id,
+                %partition,
                 "cannot write the producer snapshot for a new segment ({error}); no records are lost, but a later \
                  log truncation may be slower because it must rebuild the producer state from earlier segments"
             );

@@ -596,24 +596,25 @@ async fn repair(
     recovered: &mut Recovered,
 ) -> Result<File, MetadataLogError> {
     let path = directory.join(NAMES[which]);
+    let name = path.display();
     let description = match found {
         Some((file, copy)) if copy.is_exactly(&merged.content) => {
             file.sync().await.with_path(&path)?;
             return Ok(file);
         }
         Some((_, copy)) if copy.unreadable_to == 0 && copy.bytes.starts_with(&merged.content) => {
-            "ended in an incomplete, unacknowledged write, which was discarded"
+            format!("metadata log file {name} ended in an incomplete, unacknowledged write, which was discarded")
         }
         Some(_) => {
             recovered.was_repaired = true;
-            "was corrupt, outdated or incomplete; this copy of the metadata log was rebuilt from its mirror"
+            format!("metadata log file {name} was corrupt, outdated or incomplete, and was rebuilt from its mirror")
         }
         None => {
             recovered.was_repaired = true;
-            "was missing; this copy of the metadata log was rebuilt from its mirror"
+            format!("metadata log file {name} was missing, and was rebuilt from its mirror")
         }
     };
-    recovered.repairs.push(format!("{} {description}", path.display()));
+    recovered.repairs.push(description);
     let file = write_new(io, directory, which, &merged.content, capacity).await?;
     rename_new(io, directory, which).await?;
     Ok(file)

@@ -33,11 +33,19 @@ impl Coordinators {
     pub(super) fn load_coordinator(self: &Rc<Self>, id: PartitionId, kind: CoordinatorKind, mut slot: CoordinatorSlot) {
         let load = self.last_load.get() + 1;
         self.last_load.set(load);
-        assert!(slot.tickets.is_empty(), "{id}: pending requests must be rejected before a coordinator loads");
+        assert!(
+            slot.tickets.is_empty(),
+            "{}: pending requests must be rejected before a coordinator loads",
+            self.context.partition_name(id)
+        );
         slot.state = SlotState::Loading(load);
         slot.reservation.force_resize(0);
         let previous = self.slots.borrow_mut().insert(id, slot);
-        assert!(previous.is_none(), "{id}: a partition must have at most one coordinator");
+        assert!(
+            previous.is_none(),
+            "{}: a partition must have at most one coordinator",
+            self.context.partition_name(id)
+        );
         let this = self.clone();
         self.context.io.spawn(Class::Foreground, async move {
             let values = this.context.image.borrow().clone();
@@ -54,7 +62,7 @@ impl Coordinators {
         let Some(mut slot) = self.slots.borrow_mut().remove(&id) else { return };
         slot.reject_tickets(ErrorCode::CoordinatorNotAvailable);
         tracing::warn!(
-            partition = %id,
+            partition = %self.context.partition_name(id),
             "a coordinator failed to write to its internal topic; reloading the coordinator from that topic, so \
              its clients may have to retry"
         );
@@ -79,7 +87,7 @@ impl Coordinators {
             (self.context.memory_budget.used(class_of(kind)), self.context.memory_budget.limit(class_of(kind)));
         if used > limit {
             tracing::warn!(
-                partition = %id,
+                partition = %self.context.partition_name(id),
                 used,
                 limit,
                 "the groups or transactions that this coordinator loaded need more than the coordinator's share of \
@@ -93,7 +101,9 @@ impl Coordinators {
     /// Rebuilds a coordinator's state by replaying its partition's whole log, a limited amount at a time. Returns
     /// `None` if the coordinator was unloaded meanwhile, or a newer attempt to load it has started.
     async fn replay_log(&self, id: PartitionId, load: u64, empty: impl Fn() -> StateMachine) -> Option<StateMachine> {
-        let mut replay = Replay { id, machine: empty(), scratch: Scratch::new(), decompressed: Vec::new(), offset: 0 };
+        let partition = self.context.partition_name(id);
+        let mut replay =
+            Replay { partition, machine: empty(), scratch: Scratch::new(), decompressed: Vec::new(), offset: 0 };
         let (began, mut tries) = (self.context.io.now(), 0);
         loop {
             if !self.is_current_load(id, load) {
@@ -134,7 +144,7 @@ impl Coordinators {
                     let end = self.fetcher.find_end_of_corruption(&log, replay.offset).await;
                     let end = end.unwrap_or(0).max(replay.offset + 1);
                     tracing::error!(
-                        partition = %id,
+                        partition = %self.context.partition_name(id),
                         from = replay.offset,
                         to = end,
                         "skipping a corrupt range of an internal topic while loading a coordinator; groups may \
@@ -150,7 +160,7 @@ impl Coordinators {
                     let lost = segments.iter().find(|segment| segment.end_offset > replay.offset);
                     let end = lost.map_or(replay.offset + 1, |segment| segment.end_offset);
                     tracing::error!(
-                        partition = %id,
+                        partition = %self.context.partition_name(id),
                         from = replay.offset,
                         to = end,
                         "skipping a missing segment of an internal topic while loading a coordinator ({error}); \
@@ -162,7 +172,7 @@ impl Coordinators {
                 Err(error) => {
                     tries += 1;
                     tracing::error!(
-                        partition = %id,
+                        partition = %self.context.partition_name(id),
                         "failed to read an internal topic while loading a coordinator ({error}); the coordinator \
                          is unavailable until a retry succeeds"
                     );
@@ -172,14 +182,19 @@ impl Coordinators {
             self.context.io.yield_now().await;
         }
         let millis = self.context.io.now().since(began).as_millis() as u64;
-        tracing::debug!(partition = %id, end = replay.offset, millis, "loaded coordinator");
+        tracing::debug!(
+            partition = %self.context.partition_name(id),
+            end = replay.offset,
+            millis,
+            "loaded coordinator"
+        );
         Some(replay.machine)
     }
 }
 
 /// Progress of rebuilding a coordinator's state from its log.
 struct Replay {
-    id: PartitionId,
+    partition: Rc<str>,
     machine: StateMachine,
     scratch: Scratch,
     decompressed: Vec<u8>,
@@ -214,7 +229,7 @@ impl Replay {
         let records = batch.records(&mut self.scratch, &mut self.decompressed, DEFAULT_MAX_DECOMPRESSED_BYTES);
         let records = match records {
             Ok(records) => records,
-            Err(error) => return warn_undecodable(self.id, batch.base_offset(), &error),
+            Err(error) => return warn_undecodable(&self.partition, batch.base_offset(), &error),
         };
         for record in records {
             let offset = batch.base_offset();
@@ -223,10 +238,10 @@ impl Replay {
                     let key = record.key.unwrap_or_default();
                     let offset = offset + i64::from(record.offset_delta);
                     if let Err(error) = self.machine.replay(offset, producer, key, record.value) {
-                        warn_undecodable(self.id, offset, &error);
+                        warn_undecodable(&self.partition, offset, &error);
                     }
                 }
-                Err(error) => return warn_undecodable(self.id, offset, &error),
+                Err(error) => return warn_undecodable(&self.partition, offset, &error),
             }
         }
     }
@@ -235,15 +250,15 @@ impl Replay {
         match control::parse_marker(batch) {
             Ok(Some(marker)) => self.machine.on_transaction_ended(batch.producer_id(), marker.committed),
             Ok(None) => {}
-            Err(error) => warn_undecodable(self.id, batch.base_offset(), &error),
+            Err(error) => warn_undecodable(&self.partition, batch.base_offset(), &error),
         }
     }
 }
 
 /// Logs a record that this version cannot decode. The record is skipped, since the rest of the log is still usable.
-fn warn_undecodable(id: PartitionId, offset: i64, error: &dyn std::fmt::Display) {
+fn warn_undecodable(partition: &str, offset: i64, error: &dyn std::fmt::Display) {
     tracing::warn!(
-        partition = %id,
+        %partition,
         offset,
         "skipping an undecodable record of an internal topic while loading a coordinator ({error}); the group or \
          transaction update in that record is ignored"

@@ -117,7 +117,7 @@ impl MarkerSender {
                 continue;
             };
             assert_eq!(results.len(), names.len(), "a WriteMarkers reply must have one result per marker");
-            let rejected = names.into_iter().zip(results).filter(|(_, error)| should_retry(*error));
+            let rejected = names.into_iter().zip(results).filter(|(name, error)| should_retry(name, *error));
             to_retry.extend(rejected.map(|(name, _)| name));
         }
         to_retry
@@ -126,11 +126,12 @@ impl MarkerSender {
 
 /// Returns true if a transaction marker write that returned `error` must be retried. Fencing errors are not retried:
 /// the partition has seen a newer producer or coordinator epoch, so this marker is obsolete.
-fn should_retry(error: ErrorCode) -> bool {
+fn should_retry((topic, index): &NamedPartition, error: ErrorCode) -> bool {
     match error {
         ErrorCode::None => false,
         ErrorCode::InvalidProducerEpoch | ErrorCode::TransactionCoordinatorFenced => {
             tracing::warn!(
+                partition = %format_args!("{topic}-{index}"),
                 error = error.name(),
                 "a partition rejected a transaction marker because the partition has seen a newer epoch of the \
                  producer or coordinator; the marker is obsolete and is not sent again"

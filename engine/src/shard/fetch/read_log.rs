@@ -7,6 +7,7 @@ use std::io;
 use super::Fetcher;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
+use crate::shard::corruption_log::Unrepaired;
 
 impl Fetcher {
     /// Reads record batches from a partition's log with [`reader::read`]. In a cluster, a read that finds corruption
@@ -24,9 +25,15 @@ impl Fetcher {
         };
         let found = read().await;
         let is_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
-        if !self.context.is_clustered
-            || !(matches!(found, Ok(ReadOutcome::Corrupt)) || found.as_ref().is_err_and(is_lost))
-        {
+        if !(matches!(found, Ok(ReadOutcome::Corrupt)) || found.as_ref().is_err_and(is_lost)) {
+            return found;
+        }
+        if !self.context.is_clustered {
+            // The caller logs I/O errors.
+            if found.is_ok() {
+                let now = self.context.io.now();
+                self.repairs.corruption_log.on_unrepaired(&log.borrow(), offset, &Unrepaired::NoOtherReplica, now);
+            }
             return found;
         }
         let id = log.borrow().id;

@@ -196,7 +196,7 @@ impl Fetcher {
             Ok(None) => unknown(ErrorCode::None),
             Err(error) => {
                 tracing::error!(
-                    partition = %part.id,
+                    partition = %self.context.partition_name(part.id),
                     "offset lookup by timestamp failed ({error}); the ListOffsets request gets KAFKA_STORAGE_ERROR \
                      for this partition"
                 );
@@ -232,7 +232,7 @@ fn read_failed(from: &ReadFrom, log: &SharedLog, error: &io::Error) -> ReadPart 
         return ReadPart::rejected(ErrorCode::UnknownTopicOrPartition);
     }
     tracing::error!(
-        partition = %from.id,
+        partition = %log.borrow().name,
         "failed to read from the log ({error}); the fetch returns an error for this partition. Check the device, \
          and run `corelog log verify`"
     );

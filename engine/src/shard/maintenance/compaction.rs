@@ -98,7 +98,10 @@ impl Compactor {
                 if log.borrow().should_cancel_compaction() || self.context.is_shutting_down() {
                     continue;
                 }
-                tracing::error!(partition = %id, "log compaction failed ({error}); it will be retried later");
+                tracing::error!(
+                    partition = %self.context.partition_name(id),
+                    "log compaction failed ({error}); it will be retried later"
+                );
                 let retry = if DiskFault::exhausted(&error).is_some() { EXHAUSTION_RETRY_DELAY } else { RETRY_DELAY };
                 uncleanable.insert(id, self.context.io.now() + retry);
             }
@@ -198,7 +201,7 @@ impl Compactor {
             stats.compaction_retained_bytes.add(done.written_bytes - before.written_bytes);
             if !has_more {
                 let CompactionStats { read_bytes, written_bytes } = done;
-                tracing::debug!(partition = %log.borrow().id, read_bytes, written_bytes, "compacted log");
+                tracing::debug!(partition = %log.borrow().name, read_bytes, written_bytes, "compacted log");
                 return Ok(());
             }
             drop(guard);

@@ -116,7 +116,10 @@ impl Moves {
 
     async fn move_log(&self, id: PartitionId, to: usize) -> Result<(), ErrorCode> {
         let failed = |error: io::Error| {
-            tracing::error!(partition = %id, "cannot move the partition to another data directory: {error}");
+            tracing::error!(
+                partition = %self.context.partition_name(id),
+                "cannot move the partition to another data directory: {error}"
+            );
             ErrorCode::KafkaStorageError
         };
         // A move in its final phase is allowed to complete first.
@@ -164,7 +167,10 @@ impl Moves {
             } else if let Err(error) =
                 remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(staging_name(id))).await
             {
-                tracing::warn!(partition = %id, "failed to delete the partial copy left by a cancelled log directory move: {error}");
+                tracing::warn!(
+                    partition = %self.context.partition_name(id),
+                    "failed to delete the partial copy left by a cancelled log directory move: {error}"
+                );
             }
         }
         let mut to_evacuate: Vec<(u64, PartitionId)> = {
@@ -190,7 +196,11 @@ impl Moves {
 
     /// Schedules a move of partition `id` to the data directory with index `to`.
     fn schedule_move(&self, id: PartitionId, to: usize) {
-        assert!(self.store.data_dirs.is_active(to), "{id}: a move must not target a directory that is being emptied");
+        assert!(
+            self.store.data_dirs.is_active(to),
+            "{}: a move must not target a directory that is being emptied",
+            self.context.partition_name(id)
+        );
         let number = self.last_number.get() + 1;
         self.last_number.set(number);
         self.pending
@@ -219,7 +229,11 @@ impl Moves {
                 continue;
             };
             let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
-            assert!(self.copying.get().is_none(), "{id}: the previous move must end before the next one starts");
+            assert!(
+                self.copying.get().is_none(),
+                "{}: the previous move must end before the next one starts",
+                self.context.partition_name(id)
+            );
             self.copying.set(Some((id, to)));
             let moved = match &log {
                 Some(log) => self.relocate(log, id, number, to).await,
@@ -230,7 +244,10 @@ impl Moves {
                 && let Err(error) =
                     remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(staging_name(id))).await
             {
-                tracing::warn!(partition = %id, "failed to delete the partial copy left by an abandoned log directory move: {error}");
+                tracing::warn!(
+                    partition = %self.context.partition_name(id),
+                    "failed to delete the partial copy left by an abandoned log directory move: {error}"
+                );
             }
         }
     }
@@ -252,13 +269,16 @@ impl Moves {
         if is_abandoned {
             let to = pending.remove(&id).map(|pending_move| self.store.data_dirs.path(pending_move.to).display());
             tracing::error!(
-                partition = %id,
+                partition = %self.context.partition_name(id),
                 "log directory move abandoned because target directory {} has too little free space ({error}); the \
                  partition stays where it is",
                 to.expect("the move was just checked to be pending")
             );
         } else if let Some(pending_move) = pending.get_mut(&id) {
-            tracing::error!(partition = %id, "log directory move failed and will be retried: {error}");
+            tracing::error!(
+                partition = %self.context.partition_name(id),
+                "log directory move failed and will be retried: {error}"
+            );
             pending_move.due = self.context.io.now() + RETRY_DELAY;
         }
         is_abandoned
@@ -283,7 +303,12 @@ impl Moves {
             if !self.is_pending(id, number) || log.borrow().is_deleted() {
                 return relocation.abandon().await;
             }
-            assert_eq!(self.copying.get(), Some((id, to)), "{id}: only the move in progress may switch directories");
+            assert_eq!(
+                self.copying.get(),
+                Some((id, to)),
+                "{}: only the move in progress may switch directories",
+                self.context.partition_name(id)
+            );
             self.finishing.set(Some(id));
             let moved = relocation.finish(tries == MAX_POSTPONEMENTS).await;
             if let (Ok(MoveOutcome::MovedFrom(_)), Some(partition)) =
@@ -295,7 +320,11 @@ impl Moves {
             self.store.drained.notify();
             match moved? {
                 MoveOutcome::MovedFrom(old) => {
-                    tracing::info!(partition = %id, to = %log.borrow().dir().display(), "moved partition to another data directory");
+                    tracing::info!(
+                        partition = %self.context.partition_name(id),
+                        to = %log.borrow().dir().display(),
+                        "moved partition to another data directory"
+                    );
                     self.remove_old_dir(id, old).await;
                     break;
                 }

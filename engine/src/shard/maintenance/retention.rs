@@ -53,9 +53,8 @@ impl RetentionEnforcer {
             for log in all {
                 yield_budget.spend(1).await;
                 if let Err(error) = retention::backfill_receive_times(&self.context.io, &log).await {
-                    let id = log.borrow().id;
                     tracing::warn!(
-                        partition = %id,
+                        partition = %log.borrow().name,
                         "failed to determine a segment's age for retention ({error}); the segment may be deleted \
                          late. Will retry at the next retention check"
                     );

@@ -15,6 +15,8 @@ use crate::log::PartitionId;
 use crate::log::maintenance::scrub::{self, ScrubProgress};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
+use crate::shard::corruption_log::format_ranges;
+use crate::shard::node_events::ScrubTotals;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;
 
@@ -59,14 +61,20 @@ impl Scrubber {
                 .scrubbed_s
                 .set(i64::from(ceil_seconds(self.context.io.wall_clock_ms())));
             let (took, ranges) = (self.context.io.now().since(began), corruption.values().map(Vec::len).sum::<usize>());
-            tracing::info!(
-                bytes,
-                ?took,
-                corrupt_ranges = ranges,
-                "finished scrubbing (verifying the checksums of) the partition logs handled by this CPU core"
-            );
+            self.report_pass(ScrubTotals { bytes, corrupt_ranges: ranges, took });
             self.context.io.sleep(Duration::from_secs(1)).await;
             self.context.sleep_config_interval(began, "log.scrub.interval.ms").await;
+        }
+    }
+
+    /// Logs the node's summary if this shard is the last to finish its pass, unless there was no data to verify.
+    fn report_pass(&self, pass: ScrubTotals) {
+        let ShardContext { node_events, number, shards, .. } = &*self.context;
+        tracing::debug!(shard = number, pass.bytes, pass.corrupt_ranges, "a shard finished its scrub pass");
+        if let Some(ScrubTotals { bytes, corrupt_ranges, took }) = node_events.on_scrubbed(*number, *shards, pass)
+            && (bytes > 0 || corrupt_ranges > 0)
+        {
+            tracing::info!(bytes, ?took, corrupt_ranges, "finished scrubbing (verifying the checksums of) all logs");
         }
     }
 
@@ -86,7 +94,7 @@ impl Scrubber {
         // Start at a random partition, so that a frequently restarted broker still covers all of them.
         let first = self.context.io.random_u64() as usize % all.len().max(1);
         all.rotate_left(first);
-        let rate = SCRUB_BYTES_PER_SECOND.max(2 * size / interval.as_secs().max(1));
+        let rate = (SCRUB_BYTES_PER_SECOND / self.context.shards as u64).max(2 * size / interval.as_secs().max(1));
         let mut limiter = RateLimiter::new(self.context.io.now());
         for id in all {
             yield_budget.spend(1).await;
@@ -125,14 +133,6 @@ impl Scrubber {
                         tried = corrupt;
                         continue;
                     }
-                    for range in &corrupt {
-                        tracing::error!(
-                            partition = %log.borrow().id,
-                            ?range,
-                            "the scrub (background checksum verification) found corrupt records; fetches in this \
-                             offset range will fail with CORRUPT_MESSAGE"
-                        );
-                    }
                     found.extend(corrupt);
                     offset = next_offset;
                 }
@@ -144,12 +144,20 @@ impl Scrubber {
                 }
             }
         }
+        if !found.is_empty() {
+            tracing::error!(
+                partition = %log.borrow().name,
+                offsets = %format_ranges(&found),
+                "the scrub (background checksum verification) found corrupt records; fetches of these offsets fail \
+                 with CORRUPT_MESSAGE until the records are repaired"
+            );
+        }
         found
     }
 
     fn warn_scrub_failed(&self, log: &SharedLog, error: &io::Error) {
         tracing::warn!(
-            partition = %log.borrow().id,
+            partition = %log.borrow().name,
             "the scrub (background checksum verification) failed for this partition ({error}); skipping the \
              partition until the next scrub"
         );

@@ -81,7 +81,7 @@ impl Truncator {
                 Ok(end)
             }
             Err(error) => {
-                tracing::warn!(partition = %id, at, "failed to truncate the log: {error}");
+                tracing::warn!(partition = %self.context.partition_name(id), at, "failed to truncate the log: {error}");
                 Err(match (error.kind(), DiskFault::classify(&error)) {
                     (io::ErrorKind::InvalidInput, _) => ErrorCode::OffsetOutOfRange,
                     (io::ErrorKind::InvalidData, _) => ErrorCode::CorruptMessage,

@@ -177,7 +177,7 @@ impl Shard {
             let Some(id) = link.catching_up.pop() else { continue };
             if let Err(error) = self.send_piece(link, id).await {
                 tracing::error!(
-                    partition = %id,
+                    partition = %self.context.partition_name(id),
                     follower = link.broker,
                     "failed to read the log for a follower that is catching up ({error}); will retry"
                 );

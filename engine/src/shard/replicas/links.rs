@@ -31,6 +31,7 @@ use crate::replication::BrokerIncarnation;
 use crate::replication::message::{AppendResponse, Message};
 use crate::shard::Shard;
 use crate::shard::message::{Reply, Request, owner};
+use crate::shard::node_events::NodeWarning;
 use crate::stats::PeerStats;
 
 /// Maximum bytes of responses that a follower may have waiting to be sent to its leader. At the limit, the follower
@@ -329,12 +330,14 @@ impl Shard {
             if in_contact || self.context.image().is_fenced(link.broker) {
                 next_warning = next_warning.max(self.context.io.now() + UNREACHABLE_WARNING_DELAY);
             } else if let Some(error) = ended.err().filter(|_| self.context.io.now() >= next_warning) {
-                next_warning = self.context.io.now() + WARNING_INTERVAL;
-                let (broker, address) = (link.broker, &target.address);
-                tracing::warn!(
-                    "cannot reach broker {broker} at {address} ({error}) although the controller considers that \
-                     broker alive; check that broker's --cluster-advertise"
-                );
+                let (now, broker, address) = (self.context.io.now(), link.broker, &target.address);
+                next_warning = now + WARNING_INTERVAL;
+                if self.context.node_events.claim_warning(NodeWarning::BrokerUnreachable(broker), now) {
+                    tracing::warn!(
+                        "cannot reach broker {broker} at {address} ({error}) although the controller considers that \
+                         broker alive; check that broker's --cluster-advertise"
+                    );
+                }
             }
             link.outbox.clear();
             link.in_flight.take();

@@ -44,7 +44,8 @@ impl Shard {
     pub(super) fn spawn_log_reset(self: &Rc<Shard>, id: PartitionId, replicated: &mut Replicated, reset: LogReset) {
         assert!(
             !replicated.is_resetting && !replicated.replica.is_leader(),
-            "{id}: only a follower's log may be reset, and by one task at a time"
+            "{}: only a follower's log may be reset, and by one task at a time",
+            self.context.partition_name(id)
         );
         replicated.is_resetting = true;
         let (shard, may_discard) = (self.clone(), replicated.replica.may_discard_log());
@@ -54,7 +55,7 @@ impl Shard {
             };
             if let Err(error) = shard.reset_log(&log, reset, may_discard).await {
                 tracing::error!(
-                    partition = %id,
+                    partition = %shard.context.partition_name(id),
                     "failed to truncate or empty this follower's log to match its leader ({error}); replication of \
                      this partition will be retried. Attempted operation: {reset:?}"
                 );
@@ -108,7 +109,7 @@ impl Shard {
         }
         emptied?;
         tracing::info!(
-            partition = %id,
+            partition = %self.context.partition_name(id),
             start,
             "discarded this broker's copy of the partition; the local log is now empty and begins at the offset in \
              the `start` field"

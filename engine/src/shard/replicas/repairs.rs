@@ -3,9 +3,11 @@
 //!
 //! The unit of repair is a checksum range: consecutive batches under one CRC. Ranges are repaired one at a time. Any
 //! replica can be the source, leader or not, because [`crate::log::maintenance::repair`] verifies the bytes.
+//!
+//! If a replica that may have the data does not answer, the repair is deferred and retried in the background.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -22,12 +24,15 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
+use crate::shard::corruption_log::{CorruptionLog, Unrepaired};
 use crate::shard::message::{RepairRange, Reply, Request};
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// How long to wait for another replica to send its copy of the corrupt batches.
 const COPY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before a deferred repair is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time that a log read waits for corrupt batches to be repaired from another replica.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a coordinator or share partition that reads corrupt records waits for them to be repaired. A repair needs
@@ -45,6 +50,7 @@ pub(crate) struct Repairs {
     pending: RefCell<BTreeSet<(PartitionId, i64)>>,
     /// Notified when a repair is queued or finished.
     notify: Notify,
+    pub(in crate::shard) corruption_log: CorruptionLog,
 }
 
 impl Repairs {
@@ -55,6 +61,7 @@ impl Repairs {
             router: router.clone(),
             pending: RefCell::default(),
             notify: Notify::default(),
+            corruption_log: CorruptionLog::default(),
         }
     }
 
@@ -70,61 +77,98 @@ impl Repairs {
     }
 
     /// Task that performs queued repairs of corrupt records. It takes them round-robin, so that an unrepairable range,
-    /// which readers keep requeuing, cannot starve the others. Never returns.
+    /// which readers keep requeuing, cannot starve the others. Deferred repairs run only while the queue is empty.
+    /// Never returns.
     pub(in crate::shard) async fn run_repairs(self: Rc<Self>) {
         let (Repairs { pending, notify, .. }, mut last) = (&*self, None);
+        let io = &self.context.io;
+        let (mut deferred, mut retry_at) = (VecDeque::new(), io.now());
         loop {
             let next = || {
                 let pending = pending.borrow();
                 pending.iter().find(|key| Some(**key) > last).or(pending.first()).copied()
             };
-            let (id, offset) = notify.wait_until(next).await;
-            match self.repair(id, offset).await {
-                Ok(()) => {}
-                Err(error) if DiskFault::classify(&error) == DiskFault::Flush => {
-                    self.context.failure.set("a flush failed while a segment was being repaired".to_owned());
+            let next_summary = self.corruption_log.flush_due(io.now());
+            let wake_at = next_summary.into_iter().chain(deferred.front().map(|_| retry_at)).min();
+            let timer = async {
+                match wake_at {
+                    Some(at) => io.sleep_until(at).await,
+                    None => std::future::pending().await,
                 }
-                Err(error) => tracing::error!(
-                    partition = %id,
-                    offset,
-                    "failed to repair corrupt records from another replica ({error}); these records remain \
-                     unreadable on this broker"
-                ),
+                None
+            };
+            let queued = or(async { Some(notify.wait_until(next).await) }, timer).await;
+            let retry = deferred.front().copied().filter(|_| io.now() >= retry_at);
+            let Some((id, offset)) = queued.or(retry) else { continue };
+            deferred.retain(|key| *key != (id, offset));
+            if self.attempt_repair(id, offset).await && deferred.len() < MAX_PENDING_REPAIRS {
+                // A reader's attempts must not postpone the retries of other ranges.
+                if queued.is_none() || deferred.is_empty() {
+                    retry_at = io.now() + RETRY_DELAY;
+                }
+                deferred.push_back((id, offset));
             }
             pending.borrow_mut().remove(&(id, offset));
-            last = Some((id, offset));
+            last = queued.or(last);
             notify.notify();
         }
     }
 
-    async fn repair(&self, id: PartitionId, offset: i64) -> io::Result<()> {
+    /// Attempts one repair and reports a failure. Returns true if the repair must wait for other replicas.
+    async fn attempt_repair(&self, id: PartitionId, offset: i64) -> bool {
         // Repair a log even while it is being reset: its truncation may be waiting for this repair.
         let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
-        let Some(log) = log.filter(|_| !self.context.is_shutting_down()) else { return Ok(()) };
+        let Some(log) = log.filter(|_| !self.context.is_shutting_down()) else { return false };
+        let Err(reason) = self.repair(&log, offset).await else { return false };
+        if matches!(&reason, Unrepaired::Failed(error) if DiskFault::classify(error) == DiskFault::Flush) {
+            self.context.failure.set("a flush failed while a segment was being repaired".to_owned());
+            return false;
+        }
+        // The records may have been deleted or truncated since the corruption was found.
+        let log = log.borrow();
+        let start = log.segments().first().map_or(i64::MAX, |first| first.base_offset).min(log.log_start_offset());
+        if log.is_deleted() || !(start..log.log_end_offset()).contains(&offset) {
+            return false;
+        }
+        self.corruption_log.on_unrepaired(&log, offset, &reason, self.context.io.now());
+        matches!(reason, Unrepaired::Waiting(_))
+    }
+
+    async fn repair(&self, log: &SharedLog, offset: i64) -> Result<(), Unrepaired> {
         let mut last = None;
         // A missing range is filled from its start, one piece per iteration.
         loop {
-            match repair::examine(&self.context.io, &self.store.open_segments, &log, offset).await? {
+            match repair::examine(&self.context.io, &self.store.open_segments, log, offset).await? {
                 RangeStatus::Intact => return Ok(()),
-                RangeStatus::Unknown => return Err(io::Error::other("no index entry describes the corrupt range")),
+                RangeStatus::Unknown => {
+                    return Err(io::Error::other("no index entry describes the corrupt range").into());
+                }
                 RangeStatus::Corrupt(extent) if last.as_ref() == Some(&extent) => {
                     return Err(io::Error::other(
                         "the repaired range of records is still corrupt after being rewritten",
-                    ));
+                    )
+                    .into());
                 }
-                RangeStatus::Corrupt(extent) => self.rewrite_from_replicas(&log, last.insert(extent)).await?,
+                RangeStatus::Corrupt(extent) => self.rewrite_from_replicas(log, last.insert(extent)).await?,
             }
         }
     }
 
-    async fn rewrite_from_replicas(&self, log: &SharedLog, extent: &RepairRegion) -> io::Result<()> {
+    async fn rewrite_from_replicas(&self, log: &SharedLog, extent: &RepairRegion) -> Result<(), Unrepaired> {
         let id = log.borrow().id;
         let (image, own) = (self.context.image(), self.context.settings.node_id);
         let replicas = image.partition(id.topic_id, id.partition).map(|state| state.replicas.clone());
         let mut others: Vec<i32> = replicas.into_iter().flatten().filter(|broker| *broker != own).collect();
+        if others.is_empty() {
+            return Err(Unrepaired::NoOtherReplica);
+        }
         others.sort_by_key(|broker| image.is_fenced(*broker));
+        let mut unavailable = Vec::new();
         for broker in others {
-            let Some(bytes) = self.copy_from(broker, id, extent).await else { continue };
+            let Some(bytes) = self.copy_from(broker, id, extent).await else {
+                unavailable.push(broker);
+                continue;
+            };
             let offsets = &extent.offsets;
             if repair::rewrite(
                 &self.context.io,
@@ -135,14 +179,16 @@ impl Repairs {
             )
             .await?
             {
-                tracing::warn!(partition = %id, ?offsets, from = broker, "repaired corrupt records from another replica");
+                let now = self.context.io.now();
+                self.corruption_log.on_repaired(&log.borrow(), offsets.clone(), bytes.len(), broker, now);
                 self.context.io.stats().replication.repaired_ranges.add(1);
                 return Ok(());
             }
         }
-        Err(io::Error::other("no reachable replica has an identical copy of the records needed for the repair"))
+        Err(if unavailable.is_empty() { Unrepaired::NoIntactCopy } else { Unrepaired::Waiting(unavailable) })
     }
 
+    /// Requests the bytes of `extent` from `broker`. Returns `None` if that replica is unreachable or not ready.
     async fn copy_from(&self, broker: i32, id: PartitionId, extent: &RepairRegion) -> Option<Vec<u8>> {
         let bytes = if extent.crc.is_some() { extent.bytes() } else { extent.bytes().min(DISK_READ_BYTES as u64) };
         let range =
@@ -152,7 +198,7 @@ impl Repairs {
             None
         };
         match or(self.router.get().route_to_broker(broker, id, Request::CopyRange(range)), timeout).await? {
-            Reply::CopyRange(chunks) => Some(chunks.concat()),
+            Reply::CopyRange(chunks) => Some(chunks?.concat()),
             _ => None,
         }
     }
@@ -165,10 +211,13 @@ impl Repairs {
 
     /// Reads the batches that another replica has requested to replace its corrupt copy. If the local copy is corrupt
     /// too, this replica does not request a repair itself. The two replicas would otherwise wait for each other.
+    ///
+    /// Returns `None` if this replica is not ready, and no batches if it has no intact copy.
     pub(in crate::shard) async fn copy_range(
         &self,
         RepairRange { id, base_offset, end_offset, bytes }: RepairRange,
-    ) -> Vec<Bytes> {
+    ) -> Option<Vec<Bytes>> {
+        self.log_to_copy(id)?;
         let (mut chunks, mut next, mut left) = (Vec::new(), base_offset, bytes as usize);
         while left > 0
             && let Some(log) = self.log_to_copy(id).filter(|log| end_offset <= log.borrow().durable_end_offset())
@@ -188,6 +237,6 @@ impl Repairs {
             left = left.saturating_sub(read.iter().map(Bytes::len).sum());
             chunks.extend(read);
         }
-        chunks
+        Some(chunks)
     }
 }

@@ -123,7 +123,8 @@ impl RpcResponse {
             Reply::Coordinate(coordinator::Reply::Share(reply)) => RpcResponse::ShareState(reply),
             Reply::Coordinate(coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
-            Reply::CopyRange(chunks) => RpcResponse::CopyRange(chunks),
+            Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
+            Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
     }
@@ -137,7 +138,7 @@ impl RpcResponse {
             RpcResponse::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
             RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
-            RpcResponse::CopyRange(chunks) => Reply::CopyRange(chunks),
+            RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }
 }

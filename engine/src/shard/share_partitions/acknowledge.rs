@@ -140,7 +140,14 @@ impl Shares {
             Ok(other) => unreachable!("unexpected share coordinator reply to a write: {other:?}"),
             Err(error) => Err(ShareRejection(error, NOT_AVAILABLE.1)),
         };
-        tracing::debug!(partition = %id, group, leader_epoch, ?write, ?result, "share partition state write finished");
+        tracing::debug!(
+            partition = %self.context.partition_name(id),
+            group,
+            leader_epoch,
+            ?write,
+            ?result,
+            "share partition state write finished"
+        );
         let applied = self.with(id, &group, |entry| {
             let State::Active(machine) = &mut entry.state else { return false };
             if entry.load != load {
@@ -156,7 +163,12 @@ impl Shares {
             true
         });
         let Err(ShareRejection(error, message)) = result else { return Ok(()) };
-        tracing::warn!(partition = %id, group, error = error.name(), "failed to persist share partition state; the affected records may be delivered again");
+        tracing::warn!(
+            partition = %self.context.partition_name(id),
+            group,
+            error = error.name(),
+            "failed to persist share partition state; the affected records may be delivered again"
+        );
         let is_fenced = matches!(
             error,
             ErrorCode::FencedLeaderEpoch | ErrorCode::FencedStateEpoch | ErrorCode::UnknownTopicOrPartition

@@ -100,7 +100,13 @@ impl Shares {
                     let log = log.ok_or(ErrorCode::NotLeaderOrFollower)?;
                     let end = self.fetcher.find_end_of_corruption(&log, offset).await;
                     let end = end.map_err(|_| ErrorCode::KafkaStorageError)?;
-                    tracing::error!(partition = %id, group, offset, end, "skipping corrupt records; they will not be delivered to this share group");
+                    tracing::error!(
+                        partition = %self.context.partition_name(id),
+                        group,
+                        offset,
+                        end,
+                        "skipping corrupt records; they will not be delivered to this share group"
+                    );
                     self.with_active(id, group, |machine| machine.skip(offset, end));
                 }
                 error => return Err(error),

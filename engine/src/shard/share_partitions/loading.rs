@@ -25,7 +25,11 @@ impl Shares {
             corruption: None,
         };
         let previous = self.entries.borrow_mut().entry(id).or_default().insert(group.to_owned(), entry);
-        assert!(previous.is_none(), "{id}: a load must not replace an existing share partition");
+        assert!(
+            previous.is_none(),
+            "{}: a load must not replace an existing share partition",
+            self.context.partition_name(id)
+        );
         let (this, group) = (self.clone(), group.to_owned());
         self.context.io.spawn(Class::Foreground, async move {
             let state = match this.read_share_state(id, &group).await {
@@ -33,7 +37,12 @@ impl Shares {
                 Err(error) => {
                     // Debug level only: any member can cause this for thousands of partitions, and it receives the
                     // error.
-                    tracing::debug!(partition = %id, group, error = error.name(), "failed to load share partition");
+                    tracing::debug!(
+                        partition = %this.context.partition_name(id),
+                        group,
+                        error = error.name(),
+                        "failed to load share partition"
+                    );
                     State::Failed(to_member_error(error))
                 }
             };
@@ -41,7 +50,8 @@ impl Shares {
                 if entry.load == load {
                     assert!(
                         matches!(entry.state, State::Loading),
-                        "{id}: a share partition load must complete only once"
+                        "{}: a share partition load must complete only once",
+                        this.context.partition_name(id)
                     );
                     entry.state = state;
                     entry.wake();
@@ -59,7 +69,13 @@ impl Shares {
             ShareReply::Read(result) => result.map_err(|rejection| rejection.0)?,
             other => unreachable!("unexpected share coordinator reply to a read: {other:?}"),
         };
-        tracing::debug!(partition = %id, group, leader_epoch, ?read, "read share partition state");
+        tracing::debug!(
+            partition = %self.context.partition_name(id),
+            group,
+            leader_epoch,
+            ?read,
+            "read share partition state"
+        );
         let start = match read.start_offset {
             ..0 => self.first_share_offset(id, group).await?,
             known => known,
@@ -108,7 +124,12 @@ impl Shares {
                 Err(error) if error.retriable() && self.context.io.now() < until => error,
                 result => return result,
             };
-            tracing::debug!(partition = %id, group, error = error.name(), "retrying share coordinator request");
+            tracing::debug!(
+                partition = %self.context.partition_name(id),
+                group,
+                error = error.name(),
+                "retrying share coordinator request"
+            );
             self.context.io.sleep(SHARE_COORDINATOR_RETRY).await;
         }
     }

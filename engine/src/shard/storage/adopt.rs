@@ -4,6 +4,7 @@
 //! them, so that the old files can be reused.
 
 use std::io;
+use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use crate::log::segment::chunk::batches_in;
 use crate::log::{Log, PartitionId};
 use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
+use crate::shard::corruption_log::format_ranges;
 
 /// At startup, copies recovered records that are not in segments yet into the new journal, so that the old journal
 /// files can be reused.
@@ -36,10 +38,11 @@ impl Adopter {
     /// Each of `pieces` appends batches, truncates the log or marks offsets as corrupt. Appended batches are copied
     /// into this run's write-ahead log.
     pub(crate) async fn adopt(&self, id: PartitionId, pieces: Vec<ReplayStep>) -> io::Result<()> {
+        let mut lost = Vec::new();
         for piece in pieces {
             match piece {
                 ReplayStep::Truncate(at) => self.adopt_truncation(id, at).await?,
-                ReplayStep::Corrupt(end) => self.adopt_corruption(id, end).await,
+                ReplayStep::Corrupt(end) => lost.push(self.adopt_corruption(id, end).await),
                 ReplayStep::Bytes(entry, bytes) => self.adopt_bytes(id, &entry, &bytes).await?,
                 ReplayStep::Extent(entry, extent) => {
                     let log = self
@@ -53,19 +56,27 @@ impl Adopter {
                     // Check that the directory belongs to this partition. Otherwise the batches would not be found and
                     // would be permanently marked as lost.
                     directory::check_ownership(&self.context.io, &log).await?;
-                    let dir = log.borrow().dir().clone();
-                    match extent.read(&self.context.io, &dir, id).await? {
+                    let (dir, name) = (log.borrow().dir().clone(), log.borrow().name.clone());
+                    match extent.read(&self.context.io, &dir, &name).await? {
                         Some(bytes) => {
                             self.adopt_bytes(id, &entry, &batches_in(&bytes, entry.base_offset..entry.end_offset))
                                 .await?
                         }
-                        None => self.adopt_corruption(id, entry.end_offset).await,
+                        None => lost.push(self.adopt_corruption(id, entry.end_offset).await),
                     }
                 }
             }
             if self.context.failure.is_set() {
                 break;
             }
+        }
+        if !lost.is_empty() {
+            tracing::error!(
+                partition = %self.context.partition_name(id),
+                offsets = %format_ranges(&lost),
+                "the journal is corrupt, or a segment file written with --journal-bypass is corrupt or missing; this \
+                 broker has lost the records at these offsets"
+            );
         }
         Ok(())
     }
@@ -87,16 +98,16 @@ impl Adopter {
     }
 
     /// Records at startup that the partition's next records could not be recovered. Marks the offsets from the log's
-    /// durable end offset up to `end` as corrupt.
+    /// durable end offset up to `end` as corrupt, and returns that range.
     ///
     /// First waits for the records recovered so far to be flushed, so that they fall outside that range.
-    async fn adopt_corruption(&self, id: PartitionId, end: i64) {
+    async fn adopt_corruption(&self, id: PartitionId, end: i64) -> Range<i64> {
         self.context.journal.wait_until_flushed_or_failed(&self.context.failure).await;
         self.with_log(id, |log| {
             let range = log.durable_end_offset()..end;
-            tracing::error!(partition = %id, ?range, "the journal is corrupt; this broker has lost the records in this offset range");
             log.mark_corrupt(end);
-        });
+            range
+        })
     }
 
     /// Copies the recovered batches in `bytes` into the new journal (write-ahead log) at startup.
@@ -132,7 +143,7 @@ impl Adopter {
         Ok(())
     }
 
-    pub(in crate::shard) fn with_log(&self, id: PartitionId, action: impl FnOnce(&mut Log)) {
+    pub(in crate::shard) fn with_log<T>(&self, id: PartitionId, action: impl FnOnce(&mut Log) -> T) -> T {
         let partitions = self.context.partitions.borrow();
         action(
             &mut partitions
@@ -140,7 +151,11 @@ impl Adopter {
                 .expect("a partition must exist before startup recovery modifies its log")
                 .log
                 .borrow_mut(),
-        );
+        )
+    }
+
+    pub(crate) fn journal_file_bytes(&self) -> u64 {
+        self.context.journal.file_bytes()
     }
 
     pub(crate) fn journal_files_created(&self) -> usize {

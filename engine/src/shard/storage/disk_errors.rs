@@ -11,20 +11,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::LogStore;
-use crate::io::Instant;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
 use crate::log::journal::reserve::{StartupReserve, startup_bytes};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
+use crate::shard::node_events::NodeWarning;
 
 /// Delay before retrying after a full disk or an unwritable segment file.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before retrying a disk operation that ran out of file descriptors or memory. It is short because such
 /// shortages pass quickly, and producers may be blocked until the retry succeeds.
 const SHORT_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Minimum interval between log messages about ongoing resource exhaustion.
-const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// Free inodes required before a full disk counts as usable again. Each segment needs a few.
 const MIN_FREE_INODES: u64 = 16;
 
@@ -39,19 +37,18 @@ pub(crate) struct DiskHealth {
     notify: Notify,
     /// Disk space set aside so that the broker can restart even if the disk is full.
     reserve: StartupReserve,
-    /// When exhaustion of file descriptors or memory was last logged.
-    exhaustion_logged_at: Cell<Option<Instant>>,
 }
 
 impl DiskHealth {
     pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, reserve: StartupReserve) -> DiskHealth {
+        let (events, io) = (context.node_events.clone(), context.io.clone());
+        context.journal.limit_warnings(move || events.claim_warning(NodeWarning::JournalFileNotCreated, io.now()));
         DiskHealth {
             context: context.clone(),
             store: store.clone(),
             disk_full: Cell::default(),
             notify: Notify::default(),
             reserve,
-            exhaustion_logged_at: Cell::default(),
         }
     }
 
@@ -100,8 +97,7 @@ impl DiskHealth {
     pub(super) async fn handle_io_error(&self, operation: &str, result: io::Result<()>) {
         let Err(error) = result else {
             if self.disk_full.get() && self.ensure_startup_reserve().await && self.has_space_to_drain().await {
-                self.disk_full.set(false);
-                tracing::info!("disk space is available again; accepting produce requests");
+                self.mark_disk_usable();
             }
             return;
         };
@@ -115,20 +111,56 @@ impl DiskHealth {
         }
     }
 
-    /// Sets aside the disk space that the broker needs to restart, and returns true on success. On failure the disk is
-    /// marked full, because further writes could make a restart impossible.
+    /// Sets aside the disk space that the broker needs to restart. If the space is not available, marks the disk full
+    /// and returns false, because further writes could make a restart impossible. Other errors are only logged.
     pub(crate) async fn ensure_startup_reserve(&self) -> bool {
-        let kept = self.reserve.replenish().await;
-        if let Err(error) = &kept {
+        self.reserve.expect_journal_files(self.context.journal.file_bytes());
+        let Err(error) = self.reserve.replenish().await else { return true };
+        if DiskFault::exhausted(&error) == Some(Exhausted::Space) {
             self.mark_disk_full(&format!("cannot reserve disk space for the next startup: {error}"));
+            return false;
         }
-        kept.is_ok()
+        if self.claim_warning(NodeWarning::SpaceNotReserved) {
+            tracing::error!(
+                "cannot reserve disk space for the next startup ({error}). The broker keeps running, but log \
+                 recovery at startup needs free space, so a restart on a full disk may fail. If the disk fills \
+                 up, free some space before restarting"
+            );
+        }
+        true
+    }
+
+    /// Lets the journal switch to larger files, if it has requested that and the disk has space. The space for the next
+    /// startup is reserved first, because a larger journal gives the startup more to copy.
+    pub(super) async fn grow_journal(&self) {
+        let journal = &self.context.journal;
+        let Some(request) = journal.growth_request() else { return };
+        let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
+        let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available);
+        let file_bytes = request.affordable(free_bytes, self.context.shards);
+        if file_bytes > journal.file_bytes() {
+            self.reserve.expect_journal_files(file_bytes);
+            if self.reserve.replenish().await.is_ok() {
+                return journal.grow(file_bytes);
+            }
+            // Give back the part that was allocated.
+            self.ensure_startup_reserve().await;
+        }
+        journal.deny_growth();
     }
 
     /// Reserves inodes, so that the next startup can create its files even if the filesystem has run out. Called at the
     /// end of this startup.
     pub(crate) async fn reserve_startup_files(&self) {
-        self.reserve.reserve_inodes().await;
+        if let Err(error) = self.reserve.reserve_inodes().await
+            && self.claim_warning(NodeWarning::InodesNotReserved)
+        {
+            tracing::error!(
+                "cannot reserve inodes for the next startup ({error}). The broker keeps running, but must \
+                 create files at startup, so a restart without free inodes may fail. If `df -i` shows no free \
+                 inodes, remove some files before restarting"
+            );
+        }
     }
 
     /// Returns true if the disk space set aside for startup would suffice for a restart now.
@@ -156,9 +188,23 @@ impl DiskHealth {
         })
     }
 
+    fn claim_warning(&self, warning: NodeWarning) -> bool {
+        self.context.node_events.claim_warning(warning, self.context.io.now())
+    }
+
+    fn mark_disk_usable(&self) {
+        if self.disk_full.replace(false) && self.context.node_events.on_disk_usable(self.store.journal_dir) {
+            let journal_dir = self.store.data_dirs.path(self.store.journal_dir).display();
+            tracing::info!(%journal_dir, "disk space is available again; accepting produce requests");
+        }
+    }
+
     fn mark_disk_full(&self, reason: &str) {
-        if !self.disk_full.replace(true) {
-            self.notify.notify();
+        if self.disk_full.replace(true) {
+            return;
+        }
+        self.notify.notify();
+        if self.context.node_events.on_disk_full(self.store.journal_dir) {
             let journal = self.store.data_dirs.path(self.store.journal_dir).display();
             tracing::error!(
                 "the disk is full ({reason}); rejecting produce requests to the partitions whose journal \
@@ -173,12 +219,7 @@ impl DiskHealth {
     async fn back_off(&self, exhausted: Exhausted, error: &io::Error) {
         if exhausted == Exhausted::Space {
             self.mark_disk_full(&error.to_string());
-        } else if self
-            .exhaustion_logged_at
-            .get()
-            .is_none_or(|logged_at| self.context.io.now().since(logged_at) >= EXHAUSTION_LOG_INTERVAL)
-        {
-            self.exhaustion_logged_at.set(Some(self.context.io.now()));
+        } else if self.claim_warning(NodeWarning::ResourceExhausted) {
             tracing::error!(
                 "out of {exhausted} ({error}), so segment files cannot be written; records stay in the journal \
                  (write-ahead log) and the write will be retried"
@@ -200,14 +241,17 @@ impl DiskHealth {
             broken = false;
         }
         if log.borrow_mut().set_broken(broken) {
-            let id = log.borrow().id;
+            let partition = log.borrow().name.clone();
             match &result {
                 Err(error) => {
-                    tracing::error!(partition = %id, "cannot write to the partition's segment ({error}); rejecting produce requests to this \
-                         partition until a retry succeeds")
+                    tracing::error!(
+                        %partition,
+                        "cannot write to the partition's segment ({error}); rejecting produce requests to this \
+                         partition until a retry succeeds"
+                    )
                 }
                 Ok(()) => {
-                    tracing::info!(partition = %id, "the partition's segment is writable again; accepting produce requests")
+                    tracing::info!(%partition, "the partition's segment is writable again; accepting produce requests")
                 }
             }
         }

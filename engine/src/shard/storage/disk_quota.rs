@@ -51,7 +51,7 @@ pub(crate) struct Disk {
     pub(super) pending_deletion: u64,
     /// Bytes that will be written to this disk even if no more records arrive: journaled records not yet in segments,
     /// and journal files not created yet.
-    pending_writes: u64,
+    pub(super) pending_writes: u64,
     /// Bytes of this disk's free space that have been granted to shards for future appends, but not used yet.
     pub(super) granted: u64,
     /// True if a produced batch is waiting for space on this disk.

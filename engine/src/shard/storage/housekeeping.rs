@@ -154,6 +154,7 @@ impl Housekeeper {
             let has_reserve = !self.health.is_disk_full() && !self.health.reserve().needs_growth();
             let has_space = has_reserve || self.health.ensure_startup_reserve().await;
             if has_space {
+                self.health.grow_journal().await;
                 self.drain_large().await;
                 self.drain_for_memory().await;
             } else {
@@ -296,9 +297,8 @@ impl Housekeeper {
         }
         self.store.drained.notify();
         removed.unwrap_or_else(|error| {
-            let id = log.borrow().id;
             tracing::warn!(
-                partition = %id,
+                partition = %log.borrow().name,
                 "failed to delete old segment files ({error}); will retry after the next restart"
             );
             true
@@ -593,7 +593,7 @@ impl Housekeeper {
             assert!(
                 !DirtyLogs::is_untracked(&log.borrow()),
                 "{}: a changed log must be in the dirty set, or the next checkpoint would miss it",
-                log.borrow().id
+                log.borrow().name
             );
             match drain::state_if_flushed(log, all) {
                 Some(record) => records.push(record),
@@ -708,7 +708,7 @@ impl Housekeeper {
         }
         let start = state.retention_start_offset(now_ms).filter(|_| self.context.accepts_log_starts());
         if let Some(start) = start {
-            tracing::debug!(partition = %state.id, start, "retention advanced the log start offset");
+            tracing::debug!(partition = %state.name, start, "retention advanced the log start offset");
             state.advance_start(&self.context.journal, start);
         }
         if state.needs_checkpoint() {

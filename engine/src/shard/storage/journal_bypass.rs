@@ -9,6 +9,7 @@ use std::rc::Rc;
 use super::LogStore;
 use super::disk_errors::DiskHealth;
 use crate::io::Class;
+use crate::limits::JOURNAL_FILES;
 use crate::log::partition::{SharedLog, direct};
 use crate::shard::context::ShardContext;
 
@@ -99,7 +100,13 @@ impl JournalBypass {
     /// Returns true if more batches may be written directly to segments, bypassing the journal, before the next
     /// checkpoint.
     fn can_bypass_journal(&self) -> bool {
-        self.bytes.get() < self.max_bytes
+        self.bytes.get() < self.limit()
+    }
+
+    /// Returns how many bytes may bypass the journal between two checkpoints. A startup copies them into the journal, so
+    /// they are also limited by the journal's current size.
+    fn limit(&self) -> u64 {
+        self.max_bytes.min(self.context.journal.file_bytes() * JOURNAL_FILES as u64)
     }
 
     /// Returns true if so many extents have been written since the last checkpoint that a new one is due. An extent is
@@ -110,6 +117,6 @@ impl JournalBypass {
     pub(super) fn has_many_extents(&self) -> bool {
         let bytes: u64 = self.store.dirty_logs.busy().iter().map(|log| log.borrow().extent_bytes()).sum();
         self.bytes.set(bytes);
-        bytes >= self.max_bytes / 4
+        bytes >= self.limit() / 4
     }
 }

@@ -209,11 +209,12 @@ impl MaxDiskEnforcer {
             ),
             (true, false) => tracing::error!(
                 data_dirs,
-                left = disk.map_or(0, Disk::reserved_bytes),
+                free_bytes = disk.map_or(0, |disk| disk.space.bytes_available),
+                reserved_bytes = disk.map_or(0, |disk| disk.reserved_bytes() + disk.pending_writes),
                 "the disk is full except for the space reserved for internal topics and write-ahead journals; \
                  rejecting produce requests to the partitions on this disk until space is available. Delete topics \
-                 or records, or shorten their retention. To have the oldest segments deleted automatically, set \
-                 --max-disk"
+                 or records, shorten their retention, or reduce --journal. To have the oldest segments deleted \
+                 automatically, set --max-disk"
             ),
             (false, _) => tracing::info!(data_dirs, "disk space is available again; accepting produce requests"),
         }
@@ -303,7 +304,7 @@ impl MaxDiskEnforcer {
             }
             let until_ms = i64::from(received_s) * 1000;
             tracing::warn!(
-                partition = %state.id,
+                partition = %state.name,
                 end_offset,
                 bytes = segment_bytes,
                 until_ms,

@@ -152,7 +152,7 @@ impl Removal {
                 continue;
             }
             let dir = log.borrow().dir().to_path_buf();
-            let renamed = dir.with_file_name(format!("{id}-delete"));
+            let renamed = dir.with_file_name(format!("{}-delete", id.to_id_string()));
             match self.retry_on_exhaustion(async || rename_for_deletion(&self.context.io, &dir, &renamed).await).await {
                 Ok(exists) => {
                     changed.insert(

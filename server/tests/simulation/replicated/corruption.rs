@@ -12,6 +12,7 @@ use super::nemesis::Nemesis;
 use super::scenarios::with_three_idle;
 use super::scripted::{BROKER_RESOURCE, ScenarioClient, TOPIC_RESOURCE};
 use super::{MIN_ACKNOWLEDGED, addresses, broker_options, cluster_of, ms, outcome, sweep};
+use crate::captured_log::CapturedLog;
 use crate::cluster::{Broker, Cluster};
 use crate::rng::TestRng;
 use crate::seed::Outcome;
@@ -145,6 +146,67 @@ fn truncation_first_repairs_earlier_corruption() {
         client.move_to(&[3, 2], 2);
         assert_eq!(content()[..2_000], before[..2_000], "the truncation repaired the range, which nothing else read");
         client.set_config(TOPIC_RESOURCE, "kept", "min.insync.replicas", "1");
+        client.move_to(&[1, 2, 3], 3);
+    });
+}
+
+#[test]
+fn repair_waits_for_a_stopped_replica_and_logs_one_summary() {
+    check_repair_log(false);
+}
+
+#[test]
+fn repair_is_called_impossible_only_after_all_replicas_answered() {
+    check_repair_log(true);
+}
+
+/// Starts a broker with several corrupt ranges while the only other replica is down, and then starts that replica.
+fn check_repair_log(are_both_corrupt: bool) {
+    with_three_idle(1, Topic::Kept, |cluster, clients, nemesis| {
+        let client = ScenarioClient { cluster, clients, partition_id: (Topic::Kept, 0) };
+        let (world, first, second) = (&cluster.world, &cluster.brokers()[1], &cluster.brokers()[2]);
+        let stop_both = || {
+            for broker in [second, first] {
+                world.stop(broker.broker);
+                assert!(world.run_until(ms(60_000), || !broker.is_running()), "the broker did not stop");
+            }
+        };
+        let flip_bits = |broker: &Broker| {
+            let segments = world.files(broker.broker).into_iter().filter(|(path, _)| is_segment(path));
+            let (path, _) = segments.max_by_key(|(_, bytes)| *bytes).expect("the broker has a segment");
+            let mut bytes = world.file_content(broker.broker, &path).expect("the segment exists");
+            [1_000, 100_000, 200_000].into_iter().for_each(|at| bytes[at] ^= 1);
+            world.put_file(broker.broker, &path, &bytes);
+        };
+        client.set_config(TOPIC_RESOURCE, "kept", "segment.ms", "1000000");
+        client.set_config(TOPIC_RESOURCE, "kept", "segment.bytes", "100000000");
+        client.move_to(&[2, 3], 2);
+        let mut values = 0..;
+        (0..20).for_each(|_| client.produce(values.by_ref().take(300).map(|value| (0, Some(value))).collect()));
+        stop_both();
+        flip_bits(first);
+        if are_both_corrupt {
+            flip_bits(second);
+        }
+
+        let log = CapturedLog::start();
+        first.start(2, false);
+        world.run_for(ms(20_000));
+        log.assert_lines(1, &["waits for replicas", "partition=kept-0"]);
+        log.assert_lines(1, &["found corrupt records", "partition=kept-0"]);
+        log.assert_lines(0, &["cannot be repaired"]);
+        nemesis.start_all();
+        world.run_for(ms(30_000));
+        let (repaired, impossible) = if are_both_corrupt { (0, 2) } else { (1, 0) };
+        log.assert_lines(repaired, &["repaired corrupt records", "partition=kept-0"]);
+        log.assert_lines(impossible, &["cannot be repaired", "partition=kept-0"]);
+
+        if are_both_corrupt {
+            // Undo the corruption, because the scenario ends by reading every replica.
+            stop_both();
+            [first, second].into_iter().for_each(flip_bits);
+            nemesis.start_all();
+        }
         client.move_to(&[1, 2, 3], 3);
     });
 }

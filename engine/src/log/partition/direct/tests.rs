@@ -56,10 +56,10 @@ async fn append_all(io: Io, seen: Progress) -> io::Result<()> {
     }
     io.sync_dir(Path::new("/")).await?;
     let start = JournalStart { journal: [1; 16], file_sequence: 1, last_sequence: 0, last_crc: 0 };
-    let config = JournalConfig { dir: root.to_owned(), file_bytes: 1 << 20 };
+    let config = JournalConfig::fixed(root.to_owned(), 1 << 20);
     let journal = Journal::new(io.clone(), config, start, Vec::new(), 0, failure);
     journal.start().await?;
-    let mut log = Log::restore(LogCheckpoint::new(ID), DIR.into(), Default::default());
+    let mut log = Log::restore(LogCheckpoint::new(ID), "t", DIR.into(), Default::default());
     log.set_owner_epoch(1);
     let log: SharedLog = Rc::new(RefCell::new(log));
     let (settled, group_journal, group_seen) = (log.clone(), journal.clone(), seen.clone());
@@ -111,7 +111,7 @@ fn recovered(world: &World, node: NodeId) -> (BTreeMap<i64, Vec<u8>>, usize) {
                 ReplayStep::Bytes(_, bytes) => bytes.clone(),
                 ReplayStep::Extent(entry, extent) => {
                     extents += 1;
-                    let bytes = extent.read(&io, Path::new(DIR), ID).await.expect("readable");
+                    let bytes = extent.read(&io, Path::new(DIR), "t-0").await.expect("readable");
                     batches_in(
                         &bytes.expect("an extent in the journal refers to intact batches"),
                         entry.base_offset..entry.end_offset,
@@ -223,7 +223,7 @@ async fn count_corrupt_extents(io: Io) -> usize {
     let mut corrupt = 0;
     for piece in &found.logs[&ID].steps {
         if let ReplayStep::Extent(_, extent) = piece {
-            corrupt += usize::from(extent.read(&io, Path::new(DIR), ID).await.expect("readable").is_none());
+            corrupt += usize::from(extent.read(&io, Path::new(DIR), "t-0").await.expect("readable").is_none());
         }
     }
     corrupt

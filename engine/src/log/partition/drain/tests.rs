@@ -38,7 +38,7 @@ impl Fixture {
     fn new(seed: u64) -> Fixture {
         let world = World::new(seed, Faults::none());
         let node = world.add_node();
-        let log = Log::restore(LogCheckpoint::new(ID), DIR.into(), Default::default());
+        let log = Log::restore(LogCheckpoint::new(ID), "t", DIR.into(), Default::default());
         Fixture { world, node, log: Rc::new(RefCell::new(log)), next_offset: 0 }
     }
 
@@ -80,7 +80,7 @@ impl Fixture {
 
     /// Simulates a restart by restoring the log from its checkpointed state.
     fn restart(&mut self, record: &LogCheckpoint) {
-        let log = Log::restore(record.clone(), DIR.into(), Default::default());
+        let log = Log::restore(record.clone(), "t", DIR.into(), Default::default());
         self.log = Rc::new(RefCell::new(log));
     }
 

@@ -32,7 +32,7 @@ fn dir(partition: i32) -> PathBuf {
 
 fn restored(record: LogCheckpoint) -> SharedLog {
     let dir = dir(record.id.partition);
-    Rc::new(RefCell::new(Log::restore(record, dir, Default::default())))
+    Rc::new(RefCell::new(Log::restore(record, "t", dir, Default::default())))
 }
 
 /// Adds a batch at `offset` as if it had become durable in the journal.
@@ -118,7 +118,7 @@ fn checkpointed_data_is_durable_with_more_logs_than_slots() {
                     is_readable(&world, node, &log, offset),
                     "seed {seed}: offset {} of {} is missing",
                     offset,
-                    log.borrow().id
+                    log.borrow().name
                 );
             }
         }

@@ -1,0 +1,91 @@
+//! Tests that journals start small, grow with load and batch size, and still allow a restart on a full disk.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::sim::{CrashKind, Faults, NodeId, World};
+use engine::limits::JOURNAL_FILES;
+use engine::node::NodeConfig;
+use engine::protocol::ErrorCode;
+use engine::record::BatchBuilder;
+
+use crate::broker::Broker;
+use crate::test_node::TestNode;
+
+const INITIAL_FILE: u64 = 256 << 10;
+const MAX_FILE: u64 = 4 << 20;
+const PARTITIONS: i32 = 16;
+
+fn new_world(seed: u64) -> (Rc<World>, NodeId) {
+    let world = Rc::new(World::new(seed, Faults::none()));
+    let node = world.add_node();
+    (world, node)
+}
+
+fn start(world: &Rc<World>, node: NodeId) -> Broker {
+    let files = JOURNAL_FILES as u64;
+    let (journal_bytes, initial_journal_bytes) = (files * MAX_FILE, Some(files * INITIAL_FILE));
+    let config = NodeConfig { journal_bytes, initial_journal_bytes, ..TestNode::config(1) };
+    Broker::start(world.clone(), node, config, PARTITIONS, &[])
+}
+
+fn append(broker: &Broker, number: i32, bytes: usize) -> ErrorCode {
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(&vec![1; bytes]), &[]);
+    broker.append_one(broker.id(number % PARTITIONS), &batch)
+}
+
+fn largest_file(world: &World, node: NodeId) -> u64 {
+    let files = world.files(node).into_iter().filter(|(path, _)| path.extension().is_some_and(|it| it == "journal"));
+    files.map(|(_, len)| len).max().expect("a journal has files")
+}
+
+#[test]
+fn journal_grows_only_under_load_and_keeps_its_size() {
+    let (world, node) = new_world(1);
+    let broker = start(&world, node);
+    for number in 0..60 {
+        assert_eq!(append(&broker, number, 20_000), ErrorCode::None);
+        world.run_for(Duration::from_secs(3));
+    }
+    assert_eq!(largest_file(&world, node), INITIAL_FILE, "a low write rate needs no larger files");
+    (0..400).for_each(|number| assert_eq!(append(&broker, number, 50_000), ErrorCode::None));
+    assert_eq!(largest_file(&world, node), MAX_FILE);
+    drop(broker);
+    world.crash(node, CrashKind::Kill);
+    let _broker = start(&world, node);
+    assert_eq!(largest_file(&world, node), MAX_FILE);
+}
+
+#[test]
+fn journal_grows_for_a_batch_that_exceeds_its_files() {
+    let (world, node) = new_world(1);
+    assert_eq!(append(&start(&world, node), 0, 900_000), ErrorCode::None);
+    assert_eq!(largest_file(&world, node), 2 << 20);
+}
+
+#[test]
+fn journal_leaves_a_small_disk_to_records() {
+    let (world, node) = new_world(1);
+    world.set_disk_capacity(node, 50 << 20);
+    let broker = start(&world, node);
+    (0..400).for_each(|number| assert_eq!(append(&broker, number, 50_000), ErrorCode::None));
+    assert_eq!(largest_file(&world, node), INITIAL_FILE);
+}
+
+#[test]
+fn broker_restarts_if_the_disk_fills_at_any_stage_of_growth() {
+    for batches_before in (0..60).step_by(3) {
+        let (world, node) = new_world(batches_before as u64);
+        let broker = start(&world, node);
+        (0..batches_before).for_each(|number| assert_eq!(append(&broker, number, 100_000), ErrorCode::None));
+        world.fill_disk(node, 0);
+        let acknowledged = (batches_before..1000).find(|number| append(&broker, *number, 100_000) != ErrorCode::None);
+        let acknowledged = acknowledged.expect("a full disk rejects appends");
+        drop(broker);
+        world.crash(node, CrashKind::Kill);
+        let broker = start(&world, node);
+        let stored: i64 = (0..PARTITIONS).map(|partition| broker.offset_at(partition, -1, false).offset).sum();
+        assert!(stored >= i64::from(acknowledged), "{stored} of {acknowledged} batches are left");
+    }
+}

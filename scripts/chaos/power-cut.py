@@ -169,11 +169,13 @@ echo "broker exited with $?"; poweroff -f
 """)
         sh("chmod 755 . init && find . | cpio -o -H newc --quiet > ../initramfs", cwd=root)
 
-    def boot(self):
+    def boot(self, attempts=4):
         args = self.args
         # Not NVMe: qemu 7.2's model advertises FUA and then ignores it, which loses the writes of a correct program.
         # One emulator thread: with several, the guest kernel sometimes crashes while it boots.
         device = "scsi-hd,dpofua=on" if args.fua else "virtio-blk-pci"
+        console = open(f"{self.work}/console", "a+", errors="replace")
+        start = console.tell()
         self.disk.power_on()
         self.process = subprocess.Popen(
             ["qemu-system-x86_64", "-accel", "tcg,thread=single", "-cpu", args.cpu_model, "-smp", args.cpus,
@@ -186,8 +188,18 @@ echo "broker exited with $?"; poweroff -f
              "-netdev", f"user,id=net,restrict=on,hostfwd=tcp:127.0.0.1:{args.port}-:9092",
              "-device", "virtio-net-pci,netdev=net,romfile="],
             cwd=self.work, stdin=subprocess.DEVNULL,
-            stdout=open(f"{self.work}/console", "ab"), stderr=subprocess.STDOUT)
-        self.wait_until(self.responds, "the broker did not start")
+            stdout=console, stderr=subprocess.STDOUT)
+        try:
+            self.wait_until(self.responds, "the broker did not start")
+        except RuntimeError:
+            # With many CPUs, the emulator can crash the guest kernel before init has started the broker.
+            console.seek(start)
+            output = console.read()
+            if attempts == 1 or "Kernel panic" not in output or ", FUA " in output:
+                raise
+            print("the guest kernel crashed before the broker was started; booting again")
+            self.cut_power()
+            self.boot(attempts - 1)
 
     def responds(self):
         try:

@@ -87,10 +87,10 @@ pub(crate) struct Common {
     /// How long an idle thread busy-polls before sleeping. Improves timing precision at the cost of CPU time
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0)]
     pub(crate) spin_us: u64,
-    /// Duration of the measurement, excluding warm-up
+    /// How long to produce or consume while measuring, excluding warm-up
     #[arg(long, value_name = "SECONDS")]
     pub(crate) duration: Option<f64>,
-    /// Warm-up time before the measurement starts
+    /// Warm-up time: how long to produce or consume before the measurement starts
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0)]
     pub(crate) warmup: f64,
     /// Stop after this many records, including warm-up. When producing, the count is rounded up to whole requests
@@ -137,10 +137,10 @@ pub(crate) struct ProduceArgs {
     /// Fill each batch with as many records as fit in this size, but at least one [default: 65536]
     #[arg(long, value_name = "BYTES", conflicts_with = "records_per_request")]
     pub(crate) batch_bytes: Option<usize>,
-    /// Number of records per request, divided evenly among its batches. An alternative to --batch-records
+    /// Number of records per Produce request, divided evenly among its batches. An alternative to --batch-records
     #[arg(long, value_name = "N")]
     pub(crate) records_per_request: Option<usize>,
-    /// Number of partitions in each request, with one batch per partition
+    /// Number of partitions in each Produce request, with one batch per partition
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) partitions_per_request: usize,
     /// Maximum number of unacknowledged requests per connection
@@ -155,10 +155,10 @@ pub(crate) struct ProduceArgs {
     /// fast as --in-flight allows, and latency is measured from the send
     #[arg(long, value_name = "RECORDS/S")]
     pub(crate) rate: Option<f64>,
-    /// How requests are spaced over time when --rate is set
+    /// How Produce requests are spaced over time to reach the record rate set by --rate
     #[arg(long, value_enum, default_value_t = Arrival::Uniform, requires = "rate")]
     pub(crate) arrival: Arrival,
-    /// Number of requests per burst, for --arrival burst
+    /// Number of Produce requests sent together in each burst, with --arrival burst
     #[arg(long, value_name = "N", default_value_t = 16)]
     pub(crate) burst: u32,
     /// Compression codec: none, gzip, snappy, lz4 or zstd
@@ -179,7 +179,7 @@ pub(crate) struct ProduceArgs {
     /// acknowledged to it, and checks only that they increase
     #[arg(long)]
     pub(crate) shared: bool,
-    /// Fail the run if an acknowledgement takes longer than this
+    /// Fail the run if an acknowledgement of a Produce request takes longer than this timeout
     #[arg(long, value_name = "SECONDS", default_value_t = 30.0)]
     pub(crate) ack_timeout: f64,
 }
@@ -189,10 +189,10 @@ pub(crate) struct ConsumeArgs {
     #[command(flatten)]
     #[serde(flatten)]
     pub(crate) common: Common,
-    /// Where to start reading each partition
+    /// Position in each partition at which the consumer starts reading
     #[arg(long, value_enum, default_value_t = From::Earliest)]
     pub(crate) from: From,
-    /// Stop at the end offsets that the partitions had when the run started
+    /// Stop consuming at the end offsets that the partitions had when loadgen started
     #[arg(long)]
     pub(crate) until_end: bool,
     /// Maximum size of a fetch response
@@ -204,7 +204,7 @@ pub(crate) struct ConsumeArgs {
     /// Minimum amount of data that the broker waits for before responding to a fetch
     #[arg(long, value_name = "BYTES", default_value_t = 1)]
     pub(crate) min_bytes: i32,
-    /// Maximum time that the broker waits for --min-bytes
+    /// Maximum time that the broker delays a fetch response while waiting for --min-bytes of data
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 500)]
     pub(crate) max_wait_ms: i32,
 }
@@ -241,7 +241,7 @@ impl FromStr for Acks {
             "all" | "-1" => Ok(Acks(-1)),
             "1" => Ok(Acks(1)),
             "0" => Ok(Acks(0)),
-            _ => Err("expected all, 1 or 0".into()),
+            _ => Err("expected all, 1 or 0 as the acks value".into()),
         }
     }
 }
@@ -272,7 +272,10 @@ impl FromStr for IndexList {
                 None => (number(part)?, number(part)?),
             };
             if first > last || last - first > 1 << 20 {
-                return Err(format!("{part:?} is not a range"));
+                return Err(format!(
+                    "{part:?} is not a range that loadgen accepts; expected FIRST-LAST in ascending order, such as \
+                     0-5, at most 1048576 apart"
+                ));
             }
             indexes.extend(first..=last);
         }
@@ -340,7 +343,7 @@ impl ProduceArgs {
     fn validate(&self) -> Result<()> {
         self.common.validate()?;
         if self.common.duration.is_none() && self.common.records.is_none() {
-            bail!("specify when to stop: --duration or --records");
+            bail!("the run has no end; specify when to stop: --duration or --records");
         }
         ensure!(self.record_bytes >= payload::STAMP_BYTES, "--record-bytes must be at least {}", payload::STAMP_BYTES);
         ensure!(self.record_bytes <= MAX_BATCH_BYTES, "--record-bytes must be at most {MAX_BATCH_BYTES}");

@@ -283,8 +283,12 @@ impl Consumer {
             bytes += value.len() as u64;
             let stamped = match payload::read(value) {
                 Ok(stamped) => stamped,
-                Err(Unverifiable::Foreign) => bail!("the record at offset {offset} was not written by loadgen"),
-                Err(Unverifiable::Corrupt) => bail!("the record at offset {offset} is corrupt"),
+                Err(Unverifiable::Foreign) => bail!(
+                    "the record at offset {offset} was not written by loadgen, so its contents cannot be verified"
+                ),
+                Err(Unverifiable::Corrupt) => {
+                    bail!("the record at offset {offset} is corrupt: its value fails loadgen's integrity check")
+                }
             };
             let written_to = stamped.partition.unwrap_or(partition.index);
             ensure!(
@@ -349,7 +353,7 @@ fn position_after(records: &[u8], mut position: i64) -> Result<i64> {
             Ok(batch) => batch,
             // A response may end with a partial batch.
             Err(BatchError::Truncated { need, .. }) if whole == 0 => {
-                bail!("the response has no whole batch; set --partition-max-bytes to {need} or more")
+                bail!("the fetch response has no whole batch; set --partition-max-bytes to {need} or more")
             }
             Err(BatchError::Truncated { .. }) => break,
             Err(error) => return Err(error.into()),

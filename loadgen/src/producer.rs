@@ -299,7 +299,9 @@ impl Producer {
             if self.state(|s| s.closed) {
                 return Ok(());
             }
-            let Some(frame) = frame? else { bail!("the broker closed the connection") };
+            let Some(frame) = frame? else {
+                bail!("the broker closed the connection while loadgen was still producing")
+            };
             self.acknowledge(&frame)?;
             self.notify.notify();
         }

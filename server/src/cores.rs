@@ -146,11 +146,13 @@ pub fn parse_cores(text: &str) -> Result<Vec<usize>, String> {
         };
         let (first, last) = (number(first)?, number(last)?);
         if first > last {
-            return Err(format!("the core range \"{part}\" ends before it starts"));
+            return Err(format!(
+                "the core range \"{part}\" ends before it starts; put the lower CPU number first, such as 0-3"
+            ));
         }
         cores.extend(first..=last);
         if cores.len() > MAX_CORES {
-            return Err(format!("the list has more than {MAX_CORES} cores"));
+            return Err(format!("the CPU list has more than {MAX_CORES} cores, which is the supported maximum"));
         }
     }
     Ok(cores)

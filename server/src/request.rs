@@ -70,7 +70,7 @@ pub enum ConnectionError {
     )]
     StaleMetadata,
     /// The node is stopping.
-    #[error("the node is stopping")]
+    #[error("the node is stopping; closing the client connection")]
     Stopping,
 }
 

@@ -29,7 +29,7 @@ pub enum FatalError {
     #[error("{0}")]
     Listen(String),
     /// The controller rejected the broker's registration.
-    #[error("this broker cannot be registered: {0}")]
+    #[error("this broker cannot be registered with the controller: {0}")]
     Register(String),
     /// The node can no longer be a member of its cluster.
     #[error("{0}")]
@@ -64,7 +64,7 @@ pub async fn run_core(
             true => io.terminated().await,
             false => future::pending().await,
         }
-        tracing::info!("stopped by a signal during startup");
+        tracing::info!("the node was stopped by a signal during startup");
         Ok(None)
     };
     match future::or(async { start_core(io.clone(), mailbox, &config).await.map(Some) }, cancelled).await? {
@@ -172,7 +172,7 @@ async fn serve_until_stopped(
     if !is_clean {
         return Err(FatalError::UncleanShutdown);
     }
-    tracing::info!("stopped, everything is on stable storage");
+    tracing::info!("stopped, everything is on stable storage: the node shut down cleanly");
     Ok(())
 }
 

@@ -135,7 +135,10 @@ impl<'p> Translator<'p> {
             return Err(MISSING_PAREN);
         }
         if self.cost > MAX_CLASS_COST {
-            return Err("the pattern has too many large character classes");
+            return Err(
+                "the pattern has too many large character classes to compile within the broker's limit; simplify the \
+                 regex",
+            );
         }
         self.translated.push_str(")\\z");
         Ok(self.translated)

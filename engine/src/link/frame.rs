@@ -52,7 +52,7 @@ pub enum FrameError {
     #[error("the peer uses frame version {0}, but this version of Corelog supports only frame version {VERSION}")]
     Version(u16),
     /// A checksum does not match: the frame was corrupted in transit or in memory.
-    #[error("checksum mismatch in an inter-node frame")]
+    #[error("checksum mismatch in an inter-node frame: the data received from the other node is corrupt")]
     Corrupt,
     /// The frame body exceeds the receiver's size limit.
     #[error("an inter-node frame of {bytes} bytes exceeds the limit of {max_bytes} bytes")]

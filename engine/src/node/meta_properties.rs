@@ -224,7 +224,8 @@ impl Directories {
                 Ok(()) => *stored = Some(desired.clone()),
                 Err(error) => {
                     tracing::warn!(
-                        "failed to write the file {}/{NAME} ({error}); continuing without updating that file",
+                        "failed to write the file {}/{NAME} ({error}); continuing without updating that file, which \
+                         records the directory's node id and cluster id",
                         dir.display()
                     )
                 }
@@ -267,14 +268,18 @@ async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
         Ok(text) => {
             let found = MetaProperties::parse(&text);
             if found.is_none() {
-                tracing::warn!("the file {}/{NAME} is corrupt and will be rewritten", dir.display());
+                tracing::warn!(
+                    "the file {}/{NAME} is corrupt and will be rewritten with this node's id and cluster id",
+                    dir.display()
+                );
             }
             found
         }
         Err(error) => {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(
-                    "failed to read the file {}/{NAME} ({error}); continuing without that file",
+                    "failed to read the file {}/{NAME} ({error}); continuing without that file, which records the \
+                     directory's node id and cluster id",
                     dir.display()
                 );
             }

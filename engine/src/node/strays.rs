@@ -169,7 +169,8 @@ impl<'a> DirScan<'a> {
         if lost > 0 {
             tracing::error!(
                 partitions = lost,
-                "some partition directories are missing; run `corelog log verify` to list them"
+                "some partition directories are missing from the data directories, so their records may be lost on \
+                 this broker; run `corelog log verify` to list them"
             );
         }
         for (number, directories) in self.entries.iter().enumerate() {
@@ -218,7 +219,10 @@ impl<'a> DirScan<'a> {
                 return Ok(());
             }
             Ok(Disposition::KeepAndWarn(reason)) => {
-                tracing::warn!(directory, "ignoring an unexpected directory: {reason}");
+                tracing::warn!(
+                    directory,
+                    "startup check for stray partitions: ignoring an unexpected directory: {reason}"
+                );
                 return Ok(());
             }
             Ok(Disposition::Delete(reason)) => {
@@ -326,7 +330,8 @@ impl<'a> DirScan<'a> {
         let old_path = path(older);
         let Some((newer_contents, older_contents)) = newer_contents.zip(older_contents) else {
             tracing::warn!(
-                "ignoring directory {}: it belongs to a different partition than its name suggests",
+                "ignoring directory {}: it belongs to a different partition than its name suggests; the directory \
+                 and its files stay on disk",
                 old_path.display()
             );
             return Ok(());

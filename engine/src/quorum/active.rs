@@ -230,7 +230,10 @@ impl QuorumController {
         if let Some(request) = due {
             match self.add(&mut draft, &request).await {
                 Some(ControllerReply::Pending(Ok(pending))) => self.sessions.on_pending(pending),
-                other => tracing::error!("the controller failed to fence or unfence brokers: {other:?}"),
+                other => tracing::error!(
+                    "the controller failed to fence or unfence brokers, so their status stays unchanged for now; the \
+                     result of the attempt was {other:?}"
+                ),
             }
         }
         self.process_registrations(&mut draft).await;

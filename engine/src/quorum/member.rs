@@ -523,7 +523,9 @@ async fn convert_single_node(
         Identity { node_id, directory_id: random_id(&mut || io.random_u64()), controllers: [node_id].into() };
     let bootstrap = BootstrapRecord { cluster_id, voters: [(node_id, identity.directory_id)].into() };
     log.init_from_image(identity, bootstrap, image).await?;
-    tracing::info!("converted this single-node broker into a cluster with itself as the only voter");
+    tracing::info!(
+        "converted this single-node broker into a cluster with itself as the only voter of the controller quorum"
+    );
     Ok(())
 }
 

@@ -69,7 +69,8 @@ impl CorruptionLog {
                 %partition,
                 offset,
                 ?brokers,
-                "the repair of corrupt records waits for replicas that are starting or unreachable; will retry"
+                "the repair of corrupt records waits for replicas that are starting or unreachable; will retry \
+                 copying intact records from those replicas"
             ),
             Unrepaired::NoOtherReplica => tracing::error!(
                 %partition,

@@ -532,7 +532,10 @@ impl Shard {
         if let Err(error) = &result
             && self.context.node_events.claim_warning(NodeWarning::UncleanShutdown, self.context.io.now())
         {
-            tracing::warn!("clean shutdown did not complete ({error}); the next startup will replay the journal");
+            tracing::warn!(
+                "clean shutdown did not complete ({error}); the next startup will replay the journal (write-ahead \
+                 log) to recover the latest records"
+            );
         }
         result.is_ok()
     }

@@ -48,19 +48,19 @@ struct Settings {
     /// Directory on the disk to measure. The test files are removed afterwards
     #[arg(long, value_name = "DIR", default_value = "journal-bench-data")]
     dir: PathBuf,
-    /// Partition counts to measure. Each partition has one commit in flight
+    /// Partition counts to benchmark, each in a separate measurement. Each partition has one durable write in flight
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16,64")]
     partitions: Vec<usize>,
-    /// Size of each commit
+    /// Size of each commit (one append that is flushed to disk)
     #[arg(long, value_name = "BYTES", default_value_t = 170)]
     bytes: usize,
-    /// Duration of each measurement
+    /// Duration of each measurement of disk write throughput, excluding warm-up
     #[arg(long, value_name = "SECONDS", default_value_t = 2.0)]
     seconds: f64,
-    /// Warm-up time before each measurement
+    /// Time to write to the disk before each measurement starts, as a warm-up
     #[arg(long, value_name = "SECONDS", default_value_t = 0.5)]
     warmup: f64,
-    /// Number of times to repeat the comparison
+    /// Number of benchmark rounds. Each round measures both a shared journal and one file per partition
     #[arg(long, value_name = "N", default_value_t = 2)]
     rounds: usize,
 }

@@ -24,7 +24,7 @@ pub enum ClusterCommand {
         /// How to connect to the cluster.
         #[command(flatten)]
         bootstrap: ConnectArgs,
-        /// Print the status as one JSON object
+        /// Print the cluster status as one JSON object
         #[arg(long)]
         json: bool,
     },
@@ -33,7 +33,8 @@ pub enum ClusterCommand {
         /// The node to add.
         #[command(flatten)]
         node: RunningNode,
-        /// The node's inter-node address (its --cluster-advertise). Required if the node is not a broker
+        /// Inter-node address (--cluster-advertise) of the node to add as a voter. Required if that node is not a
+        /// broker
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
     },
@@ -58,7 +59,7 @@ pub enum MetadataCommand {
         /// The surviving controller.
         #[command(flatten)]
         node: StoppedNode,
-        /// Skip the confirmation prompt by passing the cluster id
+        /// The cluster id. Passing it confirms this unsafe recovery without the interactive prompt
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
     },
@@ -76,7 +77,7 @@ pub struct RunningNode {
 /// Arguments that identify a stopped node.
 #[derive(Debug, Clone, Args)]
 pub struct StoppedNode {
-    /// The node's data directory. If it has several, list them all
+    /// The stopped node's data directory. If the node has several, list them all
     #[arg(required = true, value_name = "DIR")]
     data_dirs: Vec<PathBuf>,
 }
@@ -217,7 +218,7 @@ async fn force_standalone(io: &Io, node: &StoppedNode, confirm: Option<String>) 
         io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default()
     });
     if typed.trim() != image.cluster_id {
-        return Err("The cluster id does not match; nothing was changed".to_owned());
+        return Err("The cluster id does not match the id in this node's metadata log; nothing was changed".to_owned());
     }
     survivor.force_standalone(io).await.map_err(|error| error.to_string())?;
     println!(

@@ -37,7 +37,7 @@ pub struct Directories {
     /// The broker's data directory. If it has several, list them all
     #[arg(default_value = "./corelog-data", value_name = "DIR")]
     data_dirs: Vec<PathBuf>,
-    /// Print one JSON object per line
+    /// Print the results as JSON, one object per line, instead of text
     #[arg(long)]
     json: bool,
 }
@@ -51,7 +51,7 @@ pub struct Files {
     /// Print only the batch headers, without the records
     #[arg(long)]
     no_records: bool,
-    /// Print one JSON object per line
+    /// Print the file contents as JSON, one object per line, instead of text
     #[arg(long)]
     json: bool,
 }
@@ -132,7 +132,7 @@ pub fn run_with_io<T: Send + 'static>(
     };
     uring::run(vec![core], main).map_err(|error| error.to_string())?;
     let done = outcome.lock().expect("the result lock is not poisoned").take();
-    done.unwrap_or_else(|| Err("The command was interrupted".to_owned()))
+    done.unwrap_or_else(|| Err("The command was interrupted before it produced a result; run it again".to_owned()))
 }
 
 async fn run_on(io: &Io, command: &LogCommand) -> Result<ExitCode, String> {

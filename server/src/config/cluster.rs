@@ -27,7 +27,11 @@ impl Serve {
                 || self.controller_listen.is_some()
                 || self.cluster_secret.is_some()
             {
-                return Err("Cluster options require --controllers, such as 1@a:9093,2@b:9093,3@c:9093.".to_owned());
+                return Err(
+                    "Cluster options require --controllers, such as 1@a:9093,2@b:9093,3@c:9093. The cluster options \
+                     are --cluster-listen, --cluster-advertise, --controller-listen and --cluster-secret."
+                        .to_owned(),
+                );
             }
             if roles.is_some_and(|roles| roles != (true, true)) {
                 return Err(format!(
@@ -84,7 +88,11 @@ impl Serve {
             listeners.push(ListenerConfig { advertised, address, protocol, endpoint_type: EndpointType::Controller });
         }
         if listen.port() == 0 || listeners.iter().any(|it| it.advertised.port == 0) {
-            return Err("A cluster node advertises its ports before it binds them; use fixed ports, not 0.".to_owned());
+            return Err(
+                "A listener has port 0 (any free port). A cluster node advertises its ports before it binds them; \
+                 use fixed ports, not 0."
+                    .to_owned(),
+            );
         }
         if listeners.iter().any(|it| it.address == listen) {
             return Err(format!(

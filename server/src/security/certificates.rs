@@ -21,7 +21,8 @@ pub fn stores_from_secret(secret: &[u8]) -> Result<Stores, String> {
     let secret = secret.trim_ascii();
     if secret.len() < MIN_SECRET_BYTES {
         return Err(format!(
-            "the secret has fewer than {MIN_SECRET_BYTES} bytes; generate one with `head -c 32 /dev/urandom | base64`"
+            "the cluster secret has fewer than {MIN_SECRET_BYTES} bytes; generate one with `head -c 32 /dev/urandom \
+             | base64`"
         ));
     }
     let seed = Sha256.hmac(secret, b"Corelog: the key of all nodes");

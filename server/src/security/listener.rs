@@ -138,12 +138,16 @@ impl Listener {
         if chain.len() > limits::MAX_CHAIN_CERTIFICATES
             || chain.iter().map(|it| it.len()).sum::<usize>() > limits::MAX_CHAIN_BYTES
         {
-            return Err("the client's certificate chain is too long".to_owned());
+            return Err(
+                "the client's certificate chain is too long: it exceeds the broker's limit on the number or total \
+                 size of certificates"
+                    .to_owned(),
+            );
         }
         let CertificateInfo { subject, expiry_s, .. } = CertificateInfo::parse(leaf)?;
         // A resumed session carries a certificate that may have been verified hours ago.
         if expiry_s < now_ms / 1000 {
-            return Err(format!("the certificate of {subject} has expired"));
+            return Err(format!("the certificate of {subject} has expired, so the TLS client is rejected"));
         }
         if self.sasl.is_some() {
             return Ok(None);

@@ -137,7 +137,11 @@ impl Security {
         for listener in &security.listeners {
             match check_exposure(listener, configs) {
                 Err(danger) if flags.is_insecure => tracing::warn!("--insecure: {danger}"),
-                Err(danger) => return Err(format!("{danger}, or accept the risk with --insecure")),
+                Err(danger) => {
+                    return Err(format!(
+                        "a client listener is not secure: {danger}, or accept the risk with --insecure"
+                    ));
+                }
                 Ok(()) => {}
             }
         }
@@ -313,8 +317,8 @@ impl MetricsAuth {
         };
         if secret.len() < MIN_METRICS_SECRET_BYTES || secret.contains('\n') {
             return Err(format!(
-                "the file {} must contain one line with a token or USER:PASSWORD; the token or password must be \
-                 {MIN_METRICS_SECRET_BYTES} bytes or more",
+                "the --metrics-auth file {} must contain one line with a token or USER:PASSWORD; the token or \
+                 password must be {MIN_METRICS_SECRET_BYTES} bytes or more",
                 path.display()
             ));
         }

@@ -85,8 +85,9 @@ impl Stores {
         })?;
         if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| has_acceptable_cost(&it.kdf)) {
             return Err(
-                "the private key takes too much time or memory to decrypt: convert it with `openssl pkcs8 -topk8 \
-                 -v2 aes-256-cbc -in OLD -out NEW`"
+                "the encrypted private key's key-derivation parameters (PBKDF2 iterations or scrypt cost) exceed the \
+                 broker's limit, so the key would take too much time or memory to decrypt: convert it with `openssl \
+                 pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`"
                     .to_owned(),
             );
         }
@@ -149,7 +150,10 @@ pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
     match read {
         Err(error) => Err(format!("file {} cannot be read: {error}", path.display())),
-        Ok(read) if read as u64 > MAX_FILE_BYTES => Err(format!("file {} is larger than 1 MiB", path.display())),
+        Ok(read) if read as u64 > MAX_FILE_BYTES => Err(format!(
+            "file {} is larger than 1 MiB, the limit for certificate, key and credential files",
+            path.display()
+        )),
         Ok(_) => Ok(bytes),
     }
 }

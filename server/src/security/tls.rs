@@ -131,7 +131,7 @@ impl Tls {
     fn check_acceptable(&self, stores: &Stores) -> Result<(), String> {
         let (chain, now) = (stores.chain()?, UnixTime::now());
         if CertificateInfo::parse(&chain[0])?.expiry_s < now.as_secs() as i64 {
-            return Err("the new certificate has expired".to_owned());
+            return Err("the new certificate has expired, so this node does not load it for TLS".to_owned());
         }
         let PeerAuth::Nodes(_) = self.peer_auth else { return Ok(()) };
         let verifier =

@@ -108,7 +108,14 @@ impl Rule {
         if fired {
             // Tests match this log line to verify that the rule fired.
             let (fault, operation, number) = (self.fault, self.target, self.seen);
-            tracing::warn!(?fault, ?operation, number, result, "a fault is injected");
+            tracing::warn!(
+                ?fault,
+                ?operation,
+                number,
+                result,
+                "a fault is injected into this I/O operation on purpose, because a fault injection rule for testing \
+                 matched"
+            );
         }
         fired
     }

@@ -113,7 +113,7 @@ pub enum StartError {
         needed: u64,
     },
     /// Any other operating system error.
-    #[error("core {core} could not be started: {source}")]
+    #[error("the thread for core {core} could not be started: {source}")]
     System {
         /// The core's index.
         core: usize,

@@ -740,7 +740,8 @@ pub(crate) async fn lock(io: &Io, file: &File) -> io::Result<()> {
         }
         if tries == 10 {
             tracing::info!(
-                "the data files are locked by another process; waiting up to 30 seconds for that process to exit"
+                "the broker's data files are locked by another process; waiting up to 30 seconds for that process to \
+                 exit"
             );
         }
         io.sleep(std::time::Duration::from_millis(100)).await;

@@ -238,12 +238,20 @@ pub(crate) async fn read_journal(
     bytes_read += files.iter().map(|file| file.reader.bytes_read()).sum::<u64>();
     let start = journal_start(io, &contents, &files, &walk);
     if is_first_lost {
-        tracing::error!(dir = %dir.display(), "the oldest journal file needed for recovery is missing; acknowledged records may be lost");
+        tracing::error!(
+            dir = %dir.display(),
+            "the oldest journal file needed for recovery is missing; acknowledged records may be lost, because the \
+             journal is the broker's write-ahead log"
+        );
         walk.unknown.push(files.first().map_or(start.last_sequence, |next| next.header.last_sequence));
         walk.corrupt_groups += 1;
     }
     if is_last_lost {
-        tracing::error!(dir = %dir.display(), "the newest journal file is missing; acknowledged records may be lost");
+        tracing::error!(
+            dir = %dir.display(),
+            "the newest journal file is missing; acknowledged records may be lost, because the journal is the \
+             broker's write-ahead log"
+        );
         walk.mark_end_lost();
     }
     let needed = files.iter().map(|file| file.name.clone()).collect();

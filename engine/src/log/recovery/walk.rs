@@ -187,7 +187,8 @@ pub(super) async fn walk(
     {
         tracing::error!(
             name = end.file.name,
-            "the end of the journal is unreadable or truncated; acknowledged records may be lost"
+            "the end of the journal is unreadable or truncated; acknowledged records may be lost, because the \
+             journal is the broker's write-ahead log"
         );
         walker.found.mark_end_lost();
     }
@@ -321,7 +322,8 @@ impl<'a> Walker<'a> {
         tracing::error!(
             from,
             next,
-            "journal data that had been flushed to disk is corrupt; acknowledged records may be lost"
+            "journal data that had been flushed to disk is corrupt; acknowledged records may be lost, because the \
+             journal is the broker's write-ahead log"
         );
         // There can be any number of unknown groups, and only the last one matters.
         for sequence in from.max(next.saturating_sub(2))..next {

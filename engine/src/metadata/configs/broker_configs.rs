@@ -480,7 +480,10 @@ fn check_consistency(values: &BrokerValues<'_>) -> Result<(), String> {
     }
     for (name, needed) in REQUIRED_ELEMENTS {
         if !values.list(name).any(|element| needed.is_none_or(|needed| needed == element)) {
-            return Err(format!("{name} must contain {}", needed.unwrap_or("at least one element")));
+            return Err(format!(
+                "the list in broker config {name} must contain {}",
+                needed.unwrap_or("at least one element")
+            ));
         }
     }
     Ok(())

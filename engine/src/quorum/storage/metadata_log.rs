@@ -76,7 +76,10 @@ pub(crate) enum MetadataLogError {
         position: u64,
     },
     /// Another process holds the lock on this file.
-    #[error("metadata log file {0} is locked by another process")]
+    #[error(
+        "metadata log file {0} is locked by another process; check whether another broker uses the same data \
+         directory"
+    )]
     Locked(PathBuf),
     /// A file system operation failed.
     #[error("{path}: {source}")]

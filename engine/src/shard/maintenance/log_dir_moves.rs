@@ -118,7 +118,8 @@ impl Moves {
         let failed = |error: io::Error| {
             tracing::error!(
                 partition = %self.context.partition_name(id),
-                "cannot move the partition to another data directory: {error}"
+                "cannot move the partition to another data directory: {error}; the move request fails with \
+                 KAFKA_STORAGE_ERROR"
             );
             ErrorCode::KafkaStorageError
         };
@@ -169,7 +170,8 @@ impl Moves {
             {
                 tracing::warn!(
                     partition = %self.context.partition_name(id),
-                    "failed to delete the partial copy left by a cancelled log directory move: {error}"
+                    "failed to delete the partial copy left by a cancelled log directory move: {error}; the copy \
+                     keeps using disk space"
                 );
             }
         }
@@ -246,7 +248,8 @@ impl Moves {
             {
                 tracing::warn!(
                     partition = %self.context.partition_name(id),
-                    "failed to delete the partial copy left by an abandoned log directory move: {error}"
+                    "failed to delete the partial copy left by an abandoned log directory move: {error}; the copy \
+                     keeps using disk space"
                 );
             }
         }

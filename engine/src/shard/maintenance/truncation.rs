@@ -81,7 +81,12 @@ impl Truncator {
                 Ok(end)
             }
             Err(error) => {
-                tracing::warn!(partition = %self.context.partition_name(id), at, "failed to truncate the log: {error}");
+                tracing::warn!(
+                    partition = %self.context.partition_name(id),
+                    at,
+                    "failed to truncate the log: {error}; the records that should have been removed from the end of \
+                     this partition may remain"
+                );
                 Err(match (error.kind(), DiskFault::classify(&error)) {
                     (io::ErrorKind::InvalidInput, _) => ErrorCode::OffsetOutOfRange,
                     (io::ErrorKind::InvalidData, _) => ErrorCode::CorruptMessage,

@@ -74,8 +74,8 @@ impl Adopter {
             tracing::error!(
                 partition = %self.context.partition_name(id),
                 offsets = %format_ranges(&lost),
-                "the journal is corrupt, or a segment file written with --journal-bypass is corrupt or missing; this \
-                 broker has lost the records at these offsets"
+                "the write-ahead journal is corrupt, or a segment file written with --journal-bypass is corrupt or \
+                 missing; this broker has lost the records at these offsets"
             );
         }
         Ok(())

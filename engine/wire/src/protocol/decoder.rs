@@ -42,22 +42,22 @@ pub enum DecodeError {
         remaining: usize,
     },
     /// The arrays of the message hold more than [`MAX_ELEMENTS`] elements.
-    #[error("more than {MAX_ELEMENTS} array elements in one message")]
+    #[error("more than {MAX_ELEMENTS} array elements in one message exceed the decoder's limit")]
     TooManyElements,
     /// A string longer than [`MAX_STRING_BYTES`].
     #[error("a string of {0} bytes exceeds the protocol limit of 32767 bytes")]
     StringTooLong(usize),
     /// A string that is not UTF-8.
-    #[error("a string is not UTF-8")]
+    #[error("malformed Kafka message: a string is not UTF-8")]
     NotUtf8,
     /// A null in a field that is not nullable in this version.
-    #[error("null in a field that cannot be null")]
+    #[error("malformed Kafka message: null in a field that cannot be null")]
     UnexpectedNull,
     /// A varint that does not fit in 32 bits.
-    #[error("a varint exceeds 32 bits")]
+    #[error("malformed Kafka message: a varint exceeds 32 bits")]
     VarintTooLong,
     /// A tagged field whose value does not fill its declared size.
-    #[error("a tagged field does not have its declared size")]
+    #[error("malformed Kafka message: a tagged field does not have its declared size")]
     TaggedFieldSize,
     /// The message version is not supported.
     #[error("unsupported version {version} of message type {name}")]

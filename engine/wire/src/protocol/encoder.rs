@@ -21,7 +21,7 @@ pub enum EncodeError {
     #[error("a string of {0} bytes exceeds the protocol limit of 32767 bytes")]
     StringTooLong(usize),
     /// Bytes, an array or a frame whose length does not fit an int32.
-    #[error("a length of {0} does not fit an int32")]
+    #[error("a byte field, array or frame is too large to encode: a length of {0} does not fit an int32")]
     LengthTooLarge(usize),
     /// The message version is not supported.
     #[error("unsupported version {version} of message type {name}")]

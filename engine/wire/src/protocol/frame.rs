@@ -12,7 +12,7 @@ pub const PREFIX_BYTES: usize = 4;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The frame size is negative.
-    #[error("invalid negative frame size {0}")]
+    #[error("invalid negative frame size {0} in the length prefix of a Kafka message")]
     Negative(i32),
     /// The frame size exceeds the caller's limit (`socket.request.max.bytes`).
     #[error("a frame of {size} bytes exceeds the limit of {max} bytes")]

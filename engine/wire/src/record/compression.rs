@@ -78,10 +78,10 @@ pub enum CompressionError {
     #[error("unknown compression type")]
     UnknownCodec,
     /// The compressed data is invalid, truncated or followed by trailing bytes.
-    #[error("failed to decompress {} data", .0.name())]
+    #[error("failed to decompress {} data in a record batch", .0.name())]
     Corrupt(Codec),
     /// The decompressed data exceeds the caller's size limit. Holds that limit in bytes.
-    #[error("records exceed {0} bytes when decompressed")]
+    #[error("the batch's records exceed {0} bytes when decompressed, which is the limit")]
     TooLarge(usize),
 }
 

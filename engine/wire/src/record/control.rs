@@ -64,7 +64,7 @@ pub struct EndTransactionMarker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ControlError {
     /// The control bit is not set.
-    #[error("not a control batch")]
+    #[error("not a control batch: the control bit is not set in the batch attributes")]
     NotControl,
     /// The batch is compressed or does not contain exactly one record.
     #[error("a control batch must contain exactly one uncompressed record")]

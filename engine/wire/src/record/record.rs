@@ -35,7 +35,7 @@ pub enum Malformed {
     #[error("Invalid negative header key size")]
     HeaderKey,
     /// The total size of a record's fields differs from its declared length.
-    #[error("Invalid record size: the fields do not fill the record")]
+    #[error("Invalid record size: the total size of the record's fields differs from its declared length")]
     RecordSize,
 }
 

@@ -143,10 +143,13 @@ impl Jwks {
             return Ok(());
         }
         if id.is_some() && named().next().is_some() {
-            return Err("the token's signature is invalid");
+            return Err(
+                "the token's signature is invalid: verification failed with the OAuth signing key (JWKS) that the \
+                 token names",
+            );
         }
         self.needs_refresh.store(true, Ordering::Relaxed);
-        Err("the token's signing key is unknown")
+        Err("the token's signing key is unknown: none of the broker's OAuth signing keys (JWKS) matches the token")
     }
 }
 

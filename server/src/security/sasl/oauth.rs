@@ -62,7 +62,7 @@ impl Validator {
         let (header, claims) = signed.split_once('.').ok_or(malformed)?;
         let header = decode_object(header).ok_or(malformed)?;
         if header.contains_key("crit") {
-            return Err("the token has an unsupported critical header (crit)");
+            return Err("the OAuth token has an unsupported critical header (crit)");
         }
         let algorithm = header.get("alg").and_then(Value::as_str).ok_or(malformed)?;
         let key_id = header.get("kid").map(|id| id.as_str().ok_or(malformed)).transpose()?;
@@ -84,24 +84,30 @@ impl Validator {
         // Reject surrounding whitespace. Kafka trims it, which lets a user named "admin " become admin.
         let user = claims.get(&self.user_claim).and_then(Value::as_str).filter(|user| user.trim() == *user);
         match user.filter(|user| (1..=USER_BYTES).contains(&user.len())) {
-            _ if last_ms <= now_ms || expiry_ms <= issue_ms => Err("the token has expired"),
+            _ if last_ms <= now_ms || expiry_ms <= issue_ms => {
+                Err("the token has expired, according to its JWT exp claim")
+            }
             _ if time_ms("nbf").is_some_and(|ms| ms.is_none_or(|ms| ms > now_ms + self.skew_ms)) => {
-                Err("the token is not valid yet")
+                Err("the token is not valid yet, according to its JWT nbf (not before) claim")
             }
             _ if self
                 .issuer
                 .as_ref()
                 .is_some_and(|expected| claims.get("iss").is_none_or(|issuer| issuer != expected)) =>
             {
-                Err("the token is from another issuer")
+                Err("the token is from another issuer: its iss claim does not match sasl.oauthbearer.expected.issuer")
             }
             _ if !self.audiences.is_empty() && !claims.get("aud").is_some_and(matches_audience) => {
-                Err("the token is for another audience")
+                Err("the token is for another audience: its aud claim does not match \
+                     sasl.oauthbearer.expected.audience")
             }
             _ if claims.get(&self.scope_claim).is_some_and(|scope| !scope.is_string() && !scope.is_array()) => {
-                Err("the token's scope is malformed")
+                Err("the token's scope is malformed: the JWT scope claim must be a string or an array")
             }
-            None => Err("the token has no valid subject claim"),
+            None => {
+                Err("the token has no valid subject claim: the user name in the JWT is missing, empty, too long or \
+                 surrounded by whitespace")
+            }
             // If the token is valid only thanks to the allowed clock skew, the session lasts for the rest of that
             // allowance.
             Some(user) => Ok(Identity {

@@ -117,7 +117,7 @@ impl RegexLookup {
 
     /// Ends the search for matching topics with an error that says it took too long.
     pub(crate) fn time_out(&mut self) {
-        self.found.topics = Err("matching the regex against all topic names takes too long".to_owned());
+        self.found.topics = Err("matching the subscription regex against all topic names takes too long".to_owned());
     }
 
     /// Returns the outcome of the finished search: the topics that match the regex, or an error.

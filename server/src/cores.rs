@@ -91,6 +91,12 @@ impl CorePlan {
         Ok(CorePlan { shards, metadata })
     }
 
+    /// Returns a CPU on which several shards run, if there is one.
+    pub fn repeated_cpu(&self) -> Option<usize> {
+        let mut seen = BTreeSet::new();
+        self.shards.iter().copied().find(|cpu| !seen.insert(*cpu))
+    }
+
     /// Returns true if the metadata thread shares its CPU core with a thread that serves partitions.
     pub fn metadata_shares_core(&self) -> bool {
         self.shards.contains(&self.metadata)

@@ -86,6 +86,9 @@ fn core_plan(settings: &Settings, descriptors: Option<usize>) -> Result<CorePlan
         );
         plan.shards.truncate(max_shards);
     }
+    if let Some(cpu) = plan.repeated_cpu() {
+        tracing::warn!("--cores lists CPU {cpu} more than once; several threads share that CPU, which is slower");
+    }
     Ok(plan)
 }
 
@@ -118,6 +121,14 @@ fn broker_config(
         max_disk: settings.max_disk,
         cluster: settings.cluster.clone(),
     };
+    if settings.is_broker && settings.journal_bytes.is_some_and(|bytes| bytes < node.journal_bytes) {
+        tracing::warn!(
+            "--journal is below the minimum of {}MiB per core; using {}MiB. For smaller journals, omit --journal or use \
+             fewer --cores",
+            MIN_JOURNAL_BYTES >> 20,
+            node.journal_bytes >> 20
+        );
+    }
     let disks = JournalDisk::measure(&node);
     if settings.journal_bytes.is_none() {
         let DefaultJournal { initial, max } = DefaultJournal::new(shards, &disks, settings.max_disk);

@@ -115,9 +115,9 @@ impl NodeConfig {
         }
     }
 
-    /// Returns the total size of the journal files of all shards, in bytes.
+    /// Returns the initial total size of the journal files of all shards, in bytes.
     pub(super) fn all_journal_bytes(&self) -> u64 {
-        self.max_journal_file_bytes() * (JOURNAL_FILES * self.shards) as u64
+        self.journal_file_bytes(None) * (JOURNAL_FILES * self.shards) as u64
     }
 
     /// Returns the limit on the bytes of batches that a shard holds only in its journal. A startup copies those batches,

@@ -194,7 +194,6 @@ impl Core {
             found_dirs: start.locations.found,
             reserve,
             max_disk: config.max_disk,
-            journal_bytes: config.all_journal_bytes(),
             clock_s: start.clock_s,
             node_events: start.node_events,
         });

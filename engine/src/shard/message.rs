@@ -522,7 +522,7 @@ pub enum DiskRequest {
 pub enum DiskReply {
     /// The shard's disk usage.
     Usage {
-        /// Total size of the shard's records in bytes, including those still only in the journal.
+        /// Total size of the shard's records and of its journal, in bytes.
         bytes: u64,
         /// Usage details for each data directory, by index.
         data_dirs: Vec<DirUsage>,

@@ -182,8 +182,6 @@ pub(crate) struct ShardStart {
     pub reserve: StartupReserve,
     /// Limit on the broker's disk usage, if one is configured.
     pub max_disk: Option<MaxDisk>,
-    /// Disk space used by the journals of all shards, in bytes.
-    pub journal_bytes: u64,
     /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
     /// Used to detect a wrong clock at startup.
     pub clock_s: u32,
@@ -223,7 +221,7 @@ impl Shard {
             memory_budget: start.memory_budget,
         });
         let store = Rc::new(LogStore::new(&context, start.data_dirs, start.journal_dir, start.descriptors));
-        let health = Rc::new(DiskHealth::new(&context, &store, start.reserve));
+        let health = Rc::new(DiskHealth::new(&context, &store, start.reserve, start.max_disk));
         let journal_bypass =
             Rc::new(JournalBypass::new(&context, &store, &health, start.journal_bypass, start.max_extent_bytes));
         let removal = Rc::new(Removal::new(&context, &store));
@@ -239,7 +237,7 @@ impl Shard {
         let repairs = Rc::new(Repairs::new(&context, &store, &router));
         let fetcher = Rc::new(Fetcher::new(&context, &store, &repairs));
         let deleter = Rc::new(RecordDeleter::new(&context, &store, &housekeeper));
-        let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk, start.journal_bytes);
+        let max_disk_enforcer = MaxDiskEnforcer::new(&context, &store, &router, start.max_disk);
         let coordinators = Rc::new(Coordinators::new(
             &context,
             &health,

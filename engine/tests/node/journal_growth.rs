@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::limits::JOURNAL_FILES;
-use engine::node::NodeConfig;
+use engine::node::{MaxDisk, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::BatchBuilder;
 
@@ -22,11 +22,14 @@ fn new_world(seed: u64) -> (Rc<World>, NodeId) {
     (world, node)
 }
 
-fn start(world: &Rc<World>, node: NodeId) -> Broker {
+fn config() -> NodeConfig {
     let files = JOURNAL_FILES as u64;
     let (journal_bytes, initial_journal_bytes) = (files * MAX_FILE, Some(files * INITIAL_FILE));
-    let config = NodeConfig { journal_bytes, initial_journal_bytes, ..TestNode::config(1) };
-    Broker::start(world.clone(), node, config, PARTITIONS, &[])
+    NodeConfig { journal_bytes, initial_journal_bytes, ..TestNode::config(1) }
+}
+
+fn start(world: &Rc<World>, node: NodeId) -> Broker {
+    Broker::start(world.clone(), node, config(), PARTITIONS, &[])
 }
 
 fn append(broker: &Broker, number: i32, bytes: usize) -> ErrorCode {
@@ -69,6 +72,29 @@ fn journal_leaves_a_small_disk_to_records() {
     let (world, node) = new_world(1);
     world.set_disk_capacity(node, 50 << 20);
     let broker = start(&world, node);
+    (0..400).for_each(|number| assert_eq!(append(&broker, number, 50_000), ErrorCode::None));
+    assert_eq!(largest_file(&world, node), INITIAL_FILE);
+}
+
+#[test]
+fn large_batches_are_accepted_if_the_journal_may_not_grow() {
+    let (world, node) = new_world(1);
+    world.set_disk_capacity(node, 60 << 20);
+    for run in 1..=2 {
+        let broker = start(&world, node);
+        (0..8).for_each(|number| assert_eq!(append(&broker, 0, [900_000, 100][number % 2]), ErrorCode::None));
+        assert_eq!(broker.offset_at(0, -1, false).offset, 8 * run);
+        assert!(largest_file(&world, node) < 2 << 20, "the journal must not grow on a small disk");
+        drop(broker);
+        world.crash(node, CrashKind::Kill);
+    }
+}
+
+#[test]
+fn max_disk_counts_and_limits_the_current_size_of_the_journal() {
+    let (world, node) = new_world(1);
+    let config = NodeConfig { max_disk: Some(MaxDisk::Bytes(30 << 20)), ..config() };
+    let broker = Broker::start(world.clone(), node, config, PARTITIONS, &[]);
     (0..400).for_each(|number| assert_eq!(append(&broker, number, 50_000), ErrorCode::None));
     assert_eq!(largest_file(&world, node), INITIAL_FILE);
 }

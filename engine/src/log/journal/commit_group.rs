@@ -251,7 +251,7 @@ impl CommitGroupBuilder {
     /// header and CRC.
     pub(crate) fn finish(mut self, position: CommitGroupPosition, previous: &[Entry]) -> CommitGroup {
         assert!(position.synced_up_to < position.sequence, "a commit group cannot be durable before it is written");
-        let payload_len = self.buffer.len() - HEADER_BYTES;
+        let payload_len = self.payload_bytes();
         let mut directory = Vec::with_capacity(ENTRY_BYTES * (self.entries.len() + previous.len()));
         for entry in self.entries.iter().chain(previous) {
             entry.encode(&mut directory);

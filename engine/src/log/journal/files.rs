@@ -6,8 +6,8 @@
 //! The size of ordinary files can [grow](super::growth). A smaller file stays in use until a larger one has been created
 //! to replace it, so growth never leaves the journal with fewer files, even if the disk fills up.
 //!
-//! A batch larger than half of the maximum file size gets its own *large file*, created on demand. Only one large file
-//! holds new data at a time, except during startup recovery.
+//! A batch larger than half of the size that files can reach gets its own *large file*, created on demand. Only one
+//! large file holds new data at a time, except during startup recovery.
 //!
 //! A file can be recycled once its batches are in their segment files. Recycling goes oldest first, so one unwritable
 //! segment would block it. A background task therefore copies that segment's batches into newer journal files.
@@ -218,8 +218,9 @@ impl Journal {
 
     /// Requests larger files, or a dedicated file, if an entry of `len` bytes is too large for the present ones.
     pub(super) fn request_file_for(&self, purpose: AppendPurpose, len: usize) {
+        self.request_growth_for(len);
         if !self.is_large(len) {
-            return self.request_growth_for(len);
+            return;
         }
         if planted!(LargeBatchNotAdopted) && self.state.borrow().files.unbounded {
             return;
@@ -227,6 +228,8 @@ impl Journal {
         // Allow for the repeated entry directory of the previous commit group, which is at most one group in size.
         let max_bytes = FILE_GROUPS_START + (len + self.max_group_bytes() + 2 * BLOCK) as u64;
         let wanted = max_bytes.next_multiple_of(JOURNAL_FILE_STEP);
+        // The next startup would take a power of two for the size of the ordinary files.
+        let wanted = wanted + if wanted.is_power_of_two() { BLOCK as u64 } else { 0 };
         let known = self.state.borrow().files.wanted[purpose as usize];
         if wanted > known {
             self.state.borrow_mut().files.wanted[purpose as usize] = wanted;
@@ -340,7 +343,7 @@ impl Journal {
         {
             return Some(NeededFile::Ordinary);
         }
-        if self.is_large(state.open.payload_bytes()) {
+        if state.open_large.is_some() {
             // An existing large file is reserved for the open commit group and must not be taken for extension.
             return None;
         }
@@ -557,7 +560,6 @@ mod tests {
     #[test]
     fn large_batch_gets_exactly_one_large_file() {
         let smallest = max_ordinary_batch_bytes(FILE_BYTES) + 1;
-        // The range includes sizes whose large file is exactly as long as an ordinary file.
         for len in (smallest..FILE_BYTES as usize).step_by(JOURNAL_FILE_STEP as usize / 2) {
             let world = World::new(1, Faults::none());
             let node = world.add_node();

@@ -3,7 +3,8 @@
 //! Journal files are zero-filled before use, so full-size journals on a machine with many cores would take gigabytes and
 //! delay the first startup. A journal can therefore start with small files. It requests larger ones when a file fills
 //! up quickly, or when a batch is too large for the present size. The shard grants the request once it has reserved the
-//! disk space that the next startup would need. A journal never shrinks, and keeps its size across restarts.
+//! disk space that the next startup would need. If the request is denied, such batches get dedicated files, like those
+//! that exceed the maximum size. A journal never shrinks, and keeps its size across restarts.
 //!
 //! Invariant: the file size is a power of two or the maximum size. Recovery does not depend on it, because each file's
 //! header records the file's own length.
@@ -30,21 +31,18 @@ pub(crate) fn resumed_file_bytes(initial: u64, max: u64, lengths: impl Iterator<
 /// The file sizes in bytes that a journal has requested. Zero means no request.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct GrowthRequest {
-    /// The size without which a waiting batch cannot be appended.
+    /// The size that a waiting batch needs in order to share a file with others.
     for_batch: u64,
     /// The size that suits the write rate.
     for_load: u64,
 }
 
 impl GrowthRequest {
-    /// Returns the file size to grant on a disk with `free_bytes`, or 0. Growth for load is optional, so it is granted
-    /// only if all `journals` could grow alike and still leave most of the space for records.
+    /// Returns the file size to grant on a disk with `free_bytes`, or 0. A size is granted only if all `journals` could
+    /// grow to it and still leave most of the space for records.
     pub(crate) fn affordable(self, free_bytes: u64, journals: usize) -> u64 {
-        let per_file = free_bytes / JOURNAL_FILES as u64;
-        let if_within = |bytes, limit| if bytes <= limit { bytes } else { 0 };
-        let for_load = if_within(self.for_load, per_file / JOURNAL_FREE_SPACE_DIVISOR / journals as u64);
-        // The startup reserve can take as much space as the journal itself.
-        for_load.max(if_within(self.for_batch, per_file / 2))
+        let limit = free_bytes / JOURNAL_FREE_SPACE_DIVISOR / (JOURNAL_FILES * journals) as u64;
+        [self.for_batch, self.for_load].into_iter().filter(|bytes| *bytes <= limit).max().unwrap_or(0)
     }
 }
 
@@ -53,6 +51,8 @@ pub(super) struct Growth {
     file_bytes: u64,
     max_file_bytes: u64,
     request: GrowthRequest,
+    /// True if the last request was denied.
+    is_denied: bool,
     /// When the journal began to write its current file.
     file_started: Instant,
 }
@@ -60,7 +60,7 @@ pub(super) struct Growth {
 impl Growth {
     pub(super) fn new(file_bytes: u64, max_file_bytes: u64, now: Instant) -> Growth {
         assert!(file_bytes <= max_file_bytes, "a journal must not start above its maximum size");
-        Growth { file_bytes, max_file_bytes, request: GrowthRequest::default(), file_started: now }
+        Growth { file_bytes, max_file_bytes, request: GrowthRequest::default(), is_denied: false, file_started: now }
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -84,19 +84,21 @@ impl Growth {
 }
 
 impl Journal {
-    /// Requests files that can hold an ordinary entry of `len` bytes. Startup recovery grows the journal at once,
-    /// because the space for the next startup is reserved only afterwards.
+    /// Requests ordinary files that can hold an entry of `len` bytes, if the maximum size allows that.
     pub(super) fn request_growth_for(&self, len: usize) {
-        let mut state = self.state.borrow_mut();
-        if state.growth.fits(len) {
-            return;
+        let growth = &mut self.state.borrow_mut().growth;
+        if !growth.fits(len) && len <= max_ordinary_batch_bytes(growth.max_file_bytes) {
+            let bytes = (2 * len as u64).next_power_of_two().min(growth.max_file_bytes);
+            growth.request.for_batch = growth.request.for_batch.max(bytes);
         }
-        let bytes = (2 * len as u64).next_power_of_two().min(state.growth.max_file_bytes);
-        state.growth.request.for_batch = state.growth.request.for_batch.max(bytes);
-        if state.files.unbounded {
-            drop(state);
-            self.grow(bytes);
-        }
+    }
+
+    /// Returns true if an entry of `len` bytes needs a file of its own, because ordinary files are too small and will not
+    /// grow for it. They do not grow during startup recovery.
+    pub(super) fn is_large(&self, len: usize) -> bool {
+        let state = self.state.borrow();
+        let is_fixed = state.growth.is_denied || state.files.unbounded;
+        len > max_ordinary_batch_bytes(if is_fixed { state.growth.file_bytes } else { state.growth.max_file_bytes })
     }
 
     /// Returns the pending request for larger files, if any. Answer it with [`Journal::grow`] or
@@ -112,15 +114,17 @@ impl Journal {
             let growth = &mut self.state.borrow_mut().growth;
             let is_valid = growth.file_bytes < file_bytes && file_bytes <= growth.max_file_bytes;
             assert!(is_valid, "journal files must only grow, and not beyond their maximum size");
-            growth.file_bytes = file_bytes;
+            (growth.file_bytes, growth.is_denied) = (file_bytes, false);
         }
         tracing::debug!(dir = %self.config.dir.display(), file_bytes, "the journal switches to larger files");
         self.work_notify.notify();
     }
 
-    /// Drops the pending request for larger files. Batches that are still waiting repeat their request.
+    /// Drops the pending request for larger files. Batches that are waiting for them get dedicated files instead.
     pub(crate) fn deny_growth(&self) {
-        self.state.borrow_mut().growth.request = GrowthRequest::default();
+        let mut state = self.state.borrow_mut();
+        (state.growth.request, state.growth.is_denied) = (GrowthRequest::default(), true);
+        drop(state);
         self.work_notify.notify();
     }
 }

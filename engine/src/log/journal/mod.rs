@@ -154,9 +154,9 @@ struct JournalState {
     current: Option<CurrentFile>,
     files: FilePool,
     growth: Growth,
-    /// True if `open`, the journal write being assembled, holds copied batches and is so large that it needs a journal
-    /// file of its own. Batches are copied out of an old journal file so that the file can be reused.
-    open_is_copy: bool,
+    /// Set if `open`, the journal write being assembled, is so large that it needs a journal file of its own. This is
+    /// decided when its entry is appended, because the journal may grow before the write.
+    open_large: Option<LargeUse>,
     open: CommitGroupBuilder,
     /// When the first entry was added to the journal write that is being assembled.
     opened: Instant,
@@ -221,7 +221,7 @@ impl Journal {
             current: None,
             files: FilePool::new(reusable, config.file_bytes, next_name),
             growth: Growth::new(config.file_bytes, config.max_file_bytes, io.now()),
-            open_is_copy: false,
+            open_large: None,
             open: CommitGroupBuilder::new(BLOCK),
             opened: Instant::default(),
             opened_s: 0,
@@ -258,7 +258,7 @@ impl Journal {
         if self.state.borrow().files.free.is_empty() {
             self.prepare_file().await?;
         }
-        let FileSwitch { file, header, ticket, .. } = self.switch_file(false);
+        let FileSwitch { file, header, ticket, .. } = self.switch_file();
         file.write_durable_retrying(&self.io, 0, header.encode()).await?;
         self.complete(ticket);
         let journal = self.clone();
@@ -293,7 +293,7 @@ impl Journal {
     /// Returns true if the group of entries collected for the next journal write is too large to take another entry of
     /// `len` bytes.
     fn is_group_full(&self, state: &JournalState, len: usize) -> bool {
-        !state.open.is_empty() && state.size_with(len) > self.max_group_bytes()
+        state.open_large.is_some() || !state.open.is_empty() && state.size_with(len) > self.max_group_bytes()
     }
 
     /// Returns true if an entry of `len` bytes can be appended to the journal now. If no spare journal file is
@@ -329,13 +329,8 @@ impl Journal {
     /// Appends a copy of batches from an older journal file, so that the older file can be reused. This is needed when
     /// the batches cannot be written to their segment yet. Otherwise behaves like [`Journal::append`].
     pub(crate) fn append_copy(&self, entry: Entry, payload: &[u8]) {
-        self.state.borrow_mut().open_is_copy = self.is_large(payload.len());
         self.append(entry, payload, |_| {});
-    }
-
-    /// Returns true if an entry of `len` bytes is too large for an ordinary journal file and needs a file of its own.
-    fn is_large(&self, len: usize) -> bool {
-        len > max_ordinary_batch_bytes(self.config.max_file_bytes)
+        self.state.borrow_mut().open_large.iter_mut().for_each(|large| large.holds_copy = true);
     }
 
     /// Returns the maximum size in bytes of a group of entries that the journal commits in one disk write.
@@ -352,9 +347,13 @@ impl Journal {
     }
 
     async fn wait_for_capacity_for(&self, purpose: AppendPurpose, len: usize) {
-        let _waiting = self.is_large(len).then(|| LargeWaiter::new(self, purpose));
+        let mut waiter = None;
         self.work_notify
             .wait_until(|| {
+                // The batch can become large or ordinary during the wait, when growth is denied or granted.
+                if self.is_large(len) != waiter.is_some() {
+                    waiter = self.is_large(len).then(|| LargeWaiter::new(self, purpose));
+                }
                 self.request_file_for(purpose, len);
                 let has_capacity = if purpose == AppendPurpose::CopyForward {
                     self.has_capacity_for(purpose, len, 0)
@@ -369,6 +368,9 @@ impl Journal {
     /// Adds an entry to the next journal write. `payload` is copied, and `patch` may modify the copy. An
     /// `entry.received_s` of 0 is replaced with the current time. The caller must have checked for capacity.
     pub fn append(&self, mut entry: Entry, payload: &[u8], patch: impl FnOnce(&mut [u8])) {
+        if self.is_large(payload.len()) {
+            self.state.borrow_mut().open_large = Some(LargeUse { holds_copy: false });
+        }
         let mut state = self.state.borrow_mut();
         if state.open.is_empty() {
             state.opened = self.io.now();
@@ -495,10 +497,10 @@ impl Journal {
             let state = self.state.borrow();
             state.open.size(state.last_entries.len()) as u64
         };
-        let is_large = self.is_large(self.state.borrow().open.payload_bytes());
+        let is_large = self.state.borrow().open_large.is_some();
         let left = self.state.borrow().current.as_ref().map_or(0, |current| current.end - current.position);
         if is_large || size > left {
-            let (journal, switch) = (self.clone(), self.switch_file(is_large));
+            let (journal, switch) = (self.clone(), self.switch_file());
             self.spawn_write(switch.ticket, async move { journal.write_headers(switch).await });
         }
         let (file, position, bytes, ticket) = self.close_group();
@@ -540,12 +542,12 @@ impl Journal {
 
     /// Switches the journal to an unused, preallocated file. The caller must write that file's header.
     ///
-    /// If `to_large` is true, picks a larger file, created for a batch that does not fit into an ordinary one.
-    fn switch_file(&self, to_large: bool) -> FileSwitch {
+    /// Picks a dedicated file if the open commit group holds a batch that does not fit into an ordinary one.
+    fn switch_file(&self) -> FileSwitch {
         let incarnation = self.io.random_u64();
         let state = &mut *self.state.borrow_mut();
-        let holds_copy = std::mem::take(&mut state.open_is_copy);
-        let SizedFile { file, bytes: end } = if to_large {
+        let large = state.open_large.take();
+        let SizedFile { file, bytes: end } = if large.is_some() {
             let at = state.files.large_for(state.open.size(state.last_entries.len()));
             let at = at.expect("a large batch is appended only once a large journal file is ready");
             state.files.free_large.swap_remove(at)
@@ -555,7 +557,6 @@ impl Journal {
         if let Some(filled) = state.current.as_ref().filter(|_| !state.files.unbounded) {
             state.growth.on_file_filled(filled.position, self.io.now());
         }
-        let large = to_large.then_some(LargeUse { holds_copy });
         let file_sequence = state
             .current
             .as_ref()

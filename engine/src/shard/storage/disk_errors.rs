@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::LogStore;
+use super::max_disk::MaxDisk;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
 use crate::log::journal::reserve::{StartupReserve, startup_bytes};
@@ -37,10 +38,16 @@ pub(crate) struct DiskHealth {
     notify: Notify,
     /// Disk space set aside so that the broker can restart even if the disk is full.
     reserve: StartupReserve,
+    max_disk: Option<MaxDisk>,
 }
 
 impl DiskHealth {
-    pub(crate) fn new(context: &Rc<ShardContext>, store: &Rc<LogStore>, reserve: StartupReserve) -> DiskHealth {
+    pub(crate) fn new(
+        context: &Rc<ShardContext>,
+        store: &Rc<LogStore>,
+        reserve: StartupReserve,
+        max_disk: Option<MaxDisk>,
+    ) -> DiskHealth {
         let (events, io) = (context.node_events.clone(), context.io.clone());
         context.journal.limit_warnings(move || events.claim_warning(NodeWarning::JournalFileNotCreated, io.now()));
         DiskHealth {
@@ -49,6 +56,7 @@ impl DiskHealth {
             disk_full: Cell::default(),
             notify: Notify::default(),
             reserve,
+            max_disk,
         }
     }
 
@@ -136,7 +144,7 @@ impl DiskHealth {
         let journal = &self.context.journal;
         let Some(request) = journal.growth_request() else { return };
         let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
-        let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available);
+        let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available.min(self.max_disk_bytes(space.bytes)));
         let file_bytes = request.affordable(free_bytes, self.context.shards);
         if file_bytes > journal.file_bytes() {
             self.reserve.expect_journal_files(file_bytes);
@@ -147,6 +155,15 @@ impl DiskHealth {
             self.ensure_startup_reserve().await;
         }
         journal.deny_growth();
+    }
+
+    /// Returns the bytes that `--max-disk` allows on a filesystem of `bytes`.
+    fn max_disk_bytes(&self, bytes: u64) -> u64 {
+        match self.max_disk {
+            None => u64::MAX,
+            Some(MaxDisk::Bytes(limit)) => limit,
+            Some(MaxDisk::Percent(percent)) => bytes / 100 * u64::from(percent),
+        }
     }
 
     /// Reserves inodes, so that the next startup can create its files even if the filesystem has run out. Called at the

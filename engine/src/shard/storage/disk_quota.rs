@@ -23,7 +23,7 @@ use super::housekeeping::Housekeeper;
 use super::max_disk::{LimitStates, MaxDiskEnforcer};
 use crate::io::local::Notify;
 use crate::io::{DiskSpace, YieldBudget};
-use crate::limits::disk_full_threshold;
+use crate::limits::{JOURNAL_FILES, disk_full_threshold};
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant};
@@ -34,7 +34,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between disk usage checks while a produced batch is waiting for disk space.
 const STARVED_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// One shard's disk usage: the total size of its records in bytes, and details per data directory.
+/// One shard's disk usage: the total size of its records and its journal in bytes, and details per data directory.
 pub(super) struct ShardUsage {
     pub(super) bytes: u64,
     data_dirs: Vec<DirUsage>,
@@ -260,7 +260,8 @@ impl DiskQuota {
 
     async fn disk_usage(&self) -> DiskReply {
         let (busy, deleting) = (self.store.dirty_logs.busy(), self.housekeeper.deleting());
-        let bytes = self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
+        let journal_bytes = self.context.journal.file_bytes() * JOURNAL_FILES as u64;
+        let bytes = journal_bytes + self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
         let mut data_dirs = self.store.data_dirs.release_quota();
         data_dirs[self.store.journal_dir].pending_writes += self.context.journal.remaining_growth_bytes();
         let yield_budget = YieldBudget::new(&self.context.io);

@@ -39,7 +39,7 @@ impl MaxDisk {
         match self {
             MaxDisk::Bytes(limit) if limit <= min_limit => Err(format!(
                 "--max-disk is {}MiB, but the journals of all cores already need {}MiB; set --max-disk well \
-                 above that, or reduce --journal",
+                 above that, or reduce --journal or --cores",
                 limit >> 20,
                 journal_bytes >> 20
             )),
@@ -113,8 +113,6 @@ pub(crate) struct MaxDiskEnforcer {
     store: Rc<LogStore>,
     router: Upcall<dyn RequestRouter>,
     max_disk: Option<MaxDisk>,
-    /// Disk space used by the journals of all shards, in bytes.
-    journal_bytes: u64,
 }
 
 impl MaxDiskEnforcer {
@@ -123,15 +121,8 @@ impl MaxDiskEnforcer {
         store: &Rc<LogStore>,
         router: &Upcall<dyn RequestRouter>,
         max_disk: Option<MaxDisk>,
-        journal_bytes: u64,
     ) -> MaxDiskEnforcer {
-        MaxDiskEnforcer {
-            context: context.clone(),
-            store: store.clone(),
-            router: router.clone(),
-            max_disk,
-            journal_bytes,
-        }
+        MaxDiskEnforcer { context: context.clone(), store: store.clone(), router: router.clone(), max_disk }
     }
 
     /// Deletes old segments if usage is close to the `--max-disk` limit or to a disk's capacity. Returns:
@@ -146,8 +137,7 @@ impl MaxDiskEnforcer {
     ) -> (u64, Vec<bool>) {
         let (pending_deletion, granted) =
             disks.iter().fold((0, 0), |sum, disk| (sum.0 + disk.pending_deletion, sum.1 + disk.granted));
-        let used =
-            usages.iter().map(|shard_usage| shard_usage.bytes).sum::<u64>() + pending_deletion + self.journal_bytes;
+        let used = usages.iter().map(|shard_usage| shard_usage.bytes).sum::<u64>() + pending_deletion;
         let limit = if let Some(MaxDisk::Bytes(limit)) = self.max_disk { limit } else { u64::MAX };
         let all = LimitUsage { used, limit, pending_deletion, disk: None };
         states.0.resize(1 + disks.len(), LimitState::default());
@@ -213,7 +203,7 @@ impl MaxDiskEnforcer {
                 reserved_bytes = disk.map_or(0, |disk| disk.reserved_bytes() + disk.pending_writes),
                 "the disk is full except for the space reserved for internal topics and write-ahead journals; \
                  rejecting produce requests to the partitions on this disk until space is available. Delete topics \
-                 or records, shorten their retention, or reduce --journal. To have the oldest segments deleted \
+                 or records, shorten their retention, or use fewer --cores. To have the oldest segments deleted \
                  automatically, set --max-disk"
             ),
             (false, _) => tracing::info!(data_dirs, "disk space is available again; accepting produce requests"),

@@ -149,7 +149,7 @@ impl Connection {
             };
             return Ok(Versions(response.api_keys.iter().map(convert).collect()));
         }
-        bail!("the broker rejected every ApiVersions version that was tried")
+        bail!("the broker rejected every version of the ApiVersions request that loadgen supports")
     }
 
     /// Sends one request and returns the response frame.

@@ -134,7 +134,7 @@ pub(crate) struct ProduceArgs {
     /// Number of records per batch
     #[arg(long, value_name = "N", conflicts_with_all = ["batch_bytes", "records_per_request"])]
     pub(crate) batch_records: Option<usize>,
-    /// Fill each batch with as many records as fit in this size, but at least one [default: 65536]
+    /// Target size of each record batch. A batch always holds at least one record [default: 65536]
     #[arg(long, value_name = "BYTES", conflicts_with = "records_per_request")]
     pub(crate) batch_bytes: Option<usize>,
     /// Number of records per Produce request, divided evenly among its batches. An alternative to --batch-records
@@ -175,8 +175,8 @@ pub(crate) struct ProduceArgs {
     /// Use an idempotent producer on each connection
     #[arg(long)]
     pub(crate) idempotent: bool,
-    /// Use this when other producers write to the same partitions. loadgen then accepts gaps between the offsets
-    /// acknowledged to it, and checks only that they increase
+    /// Allow other producers to write to the same partitions. loadgen then checks only that the offsets of its records
+    /// increase, not that they are consecutive
     #[arg(long)]
     pub(crate) shared: bool,
     /// Fail the run if an acknowledgement of a Produce request takes longer than this timeout
@@ -273,8 +273,8 @@ impl FromStr for IndexList {
             };
             if first > last || last - first > 1 << 20 {
                 return Err(format!(
-                    "{part:?} is not a range that loadgen accepts; expected FIRST-LAST in ascending order, such as \
-                     0-5, at most 1048576 apart"
+                    "invalid range {part:?}; expected FIRST-LAST, such as 0-5, with LAST between FIRST and FIRST + \
+                     1048576"
                 ));
             }
             indexes.extend(first..=last);
@@ -343,7 +343,7 @@ impl ProduceArgs {
     fn validate(&self) -> Result<()> {
         self.common.validate()?;
         if self.common.duration.is_none() && self.common.records.is_none() {
-            bail!("the run has no end; specify when to stop: --duration or --records");
+            bail!("specify when to stop: --duration or --records");
         }
         ensure!(self.record_bytes >= payload::STAMP_BYTES, "--record-bytes must be at least {}", payload::STAMP_BYTES);
         ensure!(self.record_bytes <= MAX_BATCH_BYTES, "--record-bytes must be at most {MAX_BATCH_BYTES}");

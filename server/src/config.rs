@@ -69,23 +69,25 @@ pub struct Serve {
     /// Rack of this broker. The replicas of a partition are spread across racks
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// CPUs to run on, such as 0-3,6. Each runs one thread that owns a share of the partitions. Isolated CPUs are
-    /// allowed [default: the CPUs in the affinity mask of the process]
+    /// CPUs to run on, such as 0-3,6. The partitions are divided among them, with one thread per CPU. May include CPUs
+    /// isolated with isolcpus [default: the CPUs in the affinity mask of the process]
     #[arg(long, value_name = "LIST")]
     cores: Option<String>,
-    /// CPU for the cluster metadata thread [default: the last CPU. With four or more CPUs it serves no partitions, and
-    /// with eight or more physical cores neither does its hyperthread sibling]
+    /// CPU to run the cluster metadata thread on. By default, the thread gets a dedicated CPU if there are at least
+    /// four CPUs, and a dedicated physical core if there are at least eight physical cores [default: the last CPU]
     #[arg(long, value_name = "LIST")]
     metadata_cores: Option<String>,
     /// Total memory to use, such as 8GiB [default: 1GiB per core, at most half of the available memory]
     #[arg(long, value_name = "SIZE")]
     memory: Option<String>,
-    /// Total size of the on-disk write-ahead journal across all cores, such as 2GiB [default: starts small and
-    /// grows with load to 256MiB per core, or less on a small disk]
+    /// Total disk space for the journals, such as 2GiB. Each core has a journal: a write-ahead log that holds records
+    /// until they are flushed to segments [default: starts small and grows with load to 256MiB per core, or less on a
+    /// small disk]
     #[arg(long, value_name = "SIZE")]
     journal: Option<String>,
-    /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). The oldest records are deleted to
-    /// stay below it; in a cluster they are also deleted from the other replicas [default: no limit]
+    /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). To stay below it, the broker
+    /// deletes the oldest segments before their retention expires. When it leads a partition, the followers delete the
+    /// same records [default: no limit]
     #[arg(long, value_name = "SIZE|PERCENT%")]
     max_disk: Option<String>,
     /// Write record batches of at least this size, such as 64KiB, directly to their log segment, bypassing the
@@ -99,15 +101,15 @@ pub struct Serve {
     /// [default: 127.0.0.1:9644, if the port is free]
     #[arg(long, value_name = "HOST:PORT|off")]
     metrics: Option<String>,
-    /// Configuration file: TOML with flags and Kafka broker configs, or a Kafka server.properties file if the name ends
-    /// in .properties
+    /// Configuration file. A *.properties file is read as a Kafka server.properties. Any other file is read as TOML,
+    /// with flag names and Kafka broker configs as keys
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Set a Kafka broker config, such as num.partitions=8. May be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// PEM file with this node's private key and certificate chain, reloaded when it changes. A certificate that
-    /// includes the name corelog-node also secures connections between nodes
+    /// PEM file with this node's private key and certificate chain, reloaded when it changes. To use it between nodes
+    /// too, include the DNS name corelog-node in the certificate and set --tls-ca
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
     /// PEM file with the CA certificates used to verify clients and nodes. When set, SSL listeners require a client
@@ -132,10 +134,10 @@ pub struct Serve {
     /// Allow listening on non-loopback addresses without encryption and authentication
     #[arg(long)]
     insecure: bool,
-    /// Accept data loss: resume writes to partitions whose latest acknowledged records were lost to disk corruption. In
-    /// a cluster, also let this node rejoin with an empty disk even if its old disk held the last complete replica of a
-    /// partition. Also permits a start with a missing journal or data directory. Use it for one start only, never in a
-    /// service file
+    /// Accept data loss and continue with the data that remains. The node starts even if a data directory or journal
+    /// (write-ahead log) is missing. Partitions that lost acknowledged records to disk corruption accept writes again.
+    /// A node with a replaced disk rejoins its cluster even if no other replica has all the records. Use it for one
+    /// start only, never in a service file
     #[arg(long)]
     accept_loss: bool,
     /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
@@ -595,7 +597,7 @@ fn parse_size_flag(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Resu
     if bytes < small && number.chars().all(|c| c.is_ascii_digit()) {
         let [one, other] = units;
         return Err(format!(
-            "{flag} {number} would be {number} bytes; add a unit, such as {number}{one} or {number}{other}"
+            "{flag} {number} has no unit, so it means bytes, which is too small; add a unit such as {one} or {other}"
         ));
     }
     Ok(bytes)
@@ -808,8 +810,8 @@ mod tests {
         let error = settings(&["--max-disk", "90"], None).expect_err("the unit is missing");
         assert_eq!(
             error,
-            "--max-disk 90 would be 90 bytes; add a unit, such as 90MiB or 90GiB; or give a percentage of \
-             the filesystem, such as 90%."
+            "--max-disk 90 has no unit, so it means bytes, which is too small; add a unit such as MiB or GiB; \
+             or give a percentage of the filesystem, such as 90%."
         );
         assert_eq!(
             settings(&["--memory", "536870912"], None).expect("a large size needs no unit").memory_bytes,

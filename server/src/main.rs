@@ -123,8 +123,8 @@ fn broker_config(
     };
     if settings.is_broker && settings.journal_bytes.is_some_and(|bytes| bytes < node.journal_bytes) {
         tracing::warn!(
-            "--journal is below the minimum of {}MiB per core; using {}MiB. For smaller journals, omit --journal or use \
-             fewer --cores",
+            "--journal (total write-ahead log size) is below the minimum of {}MiB per core; using {}MiB in total. To \
+             use less disk space, omit --journal or use fewer --cores",
             MIN_JOURNAL_BYTES >> 20,
             node.journal_bytes >> 20
         );

@@ -43,7 +43,7 @@ pub enum ConnectionError {
     #[error("malformed request: {0}")]
     Malformed(#[from] DecodeError),
     /// The request has more array elements in total than the given limit.
-    #[error("the request has more than {0} array elements; the limit is one element per 4 KiB of --memory")]
+    #[error("the request has more than {0} array elements (such as partitions); the limit grows with --memory")]
     TooManyElements(usize),
     /// The API or its version is not supported.
     #[error("API {} version {version} is not supported", api_key.name())]

@@ -36,8 +36,8 @@ pub enum FatalError {
     Expelled(String),
     /// The shutdown was not clean; the cause has been logged. All acknowledged records are durable.
     #[error(
-        "stopped, but not cleanly: some records are only in the journal (write-ahead log), and will be written to \
-         their segment files at the next start"
+        "the node stopped, but not cleanly. No acknowledged records are lost: those not yet in segment files are \
+         recovered from the journal (write-ahead log) at the next start"
     )]
     UncleanShutdown,
     /// The disk failed while the node was running. Acknowledged records are durable and are recovered at the next

@@ -78,9 +78,9 @@ impl JournalDisk {
             return Ok(());
         }
         Err(format!(
-            "the disk of the data directory {} has {}MiB free, but the journals (write-ahead logs) and the space \
-             reserved for recovery need {}MiB; free some space, choose another --data-dir, reduce or omit --journal, \
-             or use fewer --cores",
+            "the disk of the data directory {} has {}MiB free, but the broker needs {}MiB for its journals (one \
+             write-ahead log per core) and a safety margin; free some space, choose another --data-dir, reduce or omit \
+             --journal, or use fewer --cores",
             self.dir.display(),
             self.space.bytes_available >> 20,
             needed.div_ceil(1 << 20)

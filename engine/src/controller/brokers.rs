@@ -274,8 +274,9 @@ fn set_fences(context: &mut Context<'_>, fences: &[(i32, Option<FenceReason>)]) 
             before.survived_connection_refused || (before.fence, fence) == (Some(FenceReason::ConnectionRefused), None);
         if survived_connection_refused && !before.survived_connection_refused {
             tracing::warn!(
-                "broker {id} is alive although its ports refused connections (check firewall rules); until \
-                 it restarts, detecting its failure takes a full broker.session.timeout.ms"
+                "broker {id} was fenced as crashed because connections to it were refused, but it is still running; \
+                 check firewall rules. Until it restarts, a real crash is detected only after \
+                 broker.session.timeout.ms"
             );
         }
         let record = MetadataRecord::BrokerStatus { id, status: BrokerStatus { fence, survived_connection_refused } };

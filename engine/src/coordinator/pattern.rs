@@ -718,7 +718,8 @@ mod tests {
             let many = Pattern::compile(&format!("(?i){}", class.repeat(20)));
             assert_eq!(
                 many.expect_err("a pattern that would stall a core is rejected"),
-                "the pattern has too many large character classes"
+                "the pattern has too many large character classes to compile within the broker's limit; simplify the \
+                 regex"
             );
         }
         assert!(Pattern::compile(&r"\pL{0}".repeat(1000)).is_err());

@@ -49,7 +49,7 @@ pub enum FrameError {
     #[error("the peer is not a Corelog node; Kafka clients must connect to a client listener, not the inter-node port")]
     BadMagic,
     /// The frame version is unsupported, probably because the peer runs a newer release.
-    #[error("the peer uses frame version {0}, but this version of Corelog supports only frame version {VERSION}")]
+    #[error("the peer uses inter-node frame format {0}, but this Corelog release supports only format {VERSION}")]
     Version(u16),
     /// A checksum does not match: the frame was corrupted in transit or in memory.
     #[error("checksum mismatch in an inter-node frame: the data received from the other node is corrupt")]

@@ -161,7 +161,7 @@ fn warn_if_overridden(image: &MetadataImage, name: &str, value: i16) {
         tracing::warn!(
             topics,
             example = %first.name,
-            "some topics override {name}={value} with a lower value; if that is not intended, run \
+            "some topics override this broker's {name}={value} with a lower value; if that is not intended, run \
              kafka-configs.sh --alter --topic NAME --delete-config {name}"
         );
     }
@@ -330,8 +330,8 @@ impl Core {
                 match disk.write(update.node_info.disk_generation + 1).await {
                     Ok(()) => update.node_info.disk_generation += 1,
                     Err(error) => tracing::warn!(
-                        "failed to update the disk generation file ({error}); will retry. The cluster uses this \
-                         file to detect restored disks (older backups or snapshots)"
+                        "failed to update the disk generation file ({error}); will retry. The file holds a counter \
+                         that lets the controller notice if this broker's disk is restored from an older backup"
                     ),
                 }
             }

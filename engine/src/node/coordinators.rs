@@ -16,7 +16,7 @@ use crate::shard::message::{PartitionId, Reply, Request, owner};
 
 /// The error returned when a coordinator request gets no reply because the node is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the node is stopping and cannot complete the coordinator request")]
+#[error("the node is stopping and cannot complete this group or transaction request")]
 pub struct Stopping;
 
 /// Returns the partition's id if this broker is its leader.

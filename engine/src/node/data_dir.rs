@@ -46,8 +46,8 @@ pub(super) async fn make_dir(io: &Io, dir: &Path) -> io::Result<()> {
         Err(error) if existed && error.kind() == io::ErrorKind::PermissionDenied => {
             tracing::warn!(
                 dir = %dir.display(),
-                "cannot flush the parent directory ({error}); if this directory was just created, it may disappear \
-                 in a power failure"
+                "cannot fsync the parent of this directory ({error}); if this directory was just created, it may \
+                 disappear in a power failure"
             );
             Ok(())
         }
@@ -67,7 +67,8 @@ pub(super) async fn remove_deleted_journals(io: &Io, root: &Path) -> io::Result<
         if let Err(error) = remove_dir_with_files(io, &root.join(&entry.name)).await {
             tracing::warn!(
                 journal = entry.name,
-                "failed to delete an obsolete journal ({error}); will retry at the next startup"
+                "failed to delete a journal (write-ahead log) that is no longer needed ({error}); will retry at the \
+                 next startup"
             );
         }
     }
@@ -103,8 +104,8 @@ pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Res
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Ok(true) => {
             tracing::warn!(
-                "the disk is nearly full; using the space reserved for startup to open the metadata log. Free some \
-                 disk space"
+                "the disk is nearly full; the broker released its emergency reserve of disk space so that it can open \
+                 the metadata log. Free some disk space"
             );
             Ok(())
         }
@@ -163,8 +164,9 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
     match (with_metadata, with_records) {
         (Some(data_dir), _) => Ok(data_dir),
         (None, Some(data_dir)) => Err(StartError(format!(
-            "the data directory {} holds records but no metadata log; pass all of the broker's data directories, \
-             restore the latest @metadata, or move the directory away to start empty",
+            "the data directory {} holds records but no metadata log (subdirectory @metadata). If @metadata is in \
+             another data directory, add that one with --data-dir. Otherwise, restore an up-to-date copy of \
+             @metadata, or move the data directory away to start without its records",
             data_dir.display()
         ))),
         (None, None) => Ok(&data_dirs[0]),
@@ -180,8 +182,8 @@ pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) ->
     }
     let metadata = data_dir.join(METADATA_DIRECTORY);
     Err(StartError(format!(
-        "the data directory {} cannot be emptied because it holds the metadata log; first move {} to {} \
-         while the broker is stopped",
+        "the data directory {} cannot be emptied by --retire-dir: it holds the metadata log, which must be moved by \
+         hand. While the broker is stopped, move {} to {}",
         data_dir.display(),
         metadata.display(),
         active[0].display()
@@ -203,9 +205,9 @@ pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Resul
         };
         if has_journals || entries.iter().any(|entry| entry.is_dir && is_partition(&entry.name)) {
             return Err(StartError(format!(
-                "the data directory {} is older than the others: the broker has run without this directory, or the \
-                 directory was restored from a copy; remove it from --data-dir, restore all directories to the same \
-                 point in time, or move its contents away to reuse it",
+                "the data directory {} is out of date compared with the broker's other data directories. It was left \
+                 out of an earlier run, or restored from an old backup. Remove it from --data-dir, move its contents \
+                 away to reuse it empty, or restore all data directories to the same point in time",
                 data_dir.display()
             )));
         }

@@ -52,9 +52,8 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
         _ => match file.write_durable_at(0, encode(VERSION, node_id).freeze()).await {
             Err(error) if unreadable => {
                 tracing::warn!(
-                    "the file {directory}/@lock can be neither read nor written ({error}); starting without \
-                     checking that the data directory belongs to this node and has a supported format. Check the \
-                     file's permissions and the device"
+                    "cannot read or write {directory}/@lock ({error}), which records the data directory's node id and \
+                     format version; starting without checking them. Check the file's permissions and the device"
                 );
                 Ok(())
             }

@@ -90,9 +90,10 @@ pub(crate) async fn dry_run_startup_checks(
 fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.has_no_checkpoints() && has_had_topics {
         return Err(StartError(format!(
-            "the journal directory {} holds no checkpoint although topics exist; restore the latest state of this \
-             directory, or restore the whole data directory to one point in time. With --accept-loss, partitions \
-             that have no segment files yet are recreated empty",
+            "the journal (write-ahead log) directory {} holds no checkpoint, the file that lists each partition's \
+             segments. Topics exist, so this file was lost. Restore the latest state of this directory, or restore \
+             the whole data directory to one point in time. If you start with --accept-loss instead, partitions that \
+             have no segment files yet are recreated empty",
             root.display()
         )));
     }
@@ -106,9 +107,10 @@ fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool
 fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
     Err(StartError(format!(
-        "the journal directory @journal/{number} is missing or has no checkpoint, so the state of some partitions \
-         is unknown; restore that directory, restore the whole data directory to one point in time, or start with \
-         --accept-loss if losing their records is acceptable"
+        "the write-ahead log directory @journal/{number} is missing or has no checkpoint (the file that lists each \
+         partition's segments). Some partitions cannot be recovered without it. Restore that directory, or restore \
+         the whole data directory to one point in time. If losing their records is acceptable, start with \
+         --accept-loss"
     )))
 }
 
@@ -124,9 +126,9 @@ fn check_stale_metadata(data_dir: &Path, recovered: &Recovered, image: &Metadata
         return Ok(());
     }
     Err(StartError(format!(
-        "the metadata log in {} is an older copy: the journals hold records of {unknown} partitions that this copy \
-         does not list; restore the latest metadata log, or start with --accept-loss if losing these records is \
-         acceptable",
+        "the metadata log in {} is an older copy: this broker stores records of {unknown} partitions that the \
+         metadata log does not list. Restore the latest metadata log, or start with --accept-loss if losing these \
+         records is acceptable",
         data_dir.join(METADATA_DIRECTORY).display()
     )))
 }

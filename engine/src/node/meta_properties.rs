@@ -249,8 +249,8 @@ fn check(dir: &Path, found: &MetaProperties, cluster_id: &str, node_id: i32) -> 
         return Ok(());
     }
     Err(StartError(format!(
-        "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster \
-         {cluster_id}; remove the directory from --data-dir, or pass only that node's directories",
+        "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster {cluster_id}; \
+         list only this node's own directories in --data-dir",
         dir.display(),
         found.node_id,
         found.cluster_id

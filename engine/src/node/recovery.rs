@@ -215,8 +215,8 @@ impl Core {
             if config.accept_loss && log.is_suspended() {
                 tracing::warn!(
                     partition = %log.name,
-                    "records may be missing from the end of this log; the partition accepts produce requests again \
-                     because the broker was started with --accept-loss"
+                    "this partition was read-only because its latest records may have been lost. It accepts produce \
+                     requests again because the broker was started with --accept-loss"
                 );
                 log.accept_loss();
             }

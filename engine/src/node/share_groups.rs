@@ -84,8 +84,8 @@ pub async fn finish_initialization(
             tracing::warn!(
                 group,
                 error = error.name(),
-                "failed to notify the group coordinator of the result of initializing a share group's partitions; \
-                 assigning these partitions to consumers may be delayed"
+                "failed to tell the group coordinator whether share partition state was initialized; the share group's \
+                 consumers may be assigned these partitions late"
             );
         }
     }

@@ -226,13 +226,13 @@ impl Core {
         }
         if has_released {
             tracing::warn!(
-                "the disk is nearly full; using the space reserved for startup recovery so that the broker can \
+                "the disk is nearly full; the broker released its emergency reserve of disk space so that it can \
                  start. Free some disk space"
             );
         }
         if let Some((dir, error)) = failed {
             tracing::warn!(
-                "failed to release the disk space reserved for startup in directory {} ({error}); startup \
+                "failed to release the broker's emergency reserve of disk space in directory {} ({error}). Startup \
                  continues, but may fail if the disk is full. In that case, free some space and restart",
                 dir.display()
             );

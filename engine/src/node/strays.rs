@@ -210,8 +210,8 @@ impl<'a> DirScan<'a> {
                 directory::create_at(io, &other, id).await?;
                 tracing::error!(
                     directory,
-                    "the journal is corrupt and no longer lists this partition; keeping the old directory and \
-                     recreating the partition in directory {}",
+                    "the journal (write-ahead log) is corrupt and has lost the list of this partition's segments; \
+                     recreating the partition empty in directory {}. The old directory stays on disk, but is not used",
                     other.display()
                 );
                 locations.found.insert(id, FoundDir { data_dir: number, has_alternate_name: true });
@@ -338,8 +338,8 @@ impl<'a> DirScan<'a> {
         };
         if !older_contents.segments.is_subset(&newer_contents.segments) {
             tracing::error!(
-                "directory {} has segments that are missing from {}, the partition's current directory; stop the \
-                 broker and move those segments to the current directory",
+                "found two directories for one partition: the unused directory {} has segments that are missing from \
+                 {}, the one in use. Stop the broker and move those segments to the directory in use",
                 old_path.display(),
                 path(newer).display()
             );

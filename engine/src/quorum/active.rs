@@ -231,8 +231,8 @@ impl QuorumController {
             match self.add(&mut draft, &request).await {
                 Some(ControllerReply::Pending(Ok(pending))) => self.sessions.on_pending(pending),
                 other => tracing::error!(
-                    "the controller failed to fence or unfence brokers, so their status stays unchanged for now; the \
-                     result of the attempt was {other:?}"
+                    "the controller failed to fence or unfence brokers: {other:?}. Their status stays unchanged for \
+                     now"
                 ),
             }
         }

@@ -524,7 +524,8 @@ async fn convert_single_node(
     let bootstrap = BootstrapRecord { cluster_id, voters: [(node_id, identity.directory_id)].into() };
     log.init_from_image(identity, bootstrap, image).await?;
     tracing::info!(
-        "converted this single-node broker into a cluster with itself as the only voter of the controller quorum"
+        "converted this standalone broker's metadata to cluster mode, so other nodes can join; this node is the only \
+         voter of the controller quorum"
     );
     Ok(())
 }

@@ -51,9 +51,8 @@ impl SteadyClock {
             tracing::warn!(
                 away_hours = downtime_s / 3600,
                 behind_s,
-                "the broker was down for more than a day, or the system clock is or was wrong; time-based \
-                 retention is suspended for one hour so that a wrong clock does not delete records too early. \
-                 Check the system clock"
+                "check the system clock: since the broker last ran, it has gone backwards or advanced by more than a \
+                 day. In case the clock is wrong, time-based retention is suspended for one hour"
             );
         }
         SteadyClock {

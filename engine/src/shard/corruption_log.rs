@@ -69,8 +69,8 @@ impl CorruptionLog {
                 %partition,
                 offset,
                 ?brokers,
-                "the repair of corrupt records waits for replicas that are starting or unreachable; will retry \
-                 copying intact records from those replicas"
+                "the repair of corrupt records waits for replicas that may hold intact copies. Their brokers are \
+                 starting or unreachable; will retry"
             ),
             Unrepaired::NoOtherReplica => tracing::error!(
                 %partition,
@@ -81,8 +81,8 @@ impl CorruptionLog {
             Unrepaired::NoIntactCopy => tracing::error!(
                 %partition,
                 offset,
-                "corrupt records cannot be repaired because no other replica has an identical copy; these records \
-                 remain unreadable on this broker (see server/docs/recovery.md)"
+                "corrupt records cannot be repaired because no other replica has an intact, exact copy of the \
+                 original batches; these records remain unreadable on this broker (see server/docs/recovery.md)"
             ),
             Unrepaired::Failed(error) => tracing::error!(
                 %partition,

@@ -283,9 +283,9 @@ impl Shard {
         if is_unassigned && may_be_only_copy && epoch_before.is_none() {
             tracing::warn!(
                 partition = &*partition.name,
-                "this broker is no longer a replica of this partition, but keeps the log because that log may be \
-                 the only copy: `corelog metadata force-standalone` may have undone the reassignment that moved the \
-                 partition here"
+                "this partition is no longer assigned to this broker, but its log is kept because it may be the only \
+                 copy. The assignment may be outdated: a forced recovery of the controller quorum (`corelog metadata \
+                 force-standalone`) can lose recent reassignments"
             );
         }
         drop(log);

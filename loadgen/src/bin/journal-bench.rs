@@ -48,7 +48,7 @@ struct Settings {
     /// Directory on the disk to measure. The test files are removed afterwards
     #[arg(long, value_name = "DIR", default_value = "journal-bench-data")]
     dir: PathBuf,
-    /// Partition counts to benchmark, each in a separate measurement. Each partition has one durable write in flight
+    /// Partition counts to benchmark, one measurement each. A partition flushes each write before it starts the next
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "1,16,64")]
     partitions: Vec<usize>,
     /// Size of each commit (one append that is flushed to disk)
@@ -60,7 +60,7 @@ struct Settings {
     /// Time to write to the disk before each measurement starts, as a warm-up
     #[arg(long, value_name = "SECONDS", default_value_t = 0.5)]
     warmup: f64,
-    /// Number of benchmark rounds. Each round measures both a shared journal and one file per partition
+    /// Number of benchmark rounds. Each compares one write-ahead log for all partitions with one file per partition
     #[arg(long, value_name = "N", default_value_t = 2)]
     rounds: usize,
 }

@@ -156,8 +156,8 @@ fn replace_disk(node: &RunningNode) -> Result<(), String> {
     let old = removable_voter(&quorum, id)?;
     if old.is_responsive {
         return Err(format!(
-            "Node {id} is running on the disk that the controller quorum has registered for that node; there is \
-             nothing to replace"
+            "Node {id} is already a working voter with its current disk, so there is nothing to replace. Use this \
+             command after restarting the node on a new disk"
         ));
     }
     let new = running_observer(&quorum, id)?;
@@ -218,7 +218,12 @@ async fn force_standalone(io: &Io, node: &StoppedNode, confirm: Option<String>) 
         io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default()
     });
     if typed.trim() != image.cluster_id {
-        return Err("The cluster id does not match the id in this node's metadata log; nothing was changed".to_owned());
+        return Err(format!(
+            "You confirmed with the cluster id \"{}\", but this node belongs to cluster {}; nothing was changed. Run \
+             the command again with the right id",
+            typed.trim(),
+            image.cluster_id
+        ));
     }
     survivor.force_standalone(io).await.map_err(|error| error.to_string())?;
     println!(

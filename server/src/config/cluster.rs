@@ -27,11 +27,9 @@ impl Serve {
                 || self.controller_listen.is_some()
                 || self.cluster_secret.is_some()
             {
-                return Err(
-                    "Cluster options require --controllers, such as 1@a:9093,2@b:9093,3@c:9093. The cluster options \
-                     are --cluster-listen, --cluster-advertise, --controller-listen and --cluster-secret."
-                        .to_owned(),
-                );
+                return Err("--cluster-listen, --cluster-advertise, --controller-listen and --cluster-secret require \
+                     --controllers, such as 1@a:9093,2@b:9093,3@c:9093. To run a single node, remove those options."
+                    .to_owned());
             }
             if roles.is_some_and(|roles| roles != (true, true)) {
                 return Err(format!(
@@ -55,8 +53,8 @@ impl Serve {
         let listens_elsewhere = listed.zip(self.cluster_listen.as_deref()).is_some_and(|(listed, own)| listed != own);
         if self.node_id.is_none() && controllers.len() == 1 && listens_elsewhere {
             return Err(format!(
-                "This node has no id, and the controller list ({list}) has one entry. Every node without an id would \
-                 act as that controller and start a separate cluster. Give every node its own node.id or --node-id."
+                "This node has no id, so it defaults to 1, the id of the only controller ({list}). It would act as \
+                 that controller and could start a separate cluster. Give every node its own node.id or --node-id."
             ));
         }
         let listen = self.resolve(self.cluster_listen.as_deref().or(listed).ok_or_else(|| {

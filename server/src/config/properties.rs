@@ -167,8 +167,8 @@ fn check_quorum(file: &Configs, voters: Option<&str>, is_own: impl Fn(&str) -> b
     let servers: Vec<&str> = servers.map(str::trim).filter(|server| !server.is_empty()).collect();
     if servers.len() > 1 || servers.iter().any(|server| Some(*server) != voter && !is_own(server)) {
         return Err(format!(
-            "{BOOTSTRAP_SERVERS}={} names a controller other than this node's controller listener, and Corelog cannot \
-             join a cluster through this setting. {REMEDY}",
+            "{BOOTSTRAP_SERVERS}={} appears to name another node, but Corelog cannot join a cluster through this \
+             setting. {REMEDY}",
             servers.join(",")
         ));
     }

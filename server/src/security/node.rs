@@ -130,8 +130,8 @@ impl Security {
             && with_tls.all(has_no_client_auth)
         {
             tracing::warn!(
-                "ssl.client.auth=required has no effect: no client is asked for a certificate. For a SASL \
-                 listener, set listener.name.NAME.ssl.client.auth=required"
+                "ssl.client.auth=required has no effect: every TLS listener overrides it or uses SASL, which ignores \
+                 it. To require client certificates, set listener.name.NAME.ssl.client.auth=required"
             );
         }
         for listener in &security.listeners {
@@ -178,8 +178,8 @@ impl Security {
         );
         match cluster.listen {
             _ if flags.wants_secure_nodes => Err(format!(
-                "The configuration requires TLS or SASL between nodes, but Corelog uses its own inter-node \
-                 protocol, which has no credentials configured. {remedy}"
+                "The configuration requires TLS or SASL between nodes, but this node has no cluster secret or node \
+                 certificate to authenticate with. {remedy}"
             )),
             address if is_local(address) => Ok(()),
             address if flags.is_insecure => {

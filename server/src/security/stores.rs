@@ -85,9 +85,8 @@ impl Stores {
         })?;
         if !encrypted.encryption_algorithm.pbes2().is_some_and(|it| has_acceptable_cost(&it.kdf)) {
             return Err(
-                "the encrypted private key's key-derivation parameters (PBKDF2 iterations or scrypt cost) exceed the \
-                 broker's limit, so the key would take too much time or memory to decrypt: convert it with `openssl \
-                 pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`"
+                "the private key would take too much time or memory to decrypt: its PBKDF2 iterations or scrypt cost \
+                 exceed the broker's limit. Re-encrypt it with `openssl pkcs8 -topk8 -v2 aes-256-cbc -in OLD -out NEW`"
                     .to_owned(),
             );
         }

@@ -220,7 +220,8 @@ fn build(stores: Stores, peer_auth: &PeerAuth, scope: &Scope<'_>) -> Result<Load
     let is_inter_node = matches!(peer_auth, PeerAuth::Nodes(_));
     if is_inter_node && !trust::is_node_certificate(&chain[0]) {
         return Err(format!(
-            "the certificate does not include the DNS name {NODE_NAME}, which identifies cluster nodes"
+            "the certificate does not include the DNS name {NODE_NAME}, which is required for TLS between cluster \
+             nodes; create one with `corelog cert --node`"
         ));
     }
     if !CertificateInfo::parse(&chain[0])?.allows_server_auth {

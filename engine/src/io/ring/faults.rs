@@ -113,8 +113,7 @@ impl Rule {
                 ?operation,
                 number,
                 result,
-                "a fault is injected into this I/O operation on purpose, because a fault injection rule for testing \
-                 matched"
+                "a fault is injected into this I/O operation for testing; this is not a real failure"
             );
         }
         fired

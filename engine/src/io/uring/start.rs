@@ -101,8 +101,8 @@ pub enum StartError {
     },
     /// Other processes of the same user have taken too much of the locked memory limit.
     #[error(
-        "io_uring needs {} KiB of locked memory, but other processes of this user leave too little of the shared limit \
-         of {} KiB; raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=), or use fewer --cores",
+        "io_uring needs {} KiB of locked memory, but other processes use too much of this user's limit of {} KiB; \
+         raise RLIMIT_MEMLOCK (ulimit -l, LimitMEMLOCK=), or use fewer --cores",
         needed >> 10,
         limit >> 10
     )]

@@ -324,8 +324,8 @@ impl Journal {
                 // Not fatal: appends wait for files to be released, and creation is retried.
                 if (self.state.borrow().files.should_warn)() {
                     tracing::warn!(
-                        "cannot create a journal file ({error}); produce requests may be delayed, because the journal \
-                         is the broker's write-ahead log. Retrying every second"
+                        "cannot create a journal (write-ahead log) file ({error}); retrying every second. Produce \
+                         requests may be delayed until this succeeds"
                     );
                 }
                 self.io.sleep(Duration::from_secs(1)).await;

@@ -380,10 +380,10 @@ impl<'a> CompactionPass<'a> {
                 tracing::warn!(
                     partition = %log.name,
                     offset = self.first_skipped,
-                    "compaction skipped a batch that decompresses to more than {} bytes, which is too large for \
-                     this broker's memory. Tombstones after that batch are no longer removed. To resume removing \
-                     them, restart the broker with more --memory, or restart the broker after the batch has been \
-                     deleted",
+                    "compaction skipped a batch that is too large for this broker's memory (over {} bytes \
+                     decompressed). Tombstones after that batch are no longer removed. Restart the broker with more \
+                     --memory. Alternatively, delete the batch with kafka-delete-records.sh and then restart the \
+                     broker, because compaction remembers the skipped batch until a restart",
                     self.context.max_batch_bytes
                 );
             }

@@ -87,9 +87,8 @@ pub(super) async fn orphan_files(
     if !orphans.is_empty() && PartitionMetadataFile::read(io, dir).await?.belongs_to_other(id) {
         tracing::warn!(
             partition = %log.borrow().name,
-            "the partition.metadata file in directory {} names a different partition than the one that uses this \
-             directory; leftover segment files there are not deleted, because they may belong to the other \
-             partition. Check whether the directory was copied or renamed by hand",
+            "not deleting unused segment files in directory {}: its partition.metadata file says that the directory \
+             belongs to another partition. Check whether the directory was copied or renamed by hand",
             dir.display()
         );
         return Ok(Vec::new());

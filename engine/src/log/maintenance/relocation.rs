@@ -150,8 +150,8 @@ impl<'a> Relocation<'a> {
                     tracing::error!(
                         partition = %self.log.borrow().name,
                         segment = segment.base_offset,
-                        "a segment file is missing; the partition is moved to the new log directory without that \
-                         segment"
+                        "found that a segment file is missing while moving the partition to another log directory; \
+                         the move continues without that segment's records"
                     );
                 }
                 if self.log.borrow().has_segment(segment.name()) {

@@ -60,7 +60,7 @@ pub(crate) struct TruncationContext<'a> {
 
 /// The payload of an `InvalidData` error: corruption at this offset prevents the truncation.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot truncate the log: records that must be kept are corrupt at offset {0}")]
+#[error("cannot truncate the log: the part that would remain has corrupt records at offset {0}")]
 pub(crate) struct CorruptAt(pub i64);
 
 impl From<CorruptAt> for io::Error {

@@ -241,8 +241,8 @@ pub(crate) async fn create(io: &Io, dir: &mut PathBuf, id: PartitionId) -> io::R
     match create_at(io, dir, id).await {
         Err(error) if DiskFault::is_file_error(&error) => {
             tracing::warn!(
-                "cannot use {} as the partition directory ({error}); using a directory named after the topic id \
-                 instead",
+                "cannot use {} as the partition directory ({error}); storing the partition next to it in @<topic \
+                 id>-<partition> instead",
                 dir.display()
             );
             dir.set_file_name(fallback_name(id));

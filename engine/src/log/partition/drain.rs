@@ -116,8 +116,8 @@ async fn abandon_active(io: &Io, log: &SharedLog, reason: &io::Error) -> io::Res
     {
         tracing::warn!(
             partition = %log.borrow().name,
-            "cannot rewrite the segment's last block after a write error ({error}); the records in that block may \
-             be unreadable"
+            "a failed write may have corrupted the segment's last disk block, and restoring the block from memory also \
+             failed ({error}); the records in that block may be unreadable"
         );
     }
     // Flush now, because the next checkpoint releases the journal's copy of this data.
@@ -132,8 +132,8 @@ async fn abandon_active(io: &Io, log: &SharedLog, reason: &io::Error) -> io::Res
         if let Err(error) = io.rename(&path, &aside).await {
             tracing::warn!(
                 path = %path.display(),
-                "cannot rename an empty, unwritable segment file to .deleted ({error}); the next segment reuses \
-                 this file, so writes may fail again. Check the device"
+                "cannot replace an empty segment file after a write error, because renaming it failed ({error}); the \
+                 partition keeps using this file, so writes may fail again. Check the device"
             );
         }
     }

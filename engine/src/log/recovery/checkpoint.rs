@@ -417,8 +417,8 @@ async fn read(io: &Io, path: &Path) -> io::Result<Option<Bytes>> {
                 tracing::error!(
                     path = %path.display(),
                     blocks = unreadable.len(),
-                    "one of the two copies of the checkpoint file (the saved state of the partition logs) has \
-                     unreadable blocks; trying the other copy for those blocks. Check the device"
+                    "a checkpoint file, which lists each partition's segments, has unreadable blocks. The broker \
+                     stores this file twice and will try the other copy. Check the disk"
                 );
             }
             Ok(Some(bytes.freeze()))

@@ -240,8 +240,8 @@ pub(crate) async fn read_journal(
     if is_first_lost {
         tracing::error!(
             dir = %dir.display(),
-            "the oldest journal file needed for recovery is missing; acknowledged records may be lost, because the \
-             journal is the broker's write-ahead log"
+            "startup recovery cannot find the oldest file that it needs from the journal (the broker's write-ahead \
+             log); acknowledged records may be lost"
         );
         walk.unknown.push(files.first().map_or(start.last_sequence, |next| next.header.last_sequence));
         walk.corrupt_groups += 1;
@@ -249,8 +249,8 @@ pub(crate) async fn read_journal(
     if is_last_lost {
         tracing::error!(
             dir = %dir.display(),
-            "the newest journal file is missing; acknowledged records may be lost, because the journal is the \
-             broker's write-ahead log"
+            "the newest file of the journal (the broker's write-ahead log) is missing; acknowledged records may be \
+             lost"
         );
         walk.mark_end_lost();
     }

@@ -173,8 +173,8 @@ pub(super) async fn walk(
                     // The data was never acknowledged, so a full disk must not prevent startup here.
                     tracing::warn!(
                         name = file.name,
-                        "cannot save an incomplete journal write to the quarantine directory ({error}); the copy \
-                         is only for diagnosis, so startup recovery continues without it"
+                        "cannot save a diagnostic copy of an incomplete write found in the journal (the broker's \
+                         write-ahead log): {error}. The write was never acknowledged, so startup continues"
                     );
                 }
                 result => result?,
@@ -187,8 +187,8 @@ pub(super) async fn walk(
     {
         tracing::error!(
             name = end.file.name,
-            "the end of the journal is unreadable or truncated; acknowledged records may be lost, because the \
-             journal is the broker's write-ahead log"
+            "the end of the journal (the broker's write-ahead log) is unreadable or truncated; acknowledged records \
+             may be lost"
         );
         walker.found.mark_end_lost();
     }
@@ -322,8 +322,8 @@ impl<'a> Walker<'a> {
         tracing::error!(
             from,
             next,
-            "journal data that had been flushed to disk is corrupt; acknowledged records may be lost, because the \
-             journal is the broker's write-ahead log"
+            "data already flushed to the journal (the broker's write-ahead log) is corrupt; acknowledged records may \
+             be lost"
         );
         // There can be any number of unknown groups, and only the last one matters.
         for sequence in from.max(next.saturating_sub(2))..next {

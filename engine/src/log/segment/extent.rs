@@ -60,9 +60,9 @@ impl Extent {
                 tracing::error!(
                     %partition,
                     extent = ?self,
-                    "cannot open the segment file during startup recovery ({error}); batches written directly to \
-                     that file (--journal-bypass) are lost from this disk, because the write-ahead journal holds no \
-                     copy of them"
+                    "cannot open a segment file during startup recovery ({error}), so this replica has lost record \
+                     batches. They cannot be restored from the journal (write-ahead log), because they were written \
+                     only to the segment file (see --journal-bypass)"
                 );
                 return Ok(None);
             }

@@ -56,21 +56,24 @@ const LOCK_RETRY: Duration = Duration::from_millis(20);
 pub(crate) enum MetadataLogError {
     /// Neither of the log's two copies has a valid file header.
     #[error(
-        "both copies of the metadata log in directory {0} have a corrupt header; restore either file from the \
-         newest backup"
+        "the metadata log file log-a and its duplicate log-b in directory {0} both have a corrupt header; restore one \
+         of them from your latest backup"
     )]
     NoHeader(PathBuf),
     /// Acknowledged records are corrupt in both copies of the log.
     #[error(
-        "both copies of the metadata log are corrupt at byte {position}, and acknowledged records follow; \
-         restore either file from the newest backup"
+        "the metadata log file log-a and its duplicate log-b are both corrupt at byte {position}. Truncating them \
+         would lose acknowledged records; restore one of them from your latest backup"
     )]
     Corrupt {
         /// Byte position of the first batch that is corrupt in both copies of the log.
         position: u64,
     },
     /// Both copies of the log have unreadable blocks that may hold acknowledged records.
-    #[error("neither copy of the metadata log is readable from byte {position} onwards; the device returns I/O errors")]
+    #[error(
+        "cannot read the metadata log file log-a or its duplicate log-b from byte {position} onwards; the device \
+         returns I/O errors"
+    )]
     Unreadable {
         /// Byte position at which the readable log ends.
         position: u64,

@@ -90,9 +90,9 @@ impl Coordinators {
                 partition = %self.context.partition_name(id),
                 used,
                 limit,
-                "the groups or transactions that this coordinator loaded need more than the coordinator's share of \
-                 --memory, so new groups or transactional ids are rejected; raise --memory to match the broker that \
-                 was the coordinator before"
+                "this coordinator is over its memory limit after loading its groups or transactions. New groups or \
+                 transactional ids are rejected. Restart this broker with more --memory, at least as much as the \
+                 previous coordinator had"
             );
         }
         self.push(Input::TopicsChanged(id, None));

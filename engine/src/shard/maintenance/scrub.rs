@@ -149,7 +149,8 @@ impl Scrubber {
                 partition = %log.borrow().name,
                 offsets = %format_ranges(&found),
                 "the scrub (background checksum verification) found corrupt records; fetches of these offsets fail \
-                 with CORRUPT_MESSAGE until the records are repaired"
+                 with CORRUPT_MESSAGE. The broker can repair the records only if another replica has them intact. \
+                 Check the device"
             );
         }
         found

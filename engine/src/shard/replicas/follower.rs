@@ -119,9 +119,9 @@ impl Shard {
                 );
                 debug_assert!(false, "{violation}");
                 tracing::error!(
-                    "the leader's log conflicts with this follower's log: {violation}; this replica keeps those \
-                     records and stops following. If that broker's disk was restored from a copy, see `corelog \
-                     cluster mark-restored`"
+                    "the leader's log conflicts with this follower's log: {violation}. This follower keeps its \
+                     committed records and stops replicating. If the leader's disk was restored from a backup, see \
+                     `corelog cluster mark-restored --help`"
                 );
                 (NextStep::Respond(append.rejected(AppendError::Storage)), None)
             }

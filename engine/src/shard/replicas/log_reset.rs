@@ -111,8 +111,7 @@ impl Shard {
         tracing::info!(
             partition = %self.context.partition_name(id),
             start,
-            "discarded this broker's copy of the partition; the local log is now empty and begins at the offset in \
-             the `start` field, from which this follower replicates the leader's log again"
+            "emptied this follower's log; replication from the leader resumes at the new log start offset"
         );
         if let Some(replicated) =
             self.context.partitions.borrow_mut().get_mut(&id).and_then(|partition| partition.replicated.as_mut())

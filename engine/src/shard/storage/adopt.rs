@@ -74,8 +74,8 @@ impl Adopter {
             tracing::error!(
                 partition = %self.context.partition_name(id),
                 offsets = %format_ranges(&lost),
-                "the write-ahead journal is corrupt, or a segment file written with --journal-bypass is corrupt or \
-                 missing; this broker has lost the records at these offsets"
+                "this broker has lost the records at these offsets: startup recovery could not read them from disk. \
+                 Either the write-ahead journal is corrupt, or their segment file is corrupt or missing"
             );
         }
         Ok(())

@@ -38,8 +38,8 @@ impl MaxDisk {
         let min_limit = journal_bytes / LOW_WATER_PERCENT * 100;
         match self {
             MaxDisk::Bytes(limit) if limit <= min_limit => Err(format!(
-                "--max-disk is {}MiB, but the journals of all cores already need {}MiB; set --max-disk well \
-                 above that, or reduce --journal or --cores",
+                "--max-disk is {}MiB, but the journals (one write-ahead log per core) alone need {}MiB; set --max-disk \
+                 well above that, or reduce --journal or --cores",
                 limit >> 20,
                 journal_bytes >> 20
             )),
@@ -192,10 +192,9 @@ impl MaxDiskEnforcer {
                 data_dirs,
                 used,
                 limit,
-                "--max-disk is reached and no segment can be deleted; rejecting produce requests until space \
-                 is available. The remaining data is in active segments or in topics exempt from deletion. \
-                 Delete topics or records, raise --max-disk, or reduce segment.bytes so that segments become \
-                 deletable sooner"
+                "--max-disk is reached and no segment can be deleted; rejecting produce requests until space is \
+                 available. Raise --max-disk, or delete topics or records. Active segments are not deleted to free \
+                 space, so a smaller segment.bytes may also help"
             ),
             (true, false) => tracing::error!(
                 data_dirs,

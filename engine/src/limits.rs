@@ -30,6 +30,9 @@ pub(crate) const GROUPS_IN_FLIGHT: usize = 8;
 /// gain no throughput, because the device saturates at 256 KiB. A larger batch is written by itself.
 pub(crate) const COMMIT_GROUP_BYTES: usize = 1 << 20;
 
+/// Payload bytes from which a commit group is written at once, even if another journal write is in flight.
+pub(crate) const MIN_CONCURRENT_GROUP_BYTES: usize = 64 << 10;
+
 /// The number of files in a journal. Journal space is recycled one file at a time.
 pub const JOURNAL_FILES: usize = 8;
 
@@ -148,9 +151,9 @@ pub(crate) const EXTENT_BYTES: usize = 64 << 10;
 /// Bytes of write-ahead journal space needed to record the extents of one direct write to a segment.
 ///
 /// Large batches are written directly to their segment. The journal stores only their locations, called extents, at 85
-/// bytes each. Extents average at least 32 KiB of batches, half of [`EXTENT_BYTES`]. A 1 MiB write thus has at most 33
-/// extents, which take under 3 KiB.
-pub(crate) const EXTENTS_JOURNAL_BYTES: usize = 4 << 10;
+/// bytes each. Extents average at least 32 KiB of batches, half of [`EXTENT_BYTES`]. A 2 MiB write thus has at most 65
+/// extents, which take under 6 KiB.
+pub(crate) const EXTENTS_JOURNAL_BYTES: usize = 6 << 10;
 
 /// Maximum bytes of batches that one partition may queue for direct writes. A direct write puts large batches straight
 /// into the segment file, bypassing the write-ahead journal. Appends wait while the queue is full.

@@ -152,6 +152,10 @@ pub enum Bug {
     /// Deliberate bug: the write-ahead journal points to segment data that is not flushed yet. Large batches go
     /// directly to their segment, and the journal stores only their location, called an extent.
     ExtentBeforeSegmentFlush,
+    /// Deliberate bug: a direct segment write overwrites the data in the file's last, partly filled block.
+    DirectWriteDropsLastBlock,
+    /// Deliberate bug: a segment is sealed, and so truncated, before it counts the direct writes that were made to it.
+    RollCutsUnsettledWrite,
     /// Deliberate bug: a partition is assigned to a consumer group member before its previous owner has revoked it.
     AssignBeforeRevoke,
     /// Deliberate bug: offset commits from a stale group generation are accepted.

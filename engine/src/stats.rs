@@ -216,6 +216,8 @@ pub struct JournalStats {
     /// Total bytes written to the files of the write-ahead journal, including overhead such as headers, entry lists and
     /// padding.
     pub written_bytes: Counter,
+    /// Bytes written directly to segments instead of to the journal, including padding.
+    pub bypassed_bytes: Counter,
     /// The number of non-empty commit groups that became durable. A commit group is a set of batches written and
     /// flushed to the write-ahead journal together.
     pub commit_groups: Counter,

@@ -16,7 +16,7 @@ use clap::Args;
 
 use engine::limits::{MIN_MEMORY_PER_CORE, RUNTIME_DESCRIPTORS};
 use engine::metadata::configs::broker_configs::is_secret;
-use engine::node::{ClusterConfig, MaxDisk};
+use engine::node::{BypassPolicy, ClusterConfig, MaxDisk};
 use engine::replication::ReplicationTimeouts;
 
 use crate::cores::parse_cores;
@@ -90,9 +90,9 @@ pub struct Serve {
     /// same records [default: no limit]
     #[arg(long, value_name = "SIZE|PERCENT%")]
     max_disk: Option<String>,
-    /// Write record batches of at least this size, such as 64KiB, directly to their log segment, bypassing the
-    /// write-ahead journal [default: off]
-    #[arg(long, value_name = "SIZE|off")]
+    /// When to write record batches directly to their log segment instead of through the write-ahead journal: for busy
+    /// partitions under load (auto), never (off), or from a batch size such as 64KiB [default: auto]
+    #[arg(long, value_name = "auto|off|SIZE")]
     journal_bypass: Option<String>,
     /// Microseconds that an idle core busy-polls before sleeping. Reduces latency at the cost of CPU time [default: 0]
     #[arg(long, value_name = "N")]
@@ -180,9 +180,8 @@ pub struct Settings {
     pub journal_bytes: Option<u64>,
     /// Disk usage limit (`--max-disk`); `None` for no limit.
     pub max_disk: Option<MaxDisk>,
-    /// Batches of at least this many bytes are written directly to their log segment instead of first to the
-    /// write-ahead journal. `None` sends all batches through the journal.
-    pub journal_bypass_bytes: Option<usize>,
+    /// When batches are written directly to their log segment instead of first to the write-ahead journal.
+    pub journal_bypass: BypassPolicy,
     /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
     /// Address of the metrics endpoint; `None` if it is disabled.
@@ -329,9 +328,10 @@ impl Serve {
             memory_bytes: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
             max_disk: self.max_disk.as_deref().map(parse_max_disk).transpose()?,
-            journal_bypass_bytes: match self.journal_bypass.as_deref() {
-                None | Some("off") => None,
-                Some(text) => Some(parse_journal_bypass(text)?),
+            journal_bypass: match self.journal_bypass.as_deref() {
+                None | Some("auto") => BypassPolicy::AUTO,
+                Some("off") => BypassPolicy::Off,
+                Some(size) => BypassPolicy::MinBatch(parse_journal_bypass(size)?),
             },
             metrics,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
@@ -617,7 +617,7 @@ fn parse_journal(text: &str) -> Result<u64, String> {
 
 fn parse_journal_bypass(text: &str) -> Result<usize, String> {
     let bytes = parse_size_flag("--journal-bypass", text, MIN_UNITLESS_BATCH_SIZE, ["KiB", "MiB"]);
-    bytes.map(|bytes| bytes as usize).map_err(|reason| format!("{reason}."))
+    bytes.map(|bytes| bytes as usize).map_err(|reason| format!("{reason}; or use auto or off."))
 }
 
 /// Parses `--max-disk`: a size or a percentage of the filesystem.

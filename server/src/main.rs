@@ -115,7 +115,7 @@ fn broker_config(
         memory_bytes,
         settings: BrokerSettings::new(settings.node_id, settings.static_configs())?,
         accept_loss: settings.accept_loss,
-        journal_bypass_bytes: settings.journal_bypass_bytes,
+        journal_bypass: settings.journal_bypass,
         snapshot_after_bytes: None,
         descriptors,
         max_disk: settings.max_disk,

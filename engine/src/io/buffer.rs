@@ -16,6 +16,7 @@ use std::ptr::NonNull;
 use bytes::Bytes;
 
 mod allocator;
+pub(crate) mod arena;
 
 /// The direct I/O block size in bytes. File positions, lengths and memory addresses are multiples of it.
 pub const BLOCK: usize = 4096;
@@ -85,11 +86,6 @@ impl Buffer {
         Buffer { memory, len: 0, capacity }
     }
 
-    /// Returns the size of the buffer's allocation in bytes.
-    pub(crate) fn capacity(&self) -> usize {
-        self.capacity
-    }
-
     /// Sets the length. Newly exposed bytes are initialised but may hold stale data.
     ///
     /// # Panics
@@ -104,6 +100,7 @@ impl Buffer {
     /// # Panics
     /// Panics if the capacity is exceeded. Buffers never grow.
     pub fn extend_from_slice(&mut self, bytes: &[u8]) {
+        count_copy(bytes.len());
         let start = self.len;
         self.set_len(start + bytes.len());
         self[start..].copy_from_slice(bytes);
@@ -171,9 +168,20 @@ fn layout(capacity: usize) -> Layout {
     Layout::from_size_align(capacity, BLOCK).expect("a buffer's capacity must be below isize::MAX")
 }
 
-/// Returns the number of bytes actually allocated for a buffer of `len` bytes.
-pub(crate) fn capacity_for(len: usize) -> usize {
-    class_capacity(len.max(1))
+#[cfg(feature = "sim")]
+thread_local! {
+    static COPIED_BYTES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
+}
+
+/// Returns how many bytes this thread has copied into I/O buffers. Tests compare the count with a budget.
+#[cfg(feature = "sim")]
+pub fn copied_bytes() -> u64 {
+    COPIED_BYTES.get()
+}
+
+fn count_copy(_bytes: usize) {
+    #[cfg(feature = "sim")]
+    COPIED_BYTES.set(COPIED_BYTES.get() + _bytes as u64);
 }
 
 /// Rounds `capacity` up to the size that is allocated: a power of two for buffers small enough to be pooled, and whole
@@ -283,7 +291,7 @@ mod tests {
             assert_eq!(buffer.as_ptr() as usize % BLOCK, 0);
             assert_eq!(buffer.len(), len);
             assert!(buffer.iter().all(|b| *b == 0));
-            assert_eq!(buffer.capacity() % BLOCK, 0);
+            assert_eq!(buffer.capacity % BLOCK, 0);
         }
     }
 

@@ -27,6 +27,7 @@ mod strays;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, LongPoll, Message, WeakCore};
+pub use crate::shard::storage::journal_bypass::BypassPolicy;
 pub use crate::shard::storage::max_disk::MaxDisk;
 
 use std::cell::{Cell, RefCell};
@@ -40,10 +41,10 @@ use crate::controller::MetadataLimits;
 use crate::io::local::Notify;
 use crate::io::mailbox::{Mailbox, mailboxes};
 use crate::io::{Class, Io, LocalFuture};
-use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES};
+use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, MIN_MEMORY_PER_CORE};
 use crate::log::journal::DiskFailure;
 use crate::log::journal::growth::resumed_file_bytes;
-use crate::log::journal::reserve::startup_bytes;
+use crate::log::journal::reserve::CopyLimits;
 use crate::log::recovery::RecoveredJournal;
 use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
 use crate::metadata::Settings;
@@ -74,9 +75,8 @@ pub struct NodeConfig {
     /// True if the operator has agreed to continue without records that were lost to corruption. Such a loss can make a
     /// partition read-only, and this setting makes it writable again.
     pub accept_loss: bool,
-    /// The size in bytes from which batches bypass the journal (write-ahead log) and are written directly to their
-    /// segment. The journal then records only their location. `None` disables the bypass.
-    pub journal_bypass_bytes: Option<usize>,
+    /// When batches bypass the journal (write-ahead log) and are written directly to their segment.
+    pub journal_bypass: BypassPolicy,
     /// How many bytes a coordinator's log or the metadata quorum's Raft log may grow before a new snapshot of its state
     /// is written. `None` selects the default.
     pub snapshot_after_bytes: Option<u64>,
@@ -120,16 +120,17 @@ impl NodeConfig {
         self.journal_file_bytes(None) * (JOURNAL_FILES * self.shards) as u64
     }
 
-    /// Returns the limit on the bytes of batches that a shard holds only in its journal. A startup copies those batches,
-    /// so the limit determines the disk space that is reserved for the next startup.
-    pub(super) fn max_undrained_bytes(&self) -> u64 {
-        self.core_memory_bytes() / 4
+    /// Returns the limits on the batches that a shard's next startup has to copy.
+    pub(super) fn copy_limits(&self) -> CopyLimits {
+        let memory = self.core_memory_bytes();
+        let bypassed = if self.journal_bypass == BypassPolicy::Off { 0 } else { memory.max(MIN_MEMORY_PER_CORE) / 4 };
+        CopyLimits { undrained: memory / 4, bypassed }
     }
 
     /// Returns the disk space in bytes that one new journal needs, including the space reserved for the next startup.
     pub fn new_journal_disk_bytes(&self) -> u64 {
         let file_bytes = self.journal_file_bytes(None);
-        file_bytes * JOURNAL_FILES as u64 + startup_bytes(self.max_undrained_bytes(), file_bytes)
+        file_bytes * JOURNAL_FILES as u64 + self.copy_limits().reserve_bytes(file_bytes)
     }
 
     /// Returns the directories that contain the journals, one per data directory. A broker's first startup creates them.

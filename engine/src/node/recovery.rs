@@ -151,13 +151,13 @@ impl Core {
         let generation = known.as_ref().map_or(0, |journal| journal.generation);
         let journal = Journal::new(
             io.clone(),
-            JournalConfig { dir: dir.clone(), file_bytes, max_file_bytes },
+            JournalConfig { dir: dir.clone(), file_bytes, max_file_bytes, memory_bytes: config.core_memory_bytes() },
             begin,
             reusable,
             next_name,
             self.0.failure.clone(),
         );
-        let reserve = StartupReserve::from_existing(io, &dir, config.max_undrained_bytes(), file_bytes).await;
+        let reserve = StartupReserve::from_existing(io, &dir, config.copy_limits(), file_bytes).await;
         let mut checkpoint = Checkpoint::after(io.clone(), dir.clone(), generation);
         if known.is_none_or(|journal| journal.generation == 0 && journal.needed.is_empty()) {
             checkpoint.write_first(begin.file_sequence).await?;
@@ -186,9 +186,8 @@ impl Core {
             max_batch_bytes: max_ordinary_batch_bytes(max_file_bytes),
             checkpoint,
             memory_budget: self.0.memory_budget.clone(),
-            journal_bypass: config.journal_bypass_bytes.unwrap_or(usize::MAX),
+            journal_bypass: config.journal_bypass,
             snapshot_after_bytes: config.snapshot_after_bytes.unwrap_or(COORDINATOR_SNAPSHOT_BYTES),
-            max_extent_bytes: memory.max(MIN_MEMORY_PER_CORE) / 2,
             max_replay_bytes: memory.max(MIN_MEMORY_PER_CORE) / 2,
             descriptors: segment_descriptors(config.descriptors, config.shards),
             found_dirs: start.locations.found,

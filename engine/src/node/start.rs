@@ -214,11 +214,11 @@ impl Core {
         let Recovered { logs, mut journals, has_unknown_loss, clock_s, .. } = recovered;
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
         // their logs.
-        let max_undrained = self.config().max_undrained_bytes();
+        let limits = self.config().copy_limits();
         let (mut has_released, mut failed) = (false, None);
         for journal in &journals {
             let file_bytes = self.config().journal_file_bytes(Some(journal));
-            let reserve = StartupReserve::from_existing(&self.0.io, &journal.dir, max_undrained, file_bytes).await;
+            let reserve = StartupReserve::from_existing(&self.0.io, &journal.dir, limits, file_bytes).await;
             match reserve.release_if_needed(shards).await {
                 Ok(released) => has_released |= released,
                 Err(error) => failed = Some((&journal.dir, error)),

@@ -69,7 +69,7 @@ use storage::data_dirs::{DataDirs, FoundDir};
 use storage::disk_errors::DiskHealth;
 use storage::disk_quota::DiskQuota;
 use storage::housekeeping::Housekeeper;
-use storage::journal_bypass::JournalBypass;
+use storage::journal_bypass::{BypassPolicy, JournalBypass};
 use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
 use storage::removal::Removal;
 use upcalls::Upcall;
@@ -163,14 +163,11 @@ pub(crate) struct ShardStart {
     pub checkpoint: Checkpoint,
     /// The memory that this core may use, with a separate limit for each kind of use.
     pub memory_budget: MemoryBudget,
-    /// Batches of at least this many bytes bypass the journal and are written directly to their segment.
-    pub journal_bypass: usize,
+    /// When batches bypass the journal and are written directly to their segment.
+    pub journal_bypass: BypassPolicy,
     /// The number of bytes by which a coordinator's log, such as a `__consumer_offsets` partition, may grow before the
     /// coordinator writes a new snapshot of its state.
     pub snapshot_after_bytes: u64,
-    /// Maximum total size in bytes of the extents written between two checkpoints. An extent is a run of batches
-    /// written directly to a segment, bypassing the write-ahead journal.
-    pub max_extent_bytes: u64,
     /// Maximum journal bytes that startup recovery may hold in memory.
     pub max_replay_bytes: u64,
     /// Limits on how many segment files this core keeps open.
@@ -222,8 +219,7 @@ impl Shard {
         });
         let store = Rc::new(LogStore::new(&context, start.data_dirs, start.journal_dir, start.descriptors));
         let health = Rc::new(DiskHealth::new(&context, &store, start.reserve, start.max_disk));
-        let journal_bypass =
-            Rc::new(JournalBypass::new(&context, &store, &health, start.journal_bypass, start.max_extent_bytes));
+        let journal_bypass = Rc::new(JournalBypass::new(&context, &store, &health, start.journal_bypass));
         let removal = Rc::new(Removal::new(&context, &store));
         let housekeeper = Rc::new(Housekeeper::new(
             &context,

@@ -11,7 +11,7 @@ pub(super) mod dirty_logs;
 pub(super) mod disk_errors;
 pub(super) mod disk_quota;
 pub(crate) mod housekeeping;
-pub(super) mod journal_bypass;
+pub(crate) mod journal_bypass;
 pub(crate) mod max_disk;
 pub(crate) mod removal;
 pub(super) mod tails;

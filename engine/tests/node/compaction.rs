@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::metadata::Settings;
-use engine::node::NodeConfig;
+use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchFilter, Codec};
 use engine::shard::message::{ProducePart, Read, Verification, VerificationGuard};
@@ -101,7 +101,7 @@ impl Workload {
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let config = NodeConfig {
             settings: Settings::new(1, settings.into()).expect("valid settings"),
-            journal_bypass_bytes: [None, Some(400)][(self.seed % 2) as usize],
+            journal_bypass: [BypassPolicy::Off, BypassPolicy::MinBatch(400)][(self.seed % 2) as usize],
             ..TestNode::config([1, 3, 2][((self.seed + run) % 3) as usize])
         };
         Broker::start(self.world.clone(), self.node, config, PARTITIONS, TOPIC)
@@ -337,7 +337,8 @@ fn deleted_key_in_oversized_batch_does_not_reappear() {
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let settings = Settings::new(1, settings.into()).expect("valid settings");
         // Large batches bypass the journal.
-        let config = NodeConfig { memory_bytes, settings, journal_bypass_bytes: Some(400), ..TestNode::config(1) };
+        let config =
+            NodeConfig { memory_bytes, settings, journal_bypass: BypassPolicy::MinBatch(400), ..TestNode::config(1) };
         Broker::start(world.clone(), node, config, 1, TOPIC)
     };
     let append = |broker: &Broker, records: &[(u8, Option<&[u8]>)]| {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use engine::controller::{ControllerRequest, NewTopic};
 use engine::io::Io;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::node::{Core, NodeConfig};
+use engine::node::{BypassPolicy, Core, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, batches};
 use engine::shard::message::{PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, owner};
@@ -38,8 +38,9 @@ impl CrashTest {
     /// Starts the node and its producers. A producer stops at its first error.
     fn start(&self, shards: usize) -> TestNode {
         // For two seeds out of three, some or all batches bypass the journal.
-        let journal_bypass_bytes = [None, Some(400), Some(1)][(self.world.seed() % 3) as usize];
-        let config = NodeConfig { journal_bypass_bytes, ..TestNode::config(shards) };
+        let journal_bypass = [BypassPolicy::Off, BypassPolicy::MinBatch(400), BypassPolicy::MinBatch(1)]
+            [(self.world.seed() % 3) as usize];
+        let config = NodeConfig { journal_bypass, ..TestNode::config(shards) };
         let history = self.history.clone();
         TestNode::start(&self.world, self.node, config, move |core| {
             let history = history.clone();

@@ -23,7 +23,7 @@ use engine::controller::{ControllerRequest, NewTopic};
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::io::{Class, Io};
 use engine::metadata::Settings;
-use engine::node::{Core, NodeConfig};
+use engine::node::{BypassPolicy, Core, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchView, Records, batches};
 use engine::shard::message::{
@@ -519,7 +519,8 @@ fn config(seed: u64, run: u64) -> NodeConfig {
     NodeConfig {
         data_dirs: data_dirs(seed, run),
         settings: Settings::new(1, settings).expect("valid settings"),
-        journal_bypass_bytes: [None, Some(400), Some(1)][(seed % 3) as usize],
+        journal_bypass: [BypassPolicy::Off, BypassPolicy::MinBatch(400), BypassPolicy::MinBatch(1)]
+            [(seed % 3) as usize],
         journal_bytes: [8 * (64 << 10), 1 << 20, 64 << 20][((seed + run) % 3) as usize],
         initial_journal_bytes: (seed % 2 == 1).then_some(0),
         ..TestNode::config([1, 3, 2][((seed + run) % 3) as usize])

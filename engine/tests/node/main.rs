@@ -28,6 +28,7 @@ mod test_node;
 mod transaction_coordinator;
 mod transactions;
 mod waiters;
+mod write_once;
 mod written;
 
 /// Asserts that each test case fails when its bug is planted.

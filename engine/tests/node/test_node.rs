@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use engine::io::sim::{NodeId, World};
 use engine::metadata::Settings;
-use engine::node::{Core, NodeConfig, node_mailboxes, start};
+use engine::node::{BypassPolicy, Core, NodeConfig, node_mailboxes, start};
 
 /// Enables log output if `CORELOG_LOG` holds a filter.
 fn init_logging() {
@@ -37,7 +37,7 @@ impl TestNode {
             memory_bytes: 64 << 20,
             settings: Settings::new(1, BTreeMap::new()).expect("the defaults are valid"),
             accept_loss: false,
-            journal_bypass_bytes: None,
+            journal_bypass: BypassPolicy::Off,
             snapshot_after_bytes: None,
             descriptors: None,
             max_disk: None,

@@ -144,6 +144,8 @@ impl Renderer<'_> {
         self.counter("corelog_journal_appended_bytes_total", help, |core| &core.journal.appended_bytes);
         let help = "Bytes written to the journal, including commit group headers and padding.";
         self.counter("corelog_journal_written_bytes_total", help, |core| &core.journal.written_bytes);
+        let help = "Bytes written directly to segments instead of to the journal, including padding.";
+        self.counter("corelog_journal_bypassed_bytes_total", help, |core| &core.journal.bypassed_bytes);
         self.counter(
             "corelog_journal_commit_groups_total",
             "Commit groups (journal writes) flushed to disk.",

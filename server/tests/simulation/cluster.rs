@@ -21,7 +21,7 @@ use engine::limits::{
 use engine::memory::{Class as Memory, MemoryBudget};
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
-use engine::node::{ClusterConfig, NodeConfig, node_mailboxes};
+use engine::node::{BypassPolicy, ClusterConfig, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
 
 use watch::InvariantMonitor;
@@ -47,8 +47,8 @@ pub(crate) struct BrokerOptions {
     pub(crate) memory_bytes: u64,
     /// Broker configs that differ from their defaults.
     pub(crate) settings: BTreeMap<String, String>,
-    /// Batches of at least this size bypass the journal and are written directly to their segment.
-    pub(crate) journal_bypass_bytes: Option<usize>,
+    /// When batches bypass the journal and are written directly to their segment.
+    pub(crate) journal_bypass: BypassPolicy,
     /// Growth of a coordinator's log that triggers a snapshot. Kept small so that snapshots are frequent.
     pub(crate) snapshot_after_bytes: Option<u64>,
     /// Limit on open segment files per shard; `None` means unlimited.
@@ -218,7 +218,7 @@ impl Broker {
             memory_bytes: options.memory_bytes * shards as u64,
             settings: Settings::new(self.node_id, options.settings).expect("the test's settings are valid"),
             accept_loss,
-            journal_bypass_bytes: options.journal_bypass_bytes,
+            journal_bypass: options.journal_bypass,
             snapshot_after_bytes: options.snapshot_after_bytes,
             descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: None,
@@ -305,7 +305,8 @@ impl Broker {
         let (journal_bytes, memory_bytes) = self.sizes();
         let file_bytes = journal_bytes / JOURNAL_FILES as u64;
         let files = (memory_bytes / 4).div_ceil(file_bytes) + 2;
-        let reserve = files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES;
+        let for_bypass = if self.options.borrow().journal_bypass == BypassPolicy::Off { 0 } else { JOURNAL_FILES / 2 };
+        let reserve = (files.min(JOURNAL_FILES as u64) + for_bypass as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES;
         let files = self.world.files(self.broker);
         let data_dirs = self.data_dirs.borrow();
         let dir_of = |shard: usize| &data_dirs[shard % data_dirs.len()];

@@ -11,6 +11,7 @@ use std::rc::Rc;
 
 use checker::Summary;
 use engine::io::Instant;
+use engine::node::BypassPolicy;
 
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::readers::{FetchOptions, fetch, list_offsets};
@@ -82,7 +83,12 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
     BrokerOptions {
         journal_bytes,
         memory_bytes,
-        journal_bypass_bytes: *rng.pick(&[None, Some(1), Some(1500), Some(6000)]),
+        journal_bypass: *rng.pick(&[
+            BypassPolicy::Off,
+            BypassPolicy::MinBatch(1),
+            BypassPolicy::MinBatch(1500),
+            BypassPolicy::UnderLoad { min_backlog_bytes: 1000, min_load_percent: 10 },
+        ]),
         snapshot_after_bytes: *rng.pick(&[Some(400), Some(2_000), Some(10_000), None]),
         segment_descriptors: None,
         journal_grows: false,

@@ -26,6 +26,7 @@ use std::time::Duration;
 use engine::io::buffer::Buffer;
 use engine::io::sim::{CrashKind, FaultClass, Faults};
 use engine::io::{Class, Io, OpenMode};
+use engine::node::BypassPolicy;
 
 use crate::cluster::{BrokerOptions, Cluster, DATA_DIR};
 use crate::scripted_client::{AckedState, ScriptedClient, Step};
@@ -52,12 +53,12 @@ struct Script {
     name: &'static str,
     shards: usize,
     journal_bytes: u64,
-    journal_bypass_bytes: Option<usize>,
+    journal_bypass: BypassPolicy,
     steps: &'static [Step],
 }
 
 const fn script(name: &'static str, shards: usize, steps: &'static [Step]) -> Script {
-    Script { name, shards, journal_bytes: 512 << 10, journal_bypass_bytes: None, steps }
+    Script { name, shards, journal_bytes: 512 << 10, journal_bypass: BypassPolicy::Off, steps }
 }
 
 /// Builds a script with the smallest journal that fits a coordinator's largest batch.
@@ -184,7 +185,7 @@ const SCRIPTS: [Script; 15] = [
         ],
     ),
     Script {
-        journal_bypass_bytes: Some(6000),
+        journal_bypass: BypassPolicy::MinBatch(6000),
         ..script(
             "journal_bypass",
             1,
@@ -262,7 +263,7 @@ impl ScriptRun {
             settings: [("offsets.topic.num.partitions", "2"), ("transaction.state.log.num.partitions", "2")]
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
                 .into(),
-            journal_bypass_bytes: script.journal_bypass_bytes,
+            journal_bypass: script.journal_bypass,
             snapshot_after_bytes: None,
             segment_descriptors: None,
             journal_grows: false,

@@ -28,6 +28,7 @@ use std::time::Duration;
 use checker::Summary;
 use engine::io::Instant;
 use engine::io::sim::{Faults, World};
+use engine::node::BypassPolicy;
 
 use crate::cluster::{BrokerOptions, Cluster};
 use crate::rng::TestRng;
@@ -171,7 +172,12 @@ fn broker_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bytes: 8 * *rng.pick(&[128 << 10, 256 << 10]),
         memory_bytes: *rng.pick(&[128 << 10, 32 << 20]),
         settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        journal_bypass_bytes: *rng.pick(&[None, None, None, Some(600)]),
+        journal_bypass: *rng.pick(&[
+            BypassPolicy::Off,
+            BypassPolicy::MinBatch(1),
+            BypassPolicy::UnderLoad { min_backlog_bytes: 500, min_load_percent: 5 },
+            BypassPolicy::MinBatch(600),
+        ]),
         snapshot_after_bytes: Some(2_000),
         segment_descriptors: None,
         journal_grows: false,

@@ -17,6 +17,7 @@ use engine::io::{Class, Instant, Io};
 use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine::metadata::scram::ScramMechanism::Sha256;
+use engine::node::BypassPolicy;
 use engine::protocol::messages::*;
 use engine::protocol::{ErrorCode, Records};
 use engine::record::BatchBuilder;
@@ -391,7 +392,7 @@ fn run_seed(seed: u64) -> (Vec<String>, u64) {
         journal_bytes: 4 << 20,
         memory_bytes: 32 << 20,
         settings: settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into(),
-        journal_bypass_bytes: None,
+        journal_bypass: BypassPolicy::Off,
         snapshot_after_bytes: None,
         segment_descriptors: None,
         journal_grows: false,

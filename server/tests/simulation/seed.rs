@@ -10,6 +10,7 @@ use std::time::Duration;
 use checker::{Partition, Rule, Summary, Violation};
 use engine::io::Instant;
 use engine::io::sim::{Coverage, Faults};
+use engine::node::BypassPolicy;
 
 use crate::clients::{Clients, Topic, WorkloadConfig, list_topics, partition_key};
 use crate::cluster::{BrokerOptions, Cluster};
@@ -67,8 +68,12 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     let ready = Rc::new(Cell::new(false));
     let mut faults = random_faults(seed, corruption, &mut rng, ready.clone());
     let mut options = random_options(&mut rng);
-    options.journal_bypass_bytes =
-        *TestRng::new(seed, JOURNAL_BYPASS_STREAM).pick(&[None, Some(1), Some(1500), Some(6000)]);
+    options.journal_bypass = *TestRng::new(seed, JOURNAL_BYPASS_STREAM).pick(&[
+        BypassPolicy::Off,
+        BypassPolicy::MinBatch(1),
+        BypassPolicy::MinBatch(1500),
+        BypassPolicy::UnderLoad { min_backlog_bytes: 1000, min_load_percent: 10 },
+    ]);
     options.journal_grows = seed % 3 == 2;
     options.segment_descriptors =
         *TestRng::new(seed, DESCRIPTOR_STREAM).pick(&[None, None, Some(4), Some(8), Some(16)]);
@@ -177,7 +182,7 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bytes,
         memory_bytes,
         settings,
-        journal_bypass_bytes: None,
+        journal_bypass: BypassPolicy::Off,
         snapshot_after_bytes: None,
         segment_descriptors: None,
         journal_grows: false,

@@ -21,6 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::io::sim::{CrashKind, Faults};
 use engine::io::{Class, Io, TIME_SLICE};
+use engine::node::BypassPolicy;
 use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
@@ -179,7 +180,7 @@ fn random_options(rng: &mut TestRng) -> BrokerOptions {
         journal_bytes: *rng.pick(&[8 << 20, 16 << 20, 64 << 20]),
         memory_bytes: *rng.pick(&[16 << 20, 32 << 20, 128 << 20]),
         settings: settings.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
-        journal_bypass_bytes: *rng.pick(&[None, None, Some(6000)]),
+        journal_bypass: *rng.pick(&[BypassPolicy::Off, BypassPolicy::AUTO, BypassPolicy::MinBatch(6000)]),
         snapshot_after_bytes: None,
         segment_descriptors: None,
         journal_grows: false,

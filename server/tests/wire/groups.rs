@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use engine::io::Io;
 use engine::io::sim::{CrashKind, Faults};
+use engine::node::BypassPolicy;
 use engine::protocol::messages::api_versions::ApiVersionsRequest;
 use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest, CreateTopicsResponse};
 use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
@@ -37,7 +38,7 @@ fn options() -> BrokerOptions {
         journal_bytes: 64 << 20,
         memory_bytes: 64 << 20,
         settings: BTreeMap::new(),
-        journal_bypass_bytes: None,
+        journal_bypass: BypassPolicy::AUTO,
         snapshot_after_bytes: None,
         segment_descriptors: None,
         journal_grows: false,

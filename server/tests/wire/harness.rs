@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use engine::io::sim::{CrashKind, Faults};
 use engine::io::{Io, Stream};
+use engine::node::BypassPolicy;
 use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
 use engine::protocol::{Decoder, Encoder, Message, Request, RequestHeader, ResponseHeader, Uuid, next_frame};
 use engine::stats::CoreStats;
@@ -32,7 +33,7 @@ impl TestBroker {
             journal_bytes: JOURNAL_BYTES / SHARDS,
             memory_bytes: memory_bytes / SHARDS,
             settings: configs.collect(),
-            journal_bypass_bytes: None,
+            journal_bypass: BypassPolicy::AUTO,
             snapshot_after_bytes: None,
             segment_descriptors: None,
             journal_grows: false,

@@ -11,6 +11,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::io::buffer::arena::{Arena, BlockId, Region};
 use crate::io::buffer::{BLOCK, Buffer, round_up};
 use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
@@ -169,16 +170,31 @@ pub struct CommitGroupPosition {
 /// Collects journal entries that will be committed together in one disk write. Payloads are copied directly into the
 /// buffer that is written to disk.
 pub(crate) struct CommitGroupBuilder {
-    buffer: Buffer,
+    arena: Arena,
+    /// The header and the payloads; `None` until the first entry, so that an idle journal holds no memory.
+    region: Option<Region>,
+    expected_bytes: usize,
     entries: Vec<Entry>,
 }
 
 impl CommitGroupBuilder {
-    /// Starts an empty journal write, with an initial buffer capacity of about `expected` bytes.
-    pub(crate) fn new(expected: usize) -> CommitGroupBuilder {
-        let mut buffer = Buffer::with_capacity(expected.max(BLOCK));
-        buffer.set_len(HEADER_BYTES);
-        CommitGroupBuilder { buffer, entries: Vec::new() }
+    /// Starts an empty journal write, which takes its memory from `arena`.
+    pub(crate) fn new(arena: Arena) -> CommitGroupBuilder {
+        CommitGroupBuilder { arena, region: None, expected_bytes: 0, entries: Vec::new() }
+    }
+
+    /// Starts the write that follows this one, and expects a similar size.
+    pub(crate) fn successor(&self) -> CommitGroupBuilder {
+        CommitGroupBuilder {
+            expected_bytes: (2 * self.len()).min(self.arena.block_bytes() / 2),
+            entries: Vec::with_capacity(self.entries.len()),
+            ..CommitGroupBuilder::new(self.arena.clone())
+        }
+    }
+
+    /// Returns the size of the header and the payloads, in bytes.
+    fn len(&self) -> usize {
+        self.region.as_ref().map_or(HEADER_BYTES, |region| region.len())
     }
 
     /// Returns true if no entry has been added.
@@ -193,19 +209,19 @@ impl CommitGroupBuilder {
 
     /// Returns the total size of the payloads added, in bytes.
     pub(crate) fn payload_bytes(&self) -> usize {
-        self.buffer.len() - HEADER_BYTES
+        self.len() - HEADER_BYTES
     }
 
     /// Returns the bytes that this journal write would take on disk, including padding. Each write also repeats the
     /// preceding write's entry list, whose length is `previous_entries`.
     pub(crate) fn size(&self, previous_entries: usize) -> usize {
-        round_up(self.buffer.len() + ENTRY_BYTES * (self.entries.len() + previous_entries))
+        round_up(self.len() + ENTRY_BYTES * (self.entries.len() + previous_entries))
     }
 
     /// Returns the bytes that this journal write would take on disk after adding an entry with `more` payload bytes.
     /// Each write also repeats the preceding write's entry list, whose length is `previous_entries`.
     pub(crate) fn size_with(&self, more: usize, previous_entries: usize) -> usize {
-        round_up(self.buffer.len() + more + ENTRY_BYTES * (self.entries.len() + 1 + previous_entries))
+        round_up(self.len() + more + ENTRY_BYTES * (self.entries.len() + 1 + previous_entries))
     }
 
     /// Adds an entry with a copy of its payload, which `patch` may change in place before it is checksummed;
@@ -216,82 +232,78 @@ impl CommitGroupBuilder {
             "{:?}: a journal entry's base offset must not exceed its end offset",
             entry.id
         );
-        self.reserve(payload.len());
-        let start = self.buffer.len();
-        self.buffer.extend_from_slice(payload);
-        patch(&mut self.buffer[start..]);
+        let copy = self.reserve(payload.len()).append(payload);
+        patch(copy);
         entry.length = u32::try_from(payload.len()).expect("an entry is far smaller than 4 GiB");
-        entry.crc = crc_of_batches(&self.buffer[start..]);
+        entry.crc = crc_of_batches(copy);
         self.entries.push(entry);
     }
 
-    /// Returns the CRC of all payloads. Combines the per-entry CRCs, unless the entries are so small that recomputing
-    /// is faster.
-    fn payload_crc(&self) -> u32 {
-        let payload = &self.buffer[HEADER_BYTES..];
-        if payload.len() < self.entries.len() * MIN_CRC_COMBINE_BYTES {
-            return crc32c::crc32c(payload);
-        }
-        self.entries.iter().fold(0, |crc, entry| concatenated(crc, entry.crc, entry.length as usize))
+    /// Returns the payload of `len` bytes that was just pushed, without copying it.
+    pub(crate) fn share_last(&mut self, len: usize) -> Bytes {
+        let end = self.len();
+        self.reserve(0).share(end - len..end)
     }
 
-    fn reserve(&mut self, more: usize) {
-        let needed = self.buffer.len() + more;
-        if needed > self.buffer.capacity() {
-            self.move_to(Buffer::with_capacity(needed.max(self.buffer.capacity() * 2)));
+    /// Returns the region with space for `more` bytes. The group moves only if it outgrows the rest of its block.
+    fn reserve(&mut self, more: usize) -> &mut Region {
+        if self.region.as_ref().is_none_or(|region| region.remaining() < more) {
+            // Leave space for further entries and the entry lists, so that the group does not move again at once.
+            let spare = BLOCK + self.len().min(self.arena.block_bytes() / 4);
+            let mut region = self.arena.take((self.len() + more + spare).max(self.expected_bytes));
+            region.append(self.region.as_deref().unwrap_or(&[0; HEADER_BYTES]));
+            self.region = Some(region);
         }
-    }
-
-    fn move_to(&mut self, mut new_buffer: Buffer) {
-        new_buffer.extend_from_slice(&self.buffer);
-        self.buffer = new_buffer;
+        self.region.as_mut().expect("the region was just ensured")
     }
 
     /// Finishes encoding the journal write: adds its entry list, a copy of the `previous` write's entries, padding,
     /// header and CRC.
     pub(crate) fn finish(mut self, position: CommitGroupPosition, previous: &[Entry]) -> CommitGroup {
         assert!(position.synced_up_to < position.sequence, "a commit group cannot be durable before it is written");
-        let payload_len = self.payload_bytes();
-        let mut directory = Vec::with_capacity(ENTRY_BYTES * (self.entries.len() + previous.len()));
-        for entry in self.entries.iter().chain(previous) {
-            entry.encode(&mut directory);
-        }
-        let total = self.buffer.len() + directory.len();
-        let payload_crc = self.payload_crc();
-        // A small group in a large buffer would pin all of it for as long as its records are cached.
-        if round_up(total) > self.buffer.capacity() || round_up(total) * 2 < self.buffer.capacity() {
-            self.move_to(Buffer::with_capacity(round_up(total)));
-        }
-        self.buffer.extend_from_slice(&directory);
-        self.buffer.pad_to_block();
-        write_header(&mut self.buffer, position, total, payload_len, self.entries.len(), previous.len());
-        let head_crc = crc32c::crc32c(&self.buffer[CRC_FROM..HEADER_BYTES]);
-        let crc = crc32c::crc32c_append(concatenated(head_crc, payload_crc, payload_len), &directory);
-        self.buffer[8..CRC_FROM].copy_from_slice(&crc.to_le_bytes());
-        CommitGroup { bytes: self.buffer.freeze(), crc, position, entries: self.entries, previous: previous.to_vec() }
+        let (payload_len, directory_len) = (self.payload_bytes(), ENTRY_BYTES * (self.entries.len() + previous.len()));
+        self.reserve(directory_len);
+        let (mut region, entries) = (self.region.expect("the region was just reserved"), self.entries);
+        let mut directory = region.grow(directory_len);
+        entries.iter().chain(previous).for_each(|entry| entry.encode(&mut directory));
+        let total = region.len();
+        write_header(region.unshared_mut(0..HEADER_BYTES), position, total, payload_len, entries.len(), previous.len());
+        // Combine the entries' CRCs, unless the entries are so small that another pass is faster.
+        let crc = if payload_len < entries.len() * MIN_CRC_COMBINE_BYTES {
+            crc32c::crc32c(&region[CRC_FROM..])
+        } else {
+            let crc = crc32c::crc32c(&region[CRC_FROM..HEADER_BYTES]);
+            let crc = entries.iter().fold(crc, |crc, entry| concatenated(crc, entry.crc, entry.length as usize));
+            crc32c::crc32c_append(crc, &region[HEADER_BYTES + payload_len..])
+        };
+        region.unshared_mut(8..CRC_FROM).copy_from_slice(&crc.to_le_bytes());
+        let block = Some(region.block_id());
+        CommitGroup { bytes: region.freeze(), block, crc, position, entries, previous: previous.to_vec() }
     }
 }
 
 /// Returns the CRC-32C of `bytes`, reusing the CRCs stored in the batch headers. Trailing bytes that are not a batch
 /// are checksummed directly.
 pub(in crate::log) fn crc_of_batches(bytes: &[u8]) -> u32 {
+    if bytes.len() < MIN_CRC_COMBINE_BYTES {
+        return crc32c::crc32c(bytes);
+    }
     let (mut crc, mut at) = (0, 0);
     for batch in batches(bytes).map_while(Result::ok) {
-        crc = concatenated(crc, batch.full_crc(), batch.total_size());
+        crc = if at == 0 { batch.full_crc() } else { concatenated(crc, batch.full_crc(), batch.total_size()) };
         at += batch.total_size();
     }
     crc32c::crc32c_append(crc, &bytes[at..])
 }
 
 fn write_header(
-    buffer: &mut Buffer,
+    mut header: &mut [u8],
     position: CommitGroupPosition,
     total: usize,
     payload: usize,
     entries: usize,
     previous: usize,
 ) {
-    let mut header = &mut buffer[..HEADER_BYTES];
     header.put_u32_le(MAGIC);
     header.put_u16_le(VERSION);
     header.put_u16_le(0);
@@ -313,6 +325,8 @@ fn write_header(
 pub struct CommitGroup {
     /// The bytes of this journal write as stored on disk, padded to the block size.
     pub bytes: Bytes,
+    /// The arena block that holds `bytes`; `None` if the write was read from disk.
+    pub(crate) block: Option<BlockId>,
     /// The CRC of this journal write. The next write's header repeats it, which chains the writes together.
     pub crc: u32,
     /// This write's place in the sequence of journal writes.
@@ -379,7 +393,7 @@ impl CommitGroup {
             return Err(CommitGroupError::Corrupt);
         }
         let bytes = bytes.slice(..round_up(total).min(bytes.len()));
-        Ok(CommitGroup { bytes, crc: header.crc, position: header.position, entries, previous })
+        Ok(CommitGroup { bytes, block: None, crc: header.crc, position: header.position, entries, previous })
     }
 
     /// Returns the size of the journal write at the start of `bytes`, according to its header. Returns `None` if the
@@ -600,7 +614,7 @@ mod tests {
             length: 0,
             crc: 0,
         };
-        let mut builder = CommitGroupBuilder::new(0);
+        let mut builder = CommitGroupBuilder::new(Arena::new(0));
         builder.push(entry(10), payload, |_| {});
         builder.push(entry(20), b"second", |_| {});
         let position = CommitGroupPosition { lineage: lineage(), sequence: 8, synced_up_to: 7, previous_crc: 1234 };

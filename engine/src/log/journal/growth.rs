@@ -55,12 +55,21 @@ pub(super) struct Growth {
     is_denied: bool,
     /// When the journal began to write its current file.
     file_started: Instant,
+    /// Bytes that have bypassed the journal since `file_started`.
+    bypassed: u64,
 }
 
 impl Growth {
     pub(super) fn new(file_bytes: u64, max_file_bytes: u64, now: Instant) -> Growth {
         assert!(file_bytes <= max_file_bytes, "a journal must not start above its maximum size");
-        Growth { file_bytes, max_file_bytes, request: GrowthRequest::default(), is_denied: false, file_started: now }
+        Growth {
+            file_bytes,
+            max_file_bytes,
+            request: GrowthRequest::default(),
+            is_denied: false,
+            file_started: now,
+            bypassed: 0,
+        }
     }
 
     pub(super) fn file_bytes(&self) -> u64 {
@@ -72,9 +81,18 @@ impl Growth {
         len <= max_ordinary_batch_bytes(self.file_bytes)
     }
 
+    /// Counts `bytes` that bypassed the journal as load. The journal's size also limits those bytes per checkpoint.
+    pub(super) fn on_bypassed(&mut self, bytes: u64, now: Instant) {
+        self.bypassed += bytes;
+        if self.bypassed >= self.file_bytes {
+            self.on_file_filled(self.bypassed, now);
+        }
+    }
+
     /// Records that the journal moves on to another file after writing `written` bytes to the current one.
     pub(super) fn on_file_filled(&mut self, written: u64, now: Instant) {
         let elapsed = now.since(std::mem::replace(&mut self.file_started, now));
+        self.bypassed = 0;
         // A file from before the last growth step says little about the current size.
         let is_representative = written >= self.file_bytes / 2;
         if is_representative && elapsed < MIN_FILL_TIME {

@@ -16,6 +16,7 @@
 pub mod commit_group;
 mod files;
 pub(crate) mod growth;
+mod load;
 pub(crate) mod reserve;
 
 use std::cell::RefCell;
@@ -28,11 +29,15 @@ use bytes::Bytes;
 
 use files::{AppendPurpose, FilePool, FullFile, LargeUse, LargeWaiter, SizedFile};
 use growth::Growth;
+use load::WriteLoad;
 
+use crate::io::buffer::arena::Arena;
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::local::Notify;
 use crate::io::{Class, File, Instant, Io};
-use crate::limits::{COMMIT_GROUP_BYTES, GROUPS_IN_FLIGHT, SEAL_AFTER, max_ordinary_batch_bytes};
+use crate::limits::{
+    COMMIT_GROUP_BYTES, GROUPS_IN_FLIGHT, MIN_CONCURRENT_GROUP_BYTES, SEAL_AFTER, max_ordinary_batch_bytes,
+};
 use commit_group::{
     CommitGroup, CommitGroupBuilder, CommitGroupPosition, ENTRY_BYTES, Entry, FILE_GROUPS_START, FileHeader, FileSpan,
     Lineage,
@@ -80,12 +85,14 @@ pub struct JournalConfig {
     pub file_bytes: u64,
     /// The size in bytes to which journal files may grow under load; at least `file_bytes`.
     pub max_file_bytes: u64,
+    /// The memory of the journal's core in bytes, which determines the size of its write buffers.
+    pub memory_bytes: u64,
 }
 
 impl JournalConfig {
     /// Returns the configuration of a journal in `dir` whose files always have `file_bytes`.
     pub fn fixed(dir: PathBuf, file_bytes: u64) -> JournalConfig {
-        JournalConfig { dir, file_bytes, max_file_bytes: file_bytes }
+        JournalConfig { dir, file_bytes, max_file_bytes: file_bytes, memory_bytes: u64::MAX }
     }
 }
 
@@ -154,6 +161,7 @@ struct JournalState {
     current: Option<CurrentFile>,
     files: FilePool,
     growth: Growth,
+    load: WriteLoad,
     /// Set if `open`, the journal write being assembled, is so large that it needs a journal file of its own. This is
     /// decided when its entry is appended, because the journal may grow before the write.
     open_large: Option<LargeUse>,
@@ -192,6 +200,7 @@ impl JournalState {
 pub struct Journal {
     io: Io,
     config: Rc<JournalConfig>,
+    arena: Arena,
     state: Rc<RefCell<JournalState>>,
     /// Notified when a journal write becomes durable, and again when its entries have been applied to the partition
     /// logs.
@@ -216,13 +225,15 @@ impl Journal {
         next_name: u32,
         failure: DiskFailure,
     ) -> Journal {
+        let arena = Arena::new(config.memory_bytes);
         let state = JournalState {
             start,
             current: None,
             files: FilePool::new(reusable, config.file_bytes, next_name),
             growth: Growth::new(config.file_bytes, config.max_file_bytes, io.now()),
+            load: WriteLoad::default(),
             open_large: None,
-            open: CommitGroupBuilder::new(BLOCK),
+            open: CommitGroupBuilder::new(arena.clone()),
             opened: Instant::default(),
             opened_s: 0,
             last_sequence: start.last_sequence,
@@ -238,6 +249,7 @@ impl Journal {
         Journal {
             io,
             config: Rc::new(config),
+            arena,
             state: Rc::new(RefCell::new(state)),
             durable_notify: Notify::default(),
             work_notify: Notify::default(),
@@ -372,7 +384,8 @@ impl Journal {
             self.state.borrow_mut().open_large = Some(LargeUse { holds_copy: false });
         }
         let mut state = self.state.borrow_mut();
-        if state.open.is_empty() {
+        let is_first = state.open.is_empty();
+        if is_first {
             state.opened = self.io.now();
             state.opened_s = self.io.wall_clock_s();
         }
@@ -381,8 +394,34 @@ impl Journal {
         }
         self.io.stats().journal.appended_bytes.add(payload.len() as u64);
         state.open.push(entry, payload, patch);
+        let may_be_due = is_first || state.open.payload_bytes() >= MIN_CONCURRENT_GROUP_BYTES;
         drop(state);
-        self.work_notify.notify();
+        if may_be_due {
+            self.work_notify.notify();
+        }
+    }
+
+    /// Returns the payload of `len` bytes that was just appended, as patched, without copying it.
+    pub(crate) fn share_last(&self, len: usize) -> Bytes {
+        self.state.borrow_mut().open.share_last(len)
+    }
+
+    /// Returns the arena from which this core's durable writes take their memory.
+    pub(crate) fn arena(&self) -> &Arena {
+        &self.arena
+    }
+
+    /// Returns the recent average number of durable writes that this core had in flight, in hundredths.
+    pub(crate) fn load_percent(&self) -> u32 {
+        self.state.borrow().load.percent
+    }
+
+    /// Records that a durable write of `bytes` directly to a segment, started at `began`, has completed.
+    pub(crate) fn on_bypass_write(&self, began: Instant, bytes: usize) {
+        let (state, now) = (&mut *self.state.borrow_mut(), self.io.now());
+        state.load.record(began, now);
+        state.growth.on_bypassed(bytes as u64, now);
+        self.io.stats().journal.bypassed_bytes.add(bytes as u64);
     }
 
     /// Waits for the next journal write to become durable and returns it. Writes are returned in sequence order.
@@ -477,12 +516,25 @@ impl Journal {
     async fn write_groups(&self) {
         loop {
             self.work_notify.wait_until(|| self.can_write().then_some(())).await;
+            self.pace().await;
             // Let runnable tasks add their appends to this commit group.
             self.io.yield_now().await;
             if self.can_write() {
                 self.write_group();
             }
         }
+    }
+
+    /// Holds a small commit group back while another write is in flight, until a write completes or half the time of a
+    /// write has passed. Otherwise groups would shrink as the same load is spread over more cores.
+    async fn pace(&self) {
+        let (oldest_write, delay) = (self.state.borrow().first_in_flight, self.state.borrow().load.write_time / 2);
+        let is_due = || {
+            let state = self.state.borrow();
+            let has_completed = state.in_flight.is_empty() || state.first_in_flight > oldest_write;
+            (has_completed || state.open.payload_bytes() >= MIN_CONCURRENT_GROUP_BYTES).then_some(())
+        };
+        futures_lite::future::or(self.work_notify.wait_until(is_due), self.io.sleep(delay)).await;
     }
 
     fn can_write(&self) -> bool {
@@ -521,7 +573,7 @@ impl Journal {
             synced_up_to: state.synced_up_to,
             previous_crc: state.last_crc,
         };
-        let next = CommitGroupBuilder::new(state.open.size(0).min(COMMIT_GROUP_BYTES));
+        let next = state.open.successor();
         let group = std::mem::replace(&mut state.open, next).finish(group_position, &state.last_entries);
         let position = current.position;
         current.position += group.bytes.len() as u64;
@@ -634,8 +686,9 @@ impl Journal {
             result = file.sync().await;
         }
         result?;
-        let stats = &self.io.stats().journal;
-        stats.flush.record(self.io.now().since(began));
+        let (stats, now) = (&self.io.stats().journal, self.io.now());
+        self.state.borrow_mut().load.record(began, now);
+        stats.flush.record(now.since(began));
         stats.written_bytes.add(written as u64);
         Ok(())
     }

@@ -35,6 +35,27 @@ pub(crate) fn startup_bytes(undrained: u64, file_bytes: u64) -> u64 {
     files.min(JOURNAL_FILES as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES
 }
 
+/// Limits on the bytes of batches that a startup has to copy into its new journal.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CopyLimits {
+    /// The limit on batches that are only in the journal.
+    pub undrained: u64,
+    /// The limit on batches that bypassed the journal and that no checkpoint covers, for a journal of any size.
+    pub bypassed: u64,
+}
+
+impl CopyLimits {
+    /// Returns how many bytes may bypass a journal whose files have `file_bytes`, between two checkpoints.
+    pub(crate) fn bypassed_bytes(self, file_bytes: u64) -> u64 {
+        self.bypassed.min(file_bytes * JOURNAL_FILES as u64 / 2)
+    }
+
+    /// Returns the bytes to reserve for the next startup of a journal whose files have `file_bytes`.
+    pub(crate) fn reserve_bytes(self, file_bytes: u64) -> u64 {
+        startup_bytes(self.undrained, file_bytes) + self.bypassed_bytes(file_bytes).next_multiple_of(file_bytes)
+    }
+}
+
 /// Disk space that one journal sets aside in a placeholder file, so that the next startup can recover even on a full
 /// disk.
 pub(crate) struct StartupReserve {
@@ -42,8 +63,7 @@ pub(crate) struct StartupReserve {
     dir: PathBuf,
     /// The bytes to reserve for journal files and a checkpoint of ordinary size.
     bytes: Cell<u64>,
-    /// The limit on the bytes of batches that the next startup has to copy.
-    max_undrained: u64,
+    limits: CopyLimits,
     /// Bytes of disk space reserved for a large checkpoint, on top of the standard allowance
     /// [`CHECKPOINT_RESERVE_BYTES`]. The next startup must be able to write that checkpoint even on a full disk. Zero
     /// if the standard allowance is enough.
@@ -63,7 +83,7 @@ impl StartupReserve {
             io: io.clone(),
             dir: dir.to_owned(),
             bytes: Cell::new(bytes + UNIT_BYTES),
-            max_undrained: 0,
+            limits: CopyLimits::default(),
             large_checkpoint: Cell::default(),
             needs_growth: Cell::default(),
             held: Cell::default(),
@@ -72,11 +92,11 @@ impl StartupReserve {
 
     /// Creates the handle for the disk space that the previous run reserved for this startup in a placeholder file.
     ///
-    /// The amount to reserve is [`startup_bytes`] or that file's size, whichever is larger. The file is larger if the
+    /// The amount to reserve is set by `limits` or that file's size, whichever is larger. The file is larger if the
     /// previous run expected a large checkpoint.
-    pub(crate) async fn from_existing(io: &Io, dir: &Path, max_undrained: u64, file_bytes: u64) -> StartupReserve {
-        let bytes = startup_bytes(max_undrained, file_bytes);
-        let reserve = StartupReserve { max_undrained, ..StartupReserve::new(io, dir, bytes) };
+    pub(crate) async fn from_existing(io: &Io, dir: &Path, limits: CopyLimits, file_bytes: u64) -> StartupReserve {
+        let bytes = limits.reserve_bytes(file_bytes);
+        let reserve = StartupReserve { limits, ..StartupReserve::new(io, dir, bytes) };
         if let Ok(file) = io.open(&dir.join(NAME), OpenMode::Read).await
             && let Ok(kept) = file.len().await
         {
@@ -94,9 +114,13 @@ impl StartupReserve {
         }
     }
 
+    pub(crate) fn limits(&self) -> CopyLimits {
+        self.limits
+    }
+
     /// Sets the amount to reserve for a journal whose files have `file_bytes`. [`StartupReserve::replenish`] applies it.
     pub(crate) fn expect_journal_files(&self, file_bytes: u64) {
-        self.bytes.set(startup_bytes(self.max_undrained, file_bytes) + UNIT_BYTES);
+        self.bytes.set(self.limits.reserve_bytes(file_bytes) + UNIT_BYTES);
     }
 
     /// Returns true if the disk space needed for the next startup has grown since it was last allocated.

@@ -12,6 +12,7 @@ use super::truncation;
 use crate::io::{Instant, Io};
 use crate::log::partition::activity::Activity;
 use crate::log::partition::directory::{self, PartitionMetadataFile};
+use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::{Log, SharedLog};
 use crate::log::segment::{Segment, SegmentName};
 
@@ -20,27 +21,38 @@ use crate::log::segment::{Segment, SegmentName};
 /// Removes nothing in either of these cases:
 ///
 /// - The last checkpoint, from which the log would be recovered after a crash, still lists those segments.
-/// - The log's segments are being written or compacted.
+/// - The log's segments are being drained or compacted.
 ///
 /// Segment writes and checkpoints are blocked while this runs, so it stops early at the deadline `until`. The caller
 /// must wake the blocked tasks afterwards.
 ///
 /// # Errors
 /// If the directory cannot be listed or a file cannot be removed.
-pub(crate) async fn remove_orphan_files(io: &Io, log: &SharedLog, until: Instant) -> io::Result<bool> {
+pub(crate) async fn remove_orphan_files(
+    io: &Io,
+    log: &SharedLog,
+    slots: &OpenFileSlots,
+    until: Instant,
+) -> io::Result<bool> {
     directory::check_ownership(io, log).await?;
     let may_have_dir = log.borrow().may_have_dir();
     if !may_have_dir || !directory::is_owned_by_log(io, log).await? {
         return Ok(true);
     }
+    // Block segment creation, and also topic deletion, after which another topic could reuse the directory name. A log
+    // that bypasses the journal is written continuously and releases its files only to a task that waits for them.
+    let try_lock = || {
+        let guard = Log::try_begin(log, Activity::Prune);
+        let will_release = log.borrow().is_bypassing() && !log.borrow().is_running(Activity::Compact);
+        (guard.is_some() || !will_release).then_some(guard)
+    };
+    let guard = slots.finished().wait_until(try_lock).await;
     if log.borrow().is_deleted() {
         return Ok(true);
     }
-    if !log.borrow().are_removals_checkpointed() {
+    if guard.is_none() || !log.borrow().are_removals_checkpointed() {
         return Ok(false);
     }
-    // Block segment creation, and also topic deletion, after which another topic could reuse the directory name.
-    let Some(_guard) = Log::try_begin(log, Activity::Prune) else { return Ok(false) };
     let (dir, known) = {
         let log = log.borrow();
         let known: Vec<SegmentName> = log.segments().iter().map(Segment::name).collect();

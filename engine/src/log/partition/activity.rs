@@ -60,7 +60,11 @@ const MAY_OVERLAP: [[bool; ACTIVITY_COUNT]; ACTIVITY_COUNT] = [
 
 /// Counts the background operations running on one log, by kind (segment write, compaction, truncation and so on).
 #[derive(Default)]
-pub(super) struct Activities([u8; ACTIVITY_COUNT]);
+pub(super) struct Activities {
+    running: [u8; ACTIVITY_COUNT],
+    /// True if the last attempt to lock the segment files failed because they were being written.
+    are_files_wanted: bool,
+}
 
 impl Log {
     /// Marks a background operation, such as compaction, as running on `log` until the guard is dropped. Returns `None`
@@ -71,22 +75,36 @@ impl Log {
     #[must_use = "the activity ends when the guard is dropped"]
     pub(crate) fn try_begin(log: &RefCell<Log>, activity: Activity) -> Option<ActivityGuard<'_>> {
         let mut state = log.borrow_mut();
+        if !MAY_OVERLAP[activity as usize][Activity::Write as usize] {
+            state.activities.are_files_wanted = state.is_running(Activity::Write);
+        }
         if !state.may_begin(activity) {
             return None;
         }
-        state.activities.0[activity as usize] += 1;
+        state.activities.running[activity as usize] += 1;
         Some(ActivityGuard { log, activity })
+    }
+
+    /// Returns true if another task is waiting for the segment files. A task that writes them continuously must then
+    /// release them.
+    pub(super) fn are_files_wanted(&self) -> bool {
+        self.activities.are_files_wanted
+    }
+
+    /// Returns true if the segment files are locked by an activity that can take much longer than a write or a flush.
+    pub(super) fn are_files_locked_for_long(&self) -> bool {
+        self.is_running(Activity::Prune) || self.is_running(Activity::Move)
     }
 
     /// Returns true if no background operation running on this log conflicts with `activity`.
     pub(super) fn may_begin(&self, activity: Activity) -> bool {
-        let mut others = self.activities.0.iter().zip(MAY_OVERLAP[activity as usize]);
+        let mut others = self.activities.running.iter().zip(MAY_OVERLAP[activity as usize]);
         others.all(|(running, may_overlap)| may_overlap || *running == 0)
     }
 
     /// Returns true if a background operation of kind `activity`, such as compaction, is running on this log.
     pub(crate) fn is_running(&self, activity: Activity) -> bool {
-        self.activities.0[activity as usize] > 0
+        self.activities.running[activity as usize] > 0
     }
 }
 
@@ -113,7 +131,7 @@ impl ActivityGuard<'_> {
 
 impl Drop for ActivityGuard<'_> {
     fn drop(&mut self) {
-        self.log.borrow_mut().activities.0[self.activity as usize] -= 1;
+        self.log.borrow_mut().activities.running[self.activity as usize] -= 1;
     }
 }
 

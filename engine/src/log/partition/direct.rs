@@ -1,285 +1,247 @@
-//! Journal bypass: large batches are written directly to their segment, and the journal stores only their location.
+//! Journal bypass: a busy log writes its batches directly to its segment, and the journal stores only their location.
 //!
-//! Large data is then written once instead of twice. Crash safety depends on this order:
+//! The data is then copied once and written once. Crash safety depends on this order:
 //!
 //! 1. The log's earlier batches, which are in the journal, are written to the segment.
-//! 2. The new batches are written to the segment and flushed.
+//! 2. The new batches are written to the segment and flushed, and so is the directory entry of a new segment.
 //! 3. Their location, an [`Extent`], is appended to the journal.
+//! 4. Once that entry is durable, the batches count as durable, and then as part of the segment.
 //!
-//! A valid journal entry therefore always points to durable data. The batches count as durable and as part of the
-//! segment once that entry is durable. While batches are queued here, all later appends to the log queue behind them,
-//! whatever their size, to preserve offset order.
+//! A valid journal entry therefore always points to durable data. A log has one segment write in flight, which overlaps
+//! with step 4 of the previous writes. The writer holds the lock on the segment files until step 4 is complete for all
+//! of them, so no other task sees a file that holds acknowledged batches beyond the segment's recorded size.
 //!
-//! Recovery reads the batches back from the segment and replays them like any other entry. A background task triggers
-//! checkpoints to limit how much it must read.
-//!
-//! If the disk is full, the queued batches are written to the journal instead.
+//! While batches are queued here, all later appends to the log queue behind them, to preserve offset order. If they
+//! cannot be written to the segment soon, they go to the journal instead.
+
+mod queue;
 
 use std::collections::VecDeque;
 use std::io;
+use std::time::Duration;
 
+use futures_lite::future::or;
+
+use super::activity::{Activity, ActivityGuard};
+use super::drain::{self, WritePlan};
 use super::open_files::OpenFileSlots;
-use super::{Log, SharedLog, drain};
+use super::{Log, SharedLog};
 use crate::io::Io;
 use crate::io::fault::DiskFault;
-use crate::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES, EXTENTS_JOURNAL_BYTES, SEGMENT_WRITE_BYTES};
+use crate::limits::{EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS};
 use crate::log::journal::Journal;
-use crate::log::journal::commit_group::{Entry, EntryKind, crc_of_batches};
-use crate::log::segment::chunk::{Chunk, batches_in};
-use crate::log::segment::extent::Extent;
+use crate::log::journal::commit_group::{ENTRY_BYTES, EntryKind, crc_of_batches};
+use crate::log::segment::extent::{EXTENT_ENTRY_BYTES, Extent};
+use crate::log::segment::{Segment, SegmentWrite};
+pub(super) use queue::BypassQueue;
 
-/// Consecutive batches waiting to be written directly to the segment. One journal entry will record their location.
-struct QueuedBatches {
-    base_offset: i64,
-    end_offset: i64,
-    bytes: Vec<u8>,
-}
+/// Maximum number of writes after which the writer releases the segment files and checks that they still exist.
+const MAX_WRITES_PER_LOCK: usize = 64;
+/// How long the writer leaves the segment files to a task that is waiting for them. That task may have a lower priority.
+const HANDOFF_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// A log's batches that are being written directly to the segment instead of through the journal, and are not durable
-/// yet.
-#[derive(Default)]
-pub(super) struct BypassQueue {
-    /// True while a task is writing this queue directly to the segment. All appends to the log are then queued here, to
-    /// preserve offset order.
-    is_open: bool,
-    waiting: VecDeque<QueuedBatches>,
-    waiting_bytes: usize,
-    /// The batches that are being written directly to the segment now, or whose write will be retried.
-    writing: VecDeque<Chunk>,
-    /// Batches already written to the segment, waiting for the journal entries that record their location to become
-    /// durable.
-    journaled: VecDeque<Chunk>,
-}
-
-impl BypassQueue {
-    pub(super) fn is_open(&self) -> bool {
-        self.is_open
-    }
-
-    /// Opens the queue, so that the log's future appends bypass the journal and are written directly to the segment.
-    ///
-    /// Returns true if the queue was closed before. The caller must then start the task that writes the queued batches.
-    pub(super) fn open(&mut self) -> bool {
-        !std::mem::replace(&mut self.is_open, true)
-    }
-
-    pub(super) fn has_capacity(&self) -> bool {
-        self.waiting_bytes < DIRECT_QUEUE_BYTES
-    }
-
-    /// Queues a copy of `batch` and applies `patch` to the copy. Small batches are merged, so that one journal entry
-    /// records the location of several.
-    pub(super) fn push(&mut self, base_offset: i64, end_offset: i64, batch: &[u8], patch: impl FnOnce(&mut [u8])) {
-        self.waiting_bytes += batch.len();
-        let shares = self.waiting.back().is_some_and(|last| last.bytes.len() + batch.len() <= EXTENT_BYTES);
-        if !shares {
-            let bytes = Vec::with_capacity(batch.len());
-            self.waiting.push_back(QueuedBatches { base_offset, end_offset, bytes });
-        }
-        let last =
-            self.waiting.back_mut().expect("the segment write queue must have an entry for the batch being added");
-        let start = last.bytes.len();
-        last.bytes.extend_from_slice(batch);
-        last.end_offset = end_offset;
-        patch(&mut last.bytes[start..]);
-    }
-
-    /// Returns the total size in bytes of the batches in this queue, whether they are waiting, being written, or
-    /// written but not yet durable.
-    pub(super) fn bytes(&self) -> usize {
-        let chunks = self.writing.iter().chain(&self.journaled);
-        self.waiting_bytes + chunks.map(|chunk| chunk.bytes.len()).sum::<usize>()
-    }
-
-    fn first_offset(&self) -> Option<i64> {
-        let writing = self.writing.front().map(|chunk| chunk.base_offset);
-        writing.or(self.waiting.front().map(|waiting| waiting.base_offset))
-    }
-
-    /// Selects the batches for the next segment write, by moving them from `waiting` to `writing` until the write size
-    /// limit is reached. Stamps them with `received_s` as the time the broker received them.
-    fn take_waiting(&mut self, received_s: u32) {
-        let mut bytes: usize = self.writing.iter().map(|chunk| chunk.bytes.len()).sum();
-        while bytes < SEGMENT_WRITE_BYTES {
-            let Some(QueuedBatches { base_offset, end_offset, bytes: next }) = self.waiting.pop_front() else { break };
-            self.waiting_bytes -= next.len();
-            bytes += next.len();
-            let bytes = next.into();
-            self.writing.push_back(Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s });
-        }
-    }
-
-    /// Marks the batches below `end_offset` as written, by removing them from the `writing` queue. Call this in either
-    /// of these cases:
-    ///
-    /// - They were written directly to the segment, and their location was appended to the journal.
-    /// - The batches themselves were appended to the journal instead.
-    fn mark_written(&mut self, end_offset: i64) {
-        while self.writing.front().is_some_and(|chunk| chunk.end_offset <= end_offset) {
-            self.writing.pop_front();
-        }
-        // A chunk was split at the end of a segment. The remainder goes to the next segment or to the journal.
-        if let Some(split) = self.writing.front_mut().filter(|chunk| chunk.base_offset < end_offset) {
-            split.bytes = batches_in(&split.bytes, end_offset..i64::MAX);
-            split.base_offset = end_offset;
-        }
-    }
-
-    /// Removes and returns the batches that the journal entry `entry` refers to. They were written directly to the
-    /// segment, and the entry holds only their location.
-    ///
-    /// Called when the entry has become durable in journal file `file_sequence`.
-    pub(super) fn take_durable(&mut self, entry: &Entry, file_sequence: u64) -> Chunk {
-        let chunk = self
-            .journaled
-            .pop_front()
-            .expect("a journal entry for a direct segment write must have matching queued batches");
-        assert_eq!(
-            (chunk.base_offset, chunk.end_offset),
-            (entry.base_offset, entry.end_offset),
-            "batches written directly to a segment must become durable in append order"
-        );
-        Chunk { file_sequence, received_s: entry.received_s, ..chunk }
-    }
-}
-
-/// Writes the log's queue of large batches directly to its segments, bypassing the journal, until the queue is empty.
+/// Writes the log's queued batches directly to its segments until the queue is empty, and then closes the queue. At most
+/// one call runs per log.
 ///
-/// The remaining batches go to the journal instead in either of these cases:
+/// The remaining batches go to the journal instead in any of these cases:
 ///
 /// - `should_continue` returns false.
+/// - The segment files are being deleted or moved, or the log rolls very often.
 /// - An error other than a failed flush occurs.
-///
-/// At most one call runs per log. Its writes never overlap with another write or flush of the log's segments.
 pub(crate) async fn write_queued(
     io: &Io,
     log: &SharedLog,
     journal: &Journal,
     slots: &OpenFileSlots,
-    should_continue: impl Fn() -> bool,
+    should_continue: &dyn Fn() -> bool,
 ) -> io::Result<()> {
-    loop {
-        if !should_continue() {
-            fall_back_to_journal(log, journal).await;
-            return Ok(());
-        }
-        let first = log.borrow().direct.first_offset().filter(|_| !log.borrow().deleted);
-        let Some(first) = first else {
-            close_queue(&mut log.borrow_mut());
-            return Ok(());
-        };
-        // Earlier batches are in the journal and must reach the segment first.
-        wait_until_durable(log, journal, first).await;
-        journal.wait_for_capacity(EXTENTS_JOURNAL_BYTES).await;
-        let guard = drain::lock(log, slots).await;
-        let result = write_some(io, log, journal, slots).await;
-        drain::unlock(guard, slots);
-        if let Err(error) = result {
-            // A failed flush is fatal for the log. Falling back could trigger a checkpoint, which would wrongly trust
-            // the next flush.
-            if DiskFault::classify(&error) != DiskFault::Flush {
-                fall_back_to_journal(log, journal).await;
+    let mut writer = DirectWriter { io, log, journal, slots, should_continue, unsettled: VecDeque::new(), rolls: 0 };
+    let result = writer.run().await;
+    if !is_failed_flush(&result) {
+        writer.close_queue().await;
+    }
+    result
+}
+
+fn is_failed_flush(result: &io::Result<()>) -> bool {
+    result.as_ref().is_err_and(|error| DiskFault::classify(error) == DiskFault::Flush)
+}
+
+struct DirectWriter<'a> {
+    io: &'a Io,
+    log: &'a SharedLog,
+    journal: &'a Journal,
+    slots: &'a OpenFileSlots,
+    should_continue: &'a dyn Fn() -> bool,
+    /// Flushed writes whose extents have been appended to the journal, but that the segment does not count yet.
+    unsettled: VecDeque<(WritePlan, SegmentWrite)>,
+    rolls: usize,
+}
+
+impl<'a> DirectWriter<'a> {
+    async fn run(&mut self) -> io::Result<()> {
+        while let Some(first) = self.next_offset() {
+            // Earlier batches are in the journal and must reach the segment first.
+            self.wait_until_durable(first).await;
+            self.journal.wait_for_capacity(EXTENTS_JOURNAL_BYTES).await;
+            let Some(guard) = self.lock().await else { break };
+            let result = self.write_locked().await;
+            if is_failed_flush(&result) {
+                // The process will exit. Until then, no checkpoint may trust another flush of this segment.
+                guard.hold_permanently();
+                return result;
             }
-            return Err(error);
+            if let Some((last, _)) = self.unsettled.back() {
+                self.wait_until_durable(last.end_offset).await;
+            }
+            self.settle();
+            assert!(self.unsettled.is_empty(), "a segment must count all its extents before it is unlocked");
+            drain::unlock(guard, self.slots);
+            result?;
+        }
+        Ok(())
+    }
+
+    /// Returns the first offset of the next write, or `None` if there should be no further write.
+    fn next_offset(&self) -> Option<i64> {
+        let log = self.log.borrow();
+        let may_write = !log.deleted && self.rolls < MAX_EARLY_ROLLS && (self.should_continue)();
+        log.direct.as_ref().and_then(|queue| queue.first_offset()).filter(|_| may_write)
+    }
+
+    /// Locks the segment files, after any task that was waiting for them. Returns `None` if the wait could be long.
+    async fn lock(&self) -> Option<ActivityGuard<'a>> {
+        let (log, finished) = (self.log, self.slots.finished());
+        let taken = finished.wait_until(|| (!log.borrow().are_files_wanted()).then_some(()));
+        or(taken, self.io.sleep(HANDOFF_TIMEOUT)).await;
+        let try_lock = || {
+            let is_blocked = log.borrow().are_files_locked_for_long();
+            if is_blocked { Some(None) } else { Log::try_begin(log, Activity::Write).map(Some) }
+        };
+        finished.wait_until(try_lock).await
+    }
+
+    /// Waits until the log is durable up to `offset` or has been deleted.
+    async fn wait_until_durable(&self, offset: i64) {
+        self.journal.wait_until(|| self.log.borrow().deleted || self.log.borrow().durable_end_offset() >= offset).await;
+    }
+
+    /// Writes queued batches until there are none, or until the segment files should be unlocked.
+    async fn write_locked(&mut self) -> io::Result<()> {
+        drain::drain_locked(self.io, self.log, self.slots).await?;
+        drain::open_active(self.io, self.log, self.slots).await?;
+        let pushed = self.log.borrow_mut().bypass_queue().pushed.clone();
+        for _ in 0..MAX_WRITES_PER_LOCK {
+            let Some(end_offset) = self.write_next().await? else { break };
+            or(pushed.wait_until(|| self.next_offset().map(drop)), self.wait_until_durable(end_offset)).await;
+            self.settle();
+            // Appends may be waiting for space in the queue or for memory.
+            self.slots.finished().notify();
+            if self.next_offset().is_none() || self.log.borrow().are_files_wanted() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the oldest queued batches and appends their extents to the journal. Returns their end offset if another
+    /// write may follow before this one is settled.
+    async fn write_next(&mut self) -> io::Result<Option<i64>> {
+        let previous = self.unsettled.back();
+        let previous_write = previous.map(|(_, write)| write);
+        let (plan, image) = {
+            let log = &mut *self.log.borrow_mut();
+            let active = log.segments.active.as_deref();
+            let partial = active.map_or(&[][..], |active| active.partial_block(previous_write));
+            let image = log.direct.as_mut().and_then(|queue| queue.select(partial, self.io.wall_clock_s()));
+            let segment = active.map(|active| match previous {
+                Some((plan, write)) => {
+                    Segment { size: write.added().end, end_offset: plan.end_offset, ..active.segment }
+                }
+                None => active.segment,
+            });
+            let selected = || log.direct.iter().flat_map(|queue| queue.writing());
+            let Some(plan) = drain::plan_write(log, segment, selected(), usize::MAX, true) else { return Ok(None) };
+            let is_whole = plan.roll_at.is_none() && selected().all(|chunk| chunk.end_offset <= plan.end_offset);
+            (plan, image.filter(|_| is_whole))
+        };
+        if let Some(base_offset) = plan.roll_at {
+            // Sealing truncates the file to the segment's recorded size.
+            if previous.is_some() && !planted!(RollCutsUnsettledWrite) {
+                return Ok(None);
+            }
+            drain::roll(self.io, self.log, base_offset).await?;
+            self.rolls += 1;
+        }
+        let write = self.log.borrow().active_segment().prepare_append_after(previous_write, &plan.bytes(), image);
+        let began = self.io.now();
+        if planted!(ExtentBeforeSegmentFlush) {
+            write.run().await?;
+        } else {
+            write.run_durable().await?;
+        }
+        self.journal.on_bypass_write(began, write.disk_bytes());
+        drain::sync_directory(self.io, self.log).await?;
+        // If the journal is full, the batches stay queued and are written again. Waiting here could deadlock, because the
+        // checkpoint that frees journal space needs the lock on the segment files.
+        let extent_bytes = plan.chunks.len() * (ENTRY_BYTES + EXTENT_ENTRY_BYTES);
+        assert!(extent_bytes <= EXTENTS_JOURNAL_BYTES, "one segment write has too many extents");
+        if !self.journal.has_capacity(EXTENTS_JOURNAL_BYTES) {
+            return Ok(None);
+        }
+        self.append_extents(&plan, write.added().start);
+        // A segment's first batch sets the time from which the next roll is due, so it must be settled first.
+        let may_continue = (write.added().start > 0).then_some(plan.end_offset);
+        self.unsettled.push_back((plan, write));
+        Ok(may_continue)
+    }
+
+    /// Appends one extent to the journal for each chunk of `plan`, which was written to the active segment at `position`.
+    fn append_extents(&self, plan: &WritePlan, mut position: u64) {
+        let mut log = self.log.borrow_mut();
+        let segment = log.active_segment().segment.base_offset;
+        for chunk in &plan.chunks {
+            let length = chunk.bytes.len() as u32;
+            let extent = Extent { segment, position, length, crc: crc_of_batches(&chunk.bytes) };
+            position += u64::from(length);
+            let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, 0);
+            self.journal.append(entry, &extent.encode(), |_| {});
+            log.extent_bytes += u64::from(length);
+            log.bypass_queue().on_extent_appended(chunk);
         }
     }
-}
 
-/// Clears the queue of batches for direct segment writes, so that future appends go through the journal again.
-fn close_queue(log: &mut Log) {
-    log.direct = BypassQueue::default();
-    log.update_bypass_bytes();
-}
+    /// Adds the writes whose extents are durable to the segment's size, index and producer state.
+    fn settle(&mut self) {
+        let mut log = self.log.borrow_mut();
+        if log.deleted {
+            self.unsettled.clear();
+        }
+        let durable_end = log.durable_end_offset();
+        while let Some((plan, write)) = self.unsettled.pop_front_if(|(plan, _)| plan.end_offset <= durable_end) {
+            log.on_drained(&plan.chunks, write);
+        }
+    }
 
-/// Waits until the log is durable up to `offset` or has been deleted.
-async fn wait_until_durable(log: &SharedLog, journal: &Journal, offset: i64) {
-    let reached = || {
-        let log = log.borrow();
-        log.deleted || log.durable_end_offset() >= offset
-    };
-    journal.wait_until(reached).await;
-}
-
-/// Writes some of the log's queued batches directly to its segment, then records their location in the write-ahead
-/// journal.
-///
-/// If the journal is full by then, the batches stay queued and the caller must retry. Waiting for space could deadlock:
-/// the log is locked here, and the checkpoint that frees journal space needs that lock.
-async fn write_some(io: &Io, log: &SharedLog, journal: &Journal, slots: &OpenFileSlots) -> io::Result<()> {
-    drain::drain_locked(io, log, slots).await?;
-    drain::open_active(io, log, slots).await?;
-    let piece = {
-        log.borrow_mut().direct.take_waiting(io.wall_clock_s());
-        let log = log.borrow();
-        drain::plan_write(&log, log.direct.writing.iter(), true)
-    };
-    let Some(mut piece) = piece else { return Ok(()) };
-    piece.chunks.iter_mut().for_each(|chunk| chunk.received_s = io.wall_clock_s());
-    if let Some(base_offset) = piece.roll_at {
-        drain::roll(io, log, base_offset).await?;
-    }
-    let bytes = piece.bytes();
-    let write = log
-        .borrow()
-        .segments
-        .active
-        .as_ref()
-        .expect("the active segment is open before a write")
-        .prepare_append(&bytes);
-    if planted!(ExtentBeforeSegmentFlush) {
-        write.run().await?;
-    } else {
-        write.run_durable().await?;
-    }
-    drain::sync_directory(io, log).await?;
-    if !journal.has_capacity(EXTENTS_JOURNAL_BYTES) {
-        return Ok(());
-    }
-    append_extents(&mut log.borrow_mut(), journal, &piece.chunks);
-    wait_until_durable(log, journal, piece.end_offset).await;
-    let mut log = log.borrow_mut();
-    if !log.deleted {
-        log.on_drained(&piece.chunks, write);
-    }
-    Ok(())
-}
-
-/// Appends one extent to the journal for each of `chunks`. An extent records the file position, length and CRC of
-/// batches that were written directly to the active segment, bypassing the journal.
-fn append_extents(log: &mut Log, journal: &Journal, chunks: &[Chunk]) {
-    let segment = log.segments.active.as_ref().expect("the active segment is still open after a write").segment;
-    let mut position = segment.size;
-    for chunk in chunks {
-        let length = chunk.bytes.len() as u32;
-        let extent = Extent { segment: segment.base_offset, position, length, crc: crc_of_batches(&chunk.bytes) };
-        position += u64::from(length);
-        let entry = log.entry(EntryKind::Extent, chunk.base_offset, chunk.end_offset, 0);
-        journal.append(entry, &extent.encode(), |_| {});
-        log.extent_bytes += u64::from(length);
-        log.direct.journaled.push_back(chunk.clone());
-        log.direct.mark_written(chunk.end_offset);
-    }
-}
-
-/// Gives up writing the log's queued batches directly to its segment, and appends them to the journal instead, in
-/// order. Later appends go through the journal too.
-async fn fall_back_to_journal(log: &SharedLog, journal: &Journal) {
-    loop {
-        let chunk = {
-            let mut log = log.borrow_mut();
-            log.direct.take_waiting(0);
-            let next = log.direct.writing.front().cloned().filter(|_| !log.deleted);
-            let Some(next) = next else {
-                close_queue(&mut log);
-                return;
+    /// Appends any remaining batches to the journal, in order. Later appends go through the journal too.
+    async fn close_queue(&self) {
+        loop {
+            let len = {
+                let mut log = self.log.borrow_mut();
+                log.bypass_queue().select(&[], 0);
+                let len = log.bypass_queue().writing().next().map(|chunk| chunk.bytes.len());
+                let Some(len) = len.filter(|_| !log.deleted) else {
+                    log.direct = None;
+                    return log.update_bypass_bytes();
+                };
+                len
             };
-            next
-        };
-        journal.wait_for_capacity(chunk.bytes.len()).await;
-        let mut log = log.borrow_mut();
-        log.direct.mark_written(chunk.end_offset);
-        log.update_bypass_bytes();
-        log.copy_forward(journal, &chunk);
+            self.journal.wait_for_capacity(len).await;
+            let mut log = self.log.borrow_mut();
+            let chunk = log.bypass_queue().remove_first();
+            log.update_bypass_bytes();
+            log.copy_forward(self.journal, &chunk);
+        }
     }
 }
 

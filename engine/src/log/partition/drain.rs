@@ -48,7 +48,11 @@ impl WritePlan {
 /// closed, waits for that first. Returns immediately if another task has locked the segment files.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots) -> io::Result<()> {
     slots.finished().wait_until(|| (!log.borrow().is_running(Activity::Close)).then_some(())).await;
-    let Some(guard) = Log::try_begin(log, Activity::Write) else { return Ok(()) };
+    // A drain does not wait for the lock, so it must not make a direct writer release the lock either.
+    if log.borrow().is_draining() {
+        return Ok(());
+    }
+    let guard = lock(log, slots).await;
     let result = drain_locked(io, log, slots).await;
     unlock(guard, slots);
     result
@@ -78,7 +82,8 @@ pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots
         open_active(io, log, slots).await?;
         let plan = {
             let log = log.borrow();
-            plan_write(&log, log.tail.from(log.drained_end_offset), rolls < MAX_EARLY_ROLLS)
+            let segment = log.segments.active.as_ref().map(|active| active.segment);
+            plan_write(&log, segment, log.undrained_chunks(), SEGMENT_WRITE_BYTES, rolls < MAX_EARLY_ROLLS)
         };
         let Some(plan) = plan else { return Ok(()) };
         if let Some(base_offset) = plan.roll_at {
@@ -86,13 +91,7 @@ pub(super) async fn drain_locked(io: &Io, log: &SharedLog, slots: &OpenFileSlots
             rolls += 1;
         }
         let bytes = plan.bytes();
-        let write = log
-            .borrow()
-            .segments
-            .active
-            .as_ref()
-            .expect("the active segment is open before a write")
-            .prepare_append(&bytes);
+        let write = log.borrow().active_segment().prepare_append(&bytes);
         if let Err(error) = write.run().await {
             let can_retry = DiskFault::is_file_error(&error) && !std::mem::replace(&mut has_abandoned, true);
             if !can_retry {
@@ -192,21 +191,22 @@ pub(super) async fn open_active(io: &Io, log: &SharedLog, slots: &OpenFileSlots)
     Ok(())
 }
 
-/// Selects the batches from `chunks` for the next segment write, up to the maximum write size or until the segment must
-/// roll. Returns `None` if there is nothing to write.
+/// Selects the batches from `chunks` for the next write to the active `segment`, up to `max_bytes` or until the log
+/// must roll. Returns `None` if there is nothing to write.
 pub(super) fn plan_write<'a>(
     log: &Log,
+    segment: Option<Segment>,
     chunks: impl Iterator<Item = &'a Chunk>,
+    max_bytes: usize,
     may_roll_early: bool,
 ) -> Option<WritePlan> {
     if log.deleted {
         return None;
     }
-    let segment = log.segments.active.as_ref().map(|active| active.segment);
     let mut plan = WritePlan { chunks: Vec::new(), end_offset: 0, roll_at: None };
     let (mut taken, mut size) = (0, segment.map_or(0, |segment| segment.size));
     for chunk in chunks {
-        if taken > 0 && taken + chunk.bytes.len() > SEGMENT_WRITE_BYTES {
+        if taken > 0 && taken + chunk.bytes.len() > max_bytes {
             break;
         }
         let mut part: Option<(Range<usize>, Range<i64>)> = None;

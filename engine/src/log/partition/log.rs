@@ -29,6 +29,7 @@ use super::directory::DirOwnership;
 use super::segments::Segments;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
+use crate::io::buffer::arena::BlockId;
 use crate::log::PartitionId;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind};
@@ -74,8 +75,8 @@ pub struct Log {
     /// The last stable offset depends on those markers, so it cannot be computed until the high watermark reaches this
     /// offset.
     untracked_markers_end: i64,
-    /// In-memory copies of the batches that are not flushed yet, so that a leader can send them to followers without
-    /// waiting for the flush. `None` while such copying is turned off.
+    /// The batches that are not flushed yet, so that a leader can send them to followers without
+    /// waiting for the flush. `None` unless the log has followers.
     pub(super) unflushed: Option<Tail>,
     pub(super) drained_end_offset: i64,
     pub(super) tail: Tail,
@@ -121,8 +122,12 @@ pub struct Log {
     unremoved_bytes: u64,
     /// True once the topic has been deleted. Nothing more is written for the log.
     pub(super) deleted: bool,
-    /// The queue of large batches that are written directly to the segment instead of through the journal.
-    pub(super) direct: BypassQueue,
+    /// The batches that are being written directly to the segment; `None` while appends go through the journal.
+    pub(super) direct: Option<Box<BypassQueue>>,
+    /// The size in bytes of the batches that have been appended but are not durable yet.
+    backlog: usize,
+    /// A moving average of `backlog` over the recent appends.
+    average_backlog: usize,
     /// Total size in bytes of the extents written since the last checkpoint. An extent is a run of batches written
     /// directly to a segment, bypassing the write-ahead journal. Crash recovery would have to read these bytes back.
     pub(super) extent_bytes: u64,
@@ -220,7 +225,9 @@ impl Log {
             counted_bytes: 0,
             unremoved_bytes: 0,
             deleted: false,
-            direct: BypassQueue::default(),
+            direct: None,
+            backlog: 0,
+            average_backlog: 0,
             extent_bytes: 0,
             flushed_extent_bytes: 0,
         }
@@ -369,6 +376,10 @@ impl Log {
     #[cfg(test)]
     pub(in crate::log) fn segments_mut(&mut self) -> &mut [Segment] {
         self.segments.list_mut()
+    }
+
+    pub(super) fn active_segment(&self) -> &ActiveSegment {
+        self.segments.active.as_ref().expect("the active segment must be open while it is written")
     }
 
     /// The active segment, if it is open and has this name.
@@ -615,13 +626,36 @@ impl Log {
     /// exists. If crash recovery found an unknown partition directory, it would conclude that the journal and
     /// checkpoint had been lost.
     pub(crate) fn start_bypass(&mut self) -> bool {
-        self.durable_end_offset > 0 && self.direct.open()
+        let starts = !self.is_bypassing() && self.durable_end_offset > 0 && !self.are_files_locked_for_long();
+        if starts {
+            self.direct = Some(Box::default());
+        }
+        starts
+    }
+
+    /// Returns true while appends bypass the journal.
+    pub(in crate::log) fn is_bypassing(&self) -> bool {
+        self.direct.is_some()
+    }
+
+    pub(super) fn bypass_queue(&mut self) -> &mut BypassQueue {
+        self.direct.as_mut().expect("the bypass queue must stay open until its writer has finished")
+    }
+
+    /// Returns the memory block with the batches of this log's next extent that will become durable.
+    pub(crate) fn next_extent_block(&self) -> Option<BlockId> {
+        self.direct.as_ref()?.next_durable_block()
+    }
+
+    /// Returns how many bytes were waiting to become durable after each of the recent appends, on average.
+    pub(crate) fn average_backlog(&self) -> usize {
+        self.average_backlog
     }
 
     /// Returns true if the queue of large batches waiting to be written directly to the segment can accept another
     /// append. An empty queue always can.
     pub(crate) fn has_bypass_capacity(&self) -> bool {
-        self.direct.has_capacity()
+        self.direct.as_ref().is_none_or(|queue| queue.has_capacity())
     }
 
     /// Returns the total size in bytes of the extents written since the last checkpoint. An extent is a run of batches
@@ -656,18 +690,22 @@ impl Log {
             set_base_offset(bytes, base_offset);
             set_leader_epoch(bytes, leader_epoch);
         };
-        if let Some(unflushed) = &mut self.unflushed {
-            let mut bytes = batch.bytes().to_vec();
-            complete(&mut bytes);
-            unflushed.push(Chunk { base_offset, end_offset, bytes: bytes.into(), file_sequence: 0, received_s: 0 });
-        }
-        if self.direct.is_open() {
-            self.direct.push(base_offset, end_offset, batch.bytes(), complete);
+        let size = batch.bytes().len();
+        if let Some(queue) = &mut self.direct {
+            let written = self.segments.last().map_or(0, |segment| segment.size);
+            let position = written + (self.undrained.bytes() + self.backlog) as u64;
+            complete(queue.push(journal.arena(), position, base_offset..end_offset, batch.bytes()));
             self.update_bypass_bytes();
         } else {
             let entry = self.entry(EntryKind::Append, base_offset, end_offset, 0);
             journal.append(entry, batch.bytes(), complete);
         }
+        if let Some(unflushed) = &mut self.unflushed {
+            let bytes = self.direct.as_mut().map_or_else(|| journal.share_last(size), |queue| queue.share_last(size));
+            unflushed.push(Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s: 0 });
+        }
+        self.backlog += size;
+        self.average_backlog = (15 * self.average_backlog + self.backlog) / 16;
         self.log_end_offset = end_offset;
         self.check_ends();
         Appended { base_offset, end_offset }
@@ -858,7 +896,7 @@ impl Log {
     /// - A compaction or truncation is running.
     pub(crate) fn needs_housekeeping(&self) -> bool {
         let has_undrained = self.undrained.bytes() > 0 || self.extent_bytes > 0;
-        let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.direct.is_open();
+        let is_changing = self.is_running(Activity::Compact) || self.is_truncating() || self.is_bypassing();
         !self.deleted && (has_undrained || self.broken || is_changing || self.old_segments() > 0)
     }
 
@@ -944,7 +982,7 @@ impl Log {
             EntryKind::Append | EntryKind::Extent => {}
         }
         let chunk = match entry.kind {
-            EntryKind::Extent => self.direct.take_durable(entry, file_sequence),
+            EntryKind::Extent => self.bypass_queue().take_durable(entry, file_sequence),
             _ => {
                 let Entry { base_offset, end_offset, received_s, .. } = *entry;
                 Chunk { base_offset, end_offset, bytes, file_sequence, received_s }
@@ -962,6 +1000,7 @@ impl Log {
                 "{}: durable entries must have contiguous offsets",
                 self.name
             );
+            self.backlog -= bytes.len();
             self.undrained.add(bytes.len());
             self.received_bytes += bytes.len() as u64;
             self.forward_copies = 0;
@@ -978,13 +1017,14 @@ impl Log {
     #[cfg(test)]
     pub(crate) fn append_durable(&mut self, entry: &Entry, bytes: Bytes) {
         self.log_end_offset = entry.end_offset;
+        self.backlog += bytes.len();
         self.on_durable(entry, bytes, 1);
     }
 
     /// Returns true if no append is in flight: all appends are durable, and no task is writing any directly to the
     /// segment. Always true for a deleted log.
     pub(in crate::log) fn is_quiescent(&self) -> bool {
-        self.deleted || (self.durable_end_offset == self.log_end_offset && !self.direct.is_open())
+        self.deleted || (self.durable_end_offset == self.log_end_offset && !self.is_bypassing())
     }
 
     /// Returns the number of times the log has been truncated.
@@ -1174,6 +1214,7 @@ impl Log {
             self.name
         );
         self.log_end_offset = entry.end_offset;
+        self.backlog += bytes.len();
         journal.append(entry, bytes, |_| {});
     }
 
@@ -1305,7 +1346,7 @@ impl Log {
     /// Updates the counter of bytes that are queued to bypass the write-ahead journal and go directly to a segment.
     /// Call this whenever the log's queue of such batches changes.
     pub(super) fn update_bypass_bytes(&mut self) {
-        self.undrained.set_direct(self.direct.bytes());
+        self.undrained.set_direct(self.direct.as_ref().map_or(0, |queue| queue.bytes()));
     }
 
     /// Evicts the batches below `offset` from memory, except those not yet written to a segment.

@@ -2,20 +2,21 @@
 //!
 //! Each journal write leaves one buffer, which holds *chunks* of consecutive batches from many partitions. Buffers are
 //! evicted oldest first. A chunk that is already in a segment can be evicted at any time; any other chunk is *pinned*.
-//! If pinned chunks fill at most half of a buffer, they are copied out; otherwise the buffer is requeued. Either way
-//! they do not block the eviction of later buffers.
+//! If pinned chunks fill at most half of the buffer's arena block, they are copied out; otherwise the buffer is
+//! requeued. Either way they do not block the eviction of later buffers. A block is charged in full until all of its
+//! buffers are evicted.
 //!
 //! Examining a buffer costs time proportional to its number of chunks, so a requeued buffer is skipped for a while.
 //!
 //! Invariant: if nothing is pinned, the cache is within its budget after each [`TailCache::evict`].
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::{Log, SharedLog};
-use crate::io::buffer::capacity_for;
+use crate::io::buffer::arena::BlockId;
 use crate::log::PartitionId;
 
 /// Identifies a group of consecutive in-memory batches (a chunk) by partition and end offset.
@@ -49,7 +50,9 @@ struct CachedBuffer {
     /// This buffer's sequence number in the cache's eviction queue. Numbers increase from front to back.
     number: u64,
     memory: Range<usize>,
-    /// The bytes charged to the cache's budget.
+    /// The block that contains `memory`; `None` once the batches have been copied out.
+    block: Option<BlockId>,
+    /// The bytes charged in addition to the block, for bookkeeping and for batches that were copied out.
     bytes: usize,
     chunks: Vec<ChunkRef>,
     /// The largest run of batches in this buffer that could not be evicted at the last attempt, or `None` if there was
@@ -71,10 +74,6 @@ struct CachedBuffer {
 const MAX_SKIPS: u32 = 64;
 
 impl CachedBuffer {
-    fn new(memory: Range<usize>, bytes: usize, chunks: Vec<ChunkRef>) -> CachedBuffer {
-        CachedBuffer { number: 0, memory, bytes, chunks, largest: None, skips: 0, max_skips: 0 }
-    }
-
     /// Returns true if cache eviction should skip this buffer for now, and counts the skip.
     ///
     /// Batches cannot be evicted before they are written to a segment. The buffer is skipped while those that blocked
@@ -99,15 +98,18 @@ impl CachedBuffer {
 /// budget.
 pub(crate) struct TailCache {
     held: VecDeque<CachedBuffer>,
+    /// The number of entries of `held` in each block.
+    blocks: BTreeMap<BlockId, usize>,
+    chunk_overhead: usize,
     last_number: u64,
     bytes: usize,
     budget: usize,
 }
 
 impl TailCache {
-    /// Creates an empty cache limited to `budget` bytes.
-    pub(crate) fn new(budget: usize) -> TailCache {
-        TailCache { held: VecDeque::new(), last_number: 0, bytes: 0, budget }
+    /// Creates an empty cache limited to `budget` bytes, which charges `chunk_overhead` bytes of bookkeeping per chunk.
+    pub(crate) fn new(budget: usize, chunk_overhead: usize) -> TailCache {
+        TailCache { held: VecDeque::new(), blocks: BTreeMap::new(), chunk_overhead, last_number: 0, bytes: 0, budget }
     }
 
     /// Returns the bytes currently charged to the cache.
@@ -122,17 +124,24 @@ impl TailCache {
 
     /// Adds a buffer of recently written batches to the cache. `chunks` lists its contents: the partition and end
     /// offset of each run of consecutive batches.
-    pub(crate) fn insert(&mut self, buffer: &Bytes, chunks: Vec<(PartitionId, i64)>) {
+    pub(crate) fn insert(&mut self, buffer: &Bytes, block: BlockId, chunks: Vec<(PartitionId, i64)>) {
         if chunks.is_empty() {
             return;
         }
         let chunk_ref = |(id, end_offset)| ChunkRef { id, end_offset, copy: None };
+        let bytes = self.chunk_overhead * chunks.len();
         let chunks = chunks.into_iter().map(chunk_ref).collect();
         let start = buffer.as_ptr() as usize;
-        self.enqueue(CachedBuffer::new(start..start + buffer.len(), capacity_for(buffer.len()), chunks));
+        let (memory, block) = (start..start + buffer.len(), Some(block));
+        self.enqueue(CachedBuffer { number: 0, memory, block, bytes, chunks, largest: None, skips: 0, max_skips: 0 });
     }
 
     fn enqueue(&mut self, held: CachedBuffer) {
+        if let Some(block) = held.block {
+            let buffers = self.blocks.entry(block).or_default();
+            self.bytes += if *buffers == 0 { block.bytes } else { 0 };
+            *buffers += 1;
+        }
         self.bytes += held.bytes;
         self.last_number += 1;
         self.held.push_back(CachedBuffer { number: self.last_number, ..held });
@@ -147,7 +156,7 @@ impl TailCache {
                 break;
             }
             let held = self.held.pop_front().expect("eviction must not visit more buffers than the cache holds");
-            self.bytes -= held.bytes;
+            self.bytes -= held.bytes + leave_block(&mut self.blocks, held.block);
             let left = self.held.len();
             self.try_release(held, &log_of);
             if planted!(EvictionStopsAtPinned) && self.held.len() > left {
@@ -180,7 +189,7 @@ impl TailCache {
             visited += 1 + held.chunks.len();
             held.chunks.retain(|chunk_ref| !is_deleted(chunk_ref.id));
             if held.chunks.is_empty() {
-                self.bytes -= std::mem::take(&mut held.bytes);
+                self.bytes -= std::mem::take(&mut held.bytes) + leave_block(&mut self.blocks, held.block.take());
             }
         }
         self.held.retain(|held| !held.chunks.is_empty());
@@ -217,12 +226,10 @@ impl TailCache {
             return;
         }
         held.back_off(largest.1);
-        if held.memory.is_empty() {
-            // Each copy is a separate allocation, so only the remaining ones are charged.
-            held.bytes = pinned_bytes;
-            return self.enqueue(held);
-        }
-        if 2 * pinned_bytes > held.bytes {
+        // Each copy is a separate allocation, so only the remaining ones are charged.
+        let bytes = pinned_bytes + self.chunk_overhead * held.chunks.len();
+        let Some(block) = held.block else { return self.enqueue(CachedBuffer { bytes, ..held }) };
+        if 2 * pinned_bytes > block.bytes {
             return self.enqueue(held);
         }
         for chunk_ref in &mut held.chunks {
@@ -230,14 +237,25 @@ impl TailCache {
                 log_of(chunk_ref.id).expect("a log with cached batches awaiting a segment write must still exist");
             chunk_ref.copy = Some(log.borrow_mut().copy_out(chunk_ref.end_offset));
         }
-        self.enqueue(CachedBuffer { memory: 0..0, bytes: pinned_bytes, largest: None, ..held });
+        self.enqueue(CachedBuffer { memory: 0..0, block: None, bytes, largest: None, ..held });
     }
+}
+
+/// Counts one buffer fewer in `block`. Returns the size of the block if that was its last buffer, and otherwise 0.
+fn leave_block(blocks: &mut BTreeMap<BlockId, usize>, block: Option<BlockId>) -> usize {
+    let Some(block) = block else { return 0 };
+    let buffers = blocks.get_mut(&block).expect("the block of a cached buffer must be charged");
+    *buffers -= 1;
+    if *buffers > 0 {
+        return 0;
+    }
+    blocks.remove(&block);
+    block.bytes
 }
 
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
-    use std::collections::BTreeMap;
     use std::rc::Rc;
     use std::sync::{Arc, Weak};
 
@@ -276,7 +294,7 @@ mod tests {
 
     impl Fixture {
         fn new(budget: usize) -> Fixture {
-            Fixture { cache: TailCache::new(budget), logs: BTreeMap::new(), groups: Vec::new() }
+            Fixture { cache: TailCache::new(budget, 0), logs: BTreeMap::new(), groups: Vec::new() }
         }
 
         /// Simulates a durable commit group with one chunk for each `(partition, length)` in `parts`.
@@ -306,7 +324,7 @@ mod tests {
                 chunks.push((id, base_offset + 1));
                 at += len;
             }
-            self.cache.insert(&buffer, chunks);
+            self.cache.insert(&buffer, BlockId { number: self.groups.len() as u64, bytes: GROUP }, chunks);
         }
 
         fn drained(&self, partition: i32) {
@@ -351,7 +369,7 @@ mod tests {
             let copy = Bytes::from(vec![0; 100]);
             let chunk = Chunk { base_offset: 0, end_offset: 1, bytes: copy.clone(), file_sequence: 0, received_s: 0 };
             fixture.logs[&id(0)].borrow_mut().tail.replace_with_copy(chunk);
-            fixture.cache.insert(&copy, vec![(id(0), 1)]);
+            fixture.cache.insert(&copy, BlockId { number: 0, bytes: GROUP }, vec![(id(0), 1)]);
         }
         fixture.evict(usize::MAX);
         assert_eq!((fixture.cache.bytes(), fixture.cache.len()), (100, 1));
@@ -379,6 +397,16 @@ mod tests {
         drop(large);
         assert_eq!(fixture.groups_in_memory(), 0);
         drop(small);
+    }
+
+    #[test]
+    fn block_is_charged_in_full_until_its_last_buffer_is_evicted() {
+        let mut cache = TailCache::new(0, 10);
+        for end_offset in 1..=3 {
+            cache.insert(&Bytes::from_static(b"batch"), BlockId { number: 7, bytes: GROUP }, vec![(id(0), end_offset)]);
+        }
+        assert_eq!(cache.bytes(), GROUP + 30);
+        assert_eq!([(); 3].map(|()| cache.evict(1, |_| None)), [10, 10, GROUP + 10]);
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Writer {
         let last = self.groups.last().map(|group| (group.position.sequence, group.crc, group.entries.clone()));
         let (last, previous_crc, previous) =
             last.unwrap_or((self.header.last_sequence, self.header.last_crc, Vec::new()));
-        let mut builder = CommitGroupBuilder::new(0);
+        let mut builder = CommitGroupBuilder::new(crate::io::buffer::arena::Arena::new(0));
         entries.iter().for_each(|entry| builder.push(*entry, &[entry.base_offset as u8; 100], |_| {}));
         let position =
             CommitGroupPosition { lineage: self.header.lineage, sequence: last + 1, synced_up_to, previous_crc };

@@ -28,7 +28,7 @@ pub(crate) struct Extent {
 
 /// Size in bytes of an `Extent` when encoded in a journal entry. An extent is the location of large batches that were
 /// written directly to a segment file instead of to the journal.
-const EXTENT_ENTRY_BYTES: usize = 24;
+pub(in crate::log) const EXTENT_ENTRY_BYTES: usize = 24;
 
 impl Extent {
     pub(in crate::log) fn encode(&self) -> Vec<u8> {

@@ -345,15 +345,46 @@ impl ActiveSegment {
 
     /// Prepares the write that appends `chunks`, which must hold complete batches.
     pub(crate) fn prepare_append(&self, chunks: &[Bytes]) -> SegmentWrite {
-        let added: usize = chunks.iter().map(Bytes::len).sum();
-        let mut buffer = Buffer::with_capacity(round_up(self.partial.len() + added));
-        buffer.extend_from_slice(&self.partial);
-        chunks.iter().for_each(|chunk| buffer.extend_from_slice(chunk));
-        let partial = buffer[round_down(buffer.len())..].to_vec();
-        buffer.pad_to_block();
-        let position = self.segment.size - self.partial.len() as u64;
-        let growth = self.growth(position + buffer.len() as u64);
-        SegmentWrite { file: self.file.clone(), growth, position, bytes: buffer.freeze(), partial }
+        self.prepare_append_after(None, chunks, None)
+    }
+
+    /// Like [`Self::prepare_append`], but continues after `previous`, a completed write that has not been passed to
+    /// [`Self::appended`] yet.
+    ///
+    /// `image` avoids a copy. It must hold [`Self::partial_block`], `chunks` and zeros up to the next block boundary.
+    pub(crate) fn prepare_append_after(
+        &self,
+        previous: Option<&SegmentWrite>,
+        chunks: &[Bytes],
+        image: Option<Bytes>,
+    ) -> SegmentWrite {
+        let (size, allocated) =
+            previous.map_or((self.segment.size, self.allocated), |it| (it.added.end, it.allocated()));
+        let partial = self.partial_block(previous);
+        let len = partial.len() + chunks.iter().map(Bytes::len).sum::<usize>();
+        let bytes = image.unwrap_or_else(|| {
+            let mut buffer = Buffer::with_capacity(round_up(len));
+            buffer.extend_from_slice(partial);
+            chunks.iter().for_each(|chunk| buffer.extend_from_slice(chunk));
+            buffer.pad_to_block();
+            buffer.freeze()
+        });
+        assert_eq!(bytes.len(), round_up(len), "a segment write must cover exactly the blocks of its batches");
+        let position = size - partial.len() as u64;
+        SegmentWrite {
+            file: self.file.clone(),
+            allocated_before: allocated,
+            growth: self.growth(allocated, position + bytes.len() as u64),
+            position,
+            added: size..position + len as u64,
+            partial: bytes[round_down(len)..len].to_vec(),
+            bytes,
+        }
+    }
+
+    /// Returns the data in the file's last, partly filled disk block: now, or after the write `previous`.
+    pub(crate) fn partial_block<'a>(&'a self, previous: Option<&'a SegmentWrite>) -> &'a [u8] {
+        previous.map_or(&self.partial, |write| &write.partial)
     }
 
     /// Prepares a write that rewrites the segment file's last, partly filled disk block from its copy in memory.
@@ -362,29 +393,27 @@ impl ActiveSegment {
         (!self.partial.is_empty()).then(|| self.prepare_append(&[]))
     }
 
-    fn growth(&self, end: u64) -> Option<Preallocation> {
+    fn growth(&self, allocated: u64, end: u64) -> Option<Preallocation> {
         // The preallocation step grows with the segment, so that large files are not fragmented and thousands of nearly
         // empty partitions do not fill the disk.
         let step = match end {
             ..SEGMENT_STEP => end.next_power_of_two().max(MIN_SEGMENT_ALLOCATION),
             _ => SEGMENT_STEP.max((self.segment.size / 4).next_multiple_of(SEGMENT_STEP)).min(64 * SEGMENT_STEP),
         };
-        (end > self.allocated).then(|| Preallocation {
+        (end > allocated).then(|| Preallocation {
             io: self.io.clone(),
             dir: self.dir.clone(),
-            from: self.allocated,
+            from: allocated,
             needed: end,
             wanted: end.next_multiple_of(step),
-            allocated: Cell::new(self.allocated),
+            allocated: Cell::new(allocated),
         })
     }
 
     /// Updates the segment's metadata and in-memory index after `write` has completed.
     pub(crate) fn appended(&mut self, chunks: &[Chunk], write: SegmentWrite) {
-        self.partial = write.partial;
-        if let Some(growth) = write.growth {
-            self.allocated = growth.allocated.get();
-        }
+        assert_eq!(write.added.start, self.segment.size, "a segment write must continue at the end of the segment");
+        (self.allocated, self.partial) = (write.allocated(), write.partial);
         for chunk in chunks {
             self.segment.received_s = self.segment.received_s.max(chunk.received_s);
             for batch in batches(&chunk.bytes) {
@@ -590,13 +619,30 @@ impl Preallocation {
 /// A prepared segment write. It does not borrow the segment, so reads can continue while it runs.
 pub(crate) struct SegmentWrite {
     file: File,
+    allocated_before: u64,
     growth: Option<Preallocation>,
     position: u64,
+    added: Range<u64>,
     bytes: Bytes,
     partial: Vec<u8>,
 }
 
 impl SegmentWrite {
+    /// Returns the file positions of the batches that this write appends.
+    pub(crate) fn added(&self) -> Range<u64> {
+        self.added.clone()
+    }
+
+    /// Returns the size of the write in bytes, including the rewritten first block and the padding.
+    pub(crate) fn disk_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    /// Returns the file position up to which disk space is allocated once the write has run.
+    fn allocated(&self) -> u64 {
+        self.growth.as_ref().map_or(self.allocated_before, |growth| growth.allocated.get())
+    }
+
     /// Allocates space and writes the batches, without flushing.
     pub(crate) async fn run(&self) -> io::Result<()> {
         self.allocate_space().await?;

@@ -13,6 +13,7 @@ use bytes::{Buf, BufMut};
 
 use crate::limits::is_plausible_count;
 use crate::record::batch::BatchView;
+use crate::record::batch::MIN_CRC_COMBINE_BYTES;
 use crate::record::crc::concatenated;
 
 /// Size of an index entry on disk, in bytes.
@@ -43,9 +44,13 @@ impl ChecksumRange {
 
     /// Returns this index entry extended to also cover `batch`, which must be the next batch in the segment.
     pub(crate) fn extended(self, batch: &BatchView<'_>) -> ChecksumRange {
+        let crc = match batch.total_size() < MIN_CRC_COMBINE_BYTES {
+            true => crc32c::crc32c_append(self.crc, batch.bytes()),
+            false => concatenated(self.crc, batch.full_crc(), batch.total_size()),
+        };
         ChecksumRange {
             length: self.length + batch.total_size() as u32,
-            crc: concatenated(self.crc, batch.full_crc(), batch.total_size()),
+            crc,
             end_offset: batch.last_offset() + 1,
             max_timestamp: self.max_timestamp.max(batch.max_timestamp()),
             ..self

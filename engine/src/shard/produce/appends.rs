@@ -58,9 +58,7 @@ impl Shard {
             partition.record_rejection(part);
             return (Produced::rejected(ErrorCode::NotEnoughReplicas), None);
         }
-        if self.journal_bypass.accepts_batch(size) {
-            self.journal_bypass.open_direct(&partition.log);
-        }
+        self.journal_bypass.route(&partition.log, &mut partition.log.borrow_mut(), size);
         let outcome = partition.append(&self.context.journal, &batch, part.guard);
         if matches!(outcome, AppendOutcome::Appended(..)) {
             partition.data_dir().consume_quota(size);
@@ -129,11 +127,14 @@ impl Shard {
             for (entry, bytes) in durable.group.payloads() {
                 let Some(partition) = partitions.get_mut(&entry.id) else { continue };
                 let mut log = partition.log.borrow_mut();
+                let extent_block = log.next_extent_block().filter(|_| entry.kind == EntryKind::Extent);
                 let bytes = log.on_durable(entry, bytes, durable.file_sequence);
                 self.store.dirty_logs.mark_dirty(&partition.log, &mut log);
-                if entry.kind == EntryKind::Extent {
-                    self.journal_bypass.record_bypassed(bytes.len() as u64);
-                    self.store.tails.cache_buffer(&bytes, vec![(entry.id, entry.end_offset)]);
+                if let Some(block) = extent_block {
+                    self.store.tails.cache_buffer(&bytes, block, vec![(entry.id, entry.end_offset)]);
+                    if self.journal_bypass.record_bypassed(bytes.len() as u64) {
+                        self.housekeeper.wake();
+                    }
                 }
                 if entry.kind == EntryKind::LogStart {
                     self.store.log_start_advanced.notify();
@@ -145,7 +146,7 @@ impl Shard {
                 if log.is_compacted() {
                     self.compactor.record_dirtied(bytes.len() as u64);
                 }
-                if log.undrained_bytes() >= DRAIN_BYTES {
+                if extent_block.is_none() && log.undrained_bytes() >= DRAIN_BYTES {
                     self.housekeeper.wake();
                 }
                 if entry.kind == EntryKind::Append {
@@ -164,11 +165,13 @@ impl Shard {
                 }
             }
             drop(partitions);
-            self.store.tails.cache_buffer(&durable.group.bytes, cached);
+            let block = durable.group.block.expect("a commit group is built in an arena block");
+            let extents = durable.group.entries.len() - cached.len();
+            self.store.tails.cache_buffer(&durable.group.bytes, block, cached);
             if self.store.tails.undrained_total().waiting() > self.store.tails.undrained_limit() / 2 {
                 self.housekeeper.wake();
             }
-            self.store.tails.evict(TAIL_EVICTION_BATCH);
+            self.store.tails.evict(TAIL_EVICTION_BATCH + extents);
             self.context.journal.notify_applied();
         }
     }

@@ -174,6 +174,9 @@ impl Shard {
                     NextStep::Wait(size)
                 };
             }
+            if !is_full {
+                self.journal_bypass.route(&partition.log, &mut log, size);
+            }
             log.append_as_follower(&self.context.journal, &batch, append.epoch);
             assignment.consume_quota(if is_full { 0 } else { size });
         }

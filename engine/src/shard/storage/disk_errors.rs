@@ -14,7 +14,7 @@ use super::LogStore;
 use super::max_disk::MaxDisk;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::local::Notify;
-use crate::log::journal::reserve::{StartupReserve, startup_bytes};
+use crate::log::journal::reserve::{CopyLimits, StartupReserve};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;
 use crate::shard::node_events::NodeWarning;
@@ -186,7 +186,8 @@ impl DiskHealth {
     /// allows twice their size, because large batches can leave each file half empty.
     fn has_space_to_restart(&self) -> bool {
         let undrained = self.store.tails.undrained_total().bytes();
-        self.reserve.held() >= startup_bytes(2 * undrained as u64, self.context.journal.file_bytes())
+        let limits = CopyLimits { undrained: 2 * undrained as u64, ..self.reserve.limits() };
+        self.reserve.held() >= limits.reserve_bytes(self.context.journal.file_bytes())
     }
 
     /// Returns true if the disk has too little space for the journal files that all cores together must write at the

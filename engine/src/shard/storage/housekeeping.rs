@@ -160,9 +160,15 @@ impl Housekeeper {
             } else {
                 self.context.io.sleep(RETRY_DELAY).await;
             }
+            let has_many_extents = self.journal_bypass.has_many_extents();
+            if has_many_extents {
+                // Size-based retention follows each drain, but a log that bypasses the journal is never drained.
+                let bypassing = self.store.dirty_logs.busy().into_iter().filter(|log| log.borrow().extent_bytes() > 0);
+                bypassing.for_each(|log| self.apply_retention(&log, None));
+            }
             let old = self.forget_old_segments();
             self.outdated.borrow_mut().extend(old);
-            let is_journal_filling = self.journal_bypass.has_many_extents()
+            let is_journal_filling = has_many_extents
                 || self.context.journal.has_full_large_file()
                 || self.context.journal.files_in_use() > JOURNAL_FILES / 4
                 || self.context.journal.written_bytes() - self.checkpointed.get() > self.max_replay_bytes;
@@ -287,7 +293,7 @@ impl Housekeeper {
     async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
         self.store.open_segments.invalidate(log.borrow().id);
         let bytes = log.borrow().unremoved_bytes();
-        let removed = prune::remove_orphan_files(&self.context.io, log, until).await;
+        let removed = prune::remove_orphan_files(&self.context.io, log, &self.store.open_files, until).await;
         if !matches!(removed, Ok(false)) {
             log.borrow_mut().on_pruned(bytes);
         }

@@ -4,11 +4,12 @@
 //! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
 //! within the cache budget.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use bytes::Bytes;
 
+use crate::io::buffer::arena::BlockId;
 use crate::limits::{TAIL_EVICTION_BATCH, TAIL_IDLE_MEMORY_DIVISOR};
 use crate::log::PartitionId;
 use crate::log::partition::tail_cache::TailCache;
@@ -19,6 +20,8 @@ use crate::shard::context::ShardContext;
 /// Maximum number of cached chunks of batches that are examined in one time slice, before yielding to other tasks.
 /// Applies while deleted partitions are purged from the cache.
 const MAX_CHUNKS_PER_SLICE: usize = 10_000;
+/// Bytes of bookkeeping for one cached chunk, in its log's tail and in the cache.
+const CHUNK_OVERHEAD_BYTES: usize = 128;
 
 /// Manages the memory of a shard's log tails. A tail is a log's most recent batches, which are kept in memory.
 ///
@@ -26,6 +29,7 @@ const MAX_CHUNKS_PER_SLICE: usize = 10_000;
 pub(crate) struct Tails {
     context: Rc<ShardContext>,
     cache: RefCell<TailCache>,
+    append_buffer_bytes: Cell<usize>,
     /// Total bytes of undrained records: those not yet written to segment files, which must therefore stay in memory.
     /// Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
@@ -38,7 +42,8 @@ impl Tails {
     pub(crate) fn new(context: &Rc<ShardContext>) -> Tails {
         Tails {
             context: context.clone(),
-            cache: RefCell::new(TailCache::new(tail_budget(&context.memory_budget))),
+            cache: RefCell::new(TailCache::new(tail_budget(&context.memory_budget), CHUNK_OVERHEAD_BYTES)),
+            append_buffer_bytes: Cell::default(),
             undrained: UndrainedTotal::default(),
             max_undrained: context.memory_budget.limit(Memory::Undrained),
             reservations: RefCell::new(
@@ -68,8 +73,13 @@ impl Tails {
     ///
     /// The batches may belong to several partitions. `ends` has one `(partition, end offset)` pair for each run of
     /// consecutive batches of one partition.
-    pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, ends: Vec<(PartitionId, i64)>) {
-        self.cache.borrow_mut().insert(buffer, ends);
+    pub(in crate::shard) fn cache_buffer(&self, buffer: &Bytes, block: BlockId, ends: Vec<(PartitionId, i64)>) {
+        self.cache.borrow_mut().insert(buffer, block, ends);
+    }
+
+    /// Sets the memory in bytes that logs which bypass the journal hold for future batches. The cache shrinks by as much.
+    pub(super) fn set_append_buffer_bytes(&self, bytes: usize) {
+        self.append_buffer_bytes.set(bytes);
     }
 
     /// Evicts cached batches that are already in segments while the cache is over budget, examining at most
@@ -77,7 +87,8 @@ impl Tails {
     pub(in crate::shard) fn evict(&self, max_buffers: usize) {
         let partitions = self.context.partitions.borrow();
         let mut cache = self.cache.borrow_mut();
-        cache.set_budget(tail_budget(&self.context.memory_budget));
+        let bypassing = self.append_buffer_bytes.get() + self.undrained.direct();
+        cache.set_budget(tail_budget(&self.context.memory_budget).saturating_sub(bypassing));
         let evicted = cache.evict(max_buffers, |id| partitions.get(&id).map(|partition| partition.log.clone()));
         self.context.io.stats().housekeeping.evicted_bytes.add(evicted as u64);
         drop(cache);

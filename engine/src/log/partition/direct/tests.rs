@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use super::*;
 use crate::io::Class;
+use crate::io::buffer::arena::Arena;
 use crate::io::local::Notify;
 use crate::io::sim::{CrashKind, Faults, NodeId, World};
 use crate::limits::MIN_MEMORY_PER_CORE;
 use crate::log::journal::{DiskFailure, JournalConfig, JournalStart};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::recovery::{self, ReplayStep};
+use crate::log::segment::chunk::{Chunk, batches_in};
 use crate::log::{Log, PartitionId};
 use crate::memory::MemoryBudget;
 use crate::protocol::Uuid;
@@ -84,7 +86,7 @@ async fn append_all(io: Io, seen: Progress) -> io::Result<()> {
                 let should_continue =
                     || seen.durable.get() < seen.stops_at.get() || seen.durable.get() > seen.stops_at.get() + 5;
                 let slots = OpenFileSlots::new(1, &MemoryBudget::new(MIN_MEMORY_PER_CORE), Notify::default());
-                let result = write_queued(&writer_io, &log, &journal, &slots, should_continue).await;
+                let result = write_queued(&writer_io, &log, &journal, &slots, &should_continue).await;
                 seen.write_failed.set(seen.write_failed.get() || result.is_err());
                 seen.drained.set(log.borrow().drained_end_offset());
             });
@@ -268,13 +270,15 @@ fn unwritable_segment_block_loses_no_batches() {
 fn chunk_split_at_segment_end_keeps_only_its_remainder() {
     let mut direct = BypassQueue::default();
     for number in 0..3 {
-        direct.push(number, number + 1, &batch(number), |bytes| crate::record::batch::set_base_offset(bytes, number));
+        let copy = direct.push(&Arena::new(u64::MAX), 0, number..number + 1, &batch(number));
+        crate::record::batch::set_base_offset(copy, number);
     }
-    direct.take_waiting(1);
-    assert_eq!(direct.writing.len(), 1, "small batches share an entry");
+    direct.select(&[], 1);
+    assert_eq!(direct.writing().count(), 1, "small batches share an entry");
     // Only the first batch fitted into the segment; the others go to the journal.
-    direct.mark_written(1);
-    let rest = direct.writing.front().expect("two batches remain");
+    let first = Chunk { end_offset: 1, ..direct.writing().next().expect("batches are selected").clone() };
+    direct.on_extent_appended(&first);
+    let rest = direct.remove_first();
     assert_eq!((rest.base_offset, rest.end_offset), (1, 3));
     let offsets: Vec<_> = batches(&rest.bytes).map(|batch| batch.expect("the batch is valid").base_offset()).collect();
     assert_eq!(offsets, [1, 2]);

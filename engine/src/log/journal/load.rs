@@ -1,0 +1,33 @@
+//! Measures a core's durable writes. The results pace group commit and decide when batches bypass the journal.
+
+use std::time::Duration;
+
+use crate::io::Instant;
+
+/// The minimum period over which the number of writes in flight is averaged.
+const WINDOW: Duration = Duration::from_millis(100);
+
+/// Recent statistics of a core's durable writes, to its journal and directly to segments.
+#[derive(Default)]
+pub(super) struct WriteLoad {
+    window_start: Instant,
+    /// The summed durations of the writes that completed since `window_start`.
+    busy: Duration,
+    /// The average number of writes in flight during the last complete window, in hundredths.
+    pub percent: u32,
+    /// A moving average of the duration of one write.
+    pub write_time: Duration,
+}
+
+impl WriteLoad {
+    /// Records a write that was in flight from `began` to `ended`.
+    pub(super) fn record(&mut self, began: Instant, ended: Instant) {
+        let (duration, window) = (ended.since(began), ended.since(self.window_start));
+        self.write_time = (7 * self.write_time + duration) / 8;
+        self.busy += duration;
+        if window >= WINDOW {
+            self.percent = u32::try_from(100 * self.busy.as_micros() / window.as_micros()).unwrap_or(u32::MAX);
+            (self.window_start, self.busy) = (ended, Duration::ZERO);
+        }
+    }
+}

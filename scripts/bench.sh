@@ -4,33 +4,48 @@
 #
 # scripts/bench.sh [WORKLOAD...]
 #   Default workloads:
-#     large        1 KB records, 64 KiB batches, 6 partitions, saturated; then reads each topic from the start
-#     small100     100 B records, 16 KiB batches, 6 partitions, saturated
-#     small        one 100 B record per request, 64 connections, 96 partitions, saturated
+#     large        1 KB records, 64 KiB batches, 6 partitions, saturated; then a consumer, and the floor
+#     mid          100 B records, 16 KiB batches, 6 partitions, saturated
+#     small        one 100 B record per request, 63 connections, 126 partitions, saturated
+#     wide         16 partitions per request with one 100 B record each, 7 connections, saturated
+#     low          1,000 requests per second with one 200 B record each
 #     latency      `large` in an open loop, at half of Kafka's saturated rate
 #     tail         `latency` at half the rate, with a consumer at the log end
 #     profile      CPU profile (perf) of the broker under `large`
 #     engine       durable commits of the journal alone (journal-bench)
 #     disk         raw write speed of the disk, if fio is installed
+#   Workloads for clusters and many cores, run only when named:
+#     large-rf3, small-rf3, low-rf3
+#                  three nodes, replication factor 3, acks=all; CPU time is the sum over the nodes
+#     idle-cluster CPU use and wake-ups per node of three nodes without clients
+#     shards       `small` and `wide` on this build alone, for each shard count in SHARDS ("1 2 8 32")
 #   Workloads for long-lived logs, run only when named:
 #     restart      time from kill -9 until 100 partitions respond, out of 100,000 (Kafka: 5,000); a tenth hold data
 #     idle         `large`, topic creation and ACL creation with 100,000 idle partitions and with ten
 #     maintenance  latency at half of the slower broker's `large` rate, with and without retention and compaction
 #     compaction   time, CPU and disk I/O to compact one log with 10 million keys
 #
-# BASE=BINARY scripts/bench.sh [large small100 small]
+# BASE=BINARY scripts/bench.sh [large mid small]
 #   Compares this build with another Corelog build. Passes if the median ratio of CPU time per GB is at most 1.03,
-#   or if its 90% confidence interval contains 1. Each round's files are deleted before the next round.
-# AGED=1 scripts/bench.sh [large small100 small]
+#   or if its 90% confidence interval contains 1. Also runs wide, low, and the workloads for clusters and many cores.
+# AGED=1 scripts/bench.sh [large mid small]
 #   Compares a broker that has run AGE_SECONDS (120) of mixed load with a fresh one. Passes if the aged broker
 #   does at least 0.9 times the work per CPU second.
-# Neither mode needs Kafka. In both, NEW=BINARY replaces this repository's build.
+# Neither mode needs Kafka. scripts/README.md explains the method and the results.
 #
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
+#   NEW           Corelog binary under test (this repository's release build)
+#   BENCH_BIN     directory with loadgen, floor and journal-bench (this repository's release build)
+#   BUDGETS=1     fail if a count exceeds its budget; otherwise the comparison is only printed
 #   OUT           results directory (bench-results/DATE-CPUS)
-#   DATA          data directory on the disk under test; needs 40 GB ($TMPDIR/corelog-bench)
+#   DATA          data directory on the disk under test, deleted afterwards ($TMPDIR/corelog-bench)
+#   RUN_GB        a timed run ends early at this much payload, counting all replicas (10). A contestant stores at most
+#                 (1 + TRIES) times as much, plus its journals and half of each node's memory
 #   SECONDS_EACH  measured seconds per run (5)
-#   WARMUP_EACH   warm-up seconds per run (2)
+#   WARMUP_EACH   whole seconds of warm-up per run (1)
+#   SETTLE        seconds for the disk to settle before latency and idle measurements (10)
+#   KAFKA_WARMUP  maximum seconds of Kafka's warm-up per workload (180)
+#   KAFKA_FLUSH=0 omit the third single-node contestant, Kafka with flush.messages=1
 #   ROUNDS        runs per broker (2; with BASE or AGED, 8)
 #   KAFKA_LIBS    directory of Kafka 4.1 jars (downloaded once with Maven)
 #   GB, KEYS      data size and key count for restart, maintenance and compaction (10, 10000000)
@@ -41,15 +56,17 @@
 #   TRIES         maximum attempts of a run that other processes disturb; the least disturbed counts (3)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
-TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-NEEDED="corelog loadgen journal-bench"; [ -z "${NEW:-}" ] || NEEDED=loadgen
-for BIN in $NEEDED; do
-  [ -x "$TARGET/release/$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog -p corelog-loadgen)
-done
+if [ -z "${BENCH_BIN:-}" ]; then
+  BENCH_BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release
+  NEEDED="loadgen floor journal-bench"; [ -n "${NEW:-}" ] || NEEDED+=" corelog"
+  for BIN in $NEEDED; do
+    [ -x "$BENCH_BIN/$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog -p corelog-loadgen)
+  done
+fi
+export BENCH_BIN PYTHONDONTWRITEBYTECODE=1
 if [ -n "${BASE:-}${AGED:-}" ]; then
-  export BENCH_BIN="$TARGET/release" PYTHONDONTWRITEBYTECODE=1 ROUNDS="${ROUNDS:-8}"
-  exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"
+  ROUNDS=${ROUNDS:-8} exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"
 fi
 source "$ROOT/scripts/lib/kafka-libs.sh"
-export KAFKA_LIBS BENCH_BIN="$TARGET/release"
+export KAFKA_LIBS
 exec python3 "$ROOT/scripts/bench/bench.py" "$@"

@@ -1,19 +1,24 @@
 """Implements bench.sh: starts the brokers, runs loadgen against each in alternation, and saves the reports."""
 
-import contextlib, csv, json, os, platform, shutil, signal, socket, statistics, subprocess, sys, time
+import collections, contextlib, csv, json, math, os, platform, re, shutil, signal, socket, statistics, subprocess, sys, time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "chaos/faults"))
-import wire
+import counters, wire
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(os.environ["BENCH_BIN"])
+NEW = os.environ.get("NEW") or BIN / "corelog"
 LIBS = os.environ.get("KAFKA_LIBS", "")
 CPUS = os.cpu_count()
 SECONDS = float(os.environ.get("SECONDS_EACH", 5))
-WARMUP = float(os.environ.get("WARMUP_EACH", 2))
+# Whole seconds, because a progress line of loadgen marks the end of the warm-up.
+WARMUP = math.ceil(float(os.environ.get("WARMUP_EACH", 1)))
 ROUNDS = int(os.environ.get("ROUNDS", 2))
 MEMORY = os.environ.get("MEMORY")
+MACHINE_MEMORY = counters.fields("/proc/meminfo")["MemTotal"] << 10
+RUN_GB = float(os.environ.get("RUN_GB", 10))
 QUIET_WAIT = float(os.environ.get("QUIET_WAIT", 15))
 DATA = Path(os.environ.get("DATA", Path(os.environ.get("TMPDIR", "/tmp")) / "corelog-bench"))
 OUT = Path(os.environ.get("OUT", ROOT / "bench-results" / f"{time.strftime('%Y-%m-%d')}-{CPUS}cpus"))
@@ -21,32 +26,54 @@ NICE = int(os.environ.get("NICE", 0))
 # A run is retried, up to TRIES attempts, if other processes use more than this share of the machine.
 DISTURBED = 0.3
 TRIES = int(os.environ.get("TRIES", 3))
-FILES_GONE_SECONDS = 120
+START_SECONDS, FILES_GONE_SECONDS = 300, 120
 TICKS = os.sysconf("SC_CLK_TCK")
 
-# loadgen options for each produce workload.
+# loadgen options for each produce workload. The connection counts are odd and each connection has several partitions.
+# Otherwise, chance decides whether all requests of a run or none arrive on the core that owns their partition.
 PRODUCE = {
-    "large": "--create 6 --record-bytes 1024 --batch-bytes 65536 --connections 4 --in-flight 20",
-    "small100": "--create 6 --record-bytes 100 --batch-bytes 16384 --connections 4 --in-flight 5",
-    "small": "--create 96 --record-bytes 100 --batch-records 1 --connections 64 --in-flight 5",
+    "large": "--create 6 --record-bytes 1024 --batch-bytes 65536 --connections 3 --in-flight 27",
+    "mid": "--create 6 --record-bytes 100 --batch-bytes 16384 --connections 3 --in-flight 7",
+    "small": "--create 126 --record-bytes 100 --batch-records 1 --connections 63 --in-flight 5",
+    "wide": "--create 112 --record-bytes 100 --batch-records 1 --partitions-per-request 16 --connections 7 --in-flight 5",
+    "low": "--create 6 --record-bytes 200 --batch-records 1 --connections 3 --in-flight 5 --rate 1000",
 }
-COLUMNS = ["workload", "contestant", "round", "what", "ok", "records_per_s", "mb_per_s", "cpu_s_per_gb",
-           "cpu_s_per_million", "p50_ms", "p99_ms", "p99_9_ms", "max_ms", "n", "loadgen_cpu_s_per_gb", "others_busy"]
+LATENCIES = ["p50_ms", "p99_ms", "p99_9_ms", "max_ms", "n"]
+COUNTS = ["written_per_byte", "faults_per_gb", "faults_per_request", "switches_per_request", "enters_per_request",
+          "node_cpu_percent", "node_wakeups_per_s"]
+COLUMNS = ["workload", "contestant", "round", "what", "ok", "records_per_s", "mb_per_s", "cpu_s_per_gb", "cpu_s_per_million",
+           *LATENCIES, "loadgen_cpu_s_per_gb", "others_busy", "requests_per_s", "cpu_us_per_request", *COUNTS]
+PORTS_TAKEN = set()
+
+
+def option(options, name):
+    """Returns the value of a numeric loadgen option, or 0 if the option is absent."""
+    words = options.split()
+    return float(words[words.index(name) + 1]) if name in words else 0
+
+
+def without(options, *names):
+    return re.sub(rf"({'|'.join(names)}) \S+", "", options)
 
 
 def free_port():
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
+    """Never returns a port twice, because brokers bind their ports only later."""
+    while True:
+        with socket.socket() as s:
+            s.bind(("127.0.0.1", 0))
+            port = s.getsockname()[1]
+        if port not in PORTS_TAKEN:
+            PORTS_TAKEN.add(port)
+            return port
 
 
-def responds(port):
-    """Checks that the broker responds. Connecting is not enough: the kernel may still accept for a killed process."""
+def known_brokers(port):
+    """Returns the number of brokers in a broker's metadata, or 0 if the broker does not respond."""
     try:
         with contextlib.closing(wire.Client(port)) as client:
-            return client.request("ApiVersions", 0, {})["ErrorCode"] == wire.NONE
+            return len(client.request("Metadata", 1, {"Topics": []})["Brokers"])
     except (OSError, EOFError):
-        return False
+        return 0
 
 
 def prioritise(pid):
@@ -56,40 +83,47 @@ def prioritise(pid):
         group.write_text(str(NICE))
 
 
-class Broker:
-    """A broker process with its own directory. `topic_config` applies to its topics and `settings` to the broker."""
+class Contestant:
+    """A single broker or a cluster. Subclasses provide `name`, `port` and `nodes`."""
 
-    def __init__(self, name, topic_config=None, settings=None):
-        self.name, self.topic_config, self.settings, self.process = name, topic_config, settings or {}, None
-        self.configured = set()
-        self.dir = DATA / name
-        self.port = free_port()
+    def counters(self):
+        return counters.Counters([node.process.pid for node in self.nodes], self.nodes[0].is_corelog)
+
+    def max_run_bytes(self):
+        return RUN_GB * 1e9 / len(self.nodes)
+
+    def topic_options(self):
+        """Returns the loadgen options for a new topic. loadgen rejects them for an existing topic."""
+        configs = [self.nodes[0].topic_config, len(self.nodes) > 1 and "min.insync.replicas=2"]
+        return f"--replication-factor {len(self.nodes)}" + "".join(f" --topic-config {c}" for c in configs if c)
 
     def start(self):
-        shutil.rmtree(self.dir, ignore_errors=True)
-        self.dir.mkdir(parents=True)
-        self.words = self.command()
+        for node in self.nodes:
+            shutil.rmtree(node.dir, ignore_errors=True)
+            node.dir.mkdir(parents=True)
+            node.words = node.command(self.nodes)
         self.launch()
 
     def launch(self):
-        """Starts the broker on its existing data."""
-        log = open(self.dir / "log", "a")
-        self.process = subprocess.Popen(self.words, stdout=log, stderr=log, start_new_session=True)
-        prioritise(self.process.pid)
-        for _ in range(6000):
-            if self.process.poll() is not None:
-                sys.exit(f"{self.name} failed to start:\n{(self.dir / 'log').read_text()[-2000:]}")
-            if responds(self.port):
-                return
+        """Starts the nodes on their existing data, and waits until each knows all the others."""
+        for node in self.nodes:
+            with open(node.dir / "log", "a") as log:
+                node.process = subprocess.Popen(node.words, stdout=log, stderr=log, start_new_session=True)
+            prioritise(node.process.pid)
+        end = time.monotonic() + START_SECONDS
+        while any(known_brokers(node.port) < len(self.nodes) for node in self.nodes):
+            for node in self.nodes:
+                if node.process.poll() is not None or time.monotonic() > end:
+                    sys.exit(f"{self.name} failed to start:\n{(node.dir / 'log').read_text()[-2000:]}")
             time.sleep(0.01)
-        sys.exit(f"{self.name} is not listening after a minute")
 
     def delete(self, topic):
         """Deletes a topic, and waits until its files are gone."""
         client, end = wire.Client(self.port), time.monotonic() + FILES_GONE_SECONDS
         client.request("DeleteTopics", 1, {"TopicNames": [topic], "TimeoutMs": 60_000})
         client.close()
-        while any(name.startswith(f"{topic}-") or name.endswith("-delete") for name in os.listdir(self.dir / "data")):
+        while any(name.startswith(f"{topic}-") or name.endswith("-delete")
+                  for node in self.nodes for name in os.listdir(node.dir / "data")):
             if time.monotonic() > end:
                 sys.exit(f"the files of {topic} are still there after {FILES_GONE_SECONDS} s")
             time.sleep(0.1)
@@ -97,46 +131,100 @@ class Broker:
         os.sync()
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        for node in self.nodes:
+            if node.process:
+                node.process.kill()
+                node.process.wait()
 
     def stop(self):
-        if self.process and self.process.poll() is None:
-            self.process.send_signal(signal.SIGTERM)
-            try:
-                self.process.wait(30)
-            except subprocess.TimeoutExpired:
-                self.process.kill()
-                self.process.wait()
-        self.process = None
-        shutil.rmtree(self.dir, ignore_errors=True)
+        """Kills the nodes and deletes their data."""
+        self.kill()
+        for node in self.nodes:
+            shutil.rmtree(node.dir, ignore_errors=True)
         # Pending filesystem deletions would slow the next workload's flushes.
         os.sync()
 
 
+@contextlib.contextmanager
+def running(contestants):
+    with contextlib.ExitStack() as stack:
+        for contestant in contestants:
+            stack.callback(contestant.stop)
+            contestant.start()
+        yield
+
+
+class Cluster(Contestant):
+    """Brokers of one kind, each of which is also a controller."""
+
+    def __init__(self, nodes):
+        self.name, self.port, self.nodes = nodes[0].name, nodes[0].port, nodes
+        for number, node in enumerate(nodes, 1):
+            node.id, node.dir = number, DATA / f"{self.name}-{number}"
+
+
+class Broker(Contestant):
+    """A broker process with its own directory. `topic_config` applies to its topics and `settings` to the broker."""
+
+    def __init__(self, name, topic_config=None, settings=None):
+        self.name, self.topic_config, self.settings, self.process = name, topic_config, settings or {}, None
+        self.id, self.dir, self.nodes = 1, DATA / name, [self]
+        self.port, self.controller_port = free_port(), free_port()
+
+
+def voters(nodes):
+    return ",".join(f"{node.id}@127.0.0.1:{node.controller_port}" for node in nodes)
+
+
 class Corelog(Broker):
-    def command(self):
-        memory = ["--memory", MEMORY] if MEMORY else []
-        settings = [f"--set={key}={value}" for key, value in self.settings.items()]
-        return [BIN / "corelog", "--data-dir", self.dir / "data", "--listen", f"127.0.0.1:{self.port}", *memory, *settings]
+    is_corelog = True
+
+    def __init__(self, name, binary=NEW, settings=None, flags=(), memory=MEMORY):
+        super().__init__(name, settings=settings)
+        self.binary, self.flags, self.memory = Path(binary).resolve(), flags, memory
+
+    def cache_bytes(self):
+        """Returns the maximum size of the tail cache, which is half of --memory."""
+        if not self.memory:
+            return min(CPUS << 30, MACHINE_MEMORY / 2) / 2
+        number, unit = re.match(r"([\d.]+) *([KMGT]?)", self.memory.upper()).groups()
+        return float(number) * 1024 ** " KMGT".index(unit) / 2
+
+    def command(self, nodes):
+        flags = [*self.flags, *(f"--set={key}={value}" for key, value in self.settings.items())]
+        if len(nodes) > 1:
+            flags += ["--node-id", str(self.id), "--controllers", voters(nodes)]
+            # The default memory assumes one node per machine, but a comparison runs six.
+            if not self.memory and CPUS << 30 > MACHINE_MEMORY // 8:
+                self.memory = f"{MACHINE_MEMORY // 8 >> 20}MiB"
+        if self.memory:
+            flags += ["--memory", self.memory]
+        return [self.binary, "--data-dir", self.dir / "data", "--listen", f"127.0.0.1:{self.port}",
+                "--metrics", f"127.0.0.1:{free_port()}", *flags]
 
 
 class Kafka(Broker):
-    def command(self):
-        controller = free_port()
+    is_corelog = False
+    CLUSTER_ID = "Y29yZWxvZy1iZW5jaC0wMQ"
+
+    def cache_bytes(self):
+        return 0
+
+    def command(self, nodes):
         properties = {
-            "process.roles": "broker,controller", "node.id": 1,
-            "listeners": f"PLAINTEXT://127.0.0.1:{self.port},CONTROLLER://127.0.0.1:{controller}",
+            "process.roles": "broker,controller", "node.id": self.id,
+            "listeners": f"PLAINTEXT://127.0.0.1:{self.port},CONTROLLER://127.0.0.1:{self.controller_port}",
             "advertised.listeners": f"PLAINTEXT://127.0.0.1:{self.port}", "controller.listener.names": "CONTROLLER",
-            "controller.quorum.bootstrap.servers": f"127.0.0.1:{controller}", "log.dirs": self.dir / "data",
+            "controller.quorum.voters": voters(nodes), "log.dirs": self.dir / "data",
+            # By default, the files of a deleted topic stay for a minute.
+            "log.segment.delete.delay.ms": 200, "log.initial.task.delay.ms": 1000,
             "offsets.topic.replication.factor": 1, **self.settings,
         }
         path = self.dir / "server.properties"
         path.write_text("".join(f"{key}={value}\n" for key, value in properties.items()))
         java = ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{LIBS}/*"]
-        cluster = subprocess.run(java + ["kafka.tools.StorageTool", "random-uuid"], capture_output=True, text=True)
-        subprocess.run(java + ["kafka.tools.StorageTool", "format", "-t", cluster.stdout.strip(), "-c", path,
-                               "--standalone"], check=True, capture_output=True)
+        subprocess.run(java + ["kafka.tools.StorageTool", "format", "-t", self.CLUSTER_ID, "-c", path],
+                       check=True, capture_output=True)
         # The flags of Kafka's own kafka-server-start.sh.
         return java[:1] + ["-Xms1g", "-Xmx1g", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
                            "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent"] \
@@ -149,37 +237,51 @@ def machine_busy():
 
 
 def wait_for_quiet():
+    # Kafka's dirty pages would otherwise be written during the next contestant's run.
+    os.sync()
     end = time.monotonic() + QUIET_WAIT
-    while True:
+    while time.monotonic() < end:
         busy, begun = machine_busy(), time.monotonic()
         time.sleep(1)
         share = (machine_busy() - busy) / (time.monotonic() - begun) / CPUS
-        if share < 0.15 or time.monotonic() > end:
+        if share < 0.15:
             return
 
 
-def loadgen(broker, command, topic, options, tag, quiet=True):
-    """Starts loadgen. Returns the process and the path of its report."""
+Started = collections.namedtuple("Started", "process path counters warmup")
+
+
+def loadgen(broker, command, topic, options, tag):
+    """Starts loadgen. A producer without --records stops early if it reaches RUN_GB."""
     path = OUT / "raw" / f"{tag}.json"
     path.parent.mkdir(parents=True, exist_ok=True)
     # A run that fails to start writes no report, so an old one must not remain.
     path.unlink(missing_ok=True)
-    words = [BIN / "loadgen", command, "--bootstrap", f"127.0.0.1:{broker.port}", "--topic", topic, "--quiet",
-             "--broker-pid", str(broker.process.pid), "--json", path, *options.split()]
-    if command == "produce" and broker.topic_config and "--create" in options and topic not in broker.configured:
-        # loadgen rejects --topic-config for an existing topic.
-        words += ["--topic-config", broker.topic_config]
-        broker.configured.add(topic)
-    return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True), path
+    if command == "produce" and not option(options, "--records"):
+        options += f" --records {broker.max_run_bytes() / option(options, '--record-bytes'):.0f}"
+    words = [BIN / "loadgen", command, "--bootstrap", f"127.0.0.1:{broker.port}", "--topic", topic, "--json", path,
+             *options.split()]
+    counting = broker.counters()
+    process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    return Started(process, path, counting, option(options, "--warmup"))
 
 
 def finish(started):
-    process, path = started
-    output, _ = process.communicate()
+    """Waits for loadgen and returns its report, with the broker's counts. Call this before the warm-up ends."""
+    process, path, counting, warming = started
+    output = ""
+    for line in process.stdout:
+        output += line
+        # loadgen starts to measure when it prints the first progress line without "(warm-up)".
+        if warming and re.match(r" *\d+ s +\d", line):
+            counting.reset()
+            warming = False
+    process.wait()
+    counts = counting.finish()
     text = path.read_text() if path.exists() else '{"ok": false}'
     if not text:
         sys.exit(f"loadgen's report is empty: {OUT} or {DATA} has no space left; give another OUT or DATA")
-    report = json.loads(text)
+    report = {**json.loads(text), "counts": counts, "nodes": len(counting.pids)}
     # Keep local file paths out of published results.
     report["command_line"] = ["loadgen", *[w for w in report.get("command_line", [])[1:] if "/" not in str(w)]]
     report.get("settings", {}).pop("json", None)
@@ -190,18 +292,47 @@ def finish(started):
     return report
 
 
+def cell(value):
+    if isinstance(value, float):
+        return f"{value:.4g}" if value < 1000 else f"{value:.0f}"
+    return "" if value is None else str(value)
+
+
+def save_table(name, rows):
+    """Writes NAME.csv and prints the table. The first row is the header."""
+    if len(rows) < 2:
+        return
+    rows = [[cell(value) for value in row] for row in rows]
+    with (OUT / f"{name}.csv").open("w", newline="") as file:
+        csv.writer(file).writerows(rows)
+    widths = [max(len(row[index]) for row in rows if index < len(row)) for index in range(len(rows[0]))]
+    print("", *("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), sep="\n", flush=True)
+
+
 class Results:
     def __init__(self):
         self.rows = []
 
     def add(self, workload, contestant, number, what, report, others):
-        latency, cpu, own = (report.get(key) or {} for key in ("latency", "broker_cpu", "own_cpu"))
-        row = [workload, contestant, number, what, report["ok"], report.get("records_per_s"), report.get("mb_per_s"),
-               cpu.get("per_gb"), cpu.get("per_million_records"), latency.get("p50_ms"), latency.get("p99_ms"),
-               latency.get("p99_9_ms"), latency.get("max_ms"), latency.get("n"), own.get("per_gb"), others]
-        self.rows.append(dict(zip(COLUMNS, row)))
-        short = [f"{value:.3f}" if isinstance(value, float) else str(value) for value in row]
-        print("  ".join(short), flush=True)
+        """Adds a run. CPU time and counts per request are sums over the nodes; counts per byte are per replica."""
+        latency, own = (report.get(key) or {} for key in ("latency", "own_cpu"))
+        payload, records, requests, seconds = (report.get(key, 0) for key in ("bytes", "records", "requests", "seconds"))
+        counts, nodes = report["counts"], report["nodes"]
+        per = lambda name, units: counts[name] / units if units and name in counts else None
+        self.add_row(
+            workload, contestant, number, what, others_busy=others, loadgen_cpu_s_per_gb=own.get("per_gb"),
+            **{key: report.get(key) for key in ("ok", "records_per_s", "mb_per_s")},
+            **{key: latency.get(key) for key in LATENCIES}, requests_per_s=requests / seconds if seconds else None,
+            cpu_s_per_gb=per("cpu", payload / 1e9), cpu_s_per_million=per("cpu", records / 1e6),
+            cpu_us_per_request=per("cpu", requests / 1e6),
+            written_per_byte=per("written", payload * nodes), faults_per_gb=per("faults", payload * nodes / 1e9),
+            **{f"{name}_per_request": per(name, requests) for name in ("faults", "switches", "enters")},
+            node_cpu_percent=per("cpu", counts["seconds"] * nodes / 100),
+            node_wakeups_per_s=per("wakeups", counts["seconds"] * nodes))
+
+    def add_row(self, *run, **values):
+        self.rows.append({**dict.fromkeys(COLUMNS), **dict(zip(COLUMNS, run)), **values})
+        print("  ".join(cell(value) or "-" for value in self.rows[-1].values()), flush=True)
 
     def save(self):
         path = OUT / "results.csv"
@@ -211,90 +342,48 @@ class Results:
         with path.open("w", newline="") as file:
             writer = csv.DictWriter(file, COLUMNS)
             writer.writeheader()
-            number = lambda value: f"{value:.4g}" if isinstance(value, float) else value
-            writer.writerows({key: number(value) for key, value in row.items()} for row in rows)
+            writer.writerows({key: cell(value) for key, value in row.items()} for row in rows)
+
+    def by_round(self, workload, contestant, column, what):
+        return {row["round"]: row[column] for row in self.rows if row["ok"] and row[column] is not None
+                and (row["workload"], row["contestant"], row["what"]) == (workload, contestant, what)}
 
     def median(self, workload, contestant, column, what="produce"):
-        values = [row[column] for row in self.rows if (row["workload"], row["contestant"], row["what"]) ==
-                  (workload, contestant, what) and row[column] is not None and row["ok"]]
+        values = self.by_round(workload, contestant, column, what).values()
         return statistics.median(values) if values else None
+
+    def ratios(self, workload, what, column, over, under):
+        """Returns the ratio of a metric between two contestants, for each round."""
+        upper, lower = (self.by_round(workload, name, column, what) for name in (over, under))
+        return [upper[number] / lower[number] for number in upper if lower.get(number)]
 
 
 def attempt(start):
     """Runs the processes that `start` launches. Returns their reports and the CPU share used by other processes."""
     wait_for_quiet()
     busy, begun = machine_busy(), time.monotonic()
-    reports = [finish(started) for started in start()]
+    with ThreadPoolExecutor() as pool:
+        reports = list(pool.map(finish, start()))
     seconds = time.monotonic() - begun
     ours = sum((report.get("own_cpu") or {}).get("seconds") or 0 for report in reports)
-    ours += (reports[-1].get("broker_cpu") or {}).get("seconds") or 0
-    # loadgen reports CPU only for the measured period. Assume the same rate during the warm-up.
+    ours += reports[-1]["counts"]["cpu"]
+    # The CPU times cover only the measured period. Assume the same rate during the warm-up.
     measured_share = max(0.1, min(1.0, (reports[-1].get("seconds") or seconds) / seconds))
     return reports, max(0.0, machine_busy() - busy - ours / measured_share) / seconds / CPUS
 
 
-def measured(results, workload, broker, number, what, start):
-    """Measures one run, or the least disturbed of several attempts. `what` labels the reports."""
+def measured(results, workload, broker, number, what, start, retry=True):
+    """Measures one run, or the least disturbed of several attempts. `what` labels the reports.
+
+    Returns the reports of all attempts.
+    """
     tries = []
-    while not tries or (len(tries) < TRIES and tries[-1][1] > DISTURBED):
+    while not tries or (retry and len(tries) < TRIES and tries[-1][1] > DISTURBED):
         tries.append(attempt(start))
     reports, others = min(tries, key=lambda tried: tried[1])
     for name, report in zip(what, reports):
         results.add(workload, broker.name, number, name, report, round(others, 2))
-
-
-def warm_up(broker, options):
-    """Runs unmeasured load, so that the JVM compiles its hot code and memory is faulted in."""
-    finish(loadgen(broker, "produce", "warm", f"{options} --duration 8", "warm"))
-    (OUT / "raw" / "warm.json").unlink()
-
-
-def saturated(results, workload, contestants, readback):
-    options = PRODUCE[workload]
-    for broker in contestants:
-        broker.start()
-    try:
-        for broker in contestants:
-            warm_up(broker, options)
-        for number in range(1, ROUNDS + 1):
-            for broker in contestants:
-                topic, tag = f"{workload}-{number}", f"{workload}-{broker.name}-{number}"
-                run = f"{options} --duration {SECONDS} --warmup {WARMUP}"
-                measured(results, workload, broker, number, ["produce"],
-                         lambda: [loadgen(broker, "produce", topic, run, tag)])
-                if readback:
-                    measured(results, workload, broker, number, ["consume"],
-                             lambda: [loadgen(broker, "consume", topic, "--until-end --connections 2", f"{tag}-consume")])
-    finally:
-        for broker in contestants:
-            broker.stop()
-
-
-def open_loop(results, workload, contestants, rate, tail):
-    options = f"{PRODUCE['large']} --rate {rate:.0f} --arrival poisson"
-    for broker in contestants:
-        broker.start()
-    try:
-        for broker in contestants:
-            warm_up(broker, PRODUCE["large"])
-        for number in range(1, ROUNDS + 1):
-            for broker in contestants:
-                topic, tag = f"{workload}-{number}", f"{workload}-{broker.name}-{number}"
-                hgrm = OUT / "raw" / f"{tag}.hgrm"
-                run = f"{options} --duration {2 * SECONDS} --warmup {WARMUP} --hgrm {hgrm}"
-
-                def start():
-                    producer = loadgen(broker, "produce", topic, run, tag)
-                    if not tail:
-                        return [producer]
-                    time.sleep(1.0)
-                    reading = f"--from latest --duration {2 * SECONDS - 1} --warmup {WARMUP - 1} --connections 2"
-                    return [producer, loadgen(broker, "consume", topic, reading, f"{tag}-consume")]
-
-                measured(results, workload, broker, number, ["produce", "consume"] if tail else ["produce"], start)
-    finally:
-        for broker in contestants:
-            broker.stop()
+    return [report for reports, _ in tries for report in reports]
 
 
 def profile():
@@ -351,23 +440,20 @@ def environment():
     kafka = "none"
     if LIBS:
         jar = next((p.name for p in Path(LIBS).glob("kafka-server-4*.jar")), "?")
-        kafka = f"{jar}, {run('java', '-version').stderr.split(chr(10))[0]}, heap 1 GiB, stock settings"
+        kafka = f"{jar}, {run('java', '-version').stderr.split(chr(10))[0]}, heap 1 GiB, stock settings but prompt file deletion"
     commit = run("git", "rev-parse", "--short", "HEAD").stdout.strip()
     lines = [f"date        {time.strftime('%Y-%m-%d %H:%M')}", f"commit      {commit}", f"cpu         {CPUS} x {cpu}", memory,
              f"kernel      {platform.release()}", f"disk        {where}",
              f"write cache {cache.read_text().strip() if cache.exists() else '?'}",
              f"huge pages  {Path('/sys/kernel/mm/transparent_hugepage/enabled').read_text().strip()}",
              f"kafka       {kafka}", f"corelog     {'--memory ' + MEMORY if MEMORY else 'stock settings'}",
-             f"runs        {ROUNDS} rounds of {WARMUP} s warm-up and {SECONDS} s measured, after 8 s that are not counted",
+             f"runs        {ROUNDS} rounds of {WARMUP} s warm-up and {SECONDS} s measured, on warm brokers",
              f"priority    nice {NICE} for brokers and loadgen alike", f"load        {os.getloadavg()} before"]
     (OUT / "environment.txt").write_text("\n".join(lines) + "\n")
 
 
-def main():
-    import long_lived
-    usual = ["large", "small100", "small", "latency", "tail", "profile", "engine", "disk"]
-    known = usual + ["restart", "idle", "maintenance", "compaction"]
-    wanted = sys.argv[1:] or usual
+def begin(wanted, known):
+    """Checks the workload names and prepares the directories. Returns empty results."""
     unknown = [name for name in wanted if name not in known]
     if unknown:
         sys.exit(f"unknown workload {unknown[0]}; expected one of: {' '.join(known)}")
@@ -377,17 +463,24 @@ def main():
     OUT.mkdir(parents=True, exist_ok=True)
     DATA.mkdir(parents=True, exist_ok=True)
     environment()
-    results = Results()
-    three = lambda: [Corelog("corelog"), Kafka("kafka"), Kafka("kafka-flush", "flush.messages=1")]
     print("  ".join(COLUMNS))
-    for workload in ["large", "small100", "small"]:
-        if workload in wanted:
-            saturated(results, workload, three(), workload == "large")
-            results.save()
+    return Results()
+
+
+def main():
+    import data_path, long_lived
+    others = ["latency", "tail", "profile", "engine", "disk"]
+    wanted = sys.argv[1:] or [*PRODUCE, *others]
+    results = begin(wanted, [*data_path.WORKLOADS, *others, "restart", "idle", "maintenance", "compaction"])
+    two = lambda: [Corelog("corelog"), Kafka("kafka")]
+    single_nodes = two if os.environ.get("KAFKA_FLUSH") == "0" else lambda: [*two(), Kafka("kafka-flush", "flush.messages=1")]
+    for workload in wanted:
+        if workload in data_path.WORKLOADS:
+            data_path.run(results, workload, single_nodes if workload in PRODUCE else two)
     rate = results.median("large", "kafka", "records_per_s") or saved_rate()
     for workload, share in [("latency", 2), ("tail", 4)]:
         if workload in wanted:
-            open_loop(results, workload, three(), rate / share, workload == "tail")
+            data_path.open_loop(results, workload, single_nodes(), rate / share, workload == "tail")
             results.save()
     for name, body in [("profile", profile), ("engine", engine), ("disk", disk), ("restart", long_lived.restart),
                        ("idle", lambda: long_lived.idle(results)), ("maintenance", lambda: long_lived.maintenance(results)),
@@ -397,6 +490,7 @@ def main():
     with (OUT / "environment.txt").open("a") as file:
         file.write(f"load        {os.getloadavg()} after\n")
     shutil.rmtree(DATA, ignore_errors=True)
+    return data_path.summarize(results, "corelog")
 
 
 def saved_rate():
@@ -411,4 +505,6 @@ def saved_rate():
 if __name__ == "__main__":
     # Exit normally on a signal, so that the brokers are stopped.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
-    main()
+    # The other modules import this file as `bench`, and must share its state.
+    sys.modules["bench"] = sys.modules[__name__]
+    sys.exit(0 if main() else 1)

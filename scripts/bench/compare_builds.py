@@ -1,30 +1,16 @@
 """Implements the BASE and AGED modes of bench.sh: compares two builds, or an aged broker with a fresh one."""
 
-import csv, os, shutil, signal, statistics, subprocess, sys, time
+import os, shutil, signal, statistics, sys, time
 from math import comb
-from pathlib import Path
 
-import bench
-from bench import DATA, OUT, PRODUCE, ROUNDS, SECONDS, WARMUP
+import bench, data_path
+from bench import DATA, OUT, PRODUCE, ROUNDS, Corelog
 
 # Pass limits: the maximum median ratio of CPU per GB, and an aged broker's minimum relative work per CPU second.
 MAX_CPU_RATIO, MIN_AGED_EFFICIENCY = 1.03, 0.9
 # A 90% confidence interval needs at least this many rounds.
 MIN_ROUNDS = 5
 AGE_SECONDS = float(os.environ.get("AGE_SECONDS", 120))
-
-
-class Build(bench.Corelog):
-    """A broker from a given binary, started only with flags that the binary supports."""
-
-    def __init__(self, name, binary):
-        super().__init__(name)
-        self.binary = Path(binary).resolve()
-        knows = subprocess.run([self.binary, "serve", "--help"], capture_output=True, text=True).stdout
-        self.more = ["--metrics", f"127.0.0.1:{bench.free_port()}"] if "--metrics" in knows else []
-
-    def command(self):
-        return [self.binary, *super().command()[1:], *self.more]
 
 
 def age(broker):
@@ -41,22 +27,6 @@ def age(broker):
     (OUT / "raw" / "aging.json").unlink()
 
 
-def rounds(results, workload, contestants, options):
-    """Runs the rounds. Each round's data is deleted before the next starts."""
-    for number in range(1, ROUNDS + 1):
-        # Alternate the order, so that neither broker always runs after the other's writes.
-        for broker in contestants if number % 2 else reversed(contestants):
-            topic, tag = f"{workload}-{number}", f"{workload}-{broker.name}-{number}"
-            run = f"{options} --duration {SECONDS} --warmup {WARMUP}"
-            produce = lambda: [bench.loadgen(broker, "produce", topic, run, tag)]
-            bench.measured(results, workload, broker, number, ["produce"], produce)
-            if workload == "large":
-                reading = "--until-end --connections 2"
-                consume = lambda: [bench.loadgen(broker, "consume", topic, reading, f"{tag}-consume")]
-                bench.measured(results, workload, broker, number, ["consume"], consume)
-            broker.delete(topic)
-
-
 def interval(ratios):
     """Returns the median and its 90% confidence interval.
 
@@ -68,26 +38,18 @@ def interval(ratios):
     return statistics.median(ordered), ordered[k - 1], ordered[-k]
 
 
-def ratios(results, workload, what, column, over, under):
-    """Returns the ratio of a metric between two brokers, for each round."""
-    of = lambda name: {row["round"]: row[column] for row in results.rows
-                       if (row["workload"], row["what"], row["contestant"]) == (workload, what, name) and row["ok"]}
-    upper, lower = of(over), of(under)
-    return [upper[number] / lower[number] for number in sorted(upper.keys() & lower.keys()) if lower[number]]
-
-
 def evaluate(results, workloads, aged):
     """Prints a verdict for each workload. Returns True if none failed."""
     lines, good = [["workload", "what", "rounds", "ratio of", "median", "low", "high", "verdict"]], True
-    parts = [(workload, what) for workload in workloads
+    parts = [(workload, what) for workload in workloads if workload.removesuffix("-rf3") in PRODUCE
              for what in (["produce", "consume"] if workload == "large" else ["produce"])]
     for workload, what in parts:
         if aged:
             # Work per CPU second.
-            found = ratios(results, workload, what, "cpu_s_per_gb", "fresh", "aged")
+            found = results.ratios(workload, what, "cpu_s_per_gb", "fresh", "aged")
             name, holds = "GB per CPU-s, aged to fresh", lambda middle, low, high: middle >= MIN_AGED_EFFICIENCY
         else:
-            found = ratios(results, workload, what, "cpu_s_per_gb", "new", "base")
+            found = results.ratios(workload, what, "cpu_s_per_gb", "new", "base")
             name = "CPU-s per GB, new to base"
             holds = lambda middle, low, high: middle <= MAX_CPU_RATIO or low <= 1 <= high
         if len(found) < ROUNDS:
@@ -101,46 +63,30 @@ def evaluate(results, workloads, aged):
             verdict = "pass" if holds(middle, low, high) else "FAIL"
         good &= verdict != "FAIL"
         lines.append([workload, what, len(found), name, *(f"{value:.3f}" for value in (middle, low, high)), verdict])
-        speed = ratios(results, workload, what, "mb_per_s", *(("aged", "fresh") if aged else ("new", "base")))
-        lines.append([workload, what, len(speed), "MB/s", *(f"{value:.3f}" for value in interval(speed)), "info"])
-    with (OUT / ("aged.csv" if aged else "pairs.csv")).open("w", newline="") as file:
-        csv.writer(file).writerows(lines)
-    for line in lines:
-        print("  ".join(str(word).ljust(10) for word in line))
+        for column in ["p50_ms", "p99_ms"] if workload.startswith("low") else ["mb_per_s"]:
+            if found := results.ratios(workload, what, column, *(("aged", "fresh") if aged else ("new", "base"))):
+                lines.append([workload, what, len(found), column, *(f"{value:.3f}" for value in interval(found)), "info"])
+    bench.save_table("aged" if aged else "pairs", lines)
     return good
 
 
 def main():
-    workloads = sys.argv[1:] or list(PRODUCE)
-    unknown = [name for name in workloads if name not in PRODUCE]
-    if unknown:
-        sys.exit(f"builds can be compared with the workloads {' '.join(PRODUCE)}, but not {unknown[0]}")
-    aged, new = bool(os.environ.get("AGED")), os.environ.get("NEW") or bench.BIN / "corelog"
+    aged, workloads = bool(os.environ.get("AGED")), sys.argv[1:] or ["large", "mid", "small"]
+    results = bench.begin(workloads, PRODUCE if aged else data_path.WORKLOADS)
     if aged:
-        contestants = [Build("fresh", new), Build("aged", new)]
+        brokers = [Corelog("fresh"), Corelog("aged")]
+        with bench.running(brokers):
+            age(brokers[1])
+            for workload in workloads:
+                for load in data_path.rounds(results, workload, brokers, PRODUCE[workload]):
+                    load.delete_topics()
+                results.save()
     else:
-        contestants = [Build("base", os.environ["BASE"]), Build("new", new)]
-    OUT.mkdir(parents=True, exist_ok=True)
-    DATA.mkdir(parents=True, exist_ok=True)
-    bench.environment()
-    results = bench.Results()
-    print("  ".join(bench.COLUMNS))
-    try:
-        for broker in contestants:
-            broker.start()
-        if aged:
-            age(contestants[1])
-        for broker in contestants:
-            bench.warm_up(broker, PRODUCE["large"])
-            broker.delete("warm")
         for workload in workloads:
-            rounds(results, workload, contestants, PRODUCE[workload])
-            results.save()
-    finally:
-        for broker in contestants:
-            broker.stop()
-        shutil.rmtree(DATA, ignore_errors=True)
-    return evaluate(results, workloads, aged)
+            data_path.run(results, workload, lambda: [Corelog("base", os.environ["BASE"]), Corelog("new")])
+    shutil.rmtree(DATA, ignore_errors=True)
+    within_budgets = data_path.summarize(results, "aged" if aged else "new")
+    return evaluate(results, workloads, aged) and within_budgets
 
 
 if __name__ == "__main__":

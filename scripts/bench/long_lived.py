@@ -1,10 +1,10 @@
 """The bench.sh workloads for long-lived logs: restart, idle partitions, retention and compaction."""
 
-import collections, contextlib, csv, os, random, statistics, sys, time
+import collections, contextlib, os, random, statistics, sys, time
 from pathlib import Path
 
-import bench, compare_builds, kernel_trace
-from bench import OUT, PRODUCE, ROUNDS, SECONDS, WARMUP
+import bench, compare_builds, counters, data_path, kernel_trace
+from bench import OUT, PRODUCE, ROUNDS, SECONDS, WARMUP, save_table
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "chaos/faults"))
 import wire
@@ -27,17 +27,8 @@ CALM = 0.01
 TRACE = bool(os.environ.get("TRACE"))
 
 
-def save(name, rows):
-    with (OUT / f"{name}.csv").open("w", newline="") as file:
-        csv.writer(file).writerows(rows)
-    for row in rows:
-        print("  ".join(str(word).ljust(12) for word in row), flush=True)
-
-
 def with_maintenance():
-    """Returns both brokers, without Kafka's default 30 s delay before the first log cleanup."""
-    return [bench.Corelog("corelog", settings=MAINTENANCE),
-            bench.Kafka("kafka", settings={**MAINTENANCE, "log.initial.task.delay.ms": 1000})]
+    return [bench.Corelog("corelog", settings=MAINTENANCE), bench.Kafka("kafka", settings=MAINTENANCE)]
 
 
 def fill(broker, topic, gb, options, record_bytes=1024):
@@ -53,15 +44,14 @@ class Meter:
     """Measures a process's resource use since this object was created."""
 
     def __init__(self, broker):
-        self.process = Path(f"/proc/{broker.process.pid}")
+        self.pid = broker.process.pid
         self.then = self.read()
 
     def field(self, file, name):
-        return next(int(line.split()[1]) for line in (self.process / file).read_text().split("\n") if line.startswith(name))
+        return counters.fields(f"/proc/{self.pid}/{file}")[name]
 
     def read(self):
-        cpu = sum(int(ticks) for ticks in (self.process / "stat").read_text().rsplit(")", 1)[1].split()[11:13])
-        return cpu / bench.TICKS, self.field("io", "read_bytes") / 1e9, self.field("io", "write_bytes") / 1e9
+        return counters.cpu_seconds(self.pid), self.field("io", "read_bytes") / 1e9, self.field("io", "write_bytes") / 1e9
 
     def since(self):
         """Returns CPU seconds, GB read from disk and GB written to disk."""
@@ -116,7 +106,7 @@ def allow(client, topic):
 
 def idle(results):
     """Measures `large` and metadata changes with many idle partitions and with ten."""
-    few, many = brokers = [compare_builds.Build(name, bench.BIN / "corelog") for name in ["idle-few", "idle-many"]]
+    few, many = brokers = [bench.Corelog(name) for name in ["idle-few", "idle-many"]]
     try:
         for broker in brokers:
             broker.settings = {"authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
@@ -129,19 +119,19 @@ def idle(results):
             client = wire.Client(broker.port)
             rows.append([f"ms to create a topic, {broker.name}", median_ms(lambda name: client.create(name, 1))])
             rows.append([f"ms to create an ACL, {broker.name}", median_ms(lambda name: allow(client, name))])
-        compare_builds.rounds(results, "idle", brokers, PRODUCE["large"])
+        data_path.rounds(results, "idle", brokers, PRODUCE["large"])
     finally:
         for broker in brokers:
             broker.stop()
     results.save()
     for column in ["mb_per_s", "cpu_s_per_gb"]:
         rows.append([f"{column}, many to few", *ratio(results, "idle", column, many.name, few.name)])
-    save("idle", rows)
+    save_table("idle", rows)
 
 
 def ratio(results, workload, column, over, under):
     """Returns the median of the per-round ratios and its 90% confidence interval."""
-    found = compare_builds.ratios(results, workload, "produce", column, over, under)
+    found = results.ratios(workload, "produce", column, over, under)
     return [round(value, 2) for value in compare_builds.interval(found)] if len(found) == ROUNDS else ["a run has failed", "", ""]
 
 
@@ -169,7 +159,7 @@ def restart():
                              round(time.monotonic() - begun, 2), Meter(broker).resident()])
         finally:
             broker.stop()
-    save("restart", rows)
+    save_table("restart", rows)
 
 
 def maintenance(results):
@@ -186,9 +176,9 @@ def maintenance(results):
         for broker in brokers:
             broker.stop()
     results.save()
-    save("maintenance-runs", [Run._fields, *runs])
+    save_table("maintenance-runs", [Run._fields, *runs])
     if traces:
-        save("maintenance-waits", [["run", "round", "what", "count", "p50_ms", "p99_ms", "sum_ms"], *traces])
+        save_table("maintenance-waits", [["run", "round", "what", "count", "p50_ms", "p99_ms", "sum_ms"], *traces])
     rows = [["broker", "records_per_s", "quiet_p99_ms", "busy_p99_ms", "busy_to_quiet", "low", "high", "least_backlog_left",
              "calm_quiet_runs", "their_p99_ms", "calm_busy_runs", "their_p99_ms"]]
     for broker in brokers:
@@ -199,7 +189,7 @@ def maintenance(results):
         rows.append([broker.name, round(rate), *(round(results.median("maintenance", way, "p99_ms"), 2) for way in ways),
                      *ratio(results, "maintenance", "p99_ms", *reversed(ways)),
                      min(run.backlog_left for run in runs if run.name in ways), *calm])
-    save("maintenance", rows)
+    save_table("maintenance", rows)
 
 
 Run = collections.namedtuple("Run", "name round p99_ms stolen backlog_left")
@@ -282,4 +272,4 @@ def compaction():
             rows.append([broker.name, GB, KEYS, round(size / 1e9, 2), round(changed - begun, 1), *used, meter.resident(maximum=True)])
         finally:
             broker.stop()
-    save("compaction", rows)
+    save_table("compaction", rows)

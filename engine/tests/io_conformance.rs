@@ -84,6 +84,7 @@ cases! {
     a_sleep_is_never_short_and_sleeps_end_in_order,
     dropped_sleep_is_cancelled,
     a_yield_lets_others_run,
+    wake_ups_cross_classes_without_io,
     idle_connections_do_not_block_file_io,
     a_stream_echoes_large_writes_through_small_reads,
     a_stream_is_written_in_many_chunks,
@@ -657,6 +658,50 @@ async fn tasks_left_behind_are_dropped(io: Io, world: Arc<World>) {
         drop(server);
     });
     io.yield_now().await;
+}
+
+/// No timer or operation is pending here, so a core that slept with a runnable task would never wake.
+async fn wake_ups_cross_classes_without_io(io: Io, _: Arc<World>) {
+    let (first, mut last) = oneshot();
+    for class in [Class::Maintenance, Class::Foreground, Class::CatchUp, Class::Background].repeat(25) {
+        let (sender, receiver) = oneshot();
+        let previous = std::mem::replace(&mut last, receiver);
+        io.spawn(class, async move { sender.send(previous.await.unwrap() + 1) });
+    }
+    io.sleep(Duration::from_millis(1)).await;
+    first.send(0);
+    assert_eq!(last.await, Some(100));
+}
+
+#[test]
+fn an_idle_core_sleeps_until_any_thread_wakes_it() {
+    let main = |io: Io| async move {
+        // A task that ends while it is runnable must not keep the core awake.
+        let wakes_itself = std::future::poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            std::task::Poll::Ready(())
+        });
+        io.spawn(Class::Background, wakes_itself);
+        let stat = std::fs::canonicalize("/proc/thread-self/stat").unwrap();
+        for _ in 0..20 {
+            let mut stat = Some(stat.clone());
+            std::future::poll_fn(|cx| {
+                let Some(stat) = stat.take() else { return std::task::Poll::Ready(()) };
+                let waker = cx.waker().clone();
+                std::thread::spawn(move || {
+                    while !std::fs::read_to_string(&stat).unwrap().contains(") S ") {
+                        std::thread::sleep(Duration::from_millis(1));
+                    }
+                    waker.wake();
+                });
+                std::task::Poll::Pending
+            })
+            .await;
+        }
+    };
+    let (done, ended) = std::sync::mpsc::channel();
+    std::thread::spawn(move || done.send(uring::run(vec![CoreSpec::new("idle", None, Duration::ZERO)], main).is_ok()));
+    assert_eq!(ended.recv_timeout(Duration::from_secs(120)), Ok(true));
 }
 
 /// Detects lost wake-ups by awaiting small operations one at a time, with random pauses.

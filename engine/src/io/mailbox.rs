@@ -4,27 +4,28 @@
 //! A mailbox has no size limit of its own. The requests and responses in it are bounded by each connection's limit on
 //! requests in flight.
 //!
-//! Sending has two stages. The sender appends the message to the receiver's `staged` queue, and the I/O backend then
-//! moves it to the `ready` queue. Production does so immediately; the simulator picks the delay and order from its
-//! seed.
+//! In production, the sender appends a message directly to the receiver's `ready` queue. In simulation, the message
+//! first waits in a `staged` queue, so that the simulator can pick the delay and order from its seed.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 
-use super::Io;
+use super::{Backend, Io};
 
-/// A core's queue of incoming messages, with the message type erased. It lets the I/O backend decide when a sent
+/// A core's queue of incoming messages, with the message type erased. It lets the simulator decide when a sent
 /// message becomes visible to the receiver.
+#[cfg(feature = "sim")]
 pub(crate) trait AnyInbox: Send + Sync {
     /// Delivers the oldest undelivered message from core `from` to this inbox's receiving task. Returns that task's
     /// waker if it is waiting.
     ///
-    /// Sending only queues a message. The I/O backend must then call this once per message.
+    /// Sending only queues a message. The simulator must then call this once per message.
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 
 struct InboxState<M> {
+    #[cfg(feature = "sim")]
     staged: Vec<VecDeque<M>>,
     ready: VecDeque<M>,
     waker: Option<Waker>,
@@ -38,6 +39,7 @@ impl<M> Inbox<M> {
     }
 }
 
+#[cfg(feature = "sim")]
 impl<M: Send> AnyInbox for Inbox<M> {
     fn deliver_from(&self, from: usize) -> Option<Waker> {
         let mut state = self.lock();
@@ -58,8 +60,14 @@ pub struct Mailbox<M> {
 /// Creates a connected set of mailboxes, one for each of `cores` cores.
 pub fn mailboxes<M: Send + 'static>(cores: usize) -> Vec<Mailbox<M>> {
     let inbox = |_| {
+        #[cfg(feature = "sim")]
         let staged = (0..cores).map(|_| VecDeque::new()).collect();
-        Arc::new(Inbox(Mutex::new(InboxState { staged, ready: VecDeque::new(), waker: None })))
+        Arc::new(Inbox(Mutex::new(InboxState {
+            #[cfg(feature = "sim")]
+            staged,
+            ready: VecDeque::new(),
+            waker: None,
+        })))
     };
     let inboxes: Vec<_> = (0..cores).map(inbox).collect();
     (0..cores).map(|core| Mailbox { core, inboxes: inboxes.clone() }).collect()
@@ -69,8 +77,22 @@ impl<M: Send + 'static> Mailbox<M> {
     /// Sends `message` to core `to`, which may be this one.
     pub fn send(&self, io: &Io, to: usize, message: M) {
         let inbox = &self.inboxes[to];
-        inbox.lock().staged[self.core].push_back(message);
-        io.deliver(to, inbox.clone());
+        match &io.0 {
+            Backend::Uring(_) => {
+                let mut state = inbox.lock();
+                state.ready.push_back(message);
+                let waker = state.waker.take();
+                drop(state);
+                if let Some(waker) = waker {
+                    waker.wake();
+                }
+            }
+            #[cfg(feature = "sim")]
+            Backend::Sim(io) => {
+                inbox.lock().staged[self.core].push_back(message);
+                io.deliver(to, inbox.clone());
+            }
+        }
     }
 
     /// Waits for at least one message and returns all that have arrived, oldest first.

@@ -348,14 +348,6 @@ impl Io {
             Backend::Sim(_) => Ok(work()),
         }
     }
-
-    /// Lets core `to` receive a message that the caller has queued in `inbox`, and wakes the receiving task.
-    ///
-    /// Sending between cores takes these two steps: a queued message is invisible to the receiver until it is
-    /// delivered.
-    fn deliver(&self, to: usize, inbox: std::sync::Arc<dyn mailbox::AnyInbox>) {
-        backend!(self, Backend, io => io.deliver(to, inbox))
-    }
 }
 
 /// An open file. Clones share the descriptor, which is closed when the last clone is dropped.

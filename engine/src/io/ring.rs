@@ -103,17 +103,6 @@ fn max_in_flight(kind: Kind, max_operations: usize) -> usize {
     }
 }
 
-/// The result of one [`Ring::drive`] call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct DriveOutcome {
-    /// Number of submissions that the kernel accepted.
-    pub(super) submitted: usize,
-    /// Number of completions reaped.
-    pub(super) completed: usize,
-    /// Whether submissions remain that the kernel has not yet accepted.
-    pub(super) unsubmitted: bool,
-}
-
 /// A handle to this thread's io_uring instance. Clones refer to the same instance.
 #[derive(Clone)]
 pub(super) struct Ring(Rc<RefCell<Option<Inner>>>);
@@ -182,25 +171,25 @@ impl Ring {
 
     /// Submits queued operations, reaps completions and wakes the waiting tasks. The `io_uring_enter` system call is
     /// skipped if there is nothing to do, unless `enter` is true.
-    pub(super) fn drive(&self, enter: bool) -> DriveOutcome {
-        let (drive, mut woken) = {
+    pub(super) fn drive(&self, enter: bool) {
+        let mut woken = {
             let mut inner = self.0.borrow_mut();
-            let Some(inner) = inner.as_mut() else { return DriveOutcome::default() };
-            (inner.drive(enter), std::mem::take(&mut inner.woken))
+            let Some(inner) = inner.as_mut() else { return };
+            inner.drive(enter);
+            std::mem::take(&mut inner.woken)
         };
         // Wake outside the borrow, because a waker may drop a task and with it that task's operations.
         woken.drain(..).for_each(Waker::wake);
         if let Some(inner) = self.0.borrow_mut().as_mut() {
             inner.woken = woken;
         }
-        drive
     }
 
-    /// Blocks the thread until a completion arrives. At least one operation must be in flight.
-    pub(super) fn wait(&self) {
+    /// Submits queued operations and blocks the thread until a completion arrives, in one system call. Returns at once
+    /// if [`Ring::drive`] has other work to do first. At least one operation must be queued or in flight.
+    pub(super) fn submit_and_wait(&self) {
         if let Some(inner) = self.0.borrow_mut().as_mut() {
-            assert!(inner.in_flight > 0, "a sleeping core needs an operation in flight to wake it");
-            inner.wait();
+            inner.submit_and_wait();
         }
     }
 
@@ -360,8 +349,7 @@ impl Inner {
         }
     }
 
-    fn drive(&mut self, mut enter: bool) -> DriveOutcome {
-        let mut drive = DriveOutcome::default();
+    fn drive(&mut self, mut enter: bool) {
         #[cfg(feature = "faults")]
         self.release_delayed();
         loop {
@@ -369,16 +357,12 @@ impl Inner {
             let (submitted, rejected) = self.enter(enter);
             enter = false;
             let reaped = self.reap();
-            drive.submitted += submitted;
-            drive.completed += reaped;
             // Keep going if reaping let the kernel accept more, or if submitting freed queue entries for the backlog.
             let more = self.can_submit_backlog() || self.kernel_has_completions();
             if (submitted == 0 && reaped == 0) || !more || (rejected && reaped == 0) {
                 break;
             }
         }
-        drive.unsubmitted = !self.ring.submission().is_empty() || self.can_submit_backlog();
-        drive
     }
 
     /// Returns true if an operation that had to wait because the io_uring was at capacity can now be submitted.
@@ -421,7 +405,17 @@ impl Inner {
         }
     }
 
-    fn wait(&mut self) {
+    fn submit_and_wait(&mut self) {
+        #[cfg(feature = "faults")]
+        if let Some(due) = self.delayed.iter().map(|(due, ..)| *due).min() {
+            self.arm_timer(due);
+        }
+        self.fill();
+        // The operation that ends the sleep may be among those that did not fit into the submission queue.
+        if self.can_submit_backlog() || self.kernel_has_completions() {
+            return;
+        }
+        assert!(self.in_flight > 0, "a sleeping core needs an operation in flight to wake it");
         let queued = self.ring.submission().len() as u32;
         // SAFETY: no argument is passed, and all memory that the queued entries point to is valid (see `push`).
         let result =
@@ -494,14 +488,12 @@ impl Inner {
                 self.delayed.push((due, index, result));
                 // Count the operation as in flight, so that the ring is not freed before it is reported.
                 self.in_flight += 1;
-                self.arm_timer(due);
                 None
             }
         }
     }
 
-    /// Delivers the completions that fault injection held back and whose delay has now passed. Sets a timer for the
-    /// next one.
+    /// Delivers the completions that fault injection held back and whose delay has now passed.
     #[cfg(feature = "faults")]
     fn release_delayed(&mut self) {
         let now = system::monotonic_ns();
@@ -509,9 +501,6 @@ impl Inner {
             let (_, index, result) = self.delayed.swap_remove(position);
             self.in_flight -= 1;
             self.finish(index, result);
-        }
-        if let Some(due) = self.delayed.iter().map(|(due, ..)| *due).min() {
-            self.arm_timer(due);
         }
     }
 

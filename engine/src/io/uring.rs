@@ -13,26 +13,24 @@ mod net;
 mod reactor;
 mod remote_waker;
 mod start;
+mod task;
 mod timers;
 
 use std::cell::{Cell, RefCell};
-use std::future::Future;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::Path;
-use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use glommio::{Task, TaskQueueHandle};
 
-use super::mailbox::AnyInbox;
 use super::ring::op::{self, Op};
 use super::ring::{Operation, Ring, system};
 use super::{Class, DirEntry, DiskSpace, Instant, OpenMode};
 use remote_waker::RemoteWaker;
+use task::CountedTask;
 use timers::Timers;
 
 pub use super::ring::system::{disk_space, inherited_cpus, max_address_space, permitted_cpus, raise_descriptor_limit};
@@ -59,13 +57,11 @@ pub fn wall_clock_ms() -> i64 {
 struct Core {
     index: usize,
     ring: Ring,
-    remote_wakers: Arc<[RemoteWaker]>,
+    remote_waker: Arc<RemoteWaker>,
     queues: Queues,
     timers: Timers,
     /// How long the reactor busy-polls for events before it sleeps.
     spin: Duration,
-    /// Total number of task polls on this core.
-    polls: Cell<u64>,
     random: RefCell<RandomNumbers>,
     tasks: Tasks,
     stopping: Cell<bool>,
@@ -154,41 +150,6 @@ impl Drop for TaskGuard {
     }
 }
 
-/// Wraps a task's future to count how often it is polled. The core uses the count to tell whether it is idle.
-///
-/// The future is boxed to save memory: stored inline, its size would double with each async block that wraps it.
-struct CountedTask {
-    core: Rc<Core>,
-    /// The wrapped future, or `None` once it has completed.
-    future: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    /// Keeps this task in its core's list of unfinished tasks. `None` once the task has completed.
-    ///
-    /// The task's final poll must drop the future first and then this guard. Otherwise the glommio executor leaks the
-    /// task.
-    alive: Option<TaskGuard>,
-}
-
-impl CountedTask {
-    fn new(core: &Rc<Core>, future: impl Future<Output = ()> + 'static, alive: Option<TaskGuard>) -> CountedTask {
-        CountedTask { core: core.clone(), future: Some(Box::pin(future)), alive }
-    }
-}
-
-impl Future for CountedTask {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        self.core.polls.set(self.core.polls.get() + 1);
-        let polled =
-            self.future.as_mut().expect("a task must not be polled after it has completed").as_mut().poll(context);
-        if polled.is_ready() {
-            self.future = None;
-            self.alive = None;
-        }
-        polled
-    }
-}
-
 impl Core {
     /// Queues `op` on this core's io_uring and returns a future for its result. The next iteration of the I/O event
     /// loop submits it to the kernel.
@@ -196,14 +157,14 @@ impl Core {
         self.ring.start(op)
     }
 
-    fn spawn(self: &Rc<Core>, class: Class, future: impl Future<Output = ()> + 'static) {
+    fn spawn(self: &Rc<Core>, class: Class, future: super::LocalFuture<'static, ()>) {
         if self.stopping.get() {
             return;
         }
         let slot = self.tasks.reserve();
         self.tasks.alive.set(self.tasks.alive.get() + 1);
         let alive = TaskGuard { core: self.clone(), slot };
-        let task = CountedTask::new(self, future, Some(alive));
+        let task = CountedTask::new(self, class, future, Some(alive));
         let task = glommio::spawn_local_into(task, self.queues.of(class))
             .expect("task queues must exist as long as their core");
         self.tasks.slots.borrow_mut()[slot] = Some(task);
@@ -237,8 +198,7 @@ impl UringIo {
 
     /// Sleeps for at least `duration`; see [`super::Io::sleep`].
     pub(crate) async fn sleep(&self, duration: Duration) {
-        let deadline = system::monotonic_ns().saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
-        timers::sleep_until(&self.0, deadline).await;
+        self.0.timers.sleep(duration).await;
     }
 
     /// Spawns a detached task on this core; see [`super::Io::spawn`].
@@ -330,17 +290,6 @@ impl UringIo {
     /// Takes over a connection from another core; see [`super::Io::adopt`].
     pub(crate) fn adopt(&self, stream: DetachedUringStream) -> UringStream {
         net::adopt(&self.0, stream)
-    }
-
-    /// Delivers an inter-core message to core `to` and wakes the receiving task. The caller has already queued the
-    /// message in `inbox`, where it stays hidden from the receiver until this call.
-    pub(super) fn deliver(&self, to: usize, inbox: Arc<dyn AnyInbox>) {
-        let Some(waker) = inbox.deliver_from(self.0.index) else { return };
-        if to == self.0.index {
-            waker.wake();
-        } else {
-            self.0.remote_wakers[to].wake(waker);
-        }
     }
 
     async fn execute(&self, op: Op) -> io::Result<()> {

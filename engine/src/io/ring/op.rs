@@ -100,6 +100,11 @@ pub(in crate::io) enum Op {
         chunks: Vec<Bytes>,
         message: Option<Box<Message>>,
     },
+    /// Waits until an eventfd is signalled, and resets it.
+    ReadEvent {
+        event: Descriptor,
+        count: Box<[u8; 8]>,
+    },
     /// Waits until the descriptor is readable.
     Readable {
         event: Descriptor,
@@ -202,8 +207,11 @@ impl Op {
 
     /// Returns true if the operation waits for a peer or an event, and so may never complete.
     pub(super) fn waits_for_peer(&self) -> bool {
-        use Op::{Accept, Connect, Readable, Receive, Send};
-        matches!(self, Accept { .. } | Connect { .. } | Receive { .. } | Send { .. } | Readable { .. })
+        use Op::{Accept, Connect, ReadEvent, Readable, Receive, Send};
+        matches!(
+            self,
+            Accept { .. } | Connect { .. } | Receive { .. } | Send { .. } | ReadEvent { .. } | Readable { .. }
+        )
     }
 
     /// Classifies the operation as a socket send, a socket receive or other. Each category has its own limit on
@@ -268,6 +276,9 @@ impl Op {
                 opcode::Recv::new(target(&**socket), spare.as_mut_ptr().cast(), len).build()
             }
             Op::Send { socket, chunks, message } => send_entry(target(&**socket), chunks, message.as_deref()),
+            Op::ReadEvent { event, count } => {
+                opcode::Read::new(target(&**event), count.as_mut_ptr(), count.len() as u32).build()
+            }
             Op::Readable { event } => opcode::PollAdd::new(target(&**event), libc::POLLIN as u32).build(),
         }
     }

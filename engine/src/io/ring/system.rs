@@ -162,13 +162,6 @@ fn signal_raw(event: i32) {
     let _ = unsafe { libc::write(event, (&raw const one).cast(), size_of::<u64>()) };
 }
 
-/// Resets an eventfd to zero. Its counter must be nonzero, or the call blocks.
-pub(in crate::io) fn reset(event: &OwnedFd) {
-    let mut count = 0u64;
-    // SAFETY: eight bytes are written to `count`. The caller is the only reader, so the counter is still nonzero.
-    let _ = unsafe { libc::read(event.as_raw_fd(), (&raw mut count).cast(), size_of::<u64>()) };
-}
-
 /// Returns a CPU set that contains only `cpu`.
 pub(super) fn cpu_set(cpu: usize) -> libc::cpu_set_t {
     assert!(cpu < libc::CPU_SETSIZE as usize, "the CPU number must be below CPU_SETSIZE");

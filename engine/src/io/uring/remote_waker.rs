@@ -1,7 +1,7 @@
 //! Waking a task from another core.
 //!
-//! A waker is never invoked on a foreign thread. It is queued for the core that owns the task, whose reactor invokes
-//! it.
+//! A waker that is invoked on a foreign thread queues itself for the core that owns the task. That core's reactor
+//! invokes the waker again.
 //!
 //! Invariant: if a core announces that it will sleep and then finds no queued waker, the next core that queues one
 //! signals it. Each side writes its own flag, issues a full fence and reads the other's flag, so at least one side sees
@@ -16,7 +16,7 @@ use crate::io::ring::system;
 
 /// The queue through which other cores wake one core's tasks.
 pub(super) struct RemoteWaker {
-    /// The eventfd that other cores signal to wake this core from sleep. This core polls it through io_uring.
+    /// The eventfd that other cores signal to wake this core from sleep. This core reads it through io_uring.
     event: OwnedFd,
     asleep: AtomicBool,
     has_wakers: AtomicBool,
@@ -43,7 +43,7 @@ impl RemoteWaker {
         self.wakers.lock().expect("the remote waker mutex must not be poisoned")
     }
 
-    /// Queues the waker of one of this core's tasks, and wakes the core if it is asleep. May be called from any core.
+    /// Queues the waker of one of this core's tasks, and wakes the core if it is asleep. Any thread may call this.
     pub(super) fn wake(&self, waker: Waker) {
         match self.lock().as_mut() {
             Some(wakers) => wakers.push(waker),
@@ -71,18 +71,16 @@ impl RemoteWaker {
         self.asleep.store(false, Ordering::Relaxed);
     }
 
-    /// Invokes the wakers that other cores have queued for this core's tasks, and returns their number. Must be called
-    /// on the core that runs those tasks. `spare` is scratch space.
-    pub(super) fn wake_queued(&self, spare: &mut Vec<Waker>) -> usize {
+    /// Invokes the wakers that other cores have queued for this core's tasks. Must be called on the core that runs
+    /// those tasks. `spare` is scratch space.
+    pub(super) fn wake_queued(&self, spare: &mut Vec<Waker>) {
         if !self.has_wakers.load(Ordering::Relaxed) || !self.has_wakers.swap(false, Ordering::Acquire) {
-            return 0;
+            return;
         }
         if let Some(wakers) = self.lock().as_mut() {
             std::mem::swap(wakers, spare);
         }
-        let count = spare.len();
         spare.drain(..).for_each(Waker::wake);
-        count
     }
 
     /// Stops accepting wakers from other cores, at shutdown. Returns those still queued, or `None` if already closed.

@@ -11,10 +11,11 @@ use std::time::Duration;
 use glommio::{GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares};
 
 use super::locked_memory::{EXECUTOR_DEPTH, LockedMemory};
-use super::reactor::{OTHER_QUEUES, QueueBarrier, poll_remote_wakeups, run_reactor};
+use super::reactor::run_reactor;
 use super::remote_waker::RemoteWaker;
+use super::task::{self, CountedTask};
 use super::timers::Timers;
-use super::{Core, CountedTask, Queues, RandomNumbers, Tasks, UringIo};
+use super::{Core, Queues, RandomNumbers, Tasks, UringIo};
 use crate::io::ring::{Ring, system};
 use crate::io::{Class, Io};
 
@@ -22,7 +23,7 @@ use crate::io::{Class, Io};
 /// the broker uses glommio only to schedule tasks.
 const EXECUTOR_MEMORY: usize = 64 << 10;
 /// The glommio executor's preemption interval, set so high that preemption is effectively off. Tasks yield voluntarily
-/// instead: the I/O event loop does so after each iteration, and long-running work must call [`Io::yield_now`].
+/// instead: the I/O event loop does so between iterations, and long-running work must call [`Io::yield_now`].
 ///
 /// This avoids a hang in glommio 0.9. If the timer fires before a scheduler pass has run any task queue, glommio sleeps
 /// until the next interrupt although tasks are runnable. The cause is that `run_task_queues` returns early, and `park`
@@ -144,8 +145,8 @@ where
     let locked_memory = LockedMemory::get();
     locked_memory.fit(&mut cores)?;
     let needed = locked_memory.charged_bytes(&cores);
-    let remote_waker = |core| Ok(RemoteWaker::new(system::eventfd().map_err(failed(core))?));
-    let remote_wakers: Arc<[RemoteWaker]> = (0..cores.len()).map(remote_waker).collect::<Result<Vec<_>, _>>()?.into();
+    let remote_waker = |core| Ok(Arc::new(RemoteWaker::new(system::eventfd().map_err(failed(core))?)));
+    let remote_wakers = (0..cores.len()).map(remote_waker).collect::<Result<Vec<_>, StartError>>()?;
     let (report, reports) = mpsc::channel();
     let mut threads = Vec::new();
     // If a core fails, these senders are dropped unused, which makes the waiting cores exit.
@@ -154,7 +155,7 @@ where
         let (start, started) = mpsc::channel();
         starts.push(start);
         let setup =
-            CoreThreadArgs { index, spec, remote_wakers: remote_wakers.clone(), report: report.clone(), started };
+            CoreThreadArgs { index, spec, remote_waker: remote_wakers[index].clone(), report: report.clone(), started };
         let main = main.clone();
         threads.push(spawn(setup, main).map_err(failed(index))?);
     }
@@ -177,7 +178,7 @@ where
 struct CoreThreadArgs {
     index: usize,
     spec: CoreSpec,
-    remote_wakers: Arc<[RemoteWaker]>,
+    remote_waker: Arc<RemoteWaker>,
     report: mpsc::Sender<Result<(), StartError>>,
     started: mpsc::Receiver<()>,
 }
@@ -318,11 +319,10 @@ where
     let core = Rc::new(Core {
         index: setup.index,
         ring,
-        remote_wakers: setup.remote_wakers,
+        remote_waker: setup.remote_waker,
         queues: make_queues(),
         timers: Timers::default(),
         spin: setup.spec.spin,
-        polls: Cell::default(),
         random: RefCell::new(RandomNumbers::default()),
         tasks: Tasks::default(),
         stopping: Cell::new(false),
@@ -330,30 +330,20 @@ where
     });
     let foreground = core.queues.of(Class::Foreground);
     let just_made = "cannot spawn a task on a newly created task queue";
-    let barrier = Rc::new(QueueBarrier::default());
-    let others: [Class; OTHER_QUEUES] = [Class::Replication, Class::CatchUp, Class::Background, Class::Maintenance];
-    let mut helpers = Vec::new();
-    for (setup, class) in others.into_iter().enumerate() {
-        let marker = barrier.clone().run_marker(setup);
-        helpers.push(glommio::spawn_local_into(marker, core.queues.of(class)).expect(just_made));
-    }
-    helpers.push(glommio::spawn_local_into(poll_remote_wakeups(core.clone()), foreground).expect(just_made));
+    task::bind_thread(&core);
     let (main, main_core) = (main(Io::from(UringIo(core.clone()))), core.clone());
     let main_task = async move {
         main.await;
         cancel_tasks(&main_core).await;
         main_core.ended.set(true);
     };
-    let main_task = CountedTask::new(&core, main_task, None);
+    let main_task = CountedTask::new(&core, Class::Foreground, Box::pin(main_task), None);
     glommio::spawn_local_into(main_task, foreground).expect(just_made).detach();
     // The executor polls this future again only when no task is runnable, which is after the reactor has exited.
-    glommio::spawn_local_into(run_reactor(core.clone(), barrier), foreground).expect(just_made).await;
+    glommio::spawn_local_into(run_reactor(core.clone()), foreground).expect(just_made).await;
 
-    for helper in helpers {
-        helper.cancel().await;
-    }
     core.ring.close(CLOSE_TIMEOUT_NS);
-    drop(core.remote_wakers[core.index].close());
+    drop(core.remote_waker.close());
 }
 
 /// Drops all tasks on the core, including any that are spawned while they are being dropped.

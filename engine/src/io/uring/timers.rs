@@ -6,17 +6,21 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::rc::Rc;
 use std::task::{Poll, Waker};
+use std::time::Duration;
 
-use super::Core;
 use crate::io::ring::system;
+
+/// A deadline this close to the last clock reading is checked in every round of the event loop.
+const NEAR_DEADLINE_NS: u64 = 10_000_000;
 
 /// The sleeping tasks by deadline (monotonic nanoseconds), then by the order in which they went to sleep.
 #[derive(Default)]
 pub(super) struct Timers {
     sleepers: RefCell<BTreeMap<(u64, u64), Waker>>,
     next: Cell<u64>,
+    /// The last clock reading. Polling a sleep compares with this value and does not read the clock.
+    now: Cell<u64>,
 }
 
 impl Timers {
@@ -25,53 +29,51 @@ impl Timers {
         self.sleepers.borrow().first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
-    /// Wakes the tasks whose deadline has passed, in deadline order, and returns their number.
-    pub(super) fn fire(&self) -> usize {
-        let Some(first) = self.first() else { return 0 };
-        let now = system::monotonic_ns();
-        if first > now {
-            return 0;
-        }
-        let later = self.sleepers.borrow_mut().split_off(&(now + 1, 0));
-        let due = std::mem::replace(&mut *self.sleepers.borrow_mut(), later);
-        let count = due.len();
-        due.into_values().for_each(Waker::wake);
-        count
+    /// Returns true if a timer is about to expire. Does not read the clock.
+    pub(super) fn is_deadline_near(&self) -> bool {
+        self.first().is_some_and(|first| first <= self.now.get() + NEAR_DEADLINE_NS)
     }
 
-    fn put(&self, key: (u64, u64), waker: &Waker) {
-        self.sleepers.borrow_mut().insert(key, waker.clone());
+    /// Wakes the tasks whose deadline has passed, in deadline order.
+    pub(super) fn fire(&self) {
+        let now = self.read_clock();
+        let next_due = || Some(self.sleepers.borrow_mut().first_entry().filter(|first| first.key().0 <= now)?.remove());
+        std::iter::from_fn(next_due).for_each(Waker::wake);
     }
 
-    fn remove(&self, key: (u64, u64)) {
-        let waker = self.sleepers.borrow_mut().remove(&key);
-        drop(waker);
+    /// Sleeps for at least `duration`.
+    pub(super) async fn sleep(&self, duration: Duration) {
+        let deadline = self.read_clock().saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+        let sleeper = Sleeper { timers: self, key: (deadline, self.next.replace(self.next.get() + 1)) };
+        let mut registered: Option<Waker> = None;
+        poll_fn(|cx| {
+            if self.now.get() >= deadline {
+                return Poll::Ready(());
+            }
+            if !registered.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+                self.sleepers.borrow_mut().insert(sleeper.key, cx.waker().clone());
+                registered = Some(cx.waker().clone());
+            }
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn read_clock(&self) -> u64 {
+        self.now.set(system::monotonic_ns());
+        self.now.get()
     }
 }
 
 /// A guard held by a sleep future. It unregisters the future's timer when the future is dropped.
-struct Sleeper {
-    core: Rc<Core>,
+struct Sleeper<'a> {
+    timers: &'a Timers,
     key: (u64, u64),
 }
 
-impl Drop for Sleeper {
+impl Drop for Sleeper<'_> {
     fn drop(&mut self) {
-        self.core.timers.remove(self.key);
+        let waker = self.timers.sleepers.borrow_mut().remove(&self.key);
+        drop(waker);
     }
-}
-
-/// Sleeps until the monotonic clock reaches `deadline`, in nanoseconds.
-pub(super) async fn sleep_until(core: &Rc<Core>, deadline: u64) {
-    let number = core.timers.next.get();
-    core.timers.next.set(number + 1);
-    let sleeper = Sleeper { core: core.clone(), key: (deadline, number) };
-    poll_fn(|cx| {
-        if system::monotonic_ns() >= deadline {
-            return Poll::Ready(());
-        }
-        core.timers.put(sleeper.key, cx.waker());
-        Poll::Pending
-    })
-    .await;
 }

@@ -1,4 +1,4 @@
-//! Opening, reading and writing a connection between cores on different nodes.
+//! Opening and writing a connection between cores on different nodes. [`super::reader`] reads it.
 //!
 //! The initiator first sends a [`Preamble`] that names the intended node. After that both sides exchange frames, and
 //! send empty frames as keep-alives when idle.
@@ -9,11 +9,11 @@ use std::cell::{Cell, RefCell};
 use std::io;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures_lite::future::or;
 
 use super::field::{Field, fields, variants};
-use super::frame::{self, HEADER_BYTES, Header, Sender};
+use super::frame::{self, Sender};
 use super::trust::{self, Trust};
 use crate::io::local::Notify;
 use crate::io::{Io, Stream};
@@ -30,8 +30,6 @@ pub const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Idle time after which an empty frame is sent as a keep-alive.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of bytes allocated for a frame body before any of it has arrived.
-const MAX_PREALLOCATED_BYTES: usize = 2 << 20;
 
 /// The first message of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,51 +85,6 @@ pub async fn open(io: &Io, trust: &Trust, address: &str, local: Sender, preamble
     }
     let most_relevant = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
     Err(most_relevant.unwrap_or_else(|| io::Error::other("the other node's host name did not resolve to any address")))
-}
-
-/// Reads the next message, skipping keep-alives, and returns it with its sender and frame size. `max_bytes` returns the
-/// body size limit for a sender, or `None` to reject the sender.
-///
-/// # Errors
-/// Fails on an I/O error, a timeout, an invalid frame or a rejected sender. The connection is unusable afterwards.
-pub async fn read<M: Field>(
-    io: &Io,
-    stream: &Stream,
-    max_bytes: impl Fn(Sender) -> Option<usize>,
-) -> io::Result<(Sender, M, usize)> {
-    loop {
-        let header = read_exactly(io, stream, HEADER_BYTES).await?;
-        let header = Header::parse(header.first_chunk().expect("a full frame header was just read"), MAX_FRAME_BYTES);
-        let header = header.map_err(io::Error::other)?;
-        let Sender { node_id, cluster_id, .. } = header.sender;
-        if max_bytes(header.sender).is_none_or(|max| header.body_bytes > max) {
-            return Err(io::Error::other(format!(
-                "rejected a frame from node {node_id} of cluster {cluster_id}: either that node is not the sender \
-                 expected on this inter-node connection, or the frame exceeds the connection's size limit"
-            )));
-        }
-        if header.body_bytes > 0 {
-            let body = read_exactly(io, stream, header.body_bytes).await?;
-            let message = header.message(body).map_err(io::Error::other)?;
-            return Ok((header.sender, message, HEADER_BYTES + header.body_bytes));
-        }
-    }
-}
-
-async fn read_exactly(io: &Io, stream: &Stream, bytes: usize) -> io::Result<Bytes> {
-    let mut buffer = BytesMut::new();
-    while buffer.len() < bytes {
-        let missing = bytes - buffer.len();
-        if buffer.len() == buffer.capacity() {
-            buffer.reserve(missing.min(buffer.len().max(MAX_PREALLOCATED_BYTES)));
-        }
-        let read;
-        (read, buffer) = with_timeout(io, LINK_TIMEOUT, async { Ok(stream.read_up_to(buffer, missing).await) }).await?;
-        if read? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(buffer.freeze())
 }
 
 /// Runs `work` with a timeout.

@@ -9,4 +9,5 @@ pub mod eviction;
 pub mod field;
 pub mod frame;
 pub mod peers;
+pub mod reader;
 pub mod trust;

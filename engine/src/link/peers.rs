@@ -22,6 +22,7 @@ use super::connection::{
 use super::eviction::select_eviction_victim;
 use super::field::Field;
 use super::frame::Sender;
+use super::reader::FrameReader;
 use super::trust::{self, Trust};
 use crate::io::{Class, Instant, Io, Listener, Stream};
 
@@ -292,8 +293,10 @@ impl<M: Field + 'static> Peers<M> {
         connection::with_timeout(io, LINK_TIMEOUT, trust::authenticate(stream))
             .await
             .inspect_err(|error| self.trust.report_failure(address, error))?;
-        let preamble = connection::read(io, stream, |from| self.max_bytes(from).map(|_| MAX_NON_MEMBER_FRAME_BYTES));
+        let mut reader = FrameReader::unbuffered(io, stream);
+        let preamble = reader.read(|from| self.max_bytes(from).map(|_| MAX_NON_MEMBER_FRAME_BYTES));
         let (from, Preamble { to, channel }, _) = connection::with_timeout(io, LINK_TIMEOUT, preamble).await?;
+        drop(reader);
         match channel {
             _ if to != self.identity().node_id => {
                 return Err(io::Error::other(format!(
@@ -327,9 +330,10 @@ impl<M: Field + 'static> Peers<M> {
 
     /// Reads and delivers messages until the connection fails or `is_allowed` rejects a sender.
     async fn read(&self, stream: &Stream, is_allowed: impl Fn(Sender) -> bool) -> io::Result<()> {
+        let mut reader = FrameReader::new(&self.io, stream);
         loop {
             let max_bytes = |from| self.max_bytes(from).filter(|_| is_allowed(from));
-            let (from, message, bytes) = connection::read(&self.io, stream, max_bytes).await?;
+            let (from, message, bytes) = reader.read(max_bytes).await?;
             (self.deliver)(Event::Message(from, message, bytes));
         }
     }

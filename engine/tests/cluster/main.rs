@@ -1,5 +1,6 @@
 //! Randomized tests of the engine's cluster protocols.
 //!
+//! - `links` sends frames over one simulated connection.
 //! - `quorum` runs the metadata cores of several nodes in the simulator, with simulated sockets and disks.
 //! - `replication` injects faults into a controller and its brokers, and checks the invariants of the `replication`
 //!   model after each event.
@@ -9,6 +10,7 @@
 //! seeds, starting at `SEED`. With `--features planted`, the models' planted bugs are injected into the engine.
 
 mod bootstrap;
+mod links;
 mod quorum;
 mod replication;
 #[path = "../node/rng.rs"]

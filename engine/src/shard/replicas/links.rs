@@ -22,6 +22,7 @@ use crate::io::{Class, Instant, RateLimiter, Stream, YieldBudget};
 use crate::link::connection::{self, Channel, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
+use crate::link::reader::FrameReader;
 use crate::log::PartitionId;
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Broker;
@@ -389,8 +390,9 @@ impl Shard {
     async fn read_responses(&self, link: &Link, stream: &Stream, incarnation: Uuid) -> io::Result<()> {
         let (cluster, yield_budget) = (self.cluster(), YieldBudget::new(&self.context.io));
         let max_bytes = |from: Sender| (from.incarnation == incarnation).then_some(MAX_FRAME_BYTES);
+        let mut reader = FrameReader::new(&self.context.io, stream);
         loop {
-            let (from, frame, _) = connection::read(&self.context.io, stream, max_bytes).await?;
+            let (from, frame, _) = reader.read(max_bytes).await?;
             match frame {
                 Frame::Replication(Message::Responses(responses)) => {
                     yield_budget
@@ -478,9 +480,10 @@ impl Shard {
         let (yield_budget, is_own) =
             (YieldBudget::new(&self.context.io), |id| owner(id, self.context.shards) == self.context.number);
         let max_bytes = |from: Sender| (from == leader_link.from).then_some(MAX_FRAME_BYTES);
+        let mut reader = FrameReader::new(&self.context.io, stream);
         loop {
             leader_link.outbox.wait_until_below(MAX_UNSENT_RESPONSE_BYTES).await;
-            match connection::read(&self.context.io, stream, max_bytes).await?.1 {
+            match reader.read(max_bytes).await?.1 {
                 Frame::Replication(Message::Appends(appends)) => {
                     for (id, (append, chunks)) in appends {
                         self.handle_append(leader_link, id, &append, &chunks, &yield_budget).await;

@@ -13,6 +13,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+use crate::record::batches;
+use crate::record::crc::concatenated;
 
 /// A value that can be encoded in an inter-node message.
 pub trait Field: Sized {
@@ -30,6 +32,8 @@ pub trait Field: Sized {
 pub struct Encoder {
     chunks: Vec<Bytes>,
     open: BytesMut,
+    /// The indexes of the chunks that consist of validated record batches, in ascending order.
+    batch_chunks: Vec<usize>,
 }
 
 impl Encoder {
@@ -39,15 +43,54 @@ impl Encoder {
         self.chunks
     }
 
+    /// Encodes chunks of record batches exactly like a `Vec<Bytes>`. Each batch must match its stored CRC, from which
+    /// the checksum of the message is derived.
+    pub(crate) fn put_batches(&mut self, chunks: &[Bytes]) {
+        self.put_length(chunks.len());
+        for chunk in chunks {
+            chunk.put(self);
+            if chunk.len() > COPIED_SLICE_BYTES {
+                self.batch_chunks.push(self.chunks.len() - 1);
+            }
+        }
+    }
+
+    /// Returns the CRC-32C of all bytes encoded so far.
+    pub(super) fn crc(&self) -> u32 {
+        let append = |crc, (index, chunk): (usize, &Bytes)| match self.batch_chunks.binary_search(&index) {
+            Ok(_) => append_batch_crcs(crc, chunk),
+            Err(_) => crc32c::crc32c_append(crc, chunk),
+        };
+        crc32c::crc32c_append(self.chunks.iter().enumerate().fold(0, append), &self.open)
+    }
+
     fn close(&mut self) {
         if !self.open.is_empty() {
             self.chunks.push(self.open.split().freeze());
         }
     }
 
-    fn put_length(&mut self, length: usize) {
+    /// Encodes the number of elements or bytes that follow.
+    pub(crate) fn put_length(&mut self, length: usize) {
         u32::try_from(length).expect("the length of an encoded value must fit in 32 bits").put(self);
     }
+}
+
+/// Smaller batches are cheaper to checksum again, together with their neighbours, than to combine one by one.
+const MIN_DERIVED_CRC_BYTES: usize = 4 << 10;
+
+/// Extends `crc` over `chunk` without reading the records of large batches.
+fn append_batch_crcs(mut crc: u32, chunk: &[u8]) -> u32 {
+    let (mut covered, mut position) = (0, 0);
+    for batch in batches(chunk).map_while(Result::ok) {
+        let size = batch.total_size();
+        if size >= MIN_DERIVED_CRC_BYTES {
+            crc = concatenated(crc32c::crc32c_append(crc, &chunk[covered..position]), batch.full_crc(), size);
+            covered = position + size;
+        }
+        position += size;
+    }
+    crc32c::crc32c_append(crc, &chunk[covered..])
 }
 
 /// Implements [`Field`] for a struct. All fields must be listed, and are encoded in the listed order.

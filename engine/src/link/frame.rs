@@ -71,10 +71,10 @@ pub enum FrameError {
 pub fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
     let mut body = Encoder::default();
     message.put(&mut body);
+    let crc = body.crc();
     let mut chunks = body.finish();
     let length = u32::try_from(chunks.iter().map(Bytes::len).sum::<usize>())
         .expect("the length of a message must fit in 32 bits");
-    let crc = chunks.iter().fold(0, |crc, chunk| crc32c::crc32c_append(crc, chunk));
     let mut header = Encoder::default();
     ((MAGIC, VERSION), ((length, crc), *sender)).put(&mut header);
     let mut header = BytesMut::from(&header.finish().concat()[..]);

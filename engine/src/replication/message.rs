@@ -20,7 +20,36 @@ pub enum Message {
     /// follower that knew of a newer leader would have reported that before this message.
     KeepAlive,
 }
-variants!(Message { 1 => Appends(appends), 2 => Responses(responses), 3 => KeepAlive });
+
+impl Field for Message {
+    fn put(&self, out: &mut Encoder) {
+        match self {
+            Message::Appends(appends) => {
+                1u8.put(out);
+                out.put_length(appends.len());
+                for (id, (append, chunks)) in appends {
+                    id.put(out);
+                    append.put(out);
+                    out.put_batches(chunks);
+                }
+            }
+            Message::Responses(responses) => {
+                2u8.put(out);
+                responses.put(out);
+            }
+            Message::KeepAlive => 3u8.put(out),
+        }
+    }
+
+    fn get(bytes: &mut Bytes) -> Option<Message> {
+        match u8::get(bytes)? {
+            1 => Field::get(bytes).map(Message::Appends),
+            2 => Field::get(bytes).map(Message::Responses),
+            3 => Some(Message::KeepAlive),
+            _ => None,
+        }
+    }
+}
 
 /// The header of a replication message, in which a leader sends a follower zero or more batches of one partition.
 ///

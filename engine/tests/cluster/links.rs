@@ -7,8 +7,10 @@ use bytes::Bytes;
 use engine::io::sim::{Faults, World};
 use engine::io::{Class, Io, Stream};
 use engine::link::connection::LINK_TIMEOUT;
+use engine::link::field::Field;
 use engine::link::frame::{self, HEADER_BYTES, Sender};
 use engine::link::reader::FrameReader;
+use engine::replication::message::Message;
 
 use crate::ms;
 
@@ -86,4 +88,23 @@ fn small_frames_share_a_read_and_only_waiting_counts_as_silence() {
         assert_eq!(read(&mut reader).await, Err(ErrorKind::TimedOut));
         assert!((LINK_TIMEOUT..LINK_TIMEOUT + ms(10)).contains(&io.now().since(began)));
     });
+}
+
+#[test]
+fn derived_checksum_leaves_the_frame_unchanged() {
+    let batch = |&size: &usize| {
+        let mut batch: Vec<u8> = (0..size).map(|at| if at < 61 { 0 } else { at as u8 }).collect();
+        let crc = crc32c::crc32c(&batch[21..]);
+        batch[8..12].copy_from_slice(&(size as u32 - 12).to_be_bytes());
+        batch[16] = 2;
+        batch[17..21].copy_from_slice(&crc.to_be_bytes());
+        assert!(engine::record::batches(&batch).all(|batch| batch.is_ok_and(|batch| batch.crc_ok())));
+        batch
+    };
+    let sizes: [&[usize]; 6] = [&[100], &[70_000], &[], &[4_096], &[80, 5_000, 4_096, 90, 4_095, 9_000, 70], &[99; 50]];
+    let chunks: Vec<Bytes> = sizes.iter().map(|sizes| sizes.iter().flat_map(batch).collect()).collect();
+    let (id, append) = Field::get(&mut vec![0; 500].into()).expect("zeros are a valid partition id and append header");
+    let appends = vec![(id, (append, chunks)); 2];
+    let derived = frame::encode(&Sender::default(), &Message::Appends(appends.clone()));
+    assert!(derived == frame::encode(&Sender::default(), &(1u8, appends)));
 }

@@ -230,6 +230,19 @@ impl Sessions {
         self.term.as_ref().map(|term| term.nonce)
     }
 
+    /// Returns true if a broker is about to be fenced.
+    pub(crate) fn is_fencing(&self) -> bool {
+        self.term.as_ref().is_some_and(|term| !term.due.is_empty() || term.grace_until.is_some())
+    }
+
+    /// Returns the first time after the last poll at which a broker can become unresponsive. Returns `None` unless this
+    /// node is the active controller.
+    pub(crate) fn next_expiry(&self) -> Option<Instant> {
+        self.term.as_ref()?;
+        let expiries = |it: &Session| [Some(it.lease_end), it.echo_overdue_since.map(|at| at + self.timing.lease)];
+        self.sessions.values().flat_map(expiries).flatten().filter(|at| *at > self.last_poll).min()
+    }
+
     /// Starts a heartbeat session for each broker process newly registered in `image`, and drops the sessions of
     /// processes that are no longer registered.
     fn sync_with_image(&mut self, now: Instant, image: &MetadataImage) {

@@ -106,6 +106,12 @@ impl QuorumController {
         self.term
     }
 
+    /// Returns true while a request, a registration or the fencing of a broker is in progress.
+    pub(super) fn is_busy(&self) -> bool {
+        let has_requests = self.proposed.is_some() || !self.queued.is_empty() || !self.registrations.is_empty();
+        self.term.is_some() && (has_requests || self.sessions.is_fencing())
+    }
+
     /// Returns and clears the metadata changes accumulated since the last call.
     ///
     /// After a change to brokers, broker configs or topics, a partition may need an unclean election or more replicas.

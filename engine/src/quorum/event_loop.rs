@@ -36,7 +36,7 @@ use crate::link::frame::Sender;
 use crate::link::peers::{AddressBook, Event, Peers};
 use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
-/// Maximum idle time between two iterations of the event loop.
+/// Maximum idle time between two iterations of the event loop during bootstrap, and while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval between bootstrap messages to the controllers while this node has no cluster yet.
 const HELLO_INTERVAL: Duration = Duration::from_millis(50);
@@ -197,6 +197,7 @@ impl<'a> EventLoop<'a> {
         self.advance(&mut components).await?;
         loop {
             let seen = self.member.notify.generation();
+            let offset_before = components.active.image().offset;
             self.member.iteration_started.set(io.now());
             for event in self.member.take_events() {
                 match event {
@@ -235,8 +236,19 @@ impl<'a> EventLoop<'a> {
                         .to_owned()
                 });
             }
-            or(self.member.notify.notified_since(seen), io.sleep(POLL_INTERVAL)).await;
+            let deadline = self.next_deadline(&components, offset_before);
+            or(self.member.notify.notified_since(seen), io.sleep_until(deadline)).await;
         }
+    }
+
+    /// Returns when the next iteration must run if no message arrives. `offset_before` is the metadata offset at the
+    /// start of this iteration. Periodic work that needs no precision, such as rebalancing, runs with Raft's ticks.
+    fn next_deadline(&self, Components { voter, active, publisher, .. }: &Components, offset_before: i64) -> Instant {
+        let is_busy = active.image().offset != offset_before || active.is_busy() || publisher.holds_replies();
+        // The sessions treat a gap of one heartbeat interval between iterations as a pause of the process.
+        let max_sleep = if is_busy { POLL_INTERVAL } else { POLL_INTERVAL.max(self.config.timing.heartbeat / 4) };
+        let deadline = voter.next_deadline().min(self.io.now() + max_sleep);
+        active.sessions.next_expiry().map_or(deadline, |expiry| expiry.min(deadline))
     }
 
     fn is_of_other_epoch(&self, from: Sender) -> bool {

@@ -204,6 +204,11 @@ impl Publisher {
         self.held.push_back(HeldReply { to, offset, reply, until });
     }
 
+    /// Returns true if a reply waits for [`Publisher::release`].
+    pub(super) fn holds_replies(&self) -> bool {
+        !self.held.is_empty()
+    }
+
     /// Takes the delayed controller replies that can now be sent: all unfenced brokers serve the changed metadata, or
     /// the maximum delay has passed.
     pub(super) fn release(&mut self, image: &MetadataImage) -> Vec<(Sender, Message)> {

@@ -19,12 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_lite::future::or;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 
 use super::active::QuorumController;
 use super::bootstrap::BootstrapRecord;
 use super::storage::raft_log::{RaftLog, RaftLogRecord, raft_id};
+use crate::io::local::Notify;
 use crate::io::{Class, Instant, Io};
 use crate::link::field::{Encoder, Field};
 use crate::metadata::MetadataImage;
@@ -122,15 +124,19 @@ pub(super) struct Voter {
 struct PauseDetector {
     last: Cell<Instant>,
     was_paused: Cell<bool>,
+    /// Restarts the detector's timer, which therefore wakes the thread only while Raft is not ticking.
+    ticked: Notify,
 }
 
 impl PauseDetector {
     fn spawn(io: &Io) -> Rc<PauseDetector> {
-        let pause_detector = Rc::new(PauseDetector { last: Cell::new(io.now()), was_paused: Cell::new(false) });
+        let ticked = Notify::default();
+        let pause_detector =
+            Rc::new(PauseDetector { last: Cell::new(io.now()), was_paused: Cell::new(false), ticked: ticked.clone() });
         let (task_io, weak) = (io.clone(), Rc::downgrade(&pause_detector));
         io.spawn(Class::Foreground, async move {
             while weak.upgrade().inspect(|it| it.observe(task_io.now())).is_some() {
-                task_io.sleep(TICK * HEARTBEAT_TICKS as u32).await;
+                or(ticked.notified_since(ticked.generation()), task_io.sleep(TICK * HEARTBEAT_TICKS as u32)).await;
             }
         });
         pause_detector
@@ -282,7 +288,13 @@ impl Voter {
             }
             self.node.raft.set_randomized_election_timeout(self.election_ticks);
             self.node.tick();
+            self.pause_detector.ticked.notify();
         }
+    }
+
+    /// Returns when [`Voter::tick`] next has work to do.
+    pub(super) fn next_deadline(&self) -> Instant {
+        self.campaigns.last().map_or(self.next_tick, |at| self.next_tick.min(*at))
     }
 
     /// Returns the highest Raft log index that is both stored on this node's disk and committed. Call it after

@@ -417,6 +417,17 @@ fn removed_controller_does_not_acknowledge_overwritten_entry() {
 }
 
 #[test]
+fn idle_quorum_does_not_poll() {
+    let cluster = Cluster::healthy(1);
+    cluster.world.run_for(crate::ms(5_000));
+    let before = cluster.world.steps();
+    cluster.world.run_for(crate::ms(10_000));
+    let steps = (cluster.world.steps() - before) / 10;
+    // Ticks and heartbeats take about 1,000 steps. Polling every 10 ms would add over 200 timers alone.
+    assert!(steps < 1_150, "the idle cluster took {steps} simulation steps per second");
+}
+
+#[test]
 fn requests_time_out_before_bootstrap() {
     let mut cluster = Cluster::new(1, 3, Faults::none());
     cluster.start(0);

@@ -215,6 +215,13 @@ impl Io {
         }
     }
 
+    /// Sleeps until the monotonic clock reaches the next multiple of `period`. Periodic tasks that sleep this way share
+    /// their wake-ups.
+    pub async fn sleep_aligned(&self, period: Duration) {
+        let period = (period.as_nanos() as u64).max(1);
+        self.sleep(Duration::from_nanos(period - self.now().0 % period)).await;
+    }
+
     /// Spawns `future` as a detached task on this core, in scheduling class `class`.
     pub fn spawn(&self, class: Class, future: impl Future<Output = ()> + 'static) {
         // Boxing lets all tasks share one instance of the executor's generic task code.

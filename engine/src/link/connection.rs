@@ -153,7 +153,7 @@ impl Outbox {
         };
         let keep_alive = async {
             loop {
-                io.sleep(KEEP_ALIVE_INTERVAL).await;
+                io.sleep_aligned(KEEP_ALIVE_INTERVAL).await;
                 if !has_written.take() && self.bytes() == 0 {
                     self.push(local(), &());
                 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use engine::io::sim::{Faults, World};
 use engine::io::{Class, Io, Stream};
-use engine::link::connection::LINK_TIMEOUT;
+use engine::link::connection::{LINK_TIMEOUT, Outbox};
 use engine::link::field::Field;
 use engine::link::frame::{self, HEADER_BYTES, Sender};
 use engine::link::reader::FrameReader;
@@ -59,6 +59,21 @@ fn frames_survive_any_split() {
                 assert_eq!(read(&mut reader).await.as_ref(), Ok(message));
             }
             assert_eq!(read(&mut reader).await, Err(ErrorKind::UnexpectedEof));
+        });
+    }
+}
+
+#[test]
+fn keep_alive_times_do_not_depend_on_when_a_link_opened() {
+    for delay in [130, 370] {
+        with_connection(0, async move |io, sending, receiving| {
+            io.sleep(ms(delay)).await;
+            let outbox = Outbox::default();
+            let receive = async { receiving.read(bytes::BytesMut::with_capacity(1)).await.0.map(drop) };
+            futures_lite::future::or(receive, outbox.write_to(&io, &sending, Sender::default))
+                .await
+                .expect("no faults");
+            assert!(io.now().0 / 1_000_000 % 500 < 20);
         });
     }
 }

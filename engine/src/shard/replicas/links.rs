@@ -470,7 +470,7 @@ impl Shard {
                 leader_link.outbox.wait_until_below(MAX_UNSENT_RESPONSE_BYTES).await;
                 flush();
                 push(Message::KeepAlive);
-                self.context.io.sleep(cluster.timing.heartbeat).await;
+                self.context.io.sleep_aligned(cluster.timing.heartbeat).await;
             }
         };
         or(respond, keep_alive).await

@@ -214,8 +214,8 @@ pub(crate) async fn read(
         };
         // Take the permit first, because a planned read holds an open file.
         let _permit = opened.permit_for(io, log).await?;
-        let disk =
-            plan(&log.borrow(), offset).filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
+        let disk = plan_with(&log.borrow(), offset, |closed, open| ranges_of_read(closed, open, offset))
+            .filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
         let Some(disk) = disk else {
             // Compaction may have removed the last segment entirely. The log then continues in the tail until a new
             // segment has batches.
@@ -324,14 +324,28 @@ fn reject_unknown(found: Vec<AbortedTransaction>) -> io::Result<Vec<AbortedTrans
 /// Prepares a read of the segment that contains `offset`, or else of the next segment. Returns `None` if there is
 /// neither.
 pub(in crate::log) fn plan(log: &Log, offset: i64) -> Option<DiskRead> {
+    plan_with(log, offset, |closed, open| closed.iter().copied().chain(open).collect())
+}
+
+/// Returns the index entries that one read at `offset` can reach, out of a segment's `closed` ranges and `open` range.
+fn ranges_of_read(closed: &[ChecksumRange], open: Option<ChecksumRange>, offset: i64) -> Vec<ChecksumRange> {
+    let rest = &closed[closed.partition_point(|range| range.end_offset <= offset)..];
+    let limit = rest.first().map_or(u64::MAX, |first| first.end_position() + DISK_READ_BYTES as u64);
+    rest.iter().copied().chain(open).take_while(|range| range.position < limit).collect()
+}
+
+/// Like [`plan`], but `select` chooses the index entries to copy if the segment is the active one.
+fn plan_with(
+    log: &Log,
+    offset: i64,
+    select: impl FnOnce(&[ChecksumRange], Option<ChecksumRange>) -> Vec<ChecksumRange>,
+) -> Option<DiskRead> {
     let at = log.segments.partition_point(|segment| segment.end_offset <= offset);
     let segment = *log.segments.get(at)?;
     // If the open active segment is unavailable, the read uses the log's segment list instead.
     let active = log.segments.active.as_ref().filter(|active| active.segment.base_offset == segment.base_offset);
-    let active = active.map(|active| {
-        let ranges: Vec<ChecksumRange> = active.ranges.iter().copied().chain(active.segment.open_range).collect();
-        (active.file().clone(), Rc::new(ranges))
-    });
+    let active =
+        active.map(|active| (active.file().clone(), Rc::new(select(&active.ranges, active.segment.open_range))));
     Some(DiskRead { id: log.id, dir: log.dir.clone(), segment, active })
 }
 
@@ -640,4 +654,25 @@ async fn first_in_batch(
     let work = async |bytes: usize| yield_budget.spend(bytes.div_ceil(BYTES_PER_COST)).await;
     let (timestamp, offset) = batch.first_record(scratch, wanted, &work).await?;
     Some(TimedOffset { timestamp, offset, leader_epoch })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_read_copies_only_the_index_entries_within_reach() {
+        let range = |number: i64| ChecksumRange {
+            base_offset: 10 * number,
+            end_offset: 10 * number + 10,
+            position: (number as u64) << 16,
+            length: 1 << 16,
+            crc: 0,
+            max_timestamp: 0,
+        };
+        let all: Vec<_> = (0..=100).map(range).collect();
+        for (offset, expected) in [(0, 0..17), (59, 5..22), (60, 6..23), (990, 99..101), (1_005, 100..101)] {
+            assert_eq!(ranges_of_read(&all[..100], Some(all[100]), offset), all[expected]);
+        }
+    }
 }

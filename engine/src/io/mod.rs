@@ -87,7 +87,7 @@ pub enum Class {
     Foreground,
     /// The CPU scheduling class for replication: sending records as a leader and appending them as a follower.
     Replication,
-    /// The CPU scheduling class for reading records for followers that lag far behind the leader.
+    /// The CPU scheduling class for reading records from disk for consumers and followers.
     CatchUp,
     /// The CPU scheduling class for background storage work: enforcing retention, writing recovery checkpoints, and
     /// copying records from the write-ahead log to segments. Producers are blocked if this work falls behind.

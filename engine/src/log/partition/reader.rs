@@ -28,6 +28,10 @@ use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
 
+/// Maximum bytes of one core's log reads that are in flight. It limits how long a journal write can queue behind reads
+/// in the device. A larger read runs alone.
+const MAX_READ_BYTES_IN_FLIGHT: usize = 2 * DISK_READ_BYTES;
+
 /// The result of reading a log.
 #[derive(Debug)]
 pub(crate) enum ReadOutcome {
@@ -82,6 +86,38 @@ struct Cache {
     /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
     /// window, and a producer can make both large.
     searches: FifoLock,
+    in_flight: BytesInFlight,
+}
+
+/// Enforces [`MAX_READ_BYTES_IN_FLIGHT`]. Reads start in arrival order, so small reads cannot starve a large one.
+#[derive(Default)]
+struct BytesInFlight {
+    bytes: Cell<usize>,
+    queue: FifoLock,
+    released: Notify,
+}
+
+impl BytesInFlight {
+    async fn acquire(&self, bytes: usize) -> BytesPermit<'_> {
+        let _guard = self.queue.lock().await;
+        let fits = || self.bytes.get() == 0 || self.bytes.get() + bytes <= MAX_READ_BYTES_IN_FLIGHT;
+        self.released.wait_until(|| fits().then_some(())).await;
+        self.bytes.update(|all| all + bytes);
+        BytesPermit { in_flight: self, bytes }
+    }
+}
+
+/// One read's share of [`BytesInFlight`]. Released on drop.
+struct BytesPermit<'a> {
+    in_flight: &'a BytesInFlight,
+    bytes: usize,
+}
+
+impl Drop for BytesPermit<'_> {
+    fn drop(&mut self) {
+        self.in_flight.bytes.update(|all| all - self.bytes);
+        self.in_flight.released.notify();
+    }
 }
 
 /// A permit for one disk read to open a segment's files. Released on drop.
@@ -108,6 +144,7 @@ impl OpenSegments {
             ended: Notify::default(),
             large_reads: FifoLock::default(),
             searches: FifoLock::default(),
+            in_flight: BytesInFlight::default(),
         }))
     }
 
@@ -175,6 +212,11 @@ pub(in crate::log) struct DiskRead {
     dir: Rc<Path>,
     pub(in crate::log) segment: Segment,
     active: Option<(File, Rc<Vec<ChecksumRange>>)>,
+}
+
+/// Returns true if a [`read`] at `offset` would be served from memory.
+pub(crate) fn is_in_memory(log: &Log, offset: i64) -> bool {
+    offset >= log.compacted_end() && log.tail.start_offset().is_some_and(|start| start <= offset)
 }
 
 /// Reads complete batches, starting with the one that contains `offset` and ending at or before `end_offset`, up to
@@ -405,6 +447,7 @@ impl DiskRead {
         let end = ranges[last].end_position();
         let is_large = first_range.length as usize > 2 * DISK_READ_BYTES;
         let _guard = if is_large { Some(opened.0.large_reads.lock().await) } else { None };
+        let _in_flight = opened.0.in_flight.acquire((end - first_range.position) as usize).await;
         // An unreadable block fails its range's checksum, like any other corruption.
         let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up((end - start) as usize)).await?;
         let bytes = bytes.freeze();
@@ -658,7 +701,21 @@ async fn first_in_batch(
 
 #[cfg(test)]
 mod tests {
+    use futures_lite::future::{block_on, poll_once};
+
     use super::*;
+
+    #[test]
+    fn reads_wait_in_order_and_an_oversized_read_runs_alone() {
+        let limit = BytesInFlight::default();
+        let [mut first, mut second, mut huge, mut small] =
+            [DISK_READ_BYTES, 1, 2 * MAX_READ_BYTES_IN_FLIGHT, 1].map(|bytes| Box::pin(limit.acquire(bytes)));
+        let running = [&mut first, &mut second, &mut huge, &mut small].map(|read| block_on(poll_once(read)));
+        assert_eq!(running.map(|permit| permit.is_some()), [true, true, false, false]);
+        let running = [&mut huge, &mut small].map(|read| block_on(poll_once(read)));
+        assert_eq!(running.map(|permit| permit.is_some()), [true, false]);
+        assert!(block_on(poll_once(small)).is_some());
+    }
 
     #[test]
     fn a_read_copies_only_the_index_entries_within_reach() {

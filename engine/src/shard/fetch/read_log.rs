@@ -4,7 +4,10 @@
 
 use std::io;
 
+use futures_lite::future::or;
+
 use super::Fetcher;
+use crate::io::{Class, local};
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::shard::corruption_log::Unrepaired;
@@ -23,6 +26,45 @@ impl Fetcher {
         let read = || {
             reader::read(&self.context.io, log, &self.store.open_segments, offset, end_offset, max_bytes, at_least_one)
         };
+        self.with_repair(log, offset, read).await
+    }
+
+    /// Like [`Fetcher::read_log`], but a read from disk runs in [`Class::CatchUp`]. Consumers and followers read this
+    /// way, so that a backlog takes only a limited share of the CPU from producers.
+    pub(in crate::shard) async fn read_log_at_low_priority(
+        &self,
+        log: &SharedLog,
+        offset: i64,
+        end_offset: i64,
+        max_bytes: usize,
+        at_least_one: bool,
+    ) -> io::Result<ReadOutcome> {
+        let reads_nothing = offset >= end_offset || (max_bytes == 0 && !at_least_one);
+        if reads_nothing || reader::is_in_memory(&log.borrow(), offset) {
+            return self.read_log(log, offset, end_offset, max_bytes, at_least_one).await;
+        }
+        let read = || async {
+            let (io, log, opened) = (self.context.io.clone(), log.clone(), self.store.open_segments.clone());
+            let (sender, outcome) = local::oneshot();
+            let (_cancel_on_drop, cancelled) = local::oneshot::<()>();
+            self.context.io.spawn(Class::CatchUp, async move {
+                let read = async {
+                    sender.send(reader::read(&io, &log, &opened, offset, end_offset, max_bytes, at_least_one).await)
+                };
+                or(async { _ = cancelled.await }, read).await;
+            });
+            outcome.await.unwrap_or_else(|| Err(io::Error::other("the broker is shutting down")))
+        };
+        self.with_repair(log, offset, read).await
+    }
+
+    /// Runs `read`, and runs it again after a repair if it finds corruption at `offset`.
+    async fn with_repair<F: Future<Output = io::Result<ReadOutcome>>>(
+        &self,
+        log: &SharedLog,
+        offset: i64,
+        read: impl Fn() -> F,
+    ) -> io::Result<ReadOutcome> {
         let found = read().await;
         let is_lost = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
         if !(matches!(found, Ok(ReadOutcome::Corrupt)) || found.as_ref().is_err_and(is_lost)) {

@@ -97,7 +97,7 @@ impl Fetcher {
         let max_bytes = left.min(from.max_bytes);
         loop {
             let removed_below = log.borrow().tombstones_removed_below();
-            let found = self.read_log(&log, from.offset, bound, max_bytes, at_least_one).await;
+            let found = self.read_log_at_low_priority(&log, from.offset, bound, max_bytes, at_least_one).await;
             if let Some(error) = self.check_read_still_valid(&log, epoch, from.offset) {
                 return ReadPart::rejected(error);
             }

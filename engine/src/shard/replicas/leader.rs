@@ -211,7 +211,7 @@ impl Shard {
             .iter()
             .map(|(_, rate)| (rate * THROTTLE_STEP.as_secs_f64()) as usize)
             .fold(CATCH_UP_READ_BYTES, usize::min);
-        let found = self.fetcher.read_log(&log, offsets.start, end, max_bytes, true).await;
+        let found = self.fetcher.read_log_at_low_priority(&log, offsets.start, end, max_bytes, true).await;
         let is_same = self.context.leads_in(id) == epoch;
         link.due.push(id);
         if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {

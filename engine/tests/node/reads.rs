@@ -38,6 +38,14 @@ fn check_reads(broker: &Broker) {
         [0, 5],
         "an empty partition must not affect the next one"
     );
+    let limited = |partition, max_bytes| ReadFrom { max_bytes, ..all(partition) };
+    assert_eq!(read(broker, 5 * size, true, vec![limited(0, 2 * size), limited(1, 3 * size)]), [2, 3]);
+    assert_eq!(read(broker, 1 << 20, true, vec![limited(0, 1), limited(1, 1)]), [1, 0]);
+    assert_eq!(
+        read(broker, 3 * size + 1, true, vec![limited(0, 1), limited(1, 3 * size)]),
+        [1, 2],
+        "an oversized first batch leaves less for the next partition"
+    );
 
     let error = |from: ReadFrom| {
         let parts = vec![from];
@@ -106,4 +114,22 @@ fn full_response_skips_further_disk_reads() {
     assert_eq!(found.iter().sum::<usize>(), 1);
     let operation_count = operations() - before;
     assert!(operation_count < 100, "{operation_count} disk operations");
+}
+
+#[test]
+fn partitions_on_disk_are_read_concurrently() {
+    let (broker, _) = drained(8, 3);
+    let parts: Vec<_> =
+        (0..8).map(|partition| ReadFrom { max_bytes: 1_000, ..broker.read_from(partition, 0) }).collect();
+    let time = |per_fetch| {
+        let began = broker.world.now();
+        for parts in parts.chunks(per_fetch) {
+            assert_eq!(read(&broker, 8_000, true, parts.to_vec()), vec![3; per_fetch]);
+        }
+        broker.world.now().since(began)
+    };
+    // The first read opens the files.
+    time(8);
+    let (together, separately) = (time(8), time(1));
+    assert!(2 * together < separately, "{together:?} together, {separately:?} separately");
 }

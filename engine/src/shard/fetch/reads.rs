@@ -1,8 +1,14 @@
 //! The shard's read path: fetching records, looking up offsets and waiting for new records.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
+
+use futures_lite::future::{poll_once, zip};
 
 use super::Fetcher;
 use crate::io::YieldBudget;
@@ -16,6 +22,9 @@ use crate::shard::purgatory::PendingAwait;
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
 /// rest of the response. Once the limit is reached, the remaining partitions return no records.
 const MAX_MISSES: usize = 4;
+
+/// Maximum number of further partitions that a fetch reads while one partition waits for the disk.
+const MAX_READ_AHEAD_PARTITIONS: usize = 15;
 
 /// Time limit for one ListOffsets request on a core. The remaining partitions fail with `REQUEST_TIMED_OUT`, which
 /// clients retry. The limit keeps timestamp lookups from delaying other requests: each decompresses a batch, possibly
@@ -45,10 +54,27 @@ impl Fetcher {
         let (mut found_any, mut misses) = (false, 0);
         let mut parts = Vec::with_capacity(read.parts.len());
         let yield_budget = YieldBudget::new(&self.context.io);
-        for from in &read.parts {
+        let mut ahead = VecDeque::new();
+        for (index, from) in read.parts.iter().enumerate() {
             yield_budget.spend(1).await;
-            let part = self.read_part(from, read.read_committed, left, read.min_one_batch && !found_any).await;
-            let bytes: usize = part.records.iter().map(bytes::Bytes::len).sum();
+            let at_least_one = read.min_one_batch && !found_any;
+            // Reading ahead does not allow for an oversized first batch, in this partition or in an earlier one.
+            let is_usable = |part: &ReadPart| record_bytes(part) <= left && !(at_least_one && part.exceeds_limit);
+            let part = if let Some(part) = ahead.pop_front().filter(is_usable) {
+                part
+            } else {
+                ahead.clear();
+                let mut reading = pin!(self.read_part(from, read.read_committed, left, at_least_one));
+                if let Some(part) = poll_once(&mut reading).await {
+                    part
+                } else {
+                    let (following, spare) = (&read.parts[index + 1..], left.saturating_sub(from.max_bytes));
+                    let (part, following) = zip(reading, self.read_ahead(following, read.read_committed, spare)).await;
+                    ahead = following;
+                    part
+                }
+            };
+            let bytes = record_bytes(&part);
             // Finding out that a batch does not fit costs a disk read. After a few misses, further batches are unlikely
             // to fit.
             misses += usize::from(part.exceeds_limit && left <= from.max_bytes);
@@ -57,6 +83,26 @@ impl Fetcher {
             parts.push(part);
         }
         parts
+    }
+
+    /// Concurrently reads a prefix of `parts` whose size limits add up to at most `spare` bytes.
+    async fn read_ahead(&self, parts: &[ReadFrom], read_committed: bool, mut spare: usize) -> VecDeque<ReadPart> {
+        let mut reads = Vec::new();
+        for from in parts.iter().take(MAX_READ_AHEAD_PARTITIONS) {
+            let Some(rest) = spare.checked_sub(from.max_bytes) else { break };
+            spare = rest;
+            reads.push((Box::pin(self.read_part(from, read_committed, from.max_bytes, false)), None));
+        }
+        poll_fn(|cx| {
+            for (reading, result) in reads.iter_mut().filter(|(_, result)| result.is_none()) {
+                if let Poll::Ready(part) = reading.as_mut().poll(cx) {
+                    *result = Some(part);
+                }
+            }
+            if reads.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        reads.into_iter().filter_map(|(_, result)| result).collect()
     }
 
     pub(in crate::shard) async fn read_part(
@@ -211,6 +257,10 @@ impl Fetcher {
             None => EpochEndResult { error: ErrorCode::NotLeaderOrFollower, leader_epoch: -1, end_offset: -1 },
         }
     }
+}
+
+fn record_bytes(part: &ReadPart) -> usize {
+    part.records.iter().map(bytes::Bytes::len).sum()
 }
 
 /// Returns an error if the log, or the record at `offset`, was deleted during a read. The result of that read is

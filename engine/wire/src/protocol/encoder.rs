@@ -5,7 +5,7 @@
 //! - A partly valid message is never sent. The first error (an illegal null, an overlong string, an unsupported
 //!   version) is stored and returned by [`Encoder::finish`].
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 
 use super::decoder::MAX_STRING_BYTES;
 use super::message::Message;
@@ -57,7 +57,7 @@ const FRAME_PREFIX: usize = 4;
 pub struct Encoder {
     /// The main output buffer. It holds everything except record batches and large arrays that occur repeatedly in the
     /// message. Those are referenced in `spliced`, to avoid copying them.
-    small: BytesMut,
+    small: Vec<u8>,
     /// Parts of the output that are referenced instead of copied, such as record batches. Each comes with the position
     /// at which it belongs in the main output buffer, `small`.
     spliced: Vec<(usize, Bytes)>,
@@ -72,7 +72,7 @@ impl Encoder {
     /// Creates an encoder for a message without a size prefix, such as a record value.
     #[expect(clippy::new_without_default, reason = "neither the framed nor the unframed encoder is a natural default")]
     pub fn new() -> Self {
-        let small = BytesMut::with_capacity(INITIAL_CAPACITY);
+        let small = Vec::with_capacity(INITIAL_CAPACITY);
         Encoder { small, spliced: Vec::new(), framed: false, throttle_time_ms: 0, error: None }
     }
 
@@ -97,7 +97,14 @@ impl Encoder {
     }
 
     /// Returns the output as an ordered list of chunks, or the first encoding error.
-    pub fn finish(mut self) -> Result<Vec<Bytes>, EncodeError> {
+    pub fn finish(self) -> Result<Vec<Bytes>, EncodeError> {
+        let mut chunks = Vec::with_capacity(2 * self.spliced.len() + 1);
+        self.finish_with(|chunk| chunks.push(chunk))?;
+        Ok(chunks)
+    }
+
+    /// Passes the chunks of the output to `push` in order. After an encoding error, passes none and returns the error.
+    pub fn finish_with(mut self, mut push: impl FnMut(Bytes)) -> Result<(), EncodeError> {
         let records: usize = self.spliced.iter().map(|(_, chunk)| chunk.len()).sum();
         if self.framed {
             let size = self.small.len() - FRAME_PREFIX + records;
@@ -107,19 +114,19 @@ impl Encoder {
         if let Some(error) = self.error {
             return Err(error);
         }
-        let mut chunks = Vec::with_capacity(2 * self.spliced.len() + 1);
+        let mut small = Bytes::from(self.small);
         let mut consumed = 0;
         for (at, chunk) in self.spliced {
             if at > consumed {
-                chunks.push(self.small.split_to(at - consumed).freeze());
+                push(small.split_to(at - consumed));
                 consumed = at;
             }
-            chunks.push(chunk);
+            push(chunk);
         }
-        if !self.small.is_empty() {
-            chunks.push(self.small.freeze());
+        if !small.is_empty() {
+            push(small);
         }
-        Ok(chunks)
+        Ok(())
     }
 
     /// Finishes encoding and returns the output as one contiguous buffer. Unlike `finish`, this copies any record
@@ -192,6 +199,9 @@ impl Encoder {
 
     /// Writes an unsigned varint (seven bits per byte, least significant first).
     pub(crate) fn uvarint(&mut self, value: u32) {
+        if value < 0x80 {
+            return self.small.push(value as u8);
+        }
         let (bytes, count) = uvarint(value);
         self.small.put_slice(&bytes[..count]);
     }

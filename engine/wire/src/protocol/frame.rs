@@ -26,6 +26,7 @@ pub enum FrameError {
 
 /// Returns the declared size of the first frame in `buffer`, excluding the prefix, or `None` if the prefix is
 /// incomplete. The body need not have arrived yet.
+#[inline]
 pub fn declared_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameError> {
     let Some(prefix) = buffer.first_chunk::<PREFIX_BYTES>() else {
         return Ok(None);
@@ -40,6 +41,7 @@ pub fn declared_size(buffer: &[u8], max: usize) -> Result<Option<usize>, FrameEr
 
 /// Splits the first frame off `buffer` without copying, or returns `None` if it is incomplete. On error the buffer is
 /// unchanged.
+#[inline]
 pub fn next_frame(buffer: &mut BytesMut, max: usize) -> Result<Option<Bytes>, FrameError> {
     let Some(size) = declared_size(buffer, max)? else {
         return Ok(None);

@@ -5,7 +5,8 @@
 //! varint length prefix, -1 for null. A header is a non-null key and a value.
 //!
 //! The parser is generic over a `Source`: from a slice it returns subslices, and from a decompressing stream it
-//! returns only the numeric fields.
+//! returns only the numeric fields. Its functions are always inlined, so that the loop over a slice makes no calls and
+//! keeps its position in registers.
 //!
 //! Invariant: the fields of a returned record exactly fill its declared length.
 
@@ -151,25 +152,27 @@ pub(super) trait Source {
     fn since(&self, position: u64) -> Self::Bytes;
 
     /// Reads an `i32` encoded as a zig-zag varint of at most 5 bytes.
+    #[inline(always)]
     fn varint(&mut self) -> Result<i32, Self::Error> {
-        let first = self.byte()?;
-        if first < 0x80 {
-            return Ok(unzigzag(u64::from(first)) as i32);
-        }
-        self.varint_rest(first, 32).map(|value| value as i32)
+        self.zigzag(32).map(|value| value as i32)
     }
 
     /// Reads an `i64` encoded as a zig-zag varint of at most 10 bytes.
+    #[inline(always)]
     fn varlong(&mut self) -> Result<i64, Self::Error> {
-        let first = self.byte()?;
-        self.varint_rest(first, 64)
+        self.zigzag(64)
     }
 
-    /// Reads the rest of a zig-zag varint whose `first` byte has already been read. The value must fit in `bits` bits.
-    fn varint_rest(&mut self, first: u8, bits: u32) -> Result<i64, Self::Error> {
-        let mut value = u64::from(first & 0x7f);
-        let mut last = first;
-        let mut shift = 7;
+    /// Reads a zig-zag varint whose value must fit in `bits` bits. The first two bytes always fit and need no check.
+    #[inline(always)]
+    fn zigzag(&mut self, bits: u32) -> Result<i64, Self::Error> {
+        let first = self.byte()?;
+        if first < 0x80 {
+            return Ok(unzigzag(u64::from(first)));
+        }
+        let mut last = self.byte()?;
+        let mut value = u64::from(first & 0x7f) | (u64::from(last & 0x7f) << 7);
+        let mut shift = 14;
         while last >= 0x80 {
             last = self.byte()?;
             let part = u64::from(last & 0x7f);
@@ -183,6 +186,7 @@ pub(super) trait Source {
     }
 }
 
+#[inline]
 fn unzigzag(value: u64) -> i64 {
     ((value >> 1) as i64) ^ -((value & 1) as i64)
 }
@@ -199,18 +203,21 @@ pub(super) struct Parsed<B> {
 }
 
 /// Reads one record and checks that its fields add up to exactly its declared length.
+#[inline(always)]
 pub(super) fn read_record<S: Source>(source: &mut S) -> Result<Parsed<S::Bytes>, S::Error> {
     let end = read_end(source)?;
     read_fields(source, end)
 }
 
 /// Reads a record's length prefix and returns the position at which the record ends.
+#[inline(always)]
 fn read_end<S: Source>(source: &mut S) -> Result<u64, S::Error> {
     let length = u64::try_from(source.varint()?).map_err(|_| Malformed::FieldLength)?;
     Ok(source.position() + length)
 }
 
 /// Reads the fields that follow a record's length prefix.
+#[inline(always)]
 fn read_fields<S: Source>(source: &mut S, end: u64) -> Result<Parsed<S::Bytes>, S::Error> {
     let attributes = source.byte()? as i8;
     let timestamp_delta = source.varlong()?;
@@ -238,6 +245,7 @@ fn read_fields<S: Source>(source: &mut S, end: u64) -> Result<Parsed<S::Bytes>, 
 }
 
 /// Checks that `count` headers can fit in the rest of the record. Each takes at least two bytes.
+#[inline]
 fn check_header_count(count: i32, headers_at: u64, end: u64) -> Result<(), Malformed> {
     let max_count = end.saturating_sub(headers_at) / 2;
     match u64::try_from(count) {
@@ -323,6 +331,7 @@ const FIELD_COST_BYTES: usize = 8;
 
 type Header<B> = (B, Option<B>);
 
+#[inline(always)]
 fn read_header<S: Source>(source: &mut S, end: u64) -> Result<Header<S::Bytes>, S::Error> {
     let key = read_nullable(source, end)?.ok_or(Malformed::HeaderKey)?;
     let value = read_nullable(source, end)?;
@@ -331,6 +340,7 @@ fn read_header<S: Source>(source: &mut S, end: u64) -> Result<Header<S::Bytes>, 
 
 /// Interprets a field length, where -1 means null. Other negative lengths are rejected, because some consumers could
 /// not read past such a record once it was stored.
+#[inline]
 fn nullable_length(length: i32) -> Result<Option<u64>, Malformed> {
     match length {
         -1 => Ok(None),
@@ -338,6 +348,7 @@ fn nullable_length(length: i32) -> Result<Option<u64>, Malformed> {
     }
 }
 
+#[inline(always)]
 fn read_nullable<S: Source>(source: &mut S, end: u64) -> Result<Option<S::Bytes>, S::Error> {
     let Some(length) = nullable_length(source.varint()?)? else { return Ok(None) };
     if length > end.saturating_sub(source.position()) {

@@ -581,7 +581,7 @@ impl<'r> RecordValidator<'r> {
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn record<B>(&mut self, index: i32, record: &Parsed<B>) {
         self.consecutive &= record.offset_delta == index;
         let timestamp = self.base_timestamp.wrapping_add(record.timestamp_delta);

@@ -326,6 +326,7 @@ impl MemoryBudget {
     }
 
     /// Returns a reservation of zero bytes in the memory category `class`, to be grown later.
+    #[inline]
     pub fn empty_reservation(&self, class: Class) -> Reservation {
         Reservation { budget: self.clone(), class, bytes: 0, has_overdraft: false }
     }
@@ -406,6 +407,7 @@ impl Reservation {
     /// - It is the one reservation currently allowed to exceed the limit, to prevent deadlock.
     ///
     /// For fairness, a reservation that holds nothing yet cannot grow while others are waiting.
+    #[inline]
     pub fn try_grow(&mut self, more: usize) -> bool {
         let overtakes = self.bytes == 0 && more > 0 && self.budget.has_waiters(self.class);
         !overtakes && self.grow_now(more)

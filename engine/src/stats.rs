@@ -121,7 +121,7 @@ pub struct Stages {
     /// Time from a request's first bytes until it is fully received, including any wait for memory. Covers only
     /// requests that did not arrive at once.
     pub receive: Histogram,
-    /// Time from a Produce request's arrival at the core that owns the partition until processing starts.
+    /// Time from sending a Produce request to the core that owns the partition until processing starts.
     pub queue: Histogram,
     /// Time to validate and append all batches of a Produce request, including backpressure waits.
     pub append: Histogram,

@@ -23,6 +23,7 @@ use engine::memory::max_connections;
 use engine::metadata;
 use engine::metadata::brokers::Endpoint;
 use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
+use engine::metadata::image::LocalImage;
 use engine::metadata::image::MetadataImage;
 use engine::node::{Core, NodeConfig};
 use engine::protocol::MAX_ELEMENTS;
@@ -191,7 +192,7 @@ impl Broker {
     }
 
     /// Returns the newest snapshot of the cluster metadata that every core has applied.
-    pub fn image(&self) -> Arc<MetadataImage> {
+    pub fn image(&self) -> LocalImage {
         self.core.image()
     }
 

@@ -90,7 +90,7 @@ pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<Pendi
     match context.api_key {
         ApiKey::Produce => {
             reserve_for_many_elements(broker, &context).await?;
-            return Ok(PendingResponse::Produce(Box::new(produce::start(broker, context).await?)));
+            return Ok(PendingResponse::Produce(produce::start(broker, context).await?));
         }
         ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => {
             return Ok(spawn(broker, context));

@@ -5,6 +5,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use engine::protocol::{
     ApiKey, DecodeError, Decoder, EncodeError, Encoder, MAX_ELEMENTS, Message, Request, RequestHeader, ResponseHeader,
 };
 use engine::stats::RequestRejections;
+use smallvec::SmallVec;
 
 use crate::apis::Api;
 use crate::client::Client;
@@ -121,7 +123,7 @@ pub struct RequestContext {
     started_at: Instant,
     correlation_id: i32,
     frame: Bytes,
-    client_id: Bytes,
+    client_id: Range<usize>,
     body: usize,
     /// Maximum total number of array elements allowed in the request.
     max_elements: usize,
@@ -149,7 +151,7 @@ impl RequestContext {
         let is_known = header.is_supported_version() || api_key == ApiKey::ApiVersions;
         let is_supported = |api: &Api| is_known && api.is_supported_on(client.endpoint_type());
         let api = Api::of(api_key).filter(is_supported).ok_or(ConnectionError::Unsupported { api_key, version })?;
-        let client_id = header.client_id.as_deref().map_or(Bytes::new(), |id| frame.slice_ref(id.as_bytes()));
+        let client_id = range_in(&frame, header.client_id.as_deref().unwrap_or_default());
         let body = frame.len() - decoder.remaining().len();
         let correlation_id = header.correlation_id;
         let (throttle, processing_time, processing_since) = Default::default();
@@ -192,7 +194,18 @@ impl RequestContext {
 
     /// Returns the client id from the request header, or an empty string if it is null.
     pub fn client_id(&self) -> &str {
-        std::str::from_utf8(&self.client_id).expect("the client id was validated as UTF-8 when the header was decoded")
+        self.text_at(self.client_id.clone())
+    }
+
+    /// Returns the position in the request frame of `text`, which borrows from the frame. Cheaper than
+    /// [`RequestContext::share`], which changes an atomic reference count.
+    pub fn range_of(&self, text: &str) -> Range<usize> {
+        range_in(&self.frame, text)
+    }
+
+    /// Returns the string at a position that [`RequestContext::range_of`] returned.
+    pub fn text_at(&self, range: Range<usize>) -> &str {
+        std::str::from_utf8(&self.frame[range]).expect("the string was validated as UTF-8 when it was decoded")
     }
 
     /// Decodes the request body. Trailing bytes are ignored, as in Kafka.
@@ -262,7 +275,8 @@ impl RequestContext {
         encoder.throttle(i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX));
         ResponseHeader { correlation_id: self.correlation_id }.encode(&mut encoder, self.api_key, version);
         response.encode(&mut encoder, version);
-        let chunks = encoder.finish()?;
+        let mut chunks = SmallVec::<[Bytes; 1]>::new();
+        encoder.finish_with(|chunk| chunks.push(chunk))?;
         let memory = match self.api_key {
             ApiKey::Fetch | ApiKey::ShareFetch => chunks.iter().map(Bytes::len).sum(),
             _ => distinct_bytes(&chunks),
@@ -361,10 +375,19 @@ impl RequestContext {
     }
 }
 
+fn range_in(frame: &[u8], text: &str) -> Range<usize> {
+    if text.is_empty() {
+        return 0..0;
+    }
+    assert!(frame.as_ptr_range().contains(&text.as_ptr()), "the string must be part of the request frame");
+    let start = text.as_ptr().addr() - frame.as_ptr().addr();
+    start..start + text.len()
+}
+
 /// An encoded response, with the memory reserved for it.
 pub struct Response {
     /// The buffers to send; empty if the client expects no response.
-    pub chunks: Vec<Bytes>,
+    pub chunks: SmallVec<[Bytes; 1]>,
     /// Bytes of memory used by the response's buffers, `chunks`. A buffer that appears several times counts once, so
     /// this may be less than the bytes sent.
     pub memory: usize,
@@ -410,7 +433,7 @@ impl Response {
     /// Returns a response that sends nothing and keeps the connection open.
     pub fn empty() -> Response {
         Response {
-            chunks: Vec::new(),
+            chunks: SmallVec::new(),
             memory: 0,
             reservation: None,
             interim_reservation: None,
@@ -452,6 +475,7 @@ pub fn response_memory_class(bytes: usize) -> Memory {
 
 /// Tries to reserve memory for the whole response without waiting. Returns the response in `Err` if there is not
 /// enough.
+#[allow(clippy::result_large_err, reason = "both variants hold the response")]
 pub fn try_reserve_response(memory_budget: &MemoryBudget, mut response: Response) -> Result<Response, Response> {
     let bytes = response.memory;
     let class = response_memory_class(bytes);

@@ -67,7 +67,9 @@ impl<T> Future for Receiver<T> {
         if slot.sender_dropped {
             return Poll::Ready(None);
         }
-        slot.waker = Some(cx.waker().clone());
+        if !slot.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
+            slot.waker = Some(cx.waker().clone());
+        }
         Poll::Pending
     }
 }
@@ -93,8 +95,10 @@ impl FifoLock {
 #[derive(Default)]
 struct NotifyState {
     generation: u64,
-    /// Wakers of the waiting tasks, keyed by arrival order.
-    waiting: BTreeMap<u64, Waker>,
+    /// The id and waker of a task that began to wait while no other task did. A sole waiter thus needs no allocation.
+    first: Option<(u64, Waker)>,
+    /// Wakers of the tasks that arrived later, keyed by arrival order.
+    later: BTreeMap<u64, Waker>,
     next_waiter_id: u64,
 }
 
@@ -123,11 +127,17 @@ impl Future for Notified<'_> {
         if self.waiter_id.is_none() {
             state.next_waiter_id += 1;
         }
-        state
-            .waiting
-            .entry(waiter_id)
-            .and_modify(|waker| waker.clone_from(cx.waker()))
-            .or_insert_with(|| cx.waker().clone());
+        let NotifyState { first, later, .. } = &mut *state;
+        match first {
+            Some((id, waker)) if *id == waiter_id => waker.clone_from(cx.waker()),
+            None if later.is_empty() => *first = Some((waiter_id, cx.waker().clone())),
+            _ => {
+                later
+                    .entry(waiter_id)
+                    .and_modify(|waker| waker.clone_from(cx.waker()))
+                    .or_insert_with(|| cx.waker().clone());
+            }
+        }
         drop(state);
         self.waiter_id = Some(waiter_id);
         Poll::Pending
@@ -137,7 +147,10 @@ impl Future for Notified<'_> {
 impl Drop for Notified<'_> {
     fn drop(&mut self) {
         if let Some(waiter_id) = self.waiter_id {
-            let waker = self.notify.0.borrow_mut().waiting.remove(&waiter_id);
+            let mut state = self.notify.0.borrow_mut();
+            let first = state.first.take_if(|(id, _)| *id == waiter_id);
+            let waker = first.map(|(_, waker)| waker).or_else(|| state.later.remove(&waiter_id));
+            drop(state);
             drop(waker);
         }
     }
@@ -145,19 +158,23 @@ impl Drop for Notified<'_> {
 
 impl Notify {
     /// Returns the number of notifications so far.
+    #[inline]
     pub fn generation(&self) -> u64 {
         self.0.borrow().generation
     }
 
     /// Wakes all waiting tasks.
     pub fn notify(&self) {
-        let waiting = {
-            let mut state = self.0.borrow_mut();
-            state.generation += 1;
-            std::mem::take(&mut state.waiting)
-        };
-        for waker in waiting.into_values() {
+        let mut state = self.0.borrow_mut();
+        state.generation += 1;
+        let first = state.first.take();
+        let later = (!state.later.is_empty()).then(|| std::mem::take(&mut state.later));
+        drop(state);
+        if let Some((_, waker)) = first {
             waker.wake();
+        }
+        if let Some(later) = later {
+            later.into_values().for_each(Waker::wake);
         }
     }
 
@@ -189,9 +206,10 @@ mod tests {
         let mut waits: Vec<_> = (0..3).map(|_| Box::pin(notify.notified_since(0))).collect();
         waits.iter_mut().for_each(|wait| assert!(block_on(poll_once(wait)).is_none()));
         waits.truncate(1);
-        assert_eq!(notify.0.borrow().waiting.len(), 1);
+        let waiting = || notify.0.borrow().later.len() + usize::from(notify.0.borrow().first.is_some());
+        assert_eq!(waiting(), 1);
         notify.notify();
         assert!(block_on(poll_once(&mut waits[0])).is_some());
-        assert_eq!(notify.0.borrow().waiting.len(), 0);
+        assert_eq!(waiting(), 0);
     }
 }

@@ -6,6 +6,8 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Deref;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use thiserror::Error;
@@ -125,6 +127,25 @@ pub struct Topic {
     pub partitions: Vec<PartitionState>,
     /// The topic's config overrides.
     pub configs: BTreeMap<String, String>,
+}
+
+/// One core's handle to an image. A clone leaves alone the atomic reference count that all cores share.
+#[derive(Debug, Clone, Default)]
+#[allow(clippy::redundant_allocation, reason = "the outer reference count belongs to one core")]
+pub struct LocalImage(Rc<Arc<MetadataImage>>);
+
+impl From<Arc<MetadataImage>> for LocalImage {
+    fn from(image: Arc<MetadataImage>) -> LocalImage {
+        LocalImage(Rc::new(image))
+    }
+}
+
+impl Deref for LocalImage {
+    type Target = MetadataImage;
+
+    fn deref(&self) -> &MetadataImage {
+        &self.0
+    }
 }
 
 impl MetadataImage {

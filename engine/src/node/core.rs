@@ -19,6 +19,7 @@ use crate::shard::reply::{ReplyRouter, ReplyTo};
 
 use crate::shard::{PublishedImage, Shard};
 
+use super::outbox::{Outbox, ProduceMessage};
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
 use crate::controller::{ControllerReply, ControllerRequest};
@@ -33,6 +34,7 @@ use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
 use crate::memory::{self, MemoryBudget};
 use crate::metadata::MetadataImage;
 use crate::metadata::brokers::{Broker, Endpoint};
+use crate::metadata::image::LocalImage;
 use crate::protocol::{ApiError, Uuid};
 use crate::quorum::member::{Lease, Member};
 
@@ -64,6 +66,8 @@ pub enum Message {
     Request(usize, u64, Request),
     /// A shard's reply to a `Request` message. The number is the id of that request.
     Reply(u64, Reply),
+    /// Produce requests and replies from the core with the given index, oldest first.
+    Produces(usize, Vec<ProduceMessage>),
     /// Cancels a long-poll request, identified by the sending core's index and the request's token. The shard replies
     /// immediately unless it already has.
     Cancel(usize, u64),
@@ -154,6 +158,7 @@ impl Drop for LongPoll {
 pub(crate) struct CoreState {
     pub(super) io: Io,
     pub(super) mailbox: Mailbox<Message>,
+    pub(super) outbox: Outbox,
     pub(super) config: Arc<NodeConfig>,
     /// The latest metadata image that every core has applied.
     pub(super) published: PublishedImage,
@@ -179,14 +184,34 @@ pub(crate) struct CoreState {
 
 impl ReplyRouter for CoreState {
     fn deliver(&self, to: usize, token: u64, reply: Reply) {
-        match to == self.io.core() {
-            true => self.complete_request(token, reply),
-            false => self.mailbox.send(&self.io, to, Message::Reply(token, reply)),
+        match reply {
+            reply if to == self.io.core() => self.complete_request(token, reply),
+            Reply::Produce(results) => self.send_batched(to, ProduceMessage::Reply(token, results)),
+            reply => self.send(to, Message::Reply(token, reply)),
         }
     }
 }
 
 impl CoreState {
+    /// Sends `message` now. The outbox goes first, so that core `to` receives everything in the order of the calls.
+    fn send(&self, to: usize, message: Message) {
+        self.flush_outbox(to);
+        self.mailbox.send(&self.io, to, message);
+    }
+
+    fn send_batched(&self, to: usize, message: ProduceMessage) {
+        if self.outbox.push(to, message) {
+            self.flush_outbox(to);
+        }
+    }
+
+    fn flush_outbox(&self, to: usize) {
+        let entries = self.outbox.take(to);
+        if !entries.is_empty() {
+            self.mailbox.send(&self.io, to, Message::Produces(self.io.core(), entries));
+        }
+    }
+
     fn complete_request(&self, token: u64, reply: Reply) {
         let sender = self.replies.borrow_mut().remove(&token);
         sender.expect("a shard reply must match a pending request").send(reply);
@@ -225,7 +250,8 @@ impl Core {
     }
 
     /// Returns the latest metadata image that every core has applied.
-    pub fn image(&self) -> Arc<MetadataImage> {
+    #[inline]
+    pub fn image(&self) -> LocalImage {
         self.0.published.borrow().clone()
     }
 
@@ -303,7 +329,7 @@ impl Core {
         self.0.shard.borrow().clone().expect("this core must have a shard")
     }
 
-    /// Sends a request to a shard immediately; requests are queued in call order. The receiver yields the reply, or
+    /// Sends a request to a shard without waiting; requests are queued in call order. The receiver yields the reply, or
     /// `None` if the broker is shutting down.
     pub fn request(&self, shard: usize, request: Request) -> local::Receiver<Reply> {
         assert!(shard < self.shards(), "shard index {shard} is out of range");
@@ -313,7 +339,10 @@ impl Core {
             None => {
                 let token = self.token();
                 self.0.replies.borrow_mut().insert(token, sender);
-                self.send(shard, Message::Request(self.0.io.core(), token, request));
+                match request {
+                    Request::Produce(produce) => self.0.send_batched(shard, ProduceMessage::Request(token, produce)),
+                    request => self.send(shard, Message::Request(self.0.io.core(), token, request)),
+                }
             }
         }
         receiver
@@ -442,7 +471,15 @@ impl Core {
     }
 
     pub(super) fn send(&self, to: usize, message: Message) {
-        self.0.mailbox.send(&self.0.io, to, message);
+        self.0.send(to, message);
+    }
+
+    /// Task that sends the produce requests and replies in the outbox. Never returns.
+    pub(super) async fn run_outbox(self) {
+        loop {
+            self.0.outbox.wait_for_entries().await;
+            (0..=self.shards()).for_each(|to| self.0.flush_outbox(to));
+        }
     }
 
     pub(super) async fn dispatch(&self) {
@@ -461,6 +498,18 @@ impl Core {
                 shard.handle(request, ReplyTo::Remote(self.router(), from, token));
             }
             Message::Reply(token, reply) => self.0.complete_request(token, reply),
+            Message::Produces(from, entries) => {
+                for entry in entries {
+                    match entry {
+                        ProduceMessage::Request(token, produce) => {
+                            self.shard().handle(Request::Produce(produce), ReplyTo::Remote(self.router(), from, token));
+                        }
+                        ProduceMessage::Reply(token, results) => {
+                            self.0.complete_request(token, Reply::Produce(results))
+                        }
+                    }
+                }
+            }
             Message::Cancel(from, token) => {
                 let shard = self.0.shard.borrow().clone();
                 shard.expect("a cancellation must be sent to a core that has a shard").cancel((from, token));

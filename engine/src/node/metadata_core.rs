@@ -50,7 +50,7 @@ impl Core {
         let (old, new) = (self.image().offset, image.offset);
         assert!(new >= old, "the published metadata offset decreased from {old} to {new}");
         self.broadcast(|| Request::Apply(image.clone(), delta.clone())).await;
-        *self.0.published.borrow_mut() = image.clone();
+        *self.0.published.borrow_mut() = image.clone().into();
         self.broadcast(|| Request::Publish(image.clone())).await;
     }
 

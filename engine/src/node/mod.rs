@@ -20,6 +20,7 @@ mod identity;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
+mod outbox;
 mod recovery;
 pub mod share_groups;
 mod start;
@@ -206,6 +207,7 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
     let state = CoreState {
         io: io.clone(),
         mailbox,
+        outbox: outbox::Outbox::new(config.shards + 1),
         config: config.clone(),
         published: Rc::default(),
         shard: RefCell::new(None),
@@ -229,5 +231,6 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
     }
     let dispatcher = core.clone();
     io.spawn(Class::Foreground, async move { dispatcher.dispatch().await });
+    io.spawn(Class::Foreground, core.clone().run_outbox());
     Ok(core)
 }

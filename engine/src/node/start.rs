@@ -46,7 +46,7 @@ impl Core {
             self.send(shard, Message::Ready(ready.clone()));
         }
         let (source, image) = result?;
-        *self.0.published.borrow_mut() = image;
+        *self.0.published.borrow_mut() = image.into();
         let core = self.clone();
         self.0.io.spawn(Class::Foreground, async move {
             match source {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::coordinator;
 use crate::io::Instant;
@@ -23,6 +24,9 @@ pub fn owner(id: PartitionId, shards: usize) -> usize {
     let start = u64::from_be_bytes(id.topic_id.0[8..].try_into().expect("the second half of a UUID is 8 bytes long"));
     (start.wrapping_add(id.partition as u64) % shards as u64) as usize
 }
+
+/// A list with an entry for each partition of a produce request. A single entry needs no allocation.
+pub type Parts<T> = SmallVec<[T; 1]>;
 
 /// A request to one shard, from a connection or from another core.
 #[derive(Debug)]
@@ -121,7 +125,7 @@ impl Request {
 #[derive(Debug)]
 pub enum Reply {
     /// One result per partition, in request order. Sent when all of them have completed.
-    Produce(Vec<Produced>),
+    Produce(Parts<Produced>),
     /// One result per partition, in request order.
     Read(Vec<ReadPart>),
     /// New records may be available, or the deadline has passed.
@@ -207,10 +211,12 @@ pub struct Produce {
     pub version: i16,
     /// The sending connection. Batches with the same origin are appended to a partition in order.
     pub origin: Origin,
+    /// When the connection's core sent the request to the shard. Used only for metrics.
+    pub sent_at: Instant,
     /// When the request fails with `REQUEST_TIMED_OUT`. The batches may still end up in the log.
     pub deadline: Instant,
     /// The batches, one for each partition.
-    pub parts: Vec<ProducePart>,
+    pub parts: Parts<ProducePart>,
 }
 
 /// The batch for one partition of a produce request.

@@ -40,6 +40,7 @@ use crate::log::journal::reserve::StartupReserve;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::recovery::checkpoint::Checkpoint;
 use crate::memory::{Class as Memory, MemoryBudget, Reservation};
+use crate::metadata::image::LocalImage;
 use crate::metadata::{MetadataDelta, MetadataImage, Settings};
 use apply::ApplyQueue;
 use clock::SteadyClock;
@@ -124,7 +125,7 @@ pub(crate) struct Shard {
 ///
 /// If clients saw a newer version, their requests could reach a shard that does not know a new topic yet. A transaction
 /// could then complete without writing its marker to that topic.
-pub(crate) type PublishedImage = Rc<RefCell<Arc<MetadataImage>>>;
+pub(crate) type PublishedImage = Rc<RefCell<LocalImage>>;
 
 /// Requests to other shards that are waiting to be put into the message queue between cores.
 #[derive(Default)]
@@ -362,7 +363,7 @@ impl Shard {
         let io = &self.context.io;
         match request {
             Request::Produce(produce) => {
-                self.queue.produces.borrow_mut().push_back((produce, reply, io.now()));
+                self.queue.produces.borrow_mut().push_back((produce, reply));
                 self.queue.notify.notify();
             }
             Request::Read(read) => {
@@ -468,7 +469,7 @@ impl Shard {
                     image.offset <= self.context.image.borrow().offset,
                     "a metadata image must be applied before it is published"
                 );
-                *self.published.borrow_mut() = image;
+                *self.published.borrow_mut() = image.into();
                 reply.send(Reply::Publish);
             }
             Request::Stop => {

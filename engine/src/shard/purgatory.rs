@@ -10,7 +10,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::message::{Produced, Reply};
+use super::message::{Parts, Produced, Reply};
 use super::reply::ReplyTo;
 use crate::io::local::Notify;
 use crate::io::{Instant, Io};
@@ -18,12 +18,12 @@ use crate::protocol::ErrorCode;
 
 /// A produce request that is waiting for some of its batches to reach stable storage.
 pub(crate) struct PendingProduce {
-    results: RefCell<Vec<Produced>>,
+    results: RefCell<Parts<Produced>>,
     /// For each partition of the produce request, true while its batch is still waiting to be flushed or replicated.
-    waiting: RefCell<Vec<bool>>,
+    waiting: RefCell<Parts<bool>>,
     remaining: Cell<usize>,
     /// Builds the request's reply from its per-partition results.
-    to_reply: fn(Vec<Produced>) -> Reply,
+    to_reply: fn(Parts<Produced>) -> Reply,
     waiter: Waiter,
 }
 
@@ -60,11 +60,11 @@ impl PendingProduce {
     /// - `waiting` tells for each partition whether its batch must still wait.
     /// - `to_reply` builds the reply from the results.
     pub(crate) fn new(
-        results: Vec<Produced>,
-        waiting: Vec<bool>,
+        results: Parts<Produced>,
+        waiting: Parts<bool>,
         reply: ReplyTo,
         purgatory: &Rc<Purgatory>,
-        to_reply: fn(Vec<Produced>) -> Reply,
+        to_reply: fn(Parts<Produced>) -> Reply,
     ) -> Rc<PendingProduce> {
         assert_eq!(results.len(), waiting.len(), "results and waiting flags must have the same length");
         let remaining = waiting.iter().filter(|waits| **waits).count();
@@ -274,6 +274,9 @@ pub(crate) struct Purgatory {
     /// The waiting readers that can be cancelled, by request key.
     awaits: RefCell<BTreeMap<RequestKey, Rc<PendingAwait>>>,
     added: Cell<u64>,
+    /// When the timer of [`Purgatory::run`] fires, if it is set. The timer stays set when its request completes, so a
+    /// series of short waits does not wake the task for each of them.
+    wakes_at: Cell<Option<Instant>>,
     notify: Notify,
 }
 
@@ -281,11 +284,8 @@ impl Purgatory {
     fn add(&self, deadline: Instant, waiter: Expiring) -> Key {
         let key = (deadline, self.added.get());
         self.added.set(key.1 + 1);
-        let mut deadlines = self.deadlines.borrow_mut();
-        let earliest = deadlines.first_key_value().is_none_or(|(first, _)| deadline < first.0);
-        deadlines.insert(key, waiter);
-        drop(deadlines);
-        if earliest {
+        self.deadlines.borrow_mut().insert(key, waiter);
+        if self.wakes_at.get().is_none_or(|wakes_at| deadline < wakes_at) {
             self.notify.notify();
         }
         key
@@ -309,6 +309,7 @@ impl Purgatory {
         loop {
             let seen = self.notify.generation();
             let next = self.deadlines.borrow().first_key_value().map(|(key, _)| key.0);
+            self.wakes_at.set(next);
             match next {
                 Some(next) => futures_lite::future::or(io.sleep_until(next), self.notify.notified_since(seen)).await,
                 None => self.notify.notified_since(seen).await,

@@ -23,16 +23,13 @@ impl ProduceStats {
         ProduceStats { context: context.clone(), unflushed: RefCell::default() }
     }
 
-    /// Records how long a produce request that arrived at `arrived_at` was queued. Returns the current time.
-    pub(super) fn record_queue_time(&self, arrived_at: Instant) -> Instant {
-        let now = self.context.io.now();
-        self.context.io.stats().stages.queue.record(now.since(arrived_at));
+    /// Records how long a produce request was queued, and how long validating and appending it took. Returns the
+    /// current time.
+    pub(super) fn record_stages(&self, sent_at: Instant, started_at: Instant) -> Instant {
+        let (now, stages) = (self.context.io.now(), &self.context.io.stats().stages);
+        stages.queue.record(started_at.since(sent_at));
+        stages.append.record(now.since(started_at));
         now
-    }
-
-    /// Records how long validating and appending a produce request took.
-    pub(super) fn record_append_time(&self, started_at: Instant) {
-        self.context.io.stats().stages.append.record(self.context.io.now().since(started_at));
     }
 
     /// Adds to the metric of records that were acknowledged to producers but are not flushed yet. Partition `id` is now

@@ -27,7 +27,14 @@ fn each_request_times_out_at_its_own_deadline() {
         for number in 0..100 {
             let timeout = Duration::from_millis(if number % 10 == 0 { 20_000 } else { 500 });
             let parts = vec![ProducePart { id, records: records.clone(), guard: None }];
-            let produce = Produce { acks: -1, version: 12, origin: (0, number), deadline: began + timeout, parts };
+            let produce = Produce {
+                acks: -1,
+                version: 12,
+                origin: (0, number),
+                sent_at: Default::default(),
+                deadline: began + timeout,
+                parts: parts.into(),
+            };
             waiting.push((timeout, core.request(0, Request::Produce(produce))));
         }
         let mut results = Vec::new();

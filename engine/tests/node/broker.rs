@@ -87,14 +87,14 @@ impl Broker {
     /// Builds a produce request with a 30 s timeout.
     pub(crate) fn produce_request(&self, acks: i16, parts: Vec<ProducePart>) -> Produce {
         let deadline = self.core.io().now() + Duration::from_secs(30);
-        Produce { acks, version: 12, origin: (0, 0), deadline, parts }
+        Produce { acks, version: 12, origin: (0, 0), sent_at: Default::default(), deadline, parts: parts.into() }
     }
 
     /// Appends batches to partitions that all belong to one shard.
     pub(crate) fn append(&self, acks: i16, parts: Vec<ProducePart>) -> Vec<Produced> {
         let shard = owner(parts[0].id, self.core.shards());
         match self.request_on_shard(shard, Request::Produce(self.produce_request(acks, parts))) {
-            Reply::Produce(results) => results,
+            Reply::Produce(results) => results.into_vec(),
             other => panic!("unexpected reply: {other:?}"),
         }
     }

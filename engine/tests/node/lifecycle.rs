@@ -325,7 +325,14 @@ impl Client {
     async fn produce(&self, id: PartitionId, records: Bytes) -> Option<i64> {
         let deadline = self.io.now() + Duration::from_secs(30);
         let parts = vec![ProducePart { id, records, guard: None }];
-        let request = Request::Produce(Produce { acks: -1, version: 12, origin: (0, 0), deadline, parts });
+        let request = Request::Produce(Produce {
+            acks: -1,
+            version: 12,
+            origin: (0, 0),
+            sent_at: Default::default(),
+            deadline,
+            parts: parts.into(),
+        });
         let Some(Reply::Produce(results)) = self.request(id, request).await else { return None };
         assert_ne!(
             results[0].error,

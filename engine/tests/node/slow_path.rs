@@ -28,7 +28,10 @@ fn send(core: &Core, origin: Origin, parts: Vec<(i32, Bytes)>) -> impl Future<Ou
     let part = |(partition, records)| ProducePart { id: PartitionId { topic_id, partition }, records, guard: None };
     let parts = parts.into_iter().map(part).collect();
     let deadline = core.io().now() + Duration::from_secs(30);
-    let reply = core.request(0, Request::Produce(Produce { acks: -1, version: 12, origin, deadline, parts }));
+    let reply = core.request(
+        0,
+        Request::Produce(Produce { acks: -1, version: 12, origin, sent_at: Default::default(), deadline, parts }),
+    );
     async move {
         let Some(Reply::Produce(results)) = reply.await else { panic!("a running node replies") };
         results.iter().map(|result| (result.error, result.base_offset)).collect()

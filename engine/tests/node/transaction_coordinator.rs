@@ -151,7 +151,14 @@ impl Client {
         batch.append(self.io.wall_clock_ms(), None, Some(value.as_bytes()), &[]);
         let part = ProducePart { id: self.partition(index), records: batch.finish().into(), guard };
         let deadline = self.io.now() + Duration::from_secs(10);
-        let produce = Request::Produce(Produce { acks: -1, version: 12, origin: (0, 0), deadline, parts: vec![part] });
+        let produce = Request::Produce(Produce {
+            acks: -1,
+            version: 12,
+            origin: (0, 0),
+            sent_at: Default::default(),
+            deadline,
+            parts: [part].into(),
+        });
         let Reply::Produce(results) = self.request(self.partition(index), produce).await else {
             panic!("unexpected reply type")
         };

@@ -53,9 +53,11 @@ impl Load {
             let (core, load) = (broker.core.clone(), load.clone());
             broker.core.io().spawn(Class::Foreground, async move {
                 loop {
-                    let parts = vec![ProducePart { id, records: records.clone(), guard: None }];
-                    let deadline = core.io().now() + Duration::from_secs(30);
-                    let produce = Produce { acks: -1, version: 12, origin: (0, producer as u64), deadline, parts };
+                    let parts = [ProducePart { id, records: records.clone(), guard: None }].into();
+                    let sent_at = core.io().now();
+                    let deadline = sent_at + Duration::from_secs(30);
+                    let produce =
+                        Produce { acks: -1, version: 12, origin: (0, producer as u64), sent_at, deadline, parts };
                     let Some(Reply::Produce(results)) = core.request(0, Request::Produce(produce)).await else {
                         return;
                     };

@@ -258,11 +258,16 @@ impl Connection {
     /// backpressure slows the client.
     async fn unmuted(&self) {
         let io = self.broker.io();
-        while io.now() < self.muted_until.get() && self.client.state() == ClientState::Connected {
+        while self.is_muted() && self.client.state() == ClientState::Connected {
             let seen = self.changed.generation();
             let changed = future::or(self.client.closing(), self.changed.notified_since(seen));
             future::or(io.sleep_until(self.muted_until.get()), changed).await;
         }
+    }
+
+    /// Returns true during a throttle period. Reads the clock only if the period was still running at the last I/O.
+    fn is_muted(&self) -> bool {
+        self.last_active.get() < self.muted_until.get() && self.broker.io().now() < self.muted_until.get()
     }
 
     /// Stops reading requests for at least `time`, to enforce a quota.
@@ -285,8 +290,13 @@ impl Connection {
                 Ok(())
             })
         };
-        self.parked.set(Some((bytes, self.broker.io().now())));
-        let admitted = self.changed.wait_until(admitted).await;
+        let admitted = match admitted() {
+            Some(admitted) => admitted,
+            None => {
+                self.parked.set(Some((bytes, self.broker.io().now())));
+                self.changed.wait_until(admitted).await
+            }
+        };
         self.parked.set(None);
         self.last_request_bytes.set(bytes);
         admitted
@@ -415,7 +425,8 @@ async fn write_responses(connection: Rc<Connection>) {
     while let Some(first) = connection.oldest_response().await {
         let mut bytes = first.bytes();
         let mut close = first.close;
-        let mut chunks = first.chunks;
+        let mut chunks = Vec::with_capacity(first.chunks.len() + connection.window.borrow().queue.len());
+        chunks.extend(first.chunks);
         connection
             .write_reservations
             .borrow_mut()
@@ -448,7 +459,13 @@ async fn write_responses(connection: Rc<Connection>) {
 
 /// Removes up to [`limits::MAX_WRITE_BYTES`] bytes from the front of `chunks`. Returns `None` if `chunks` is empty.
 fn next_piece(chunks: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
-    let mut piece = Vec::with_capacity(chunks.len().min(64));
+    const USUAL_CHUNKS: usize = 64;
+    if (1..=USUAL_CHUNKS).contains(&chunks.len())
+        && chunks.iter().map(Bytes::len).sum::<usize>() <= limits::MAX_WRITE_BYTES
+    {
+        return Some(std::mem::take(chunks).into());
+    }
+    let mut piece = Vec::with_capacity(chunks.len().min(USUAL_CHUNKS));
     let mut remaining = limits::MAX_WRITE_BYTES;
     while let Some(chunk) = chunks.front_mut().filter(|_| remaining > 0) {
         let part = chunk.split_to(remaining.min(chunk.len()));
@@ -563,9 +580,9 @@ mod tests {
         let (sender, receiver) = engine::io::local::oneshot();
         let mut pending = PendingResponse::Task(receiver);
         assert_eq!(pending.copy_out(), 0, "the response is not ready yet");
-        sender.send(Response { chunks: vec![chunk], has_own_memory: false, ..Response::empty() });
+        sender.send(Response { chunks: [chunk].into(), has_own_memory: false, ..Response::empty() });
         assert_eq!((pending.copy_out(), pending.copy_out()), (100, 0));
         assert_eq!(buffer.strong_count(), 0);
-        assert_eq!(future::block_on(pending.response()).chunks, [vec![3; 100]]);
+        assert_eq!(future::block_on(pending.response()).chunks[..], [vec![3; 100]]);
     }
 }

@@ -122,8 +122,8 @@ impl<'a> FrameReader<'a> {
             return Ok(());
         }
         let more = bytes.saturating_sub(held.bytes());
-        let is_slow = connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().now()));
-        {
+        if !held.try_grow(more) {
+            let is_slow = connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().now()));
             let mut grown = pin!(async {
                 match is_slow {
                     true => held.grow(more).await,
@@ -162,21 +162,26 @@ impl<'a> FrameReader<'a> {
             // The connection may stay idle for a long time, so keep its buffer small.
             size = size.min(limits::MAX_IDLE_READ_BYTES);
         }
-        let wanted = piece.unwrap_or_else(|| size.min(connection.connections.read_ahead(&connection.broker)));
+        let (wanted, max) = match piece {
+            Some(piece) => (piece, piece),
+            None => plan_read(
+                size.min(connection.connections.read_ahead(&connection.broker)),
+                connection.last_request_bytes.get(),
+            ),
+        };
         self.buffer.reserve(wanted);
-        let max = piece.unwrap_or(usize::MAX);
         let capacity = (self.buffer.capacity() - self.buffer.len()).min(max);
-        let body = connection.partial_request.get();
-        let since = io.now();
-        connection.partial_request.set(body.map(|body| PartialRequest { reading_since: Some(since), ..body }));
+        let body =
+            connection.partial_request.get().map(|body| PartialRequest { reading_since: Some(io.now()), ..body });
+        connection.partial_request.set(body);
         let result;
         (result, self.buffer) = connection.stream.read_up_to(std::mem::take(&mut self.buffer), max).await;
         let now = io.now();
-        let reading = now.since(since);
         let read = result.map_err(|_| CloseReason::Closed)?;
         connection.partial_request.set(body.map(|body| PartialRequest {
             arrived: body.arrived + read,
-            reading: body.reading + reading,
+            reading: body.reading(now),
+            reading_since: None,
             ..body
         }));
         if read == 0 {
@@ -196,6 +201,24 @@ impl<'a> FrameReader<'a> {
             _ => self.size,
         };
         self.size = size.clamp(*limits::READ_BYTES.start(), *limits::READ_BYTES.end());
+    }
+}
+
+/// Plans a read between two requests that may use `size` bytes of memory. Returns the buffer space to allocate and the
+/// maximum number of bytes to read.
+///
+/// If a read ends inside a frame whose rest does not fit in the buffer, the received part is copied to a larger buffer.
+/// The plan avoids large copies, assuming that the next frames resemble the previous one of `last_frame` bytes.
+fn plan_read(size: usize, last_frame: usize) -> (usize, usize) {
+    let min = *limits::READ_BYTES.start();
+    let headroom = last_frame + last_frame / 16;
+    if last_frame > size {
+        // Learn the frame's length first. The frame then gets a buffer of its own.
+        (min, min)
+    } else if last_frame > min && 2 * headroom <= size {
+        (size, size - headroom)
+    } else {
+        (size, usize::MAX)
     }
 }
 

@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use engine::coordinator::Producer;
 use engine::io::YieldBudget;
 use engine::io::local::Receiver;
+use engine::metadata::image::LocalImage;
 use engine::metadata::is_internal;
 use engine::protocol::messages::produce::{
     BatchIndexAndErrorMessage, LeaderIdAndEpoch, PartitionProduceResponse, ProduceRequest, ProduceResponse,
@@ -20,10 +21,10 @@ use engine::protocol::messages::produce::{
 };
 use engine::protocol::{ErrorCode, Records, Str, Uuid};
 use engine::record::{BatchView, batches};
-use engine::shard::message::{PartitionId, Produce, ProducePart, Produced, Reply, Request};
+use engine::shard::message::{PartitionId, Parts, Produce, ProducePart, Produced, Reply, Request, owner};
 
 use super::flush_deadline;
-use super::route::{self, FanOut, LeaderHints};
+use super::route::{self, LeaderHints};
 use super::verification::{self, TransactionalAppend};
 use crate::broker::Broker;
 use crate::limits;
@@ -51,17 +52,20 @@ pub struct InFlightProduce {
 
 /// The progress of a Produce request: its per-partition results so far, and the replies still awaited from the cores
 /// that own the partitions.
+#[derive(Default)]
 struct ProduceProgress {
     acks: i16,
-    topics: Vec<TopicParts>,
-    outcomes: Vec<PartitionOutcome>,
-    waiting: Vec<(Receiver<Reply>, Vec<usize>)>,
+    topics: Parts<TopicParts>,
+    outcomes: Parts<PartitionOutcome>,
+    /// Each awaited reply, with the positions in `outcomes` that its results belong to.
+    waiting: Parts<(Receiver<Reply>, Parts<usize>)>,
 }
 
 /// One topic of a Produce request. The results of all partitions are kept in one flat list in request order, and
 /// `partitions` is the number of consecutive entries that belong to this topic.
 struct TopicParts {
-    name: Bytes,
+    /// The position of the name in the request frame.
+    name: Range<usize>,
     id: Uuid,
     partitions: usize,
 }
@@ -79,27 +83,38 @@ struct PartitionOutcome {
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<InFlightProduce, ConnectionError> {
-    let throttle =
-        context.quotas.record(&context.client, context.client_id(), QuotaType::Produce, context.size() as f64);
-    context.throttle(throttle);
-    let progress = {
-        let mut work = pin!(send(broker, &context));
-        poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?
-    };
-    Ok(InFlightProduce { broker: broker.clone(), context, progress })
+pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<Box<InFlightProduce>, ConnectionError> {
+    let mut in_flight =
+        Box::new(InFlightProduce { broker: broker.clone(), context, progress: ProduceProgress::default() });
+    let InFlightProduce { context, progress, .. } = &mut *in_flight;
+    if context.quotas.has_quotas() {
+        let bytes = context.size() as f64;
+        context.throttle(context.quotas.record(&context.client, context.client_id(), QuotaType::Produce, bytes));
+    }
+    {
+        let mut work = pin!(send(broker, context, progress));
+        poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?;
+    }
+    Ok(in_flight)
 }
 
 /// Decodes and authorizes a Produce request, then sends its batches to the cores that own their partitions, in one
-/// message per core.
-async fn send(broker: &Rc<Broker>, context: &RequestContext) -> Result<ProduceProgress, ConnectionError> {
+/// request per core.
+async fn send(
+    broker: &Rc<Broker>,
+    context: &RequestContext,
+    progress: &mut ProduceProgress,
+) -> Result<(), ConnectionError> {
     let request: ProduceRequest<'_> = context.decode()?;
-    let acks = request.acks;
-    let (mut topics, mut outcomes, mut parts) = (Vec::new(), Vec::new(), Vec::new());
+    let ProduceProgress { acks, topics, outcomes, waiting } = progress;
+    *acks = request.acks;
+    let partitions = request.topic_data.iter().map(|topic| topic.partition_data.len()).sum();
+    outcomes.reserve_exact(partitions);
+    let mut parts = Parts::new();
     let yield_budget = YieldBudget::new(broker.io());
     let checks = ProduceChecks::new(broker, context, &request, &yield_budget).await;
     for topic in &request.topic_data {
-        let (name, partitions) = (context.share(topic.name.as_bytes()), topic.partition_data.len());
+        let (name, partitions) = (context.range_of(&topic.name), topic.partition_data.len());
         topics.push(TopicParts { name, id: topic.topic_id, partitions });
         for data in &topic.partition_data {
             yield_budget.spend(1).await;
@@ -113,20 +128,29 @@ async fn send(broker: &Rc<Broker>, context: &RequestContext) -> Result<ProducePr
         }
     }
     if let Some(transactional_id) = request.transactional_id.as_deref() {
-        let rejected = verify(broker, transactional_id, context.version, &mut parts).await?;
+        let rejected = Box::pin(verify(broker, transactional_id, context.version, &mut parts)).await?;
         rejected.into_iter().for_each(|(position, error)| outcomes[position].produced = error_result(error));
     }
-    let mut fan_out = FanOut::new(broker);
-    yield_budget.map(parts, |(position, part)| fan_out.add(part.id, position, part)).await;
+    let mut groups: Parts<(usize, Parts<usize>, Parts<ProducePart>)> = Parts::new();
+    for (position, part) in parts {
+        yield_budget.spend(1).await;
+        let shard = owner(part.id, broker.core.shards());
+        match groups.iter_mut().find(|(other, ..)| *other == shard) {
+            Some((_, positions, parts)) => {
+                positions.push(position);
+                parts.push(part);
+            }
+            None => groups.push((shard, [position].into(), [part].into())),
+        }
+    }
     let now = broker.io().now();
     let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::MAX_FLUSH_WAIT);
     let origin = (broker.io().core(), context.client.connection_id);
-    let send_group = |group: route::ShardParts<ProducePart>| {
-        let produce = Produce { acks, version: context.version, origin, deadline, parts: group.parts };
-        (broker.core.request(group.shard, Request::Produce(produce)), group.positions)
-    };
-    let waiting = fan_out.into_groups().into_iter().map(send_group).collect();
-    Ok(ProduceProgress { acks, topics, outcomes, waiting })
+    for (shard, positions, parts) in groups {
+        let produce = Produce { acks: *acks, version: context.version, origin, sent_at: now, deadline, parts };
+        waiting.push((broker.core.request(shard, Request::Produce(produce)), positions));
+    }
+    Ok(())
 }
 
 /// Returns the slice of the request frame that holds `records`.
@@ -149,9 +173,8 @@ fn error_result(error: ErrorCode) -> Produced {
 struct ProduceChecks<'b> {
     broker: &'b Broker,
     context: &'b RequestContext,
-    image: std::sync::Arc<engine::metadata::image::MetadataImage>,
+    image: LocalImage,
     request_check: Result<(), ErrorCode>,
-    may_write_internal: bool,
     duplicates: BTreeSet<(Uuid, &'b str, i32)>,
 }
 
@@ -169,7 +192,6 @@ impl<'b> ProduceChecks<'b> {
             request_check: check_request(request, yield_budget)
                 .await
                 .and_then(|()| authorize_transactional_id(broker, context, request)),
-            may_write_internal: context.client_id() == ADMIN_CLIENT,
             duplicates: duplicates(request, yield_budget).await,
         }
     }
@@ -179,14 +201,14 @@ impl<'b> ProduceChecks<'b> {
         if topic.topic_id.is_zero() {
             authorize(self.broker, self.context, Operation::Write, Resource::Topic(&topic.name))?;
         }
-        if is_internal(&topic.name) && !self.may_write_internal {
+        if is_internal(&topic.name) && self.context.client_id() != ADMIN_CLIENT {
             return Err(ErrorCode::InvalidTopicException);
         }
         let found = route::find_topic(&self.image, &topic.name, topic.topic_id)?;
         if !topic.topic_id.is_zero() {
             authorize(self.broker, self.context, Operation::Write, Resource::Topic(&found.name))?;
         }
-        if is_internal(&found.name) && !self.may_write_internal {
+        if is_internal(&found.name) && self.context.client_id() != ADMIN_CLIENT {
             return Err(ErrorCode::InvalidTopicException);
         }
         if self.duplicates.contains(&(topic.topic_id, &*topic.name, partition)) {
@@ -204,7 +226,7 @@ async fn verify(
     broker: &Broker,
     transactional_id: &str,
     version: i16,
-    parts: &mut Vec<(usize, ProducePart)>,
+    parts: &mut Parts<(usize, ProducePart)>,
 ) -> Result<BTreeMap<usize, ErrorCode>, ConnectionError> {
     let operation = match version {
         IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
@@ -274,9 +296,10 @@ fn is_transactional(records: &[u8]) -> bool {
 /// Returns the partitions that appear more than once in the request. They are rejected because the order of their
 /// batches is undefined.
 async fn duplicates<'r>(request: &'r ProduceRequest<'_>, yield_budget: &YieldBudget) -> BTreeSet<(Uuid, &'r str, i32)> {
-    let one = matches!(&request.topic_data[..], [topic] if topic.partition_data.len() == 1);
     let mut seen = BTreeSet::new();
-    if one {
+    if are_few_and_distinct(&request.topic_data, |topic| (topic.topic_id, &*topic.name))
+        && request.topic_data.iter().all(|topic| are_few_and_distinct(&topic.partition_data, |data| data.index))
+    {
         return seen;
     }
     let mut twice = BTreeSet::new();
@@ -290,6 +313,12 @@ async fn duplicates<'r>(request: &'r ProduceRequest<'_>, yield_budget: &YieldBud
         }
     }
     twice
+}
+
+/// Returns true if there are so few items that comparing all pairs is cheaper than a set, and their keys all differ.
+fn are_few_and_distinct<'a, T, K: PartialEq>(items: &'a [T], key: impl Fn(&'a T) -> K) -> bool {
+    const MAX_ITEMS: usize = 32;
+    items.len() <= MAX_ITEMS && (1..items.len()).all(|at| items[..at].iter().all(|item| key(item) != key(&items[at])))
 }
 
 impl InFlightProduce {
@@ -350,8 +379,7 @@ impl InFlightProduce {
             let topic_outcomes = outcomes.by_ref().take(topic.partitions);
             let partition_responses =
                 yield_budget.map(topic_outcomes, |outcome| self.partition_response(outcome, leaders)).await;
-            let name = std::str::from_utf8(&topic.name)
-                .expect("the topic name was validated as UTF-8 when the request was decoded");
+            let name = self.context.text_at(topic.name.clone());
             responses.push(TopicProduceResponse { name: Str::Borrowed(name), topic_id: topic.id, partition_responses });
         }
         ProduceResponse { responses, node_endpoints: leaders.produce_endpoints(), ..Default::default() }

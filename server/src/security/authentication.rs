@@ -116,7 +116,7 @@ impl Authenticator {
     pub async fn handle_raw_token(&mut self, broker: &Broker, client: &Client, token: &[u8]) -> Response {
         let Ok((reply, _)) = self.step(broker, client, token).await else { return Response::close_connection() };
         let frame = Bytes::from([&(reply.len() as u32).to_be_bytes()[..], &reply].concat());
-        Response { memory: frame.len(), chunks: vec![frame], ..Response::empty() }
+        Response { memory: frame.len(), chunks: [frame].into(), ..Response::empty() }
     }
 
     /// Returns true if the client has a valid SASL session and the request may go to its normal API handler. If false,

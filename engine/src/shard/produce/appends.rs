@@ -11,7 +11,7 @@ use crate::log::journal::commit_group::EntryKind;
 use crate::protocol::ErrorCode;
 use crate::record::Validated;
 use crate::shard::Shard;
-use crate::shard::message::{self, Produce, Produced, Reply};
+use crate::shard::message::{self, Parts, Produce, Produced, Reply};
 use crate::shard::partition::{AppendOutcome, CommitTarget};
 use crate::shard::purgatory::PendingProduce;
 use crate::shard::reply::ReplyTo;
@@ -27,8 +27,9 @@ impl Shard {
         batch: Validated<'_>,
     ) -> Appended {
         let size = batch.batch.len();
-        loop {
-            if let Err(rejection) = self.wait_as_leader(part.id, size, produce.deadline).await {
+        while !self.try_admit(part.id, size) {
+            // Boxed, because this future is large and rarely needed.
+            if let Err(rejection) = Box::pin(self.wait_as_leader(part.id, size, produce.deadline)).await {
                 return (self.reject_retriable(part, rejection), None);
             }
             // Check again: the produce queue and the slow path may have been waiting for the same free space.
@@ -95,13 +96,13 @@ impl Shard {
     pub(super) fn respond_when_durable(
         &self,
         produce: &Produce,
-        results: Vec<Produced>,
-        ends: Vec<Option<CommitTarget>>,
+        results: Parts<Produced>,
+        ends: &[Option<CommitTarget>],
         reply: ReplyTo,
     ) {
         let waiting = ends.iter().map(Option::is_some).collect();
         let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, Reply::Produce);
-        for (index, end) in ends.into_iter().enumerate() {
+        for (index, end) in ends.iter().copied().enumerate() {
             if let Some(awaited) = end {
                 self.complete_when_durable(awaited, &pending, index);
             }

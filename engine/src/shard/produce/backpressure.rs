@@ -40,6 +40,21 @@ pub(crate) struct Backpressure {
 }
 
 impl Shard {
+    /// Returns true if a produced batch of ordinary size can be appended now, which ends any period of starvation.
+    /// Checks every condition that [`Shard::wait_for_capacity`] waits for.
+    pub(super) fn try_admit(&self, id: PartitionId, size: usize) -> bool {
+        let has_capacity = size <= self.context.max_batch_bytes
+            && self.context.partitions.borrow().get(&id).is_some_and(|partition| {
+                partition.data_dir().has_quota(size) && partition.log.borrow().has_bypass_capacity()
+            })
+            && self.context.journal.has_capacity(size)
+            && self.store.tails.has_memory();
+        if has_capacity {
+            self.backpressure.starved.set(None);
+        }
+        has_capacity
+    }
+
     /// Waits for the disk space and memory to append a produced batch. Unlike [`Shard::wait_for_capacity`], it limits
     /// how long a shortage on the leader can stall the partition.
     ///

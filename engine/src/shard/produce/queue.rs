@@ -26,7 +26,7 @@ use crate::log::PartitionId;
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::{DetachedValidated, Rejected, Scratch, Validated, validate_yielding};
 use crate::shard::Shard;
-use crate::shard::message::{Origin, Produce, ProducePart, Produced};
+use crate::shard::message::{Origin, Parts, Produce, ProducePart, Produced};
 use crate::shard::partition::BatchRules;
 use crate::shard::reply::ReplyTo;
 
@@ -41,17 +41,26 @@ const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
 pub(super) struct InFlightProduce {
     pub(super) produce: Produce,
     reply: Cell<Option<ReplyTo>>,
-    results: RefCell<Vec<Option<Appended>>>,
+    results: RefCell<Parts<Option<Appended>>>,
     remaining: Cell<usize>,
     /// When the produce request was taken from the shard's queue for processing.
     started_at: Instant,
+    /// When the last batch was appended or rejected.
+    finished_at: Cell<Option<Instant>>,
 }
 
 impl InFlightProduce {
     fn new(produce: Produce, reply: ReplyTo, started_at: Instant) -> Rc<InFlightProduce> {
         let remaining = Cell::new(produce.parts.len());
         let results = RefCell::new(produce.parts.iter().map(|_| None).collect());
-        Rc::new(InFlightProduce { produce, reply: Cell::new(Some(reply)), results, remaining, started_at })
+        Rc::new(InFlightProduce {
+            produce,
+            reply: Cell::new(Some(reply)),
+            results,
+            remaining,
+            started_at,
+            finished_at: Cell::new(None),
+        })
     }
 }
 
@@ -78,8 +87,8 @@ struct SlowBatch {
 /// FIFO queue of produce requests waiting to be validated and appended.
 #[derive(Default)]
 pub(crate) struct ProduceQueue {
-    /// The queued requests, each with its reply channel and arrival time.
-    pub(crate) produces: RefCell<VecDeque<(Produce, ReplyTo, Instant)>>,
+    /// The queued requests, each with its reply channel.
+    pub(crate) produces: RefCell<VecDeque<(Produce, ReplyTo)>>,
     pub(crate) notify: Notify,
     pub(crate) scratch: RefCell<Scratch>,
 }
@@ -159,17 +168,23 @@ impl Shard {
     /// Task that validates and appends queued produce requests. Never returns.
     pub(in crate::shard) async fn run_produce_queue(self: &Rc<Shard>) {
         let yield_budget = YieldBudget::new(&self.context.io);
+        let pop = || self.queue.produces.borrow_mut().pop_front();
         loop {
-            let (produce, reply, arrived_at) =
-                self.queue.notify.wait_until(|| self.queue.produces.borrow_mut().pop_front()).await;
-            let request = InFlightProduce::new(produce, reply, self.stats.record_queue_time(arrived_at));
-            if request.produce.parts.is_empty() {
-                self.respond_if_complete(&request);
-            }
-            for part in 0..request.produce.parts.len() {
-                yield_budget.spend(1 + request.produce.parts[part].records.len() / BYTES_PER_COST).await;
-                let cost = self.process_part(&request, part).await;
-                yield_budget.spend(cost).await;
+            self.queue.notify.wait_until(|| (!self.queue.produces.borrow().is_empty()).then_some(())).await;
+            // A request starts when the previous one finishes, which saves a clock read.
+            let mut finished_at = None;
+            while let Some((produce, reply)) = pop() {
+                let started_at = finished_at.unwrap_or_else(|| self.context.io.now()).max(produce.sent_at);
+                let request = InFlightProduce::new(produce, reply, started_at);
+                if request.produce.parts.is_empty() {
+                    self.respond_if_complete(&request);
+                }
+                for part in 0..request.produce.parts.len() {
+                    yield_budget.spend(1 + request.produce.parts[part].records.len() / BYTES_PER_COST).await;
+                    let cost = self.process_part(&request, part).await;
+                    yield_budget.spend(cost).await;
+                }
+                finished_at = request.finished_at.get();
             }
         }
     }
@@ -198,15 +213,15 @@ impl Shard {
             self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
             return 0;
         }
-        if !rules.is_cheap_to_validate(input) && self.slow_path.contains_origin(request.produce.origin) {
-            // A connection with a batch on the slow path probably sends more of the same, so skip the attempt.
-            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
-            return 0;
-        }
         if rules.is_cheap_to_validate(input) {
             let result = rules.validate(input, request.produce.version, now_ms, &mut self.queue.scratch.borrow_mut());
             let appended = self.append_or_reject(request, part, result).await;
             self.complete_part(request, part, appended);
+            return 0;
+        }
+        if self.slow_path.contains_origin(request.produce.origin) {
+            // A connection with a batch on the slow path probably sends more of the same, so skip the attempt.
+            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
             return 0;
         }
         let scratch = self.queue.scratch.take();
@@ -289,13 +304,13 @@ impl Shard {
             return;
         }
         let now = self.context.io.now();
-        let is_expired = |(produce, ..): &(Produce, ReplyTo, Instant)| produce.deadline <= now;
+        let is_expired = |(produce, ..): &(Produce, ReplyTo)| produce.deadline <= now;
         if self.queue.produces.borrow().iter().any(is_expired) {
             let queued = self.queue.produces.take();
             let (timed_out, remaining): (VecDeque<_>, _) = queued.into_iter().partition(is_expired);
             *self.queue.produces.borrow_mut() = remaining;
-            for (produce, reply, arrived_at) in timed_out {
-                let request = InFlightProduce::new(produce, reply, self.stats.record_queue_time(arrived_at));
+            for (produce, reply) in timed_out {
+                let request = InFlightProduce::new(produce, reply, now);
                 (0..request.produce.parts.len()).for_each(|part| self.expire_part(&request, part));
             }
         }
@@ -356,15 +371,17 @@ impl Shard {
         if request.remaining.get() > 0 {
             return;
         }
-        let all = request
-            .results
-            .take()
-            .into_iter()
-            .map(|result| result.expect("every partition of a completed produce request must have a result"));
-        let (results, ends): (Vec<Produced>, Vec<_>) = all.unzip();
-        self.stats.record_append_time(request.started_at);
+        let parts = request.produce.parts.len();
+        let (mut results, mut ends) = (Parts::with_capacity(parts), Parts::with_capacity(parts));
+        for result in request.results.borrow_mut().iter_mut() {
+            let (result, end) =
+                result.take().expect("every partition of a completed produce request must have a result");
+            results.push(result);
+            ends.push(end);
+        }
+        request.finished_at.set(Some(self.stats.record_stages(request.produce.sent_at, request.started_at)));
         let reply = request.reply.take().expect("a produce request must complete only once");
-        self.respond_when_durable(&request.produce, results, ends, reply);
+        self.respond_when_durable(&request.produce, results, &ends, reply);
     }
 }
 

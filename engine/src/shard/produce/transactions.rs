@@ -12,7 +12,7 @@ use crate::protocol::ErrorCode;
 use crate::record::control::MARKER_SIZE;
 use crate::shard::Shard;
 use crate::shard::message::{
-    ActiveProducer, MarkerPart, PartitionId, Produced, Reply, Verification, VerifyTransaction,
+    ActiveProducer, MarkerPart, PartitionId, Parts, Produced, Reply, Verification, VerifyTransaction,
 };
 use crate::shard::partition::CommitTarget;
 use crate::shard::purgatory::PendingProduce;
@@ -89,6 +89,6 @@ const MARKER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// a coordinator is in the middle of appending its own records there.
 const APPENDING_PAUSE: Duration = Duration::from_millis(1);
 
-fn markers_reply(results: Vec<Produced>) -> Reply {
+fn markers_reply(results: Parts<Produced>) -> Reply {
     Reply::WriteMarkers(results.into_iter().map(|result| result.error).collect())
 }

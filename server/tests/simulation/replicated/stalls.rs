@@ -66,8 +66,8 @@ fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
             });
             assert!(clients.known.borrow().read > read, "consumers get no records");
         }
-        // By now the clients have timed out. Each core still has one request at its shard.
-        cluster.world.run_for(ms(20_000));
+        // By now the clients have timed out, and the broker has noticed. Each core still has one request at its shard.
+        cluster.world.run_for(ms(30_000));
         let held = cluster.stats().iter().map(|core| core.memory[Memory::Requests as usize].get()).max();
         assert!((300_000..600_000).contains(&held.expect("the broker has cores")), "requests hold {held:?} bytes");
     });

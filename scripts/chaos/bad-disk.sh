@@ -19,7 +19,7 @@ echo "--- a directory that becomes read-only between two starts"
 start_broker "$BROKER" "${FLAGS[@]}"; stop_broker
 mount -o remount,ro "$DISK"
 if start_broker "$BROKER" "${FLAGS[@]}" >"$WORK/output"; then echo "FAILED: the broker started on a read-only disk"; exit 1; fi
-grep "^corelog: .*must be writable.*Read-only file system" "$WORK/output" || { cat "$WORK/output"; echo "FAILED: the expected error message is missing"; exit 1; }
+grep "^corelog: .*Read-only file system.*must be writable" "$WORK/output" || { cat "$WORK/output"; echo "FAILED: the expected error message is missing"; exit 1; }
 mount -o remount,rw "$DISK"
 
 FLAGS+=(--set log.retention.check.interval.ms=1000)

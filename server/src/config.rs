@@ -800,7 +800,7 @@ mod tests {
         assert!(rejected(&["--retire-dir", "/a"]).contains("needs a --data-dir"));
         assert!(rejected(&["--set", "node.id=one"]).contains("not a number"));
         assert!(rejected(&["--set", "node.id=1", "--node-id", "2"]).contains("leave one"));
-        assert!(rejected(&["--memory", "10"]).contains("10MiB"));
+        assert!(rejected(&["--memory", "10"]).contains("a unit such as MiB"));
         assert!(rejected(&["--memory", "10x"]).contains("not a size"));
         assert!(rejected(&["--max-disk", "90x"]).contains("90%"));
         assert!(rejected(&["--max-disk", "101%"]).contains("between"));

@@ -105,7 +105,7 @@ impl DefaultJournal {
         for JournalDisk { space, journals, .. } in disks {
             let usable = match max_disk {
                 None => space.bytes / journals,
-                Some(MaxDisk::Percent(percent)) => space.bytes / 100 * u64::from(percent) / journals,
+                Some(limit @ MaxDisk::Percent(_)) => limit.bytes_on(space.bytes) / journals,
                 Some(MaxDisk::Bytes(limit)) => (space.bytes / journals).min(limit / shards),
             };
             max = max.min(usable / JOURNAL_DISK_DIVISOR);

@@ -8,7 +8,9 @@
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ptr::{NonNull, null_mut};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
+
+use crate::io::ring::system::page_bytes;
 
 /// Bytes that the buffer allocator requests from the OS per `mmap` call. Each mapping is split into blocks of equal
 /// size.
@@ -17,13 +19,6 @@ const MAPPING_BYTES: usize = 4 << 20;
 /// Free lists, indexed by the base-2 logarithm of the block size. Shared by all cores, because one core may free a
 /// block that another allocated.
 static FREE: Mutex<[Vec<Block>; usize::BITS as usize]> = Mutex::new([const { Vec::new() }; usize::BITS as usize]);
-
-/// The OS page size in bytes.
-static PAGE_BYTES: LazyLock<usize> = LazyLock::new(|| {
-    // SAFETY: `sysconf` only reads a constant.
-    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    usize::try_from(bytes).expect("sysconf must report the page size")
-});
 
 /// A pointer to a free block in the buffer allocator. The block uses no physical memory; only its address range is kept
 /// for reuse.
@@ -58,7 +53,7 @@ pub(super) fn allocate(size: usize) -> NonNull<u8> {
 /// The caller must own the block and must not use it afterwards.
 pub(super) unsafe fn release(memory: NonNull<u8>, size: usize) {
     // The OS releases only whole pages. With 64 KiB pages, a small block shares its page with other blocks.
-    let covers_whole_pages = size.is_multiple_of(*PAGE_BYTES);
+    let covers_whole_pages = size.is_multiple_of(page_bytes() as usize);
     // SAFETY: the block lies in one of our mappings and is unused. It reads as zeros afterwards.
     let is_released =
         covers_whole_pages && unsafe { libc::madvise(memory.as_ptr().cast(), size, libc::MADV_DONTNEED) } == 0;

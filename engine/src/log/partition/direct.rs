@@ -5,7 +5,8 @@
 //! 1. The log's earlier batches, which are in the journal, are written to the segment.
 //! 2. The new batches are written to the segment and flushed, and so is the directory entry of a new segment.
 //! 3. Their location, an [`Extent`], is appended to the journal.
-//! 4. Once that entry is durable, the batches count as durable, and then as part of the segment.
+//! 4. Once that entry is durable, the batches count as durable, and then as part of the segment: the write is
+//!    *settled* by adding it to the segment's size and index.
 //!
 //! A valid journal entry therefore always points to durable data. A log has one segment write in flight, which overlaps
 //! with step 4 of the previous writes. The writer holds the lock on the segment files until step 4 is complete for all

@@ -652,7 +652,7 @@ impl Log {
         self.average_backlog
     }
 
-    /// Returns true if the queue of large batches waiting to be written directly to the segment can accept another
+    /// Returns true if the queue of batches waiting to be written directly to the segment can accept another
     /// append. An empty queue always can.
     pub(crate) fn has_bypass_capacity(&self) -> bool {
         self.direct.as_ref().is_none_or(|queue| queue.has_capacity())

@@ -8,7 +8,7 @@
 //!
 //! - `tail` keeps batches in memory between those two writes.
 //! - `drain` writes them to segment files.
-//! - `direct` lets large batches bypass the journal.
+//! - `direct` lets a busy log bypass the journal.
 //! - `reader` serves reads from memory or from segment files.
 //! - `activity` defines which background jobs may run on a log at the same time.
 

@@ -12,7 +12,7 @@ use crate::io::buffer::{BLOCK, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 
-/// The location of record batches in a segment file. Large batches can be written directly to their segment instead of
+/// The location of record batches in a segment file. Batches can be written directly to their segment instead of
 /// going through the journal. The journal then stores only this location.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
@@ -26,7 +26,7 @@ pub(crate) struct Extent {
     pub crc: u32,
 }
 
-/// Size in bytes of an `Extent` when encoded in a journal entry. An extent is the location of large batches that were
+/// Size in bytes of an `Extent` when encoded in a journal entry. An extent is the location of batches that were
 /// written directly to a segment file instead of to the journal.
 pub(in crate::log) const EXTENT_ENTRY_BYTES: usize = 24;
 

@@ -144,7 +144,8 @@ impl DiskHealth {
         let journal = &self.context.journal;
         let Some(request) = journal.growth_request() else { return };
         let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
-        let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available.min(self.max_disk_bytes(space.bytes)));
+        let allowed = |bytes| self.max_disk.map_or(u64::MAX, |limit| limit.bytes_on(bytes));
+        let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available.min(allowed(space.bytes)));
         let file_bytes = request.affordable(free_bytes, self.context.shards);
         if file_bytes > journal.file_bytes() {
             self.reserve.expect_journal_files(file_bytes);
@@ -155,15 +156,6 @@ impl DiskHealth {
             self.ensure_startup_reserve().await;
         }
         journal.deny_growth();
-    }
-
-    /// Returns the bytes that `--max-disk` allows on a filesystem of `bytes`.
-    fn max_disk_bytes(&self, bytes: u64) -> u64 {
-        match self.max_disk {
-            None => u64::MAX,
-            Some(MaxDisk::Bytes(limit)) => limit,
-            Some(MaxDisk::Percent(percent)) => bytes / 100 * u64::from(percent),
-        }
     }
 
     /// Reserves inodes, so that the next startup can create its files even if the filesystem has run out. Called at the

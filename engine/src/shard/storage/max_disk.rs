@@ -47,11 +47,19 @@ impl MaxDisk {
         }
     }
 
+    /// Returns the limit in bytes on a filesystem of size `bytes`.
+    pub fn bytes_on(self, bytes: u64) -> u64 {
+        match self {
+            MaxDisk::Bytes(limit) => limit,
+            MaxDisk::Percent(percent) => bytes / 100 * u64::from(percent),
+        }
+    }
+
     /// Returns the low-water mark for a filesystem of size `bytes`: the usage, in bytes, down to which old segments are
     /// deleted.
     pub(super) fn low_water_of(self, bytes: u64) -> u64 {
         match self {
-            MaxDisk::Percent(percent) => bytes / 100 * u64::from(percent) / 100 * LOW_WATER_PERCENT,
+            MaxDisk::Percent(_) => self.bytes_on(bytes) / 100 * LOW_WATER_PERCENT,
             MaxDisk::Bytes(_) => bytes,
         }
     }

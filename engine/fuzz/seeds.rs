@@ -70,8 +70,8 @@ fn requests(folder: &Path) -> std::io::Result<()> {
     for version in ProduceRequest::VERSIONS {
         let records = Some(Records::Chunks(vec![batch(Codec::None).into()]));
         let data = PartitionProduceData { index: 1, records };
-        let topic = TopicProduceData { name: "topic".into(), partition_data: vec![data], ..Default::default() };
-        let body = ProduceRequest { acks: -1, timeout_ms: 1000, topic_data: vec![topic], ..Default::default() };
+        let topic = TopicProduceData { name: "topic".into(), partition_data: [data].into(), ..Default::default() };
+        let body = ProduceRequest { acks: -1, timeout_ms: 1000, topic_data: [topic].into(), ..Default::default() };
         save(folder, &format!("Produce-{version}-full"), &request(&body, version))?;
     }
     for version in [4, 7, 12, 18] {

@@ -48,4 +48,4 @@ pub mod shard;
 pub mod sharing;
 pub mod stats;
 
-pub use wire::{protocol, record};
+pub use wire::{costs, protocol, record};

@@ -84,10 +84,15 @@ impl Default for Histogram {
 impl Histogram {
     /// Records one sample. Only the owning core may call this.
     pub fn record(&self, time: Duration) {
+        self.record_many(time, 1);
+    }
+
+    /// Records `count` samples of the same duration.
+    pub(crate) fn record_many(&self, time: Duration, count: u64) {
         let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let bucket = BOUNDS_US.partition_point(|bound| bound * 1_000 < ns);
-        self.counts[bucket].add(1);
-        self.sum_ns.add(ns);
+        self.counts[bucket].add(count);
+        self.sum_ns.add(ns.wrapping_mul(count));
     }
 
     /// Returns the non-cumulative sample count of each bucket, with the overflow bucket last.
@@ -121,9 +126,10 @@ pub struct Stages {
     /// Time from a request's first bytes until it is fully received, including any wait for memory. Covers only
     /// requests that did not arrive at once.
     pub receive: Histogram,
-    /// Time from sending a Produce request to the core that owns the partition until processing starts.
+    /// Time from sending a produced batch to the core that owns the partition until processing starts.
     pub queue: Histogram,
-    /// Time to validate and append all batches of a Produce request, including backpressure waits.
+    /// Time to validate and append a produced batch, including backpressure waits. Batches that are processed together
+    /// each count with their average.
     pub append: Histogram,
     /// Time until batches are flushed to the write-ahead journal. Several batches are flushed together and give one
     /// sample, timed from when the first was added.

@@ -556,7 +556,7 @@ impl Inbox {
 
     async fn next(&mut self) -> Message {
         while self.arrived.is_empty() {
-            self.arrived = self.mailbox.receive().await;
+            self.arrived = self.mailbox.receive().await.collect();
         }
         self.arrived.pop_front().unwrap()
     }

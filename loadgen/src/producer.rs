@@ -230,7 +230,7 @@ impl Producer {
         let args = &self.job.args;
         let wall_clock_ms = self.io.wall_clock_ms();
         let mut parts = Vec::with_capacity(args.partitions_per_request);
-        let mut partition_data = Vec::with_capacity(args.partitions_per_request);
+        let mut partition_data = engine::protocol::InlineVec::with_capacity(args.partitions_per_request);
         self.state(|state| {
             for _ in 0..args.partitions_per_request {
                 let slot = *next;
@@ -256,7 +256,7 @@ impl Producer {
         });
         let topic = &self.job.topic;
         let topic_data =
-            vec![TopicProduceData { name: topic.name.as_str().into(), topic_id: topic.id, partition_data }];
+            [TopicProduceData { name: topic.name.as_str().into(), topic_id: topic.id, partition_data }].into();
         let request =
             ProduceRequest { acks: args.acks.0, timeout_ms: REQUEST_TIMEOUT_MS, topic_data, ..Default::default() };
         outgoing.extend(request_frame(self.version, correlation_id, Some(CLIENT_ID), &request)?);

@@ -9,6 +9,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr::null_mut;
 
+use engine::costs::Cost;
 use mimalloc::MiMalloc;
 
 /// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`.
@@ -75,6 +76,7 @@ fn map(size: usize) -> *mut u8 {
 // allocations.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        Cost::Allocations.add(1);
         if is_mapped(layout) {
             return map(layout.size());
         }
@@ -83,6 +85,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        Cost::Allocations.add(1);
         if is_mapped(layout) {
             return map(layout.size());
         }
@@ -102,6 +105,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        Cost::Allocations.add(1);
         // SAFETY: the caller guarantees that `size` forms a valid layout with this alignment.
         let new = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
         match (is_mapped(layout), is_mapped(new)) {

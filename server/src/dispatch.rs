@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::Class;
-use engine::io::local::{self, Receiver};
+use engine::io::local::{self, Notify, Receiver};
 use engine::memory::{Class as Memory, Reservation};
 use engine::protocol::ApiKey;
 use futures_lite::future;
@@ -25,11 +25,12 @@ use crate::response_memory::{reserve_interim, wait_for_memory, with_memory};
 use crate::security::changes;
 
 /// The eventual response to a request that has been started.
+#[allow(clippy::large_enum_variant, reason = "a box would be the only allocation of a Produce request")]
 pub enum PendingResponse {
     /// The response is ready; `None` once it has been taken.
     Ready(Option<Response>),
     /// A Produce request whose batches have been sent to the cores that own their partitions.
-    Produce(Box<produce::InFlightProduce>),
+    Produce(produce::InFlightProduce),
     /// A separate task will deliver the response.
     Task(Receiver<Response>),
 }
@@ -72,6 +73,9 @@ impl PendingResponse {
 
     /// Waits for the response, which can be taken only once. Cancel-safe: the future may be dropped and the method
     /// called again.
+    ///
+    /// # Panics
+    /// If the request is a Produce that has not completed.
     pub async fn response(&mut self) -> Response {
         match self {
             PendingResponse::Ready(response) => response.take().expect("a response is taken only once"),
@@ -82,15 +86,20 @@ impl PendingResponse {
 }
 
 /// Starts handling a request. On return, a Produce has been queued on the cores that own its partitions; a Fetch,
-/// ShareFetch, JoinGroup or SyncGroup runs in its own task; any other request is complete.
+/// ShareFetch, JoinGroup or SyncGroup runs in its own task; any other request is complete. A Produce notifies
+/// `produced` when it completes.
 ///
 /// # Errors
 /// If the connection must be closed.
-pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<PendingResponse, ConnectionError> {
+pub async fn start(
+    broker: &Rc<Broker>,
+    context: RequestContext,
+    produced: &Notify,
+) -> Result<PendingResponse, ConnectionError> {
     match context.api_key {
         ApiKey::Produce => {
             reserve_for_many_elements(broker, &context).await?;
-            return Ok(PendingResponse::Produce(produce::start(broker, context).await?));
+            return Ok(PendingResponse::Produce(Box::pin(produce::start(broker, context, produced)).await?));
         }
         ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup => {
             return Ok(spawn(broker, context));

@@ -262,6 +262,11 @@ impl QuotaManager {
         self.core.io().now()
     }
 
+    /// Returns the core's I/O handle.
+    pub fn io(&self) -> &engine::io::Io {
+        self.core.io()
+    }
+
     /// Returns true if any client quota is configured. If none is, callers can skip measuring the processing time of
     /// requests.
     pub fn has_quotas(&self) -> bool {

@@ -155,7 +155,7 @@ impl RequestContext {
         let body = frame.len() - decoder.remaining().len();
         let correlation_id = header.correlation_id;
         let (throttle, processing_time, processing_since) = Default::default();
-        let started_at = stats::record_request(&quotas, api_key, frame.len() + PREFIX_BYTES);
+        let started_at = stats::record_request(quotas.io(), api_key, frame.len() + PREFIX_BYTES);
         Ok(RequestContext {
             api,
             api_key,
@@ -270,11 +270,8 @@ impl RequestContext {
         response: &impl Message<'r>,
         version: i16,
     ) -> Result<Response, ConnectionError> {
-        let throttle = self.charge_time();
         let mut encoder = Encoder::frame();
-        encoder.throttle(i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX));
-        ResponseHeader { correlation_id: self.correlation_id }.encode(&mut encoder, self.api_key, version);
-        response.encode(&mut encoder, version);
+        let throttle = self.encode(&mut encoder, response, version);
         let mut chunks = SmallVec::<[Bytes; 1]>::new();
         encoder.finish_with(|chunk| chunks.push(chunk))?;
         let memory = match self.api_key {
@@ -292,10 +289,30 @@ impl RequestContext {
         })
     }
 
+    /// Appends the frame of `response` to `buffer` and records it in the metrics. The response must hold no records.
+    ///
+    /// # Errors
+    /// If the response has a value that the request's version cannot represent.
+    pub fn respond_into<'r>(&self, buffer: &mut Vec<u8>, response: &impl Message<'r>) -> Result<(), EncodeError> {
+        let start = buffer.len();
+        Encoder::append_frame(buffer, |encoder| _ = self.encode(encoder, response, self.version))?;
+        stats::record_response(self.quotas.io(), self.api_key, self.started_at, buffer.len() - start);
+        Ok(())
+    }
+
+    /// Encodes the header and body of `response`. Returns the throttle time that the response reports.
+    fn encode<'r>(&self, encoder: &mut Encoder, response: &impl Message<'r>, version: i16) -> Duration {
+        let throttle = self.charge_time();
+        encoder.throttle(i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX));
+        ResponseHeader { correlation_id: self.correlation_id }.encode(encoder, self.api_key, version);
+        response.encode(encoder, version);
+        throttle
+    }
+
     /// Records the response's size and the request's latency in the metrics, unless nothing is sent.
     pub fn record_response(&self, response: &Response) {
         if !response.chunks.is_empty() {
-            stats::record_response(&self.quotas, self.api_key, self.started_at, response.bytes());
+            stats::record_response(self.quotas.io(), self.api_key, self.started_at, response.bytes());
         }
     }
 
@@ -441,6 +458,12 @@ impl Response {
             throttle: Duration::ZERO,
             has_own_memory: true,
         }
+    }
+
+    /// Returns a response that sends `frames`, which may be empty.
+    pub fn from_frames(frames: Bytes) -> Response {
+        let memory = frames.len();
+        Response { chunks: (memory > 0).then_some(frames).into_iter().collect(), memory, ..Response::empty() }
     }
 
     /// Returns a response that sends nothing and closes the connection.

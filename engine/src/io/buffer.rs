@@ -15,6 +15,8 @@ use std::ptr::NonNull;
 
 use bytes::Bytes;
 
+use crate::costs::Cost;
+
 mod allocator;
 pub(crate) mod arena;
 
@@ -179,9 +181,10 @@ pub fn copied_bytes() -> u64 {
     COPIED_BYTES.get()
 }
 
-fn count_copy(_bytes: usize) {
+fn count_copy(bytes: usize) {
+    Cost::CopiedBytes.add(bytes);
     #[cfg(feature = "sim")]
-    COPIED_BYTES.set(COPIED_BYTES.get() + _bytes as u64);
+    COPIED_BYTES.set(COPIED_BYTES.get() + bytes as u64);
 }
 
 /// Rounds `capacity` up to the size that is allocated: a power of two for buffers small enough to be pooled, and whole

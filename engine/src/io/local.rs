@@ -10,6 +10,15 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+/// Polls `future` once from synchronous code. Returns `None` if it has to wait; no task is woken when that wait ends.
+#[inline]
+pub fn poll_now<F: Future>(future: F) -> Option<F::Output> {
+    match std::pin::pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => Some(output),
+        Poll::Pending => None,
+    }
+}
+
 struct Slot<T> {
     value: Option<T>,
     waker: Option<Waker>,

@@ -4,14 +4,20 @@
 //! A mailbox has no size limit of its own. The requests and responses in it are bounded by each connection's limit on
 //! requests in flight.
 //!
-//! In production, the sender appends a message directly to the receiver's `ready` queue. In simulation, the message
-//! first waits in a `staged` queue, so that the simulator can pick the delay and order from its seed.
+//! In production, the sender appends a message directly to the receiver's `ready` queue, which has no lock. In
+//! simulation, the message first waits in a `staged` queue, so that the simulator can pick the delay and order from
+//! its seed.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Poll, Waker};
+use std::sync::Arc;
+use std::task::Poll;
+#[cfg(feature = "sim")]
+use std::task::Waker;
+
+use atomic_waker::AtomicWaker;
+use crossbeam_queue::SegQueue;
 
 use super::{Backend, Io};
+use crate::costs::Cost;
 
 /// A core's queue of incoming messages, with the message type erased. It lets the simulator decide when a sent
 /// message becomes visible to the receiver.
@@ -24,30 +30,20 @@ pub(crate) trait AnyInbox: Send + Sync {
     fn deliver_from(&self, from: usize) -> Option<Waker>;
 }
 
-struct InboxState<M> {
+struct Inbox<M> {
+    /// Indexed by the sending core.
     #[cfg(feature = "sim")]
-    staged: Vec<VecDeque<M>>,
-    ready: VecDeque<M>,
-    waker: Option<Waker>,
-}
-
-struct Inbox<M>(Mutex<InboxState<M>>);
-
-impl<M> Inbox<M> {
-    fn lock(&self) -> MutexGuard<'_, InboxState<M>> {
-        self.0.lock().expect("the inbox mutex must not be poisoned")
-    }
+    staged: Vec<SegQueue<M>>,
+    ready: SegQueue<M>,
+    waker: AtomicWaker,
 }
 
 #[cfg(feature = "sim")]
 impl<M: Send> AnyInbox for Inbox<M> {
     fn deliver_from(&self, from: usize) -> Option<Waker> {
-        let mut state = self.lock();
-        let message = state.staged[from]
-            .pop_front()
-            .expect("an inter-core message was due for delivery, but the sender's queue is empty");
-        state.ready.push_back(message);
-        state.waker.take()
+        let message = self.staged[from].pop();
+        self.ready.push(message.expect("an inter-core message was due for delivery, but the sender's queue is empty"));
+        self.waker.take()
     }
 }
 
@@ -60,14 +56,12 @@ pub struct Mailbox<M> {
 /// Creates a connected set of mailboxes, one for each of `cores` cores.
 pub fn mailboxes<M: Send + 'static>(cores: usize) -> Vec<Mailbox<M>> {
     let inbox = |_| {
-        #[cfg(feature = "sim")]
-        let staged = (0..cores).map(|_| VecDeque::new()).collect();
-        Arc::new(Inbox(Mutex::new(InboxState {
+        Arc::new(Inbox {
             #[cfg(feature = "sim")]
-            staged,
-            ready: VecDeque::new(),
-            waker: None,
-        })))
+            staged: (0..cores).map(|_| SegQueue::new()).collect(),
+            ready: SegQueue::new(),
+            waker: AtomicWaker::new(),
+        })
     };
     let inboxes: Vec<_> = (0..cores).map(inbox).collect();
     (0..cores).map(|core| Mailbox { core, inboxes: inboxes.clone() }).collect()
@@ -76,35 +70,37 @@ pub fn mailboxes<M: Send + 'static>(cores: usize) -> Vec<Mailbox<M>> {
 impl<M: Send + 'static> Mailbox<M> {
     /// Sends `message` to core `to`, which may be this one.
     pub fn send(&self, io: &Io, to: usize, message: M) {
+        Cost::Messages.add(1);
         let inbox = &self.inboxes[to];
         match &io.0 {
             Backend::Uring(_) => {
-                let mut state = inbox.lock();
-                state.ready.push_back(message);
-                let waker = state.waker.take();
-                drop(state);
-                if let Some(waker) = waker {
-                    waker.wake();
-                }
+                inbox.ready.push(message);
+                inbox.waker.wake();
             }
             #[cfg(feature = "sim")]
             Backend::Sim(io) => {
-                inbox.lock().staged[self.core].push_back(message);
+                inbox.staged[self.core].push(message);
                 io.deliver(to, inbox.clone());
             }
         }
     }
 
+    /// Returns true if no message is waiting to be received.
+    pub fn is_empty(&self) -> bool {
+        self.inboxes[self.core].ready.is_empty()
+    }
+
     /// Waits for at least one message and returns all that have arrived, oldest first.
-    pub async fn receive(&self) -> VecDeque<M> {
+    pub async fn receive(&self) -> impl Iterator<Item = M> {
+        let inbox = &self.inboxes[self.core];
         std::future::poll_fn(|cx| {
-            let mut state = self.inboxes[self.core].lock();
-            if state.ready.is_empty() {
-                state.waker = Some(cx.waker().clone());
-                return Poll::Pending;
+            if inbox.ready.is_empty() {
+                inbox.waker.register(cx.waker());
             }
-            Poll::Ready(std::mem::take(&mut state.ready))
+            // Check again, because a message may have arrived just before the registration.
+            if inbox.ready.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         })
-        .await
+        .await;
+        std::iter::from_fn(|| inbox.ready.pop()).take(inbox.ready.len())
     }
 }

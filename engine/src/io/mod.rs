@@ -184,6 +184,35 @@ impl Io {
         backend!(self, Backend, io => io.now())
     }
 
+    /// Returns the time of the core's latest [`Io::now`] call in the current round of the event loop, which is usually
+    /// less than a millisecond ago. It saves clock reads for metrics and long timeouts. Never use it for a lease.
+    pub fn coarse_now(&self) -> Instant {
+        match &self.0 {
+            Backend::Uring(io) => io.coarse_now(),
+            #[cfg(feature = "sim")]
+            Backend::Sim(io) => io.now(),
+        }
+    }
+
+    /// Returns true if code may take a shortcut that gives the same result as its general path. Always true in
+    /// production. A quarter of the simulation's seeds get false, so that the general paths see every workload.
+    #[inline]
+    pub fn allows_shortcuts(&self) -> bool {
+        match &self.0 {
+            Backend::Uring(_) => true,
+            #[cfg(feature = "sim")]
+            Backend::Sim(io) => io.seed() % 4 != 3,
+        }
+    }
+
+    /// Runs `future` in the calling task until it first has to wait, and only then spawns a foreground task for the rest.
+    pub(crate) fn run_or_spawn(&self, future: impl Future<Output = ()> + 'static) {
+        let mut future: LocalFuture<'static, ()> = Box::pin(future);
+        if !self.allows_shortcuts() || local::poll_now(&mut future).is_none() {
+            self.spawn(Class::Foreground, future);
+        }
+    }
+
     /// Returns the Unix time in milliseconds. The wall clock can jump in either direction, so use it only for
     /// timestamps.
     pub fn wall_clock_ms(&self) -> i64 {

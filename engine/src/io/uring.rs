@@ -47,6 +47,7 @@ pub fn now() -> Instant {
 /// Reads the same wall clock as [`super::Io::wall_clock_ms`], for threads that have no `Io` handle.
 #[allow(clippy::disallowed_methods, reason = "this is where Io reads the clock")]
 pub fn wall_clock_ms() -> i64 {
+    crate::costs::Cost::ClockReads.add(1);
     match std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH) {
         Ok(since) => since.as_millis() as i64,
         Err(before) => -(before.duration().as_millis() as i64),
@@ -183,7 +184,12 @@ impl UringIo {
 
     /// Implements [`super::Io::now`] with CLOCK_MONOTONIC, so that the cores of a machine agree on the time.
     pub(crate) fn now(&self) -> Instant {
-        Instant(system::monotonic_ns())
+        Instant(self.0.timers.read_clock())
+    }
+
+    /// Implements [`super::Io::coarse_now`].
+    pub(crate) fn coarse_now(&self) -> Instant {
+        Instant(self.0.timers.coarse_now())
     }
 
     /// Returns the Unix time in milliseconds; see [`super::Io::wall_clock_ms`].

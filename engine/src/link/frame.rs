@@ -19,6 +19,7 @@ use thiserror::Error;
 
 use super::field::{Encoder, Field, fields};
 use crate::protocol::Uuid;
+use crate::record::crc;
 
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 58;
@@ -78,7 +79,7 @@ pub fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
     let mut header = Encoder::default();
     ((MAGIC, VERSION), ((length, crc), *sender)).put(&mut header);
     let mut header = BytesMut::from(&header.finish().concat()[..]);
-    header.extend_from_slice(&crc32c::crc32c(&header).to_le_bytes());
+    header.extend_from_slice(&crc::of(&header).to_le_bytes());
     assert_eq!(header.len(), HEADER_BYTES);
     chunks.insert(0, header.freeze());
     chunks
@@ -108,7 +109,7 @@ impl Header {
         match () {
             () if magic != MAGIC => Err(FrameError::BadMagic),
             () if version != VERSION => Err(FrameError::Version(version)),
-            () if crc32c::crc32c(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
+            () if crc::of(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
             () if body_bytes > max_bytes => Err(FrameError::TooLarge { bytes: body_bytes, max_bytes }),
             () => Ok(Header { sender, body_bytes, body_crc }),
         }
@@ -120,7 +121,7 @@ impl Header {
     /// Fails if the checksum is wrong or the body is not exactly one valid message.
     pub fn message<M: Field>(&self, mut body: Bytes) -> Result<M, FrameError> {
         assert_eq!(body.len(), self.body_bytes, "the body length must match the frame header");
-        if crc32c::crc32c(&body) != self.body_crc {
+        if crc::of(&body) != self.body_crc {
             return Err(FrameError::Corrupt);
         }
         M::get(&mut body).filter(|_| body.is_empty()).ok_or(FrameError::Malformed)

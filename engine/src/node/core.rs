@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::shard::message::{Reply, Request, owner};
+use crate::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraffic};
+use crate::shard::message::{Produce, Reply, Request, owner};
 use crate::shard::node_events::NodeEvents;
 use crate::shard::reply::{ReplyRouter, ReplyTo};
 
 use crate::shard::{PublishedImage, Shard};
 
-use super::outbox::{Outbox, ProduceMessage};
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
 use crate::controller::{ControllerReply, ControllerRequest};
@@ -66,8 +66,8 @@ pub enum Message {
     Request(usize, u64, Request),
     /// A shard's reply to a `Request` message. The number is the id of that request.
     Reply(u64, Reply),
-    /// Produce requests and replies from the core with the given index, oldest first.
-    Produces(usize, Vec<ProduceMessage>),
+    /// Produced batches for the receiving core's shard, and results of the batches that the receiving core has sent.
+    Produce(ProduceTraffic),
     /// Cancels a long-poll request, identified by the sending core's index and the request's token. The shard replies
     /// immediately unless it already has.
     Cancel(usize, u64),
@@ -158,7 +158,7 @@ impl Drop for LongPoll {
 pub(crate) struct CoreState {
     pub(super) io: Io,
     pub(super) mailbox: Mailbox<Message>,
-    pub(super) outbox: Outbox,
+    pub(super) exchange: Rc<Exchange>,
     pub(super) config: Arc<NodeConfig>,
     /// The latest metadata image that every core has applied.
     pub(super) published: PublishedImage,
@@ -184,10 +184,10 @@ pub(crate) struct CoreState {
 
 impl ReplyRouter for CoreState {
     fn deliver(&self, to: usize, token: u64, reply: Reply) {
-        match reply {
-            reply if to == self.io.core() => self.complete_request(token, reply),
-            Reply::Produce(results) => self.send_batched(to, ProduceMessage::Reply(token, results)),
-            reply => self.send(to, Message::Reply(token, reply)),
+        if to == self.io.core() {
+            self.complete_request(token, reply)
+        } else {
+            self.send(to, Message::Reply(token, reply))
         }
     }
 }
@@ -199,16 +199,9 @@ impl CoreState {
         self.mailbox.send(&self.io, to, message);
     }
 
-    fn send_batched(&self, to: usize, message: ProduceMessage) {
-        if self.outbox.push(to, message) {
-            self.flush_outbox(to);
-        }
-    }
-
     fn flush_outbox(&self, to: usize) {
-        let entries = self.outbox.take(to);
-        if !entries.is_empty() {
-            self.mailbox.send(&self.io, to, Message::Produces(self.io.core(), entries));
+        if let Some(traffic) = self.exchange.take_outbox(to) {
+            self.mailbox.send(&self.io, to, Message::Produce(traffic));
         }
     }
 
@@ -339,13 +332,28 @@ impl Core {
             None => {
                 let token = self.token();
                 self.0.replies.borrow_mut().insert(token, sender);
-                match request {
-                    Request::Produce(produce) => self.0.send_batched(shard, ProduceMessage::Request(token, produce)),
-                    request => self.send(shard, Message::Request(self.0.io.core(), token, request)),
-                }
+                self.send(shard, Message::Request(self.0.io.core(), token, request));
             }
         }
         receiver
+    }
+
+    /// Sends each batch of `produce` to the shard that owns its partition, without waiting. Batches enter a partition in
+    /// the order of these calls. `completed` is notified when the last result has arrived.
+    pub fn produce(&self, produce: Produce, completed: &Notify) -> PendingProduce {
+        let Produce { acks, version, origin, sent_at, deadline, parts } = produce;
+        let pending = self.0.exchange.begin(parts.len(), completed);
+        for (index, part) in parts.into_iter().enumerate() {
+            let shard = owner(part.id, self.shards());
+            let batch =
+                ProduceBatch { part, acks, version, origin, sent_at, deadline, reply_to: pending.address(index) };
+            if let Some(own) = self.own_shard(shard) {
+                own.enqueue(batch);
+            } else if self.0.exchange.send_batch(shard, batch) {
+                self.0.flush_outbox(shard);
+            }
+        }
+        pending
     }
 
     /// Like [`Core::request`], for a long-poll request. Dropping the returned future cancels the wait.
@@ -380,7 +388,7 @@ impl Core {
 
     /// Returns the number of shard requests from this core that are still awaiting a reply.
     pub fn pending_replies(&self) -> usize {
-        self.0.replies.borrow().len()
+        self.0.replies.borrow().len() + self.0.exchange.in_flight()
     }
 
     /// Sends a request to the controller. Returns once the change is durable and applied on every core, or `None` if
@@ -474,11 +482,10 @@ impl Core {
         self.0.send(to, message);
     }
 
-    /// Task that sends the produce requests and replies in the outbox. Never returns.
+    /// Task that sends the outboxes of produced batches and their results. Never returns.
     pub(super) async fn run_outbox(self) {
         loop {
-            self.0.outbox.wait_for_entries().await;
-            (0..=self.shards()).for_each(|to| self.0.flush_outbox(to));
+            self.0.flush_outbox(self.0.exchange.next_destination().await);
         }
     }
 
@@ -486,6 +493,10 @@ impl Core {
         loop {
             for message in self.0.mailbox.receive().await {
                 self.receive(message);
+            }
+            // Other cores can refill the mailbox as fast as it is emptied.
+            if !self.0.mailbox.is_empty() {
+                self.io().yield_now().await;
             }
         }
     }
@@ -498,17 +509,8 @@ impl Core {
                 shard.handle(request, ReplyTo::Remote(self.router(), from, token));
             }
             Message::Reply(token, reply) => self.0.complete_request(token, reply),
-            Message::Produces(from, entries) => {
-                for entry in entries {
-                    match entry {
-                        ProduceMessage::Request(token, produce) => {
-                            self.shard().handle(Request::Produce(produce), ReplyTo::Remote(self.router(), from, token));
-                        }
-                        ProduceMessage::Reply(token, results) => {
-                            self.0.complete_request(token, Reply::Produce(results))
-                        }
-                    }
-                }
+            Message::Produce(traffic) => {
+                self.0.exchange.receive(traffic).into_iter().for_each(|batch| self.shard().enqueue(batch))
             }
             Message::Cancel(from, token) => {
                 let shard = self.0.shard.borrow().clone();

@@ -20,7 +20,6 @@ mod identity;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
-mod outbox;
 mod recovery;
 pub mod share_groups;
 mod start;
@@ -49,6 +48,7 @@ use crate::log::journal::reserve::CopyLimits;
 use crate::log::recovery::RecoveredJournal;
 use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
 use crate::metadata::Settings;
+use crate::shard::exchange::Exchange;
 
 /// A node's static configuration, shared by all of its cores.
 #[derive(Debug, Clone)]
@@ -207,7 +207,7 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
     let state = CoreState {
         io: io.clone(),
         mailbox,
-        outbox: outbox::Outbox::new(config.shards + 1),
+        exchange: Exchange::new(io.core(), config.shards + 1),
         config: config.clone(),
         published: Rc::default(),
         shard: RefCell::new(None),

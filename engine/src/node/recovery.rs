@@ -170,6 +170,7 @@ impl Core {
         let data_dirs = DataDirs::new(&config.data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
         let shard = Shard::new(ShardStart {
+            exchange: self.0.exchange.clone(),
             io: io.clone(),
             data_dirs,
             journal_dir: config.journal_data_dir(io.core()),

@@ -202,10 +202,7 @@ impl Shard {
     /// [`super::storage::removal::Removal::wait_for_free_names`] before reusing the directory names for a new topic. On
     /// a single-node broker, the names are free on return.
     async fn remove_topics(self: &Rc<Shard>, topics: &[Uuid]) -> io::Result<()> {
-        let partitions_of = |topic_id: &Uuid| {
-            let id = |partition| PartitionId { topic_id: *topic_id, partition };
-            self.context.partitions.borrow().range(id(0)..=id(i32::MAX)).map(|(id, _)| *id).collect::<Vec<_>>()
-        };
+        let partitions_of = |topic_id: &Uuid| self.context.partitions.borrow().ids_of_topic(*topic_id);
         let removed: Vec<PartitionId> = topics.iter().flat_map(partitions_of).collect();
         let logs: Vec<(PartitionId, SharedLog)> =
             removed.into_iter().filter_map(|id| self.detach_partition(id)).collect();

@@ -5,14 +5,13 @@
 //! belongs in that service.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::clock::SteadyClock;
 use super::node_events::NodeEvents;
-use super::partition::Partition;
+use super::partition_map::PartitionMap;
 use super::storage::data_dirs::DirAssignment;
 use crate::io::{Instant, Io};
 use crate::log::PartitionId;
@@ -38,7 +37,7 @@ pub(crate) struct ShardContext {
     pub(super) image: RefCell<Arc<MetadataImage>>,
     /// The partitions that this shard owns. Must not stay borrowed across an await, because the shard's other tasks
     /// borrow the map too.
-    pub(super) partitions: RefCell<BTreeMap<PartitionId, Partition>>,
+    pub(super) partitions: RefCell<PartitionMap>,
     pub(super) journal: Journal,
     /// Size in bytes of the largest batch that fits in a normal-sized file of the write-ahead journal. A larger batch
     /// needs a journal file of its own.
@@ -109,6 +108,6 @@ impl ShardContext {
 }
 
 /// Returns handles to the logs of all `partitions`.
-pub(super) fn logs(partitions: &BTreeMap<PartitionId, Partition>) -> Vec<SharedLog> {
+pub(super) fn logs(partitions: &PartitionMap) -> Vec<SharedLog> {
     partitions.values().map(|partition| partition.log.clone()).collect()
 }

@@ -16,6 +16,7 @@ pub use crate::log::producers::state::ActiveProducer;
 use crate::metadata::{MetadataDelta, MetadataImage};
 use crate::protocol::ErrorCode;
 pub use crate::record::control::EndTransactionMarker;
+use crate::record::validate::RecordError;
 pub use crate::sharing::partition::{Acknowledgement, Acquired, Span};
 
 /// Returns the index of the shard that owns a partition, out of `shards`. A topic's partitions are assigned
@@ -31,8 +32,6 @@ pub type Parts<T> = SmallVec<[T; 1]>;
 /// A request to one shard, from a connection or from another core.
 #[derive(Debug)]
 pub enum Request {
-    /// Appends batches. Batches from one connection enter each partition in request order.
-    Produce(Produce),
     /// Reads the records that are visible now, without waiting for more.
     Read(Read),
     /// Waits for new records. Completes immediately if the reader has unseen records already, otherwise when
@@ -97,7 +96,6 @@ impl Request {
     /// Returns true if `is_own` holds for every partition in the request.
     pub(super) fn all_partitions(&self, is_own: impl Fn(PartitionId) -> bool) -> bool {
         match self {
-            Request::Produce(produce) => produce.parts.iter().all(|part| is_own(part.id)),
             Request::Read(read) => read.parts.iter().all(|part| is_own(part.id)),
             Request::Await(wait) => wait.parts.iter().all(|(id, _)| is_own(*id)),
             Request::ListOffsets(parts) => parts.iter().all(|part| is_own(part.id)),
@@ -124,8 +122,6 @@ impl Request {
 /// A shard's reply. Each variant corresponds to the `Request` variant of the same name.
 #[derive(Debug)]
 pub enum Reply {
-    /// One result per partition, in request order. Sent when all of them have completed.
-    Produce(Parts<Produced>),
     /// One result per partition, in request order.
     Read(Vec<ReadPart>),
     /// New records may be available, or the deadline has passed.
@@ -201,7 +197,7 @@ pub struct LogCopy {
 /// Identifies a client connection as (core index, connection id).
 pub type Origin = (usize, u64);
 
-/// A request to append batches to partitions of one shard.
+/// A request to append batches, to partitions of any shards.
 #[derive(Debug)]
 pub struct Produce {
     /// The producer's `acks`: 0 completes on append, 1 when the batch is on the leader's stable storage, and −1 when it
@@ -285,23 +281,23 @@ pub struct Produced {
     pub log_append_time_ms: i64,
     /// The log start offset, or −1.
     pub log_start_offset: i64,
-    /// The invalid records, each with its index in the batch and an optional message.
-    pub record_errors: Vec<(i32, Option<String>)>,
+    /// The reasons why validation rejected the batch. Boxed, because results are copied often and rarely have any.
+    pub details: Option<Box<RejectionDetails>>,
+}
+
+/// The explanation of a failed batch validation (KIP-467).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RejectionDetails {
+    /// The invalid records.
+    pub record_errors: Vec<RecordError>,
     /// An error message for the batch as a whole.
-    pub error_message: Option<String>,
+    pub message: Option<String>,
 }
 
 impl Produced {
     /// Returns the result for a batch that was rejected with `error`.
-    pub(crate) fn rejected(error: ErrorCode) -> Produced {
-        Produced {
-            error,
-            base_offset: -1,
-            log_append_time_ms: -1,
-            log_start_offset: -1,
-            record_errors: Vec::new(),
-            error_message: None,
-        }
+    pub fn rejected(error: ErrorCode) -> Produced {
+        Produced { error, base_offset: -1, log_append_time_ms: -1, log_start_offset: -1, details: None }
     }
 }
 

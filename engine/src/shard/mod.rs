@@ -1,8 +1,8 @@
 //! A shard: the partitions owned by one core, and the tasks that serve them.
 //!
-//! Requests enter through `Shard::handle`. Produce batches are validated and appended in the order of those calls, so
-//! each partition sees a connection's batches in the order they were sent. A request that must wait for stable storage
-//! is parked in the `purgatory` and does not block later ones. [`crate::node`] connects the shards of a broker.
+//! Produced batches enter through `Shard::enqueue`, and all other requests through `Shard::handle`. Each partition sees a
+//! connection's batches in the order they were sent. A batch that waits for stable storage does not block later ones.
+//! [`crate::node`] connects the shards of a broker.
 //!
 //! `Shard` itself runs the produce path and replication. The other work belongs to the services in `storage`,
 //! `maintenance`, `fetch`, `coordinator` and `share_partitions`, whose common state is in `context`.
@@ -12,11 +12,13 @@ mod clock;
 mod context;
 mod coordinator;
 mod corruption_log;
+pub mod exchange;
 mod fetch;
 mod maintenance;
 pub mod message;
 pub(crate) mod node_events;
 pub(crate) mod partition;
+mod partition_map;
 mod produce;
 pub(crate) mod purgatory;
 pub(crate) mod replicas;
@@ -26,6 +28,7 @@ mod share_partitions;
 mod stats;
 pub(crate) mod storage;
 mod upcalls;
+mod waiters;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -47,6 +50,7 @@ use clock::SteadyClock;
 use context::ShardContext;
 use coordinator::Coordinators;
 use coordinator::markers::MarkerSender;
+use exchange::Exchange;
 use fetch::Fetcher;
 use maintenance::compaction::Compactor;
 use maintenance::delete_records::RecordDeleter;
@@ -58,6 +62,7 @@ use message::{Reply, Request, owner};
 use node_events::{NodeEvents, NodeWarning};
 use produce::backpressure::Backpressure;
 use produce::queue::{ProduceQueue, SlowPath};
+use produce::timeouts::CommitTimeouts;
 use purgatory::{PendingAwait, Purgatory};
 use replicas::Cluster;
 use replicas::repairs::Repairs;
@@ -95,6 +100,8 @@ pub(crate) struct Shard {
     backpressure: Backpressure,
     queue: ProduceQueue,
     slow_path: SlowPath,
+    exchange: Rc<Exchange>,
+    commit_timeouts: CommitTimeouts,
     purgatory: Rc<Purgatory>,
     apply_queue: ApplyQueue,
     /// Memory reserved for the fixed overhead of each partition.
@@ -138,6 +145,8 @@ pub(crate) struct OutgoingRequests {
 pub(crate) struct ShardStart {
     /// The core's I/O handle.
     pub io: Io,
+    /// Returns the results of produced batches to their requests.
+    pub exchange: Rc<Exchange>,
     /// The broker's data directories.
     pub data_dirs: DataDirs,
     /// Index of the data directory that holds the journal.
@@ -262,6 +271,8 @@ impl Shard {
             backpressure: Backpressure::default(),
             queue: ProduceQueue::default(),
             slow_path: SlowPath::default(),
+            exchange: start.exchange,
+            commit_timeouts: CommitTimeouts::new(&context),
             purgatory: Rc::default(),
             apply_queue: ApplyQueue::default(),
             partition_memory: RefCell::new(context.memory_budget.empty_reservation(Memory::Partitions)),
@@ -294,6 +305,8 @@ impl Shard {
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.run_produce_queue().await });
         io.spawn(Class::Foreground, self.clone().run_slow_path());
+        let shard = self.clone();
+        io.spawn(Class::Foreground, async move { shard.commit_timeouts.run().await });
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.apply_images().await });
         let shard = self.clone();
@@ -350,8 +363,7 @@ impl Shard {
         self.outgoing.notify.wait_until(|| self.outgoing.queue.borrow_mut().pop_front()).await
     }
 
-    /// Dispatches a request. Produce requests are validated in the order of these calls; other requests may complete in
-    /// any order.
+    /// Dispatches a request. Requests may complete in any order.
     ///
     /// # Panics
     /// If the request names a partition of another shard. The caller must route requests to the owning shard.
@@ -362,18 +374,14 @@ impl Shard {
         );
         let io = &self.context.io;
         match request {
-            Request::Produce(produce) => {
-                self.queue.produces.borrow_mut().push_back((produce, reply));
-                self.queue.notify.notify();
-            }
             Request::Read(read) => {
                 let shard = self.clone();
-                io.spawn(Class::Foreground, async move { reply.send(Reply::Read(shard.fetcher.read(read).await)) });
+                io.run_or_spawn(async move { reply.send(Reply::Read(shard.fetcher.read(read).await)) });
             }
             Request::Await(wait) => {
                 let shard = self.clone();
                 let pending = PendingAwait::new(reply, wait.min_bytes, wait.deadline, &self.purgatory);
-                io.spawn(Class::Foreground, async move { shard.fetcher.wait_for_records(wait, &pending).await });
+                io.run_or_spawn(async move { shard.fetcher.wait_for_records(wait, &pending).await });
             }
             Request::ListOffsets(parts) => {
                 let shard = self.clone();
@@ -506,9 +514,9 @@ impl Shard {
         self.purgatory.cancel(requester);
     }
 
-    /// Returns the number of requests waiting in this shard's purgatory.
+    /// Returns the number of fetches and produced batches that are waiting on this shard.
     pub(super) fn waiting(&self) -> usize {
-        self.purgatory.waiting()
+        self.purgatory.waiting() + self.commit_timeouts.waiting()
     }
 
     /// Shuts the shard down: writes all records to their segments, then a checkpoint that tells the next startup to

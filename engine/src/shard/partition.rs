@@ -11,13 +11,14 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::message::{
-    EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, Verification,
-    VerificationGuard, VerifyTransaction,
+    EpochEndResult, ListedOffset, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
+    Verification, VerificationGuard, VerifyTransaction,
 };
-use super::purgatory::{PendingAwait, PendingProduce};
+use super::purgatory::PendingAwait;
 use super::replicas::{Replicated, view};
 use super::role::LeaderState;
 use super::storage::data_dirs::DirAssignment;
+use super::waiters::{CommitWaiters, Waiter};
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
 use crate::log::partition::config::{CompactionConfig, LogConfig, Retention};
@@ -395,12 +396,10 @@ impl Partition {
             base_offset: -1,
             log_append_time_ms: -1,
             log_start_offset: if rejection.includes_log_start { self.log.borrow().log_start_offset() } else { -1 },
-            record_errors: rejection
-                .record_errors
-                .into_iter()
-                .map(|error| (error.batch_index, Some(error.message)))
-                .collect(),
-            error_message: rejection.message,
+            details: Some(Box::new(RejectionDetails {
+                record_errors: rejection.record_errors,
+                message: rejection.message,
+            })),
         }
     }
 
@@ -514,8 +513,7 @@ impl Partition {
             base_offset,
             log_append_time_ms,
             log_start_offset,
-            record_errors: Vec::new(),
-            error_message: None,
+            details: None,
         };
         if let Some(producer) = &batch.producer {
             let incoming = IncomingBatch {
@@ -576,30 +574,27 @@ impl Partition {
         self.log.borrow_mut().append(journal, &view, self.role.epoch);
     }
 
-    /// Makes the produce request `pending` wait until this partition is committed up to `awaited`. `part` is this
-    /// partition's position in the request's list of partitions.
-    ///
-    /// The wait ends with an error if leadership is lost or too few replicas are in sync.
-    pub(crate) fn wait_committed(&mut self, awaited: CommitTarget, pending: &Rc<PendingProduce>, part: usize) {
-        let (CommitTarget { epoch, end, acks_all, .. }, durable_end) =
-            (awaited, self.log.borrow().durable_end_offset());
+    /// Completes `waiter` when this partition is committed up to `target`. The wait ends with an error if leadership is
+    /// lost or too few replicas are in sync.
+    pub(super) fn wait_committed(&mut self, target: CommitTarget, waiter: Waiter) {
+        let CommitTarget { epoch, end, acks_all, .. } = target;
+        let reached = if acks_all { self.committed_end() } else { self.log.borrow().durable_end_offset() };
         match () {
-            () if self.epoch_if_leader() != Some(epoch) => pending.complete(part, Some(ErrorCode::NotLeaderOrFollower)),
-            () if end <= if acks_all { self.committed_end() } else { durable_end } => pending.complete(part, None),
-            () if acks_all && !self.has_enough_replicas() => {
-                pending.complete(part, Some(ErrorCode::NotEnoughReplicasAfterAppend))
-            }
-            () => {
-                let waiting = if acks_all { &mut self.role.produces } else { &mut self.role.flushes };
-                let at = waiting.iter().rposition(|other| other.0 <= end).map_or(0, |before| before + 1);
-                waiting.insert(at, (end, pending.clone(), part));
-            }
+            () if self.epoch_if_leader() != Some(epoch) => waiter.fail(ErrorCode::NotLeaderOrFollower),
+            () if end <= reached => waiter.succeed(),
+            () if !acks_all => self.role.waiters.flushed.insert(end, waiter),
+            () if self.has_enough_replicas() => self.role.waiters.committed.insert(end, waiter),
+            () => waiter.fail(ErrorCode::NotEnoughReplicasAfterAppend),
         }
     }
 
-    /// Fails with `error` all requests that are waiting for the in-sync replicas.
+    pub(super) fn waiters(&mut self) -> &mut CommitWaiters {
+        &mut self.role.waiters
+    }
+
+    /// Fails with `error` all batches that are waiting for the in-sync replicas.
     pub(super) fn reject_uncommitted(&mut self, error: ErrorCode) {
-        self.role.produces.drain(..).for_each(|(_, pending, part)| pending.complete(part, Some(error)));
+        self.role.waiters.committed.fail_all(error);
     }
 
     /// Registers a reader to be woken by records at or above `seen_end`. Returns false, without registering, if such
@@ -616,13 +611,8 @@ impl Partition {
     /// Completes the waiting produce and fetch requests that are now satisfied. Called after more of the log has become
     /// durable locally or committed on all in-sync replicas.
     pub(crate) fn on_committed(&mut self) {
-        let ends = [self.committed_end(), self.log.borrow().durable_end_offset()];
-        for (waiting, reached) in [&mut self.role.produces, &mut self.role.flushes].into_iter().zip(ends) {
-            while waiting.front().is_some_and(|(end, _, _)| *end <= reached) {
-                let (_, pending, part) = waiting.pop_front().expect("the queue was just checked to be non-empty");
-                pending.complete(part, None);
-            }
-        }
+        self.role.waiters.committed.succeed_up_to(self.committed_end());
+        self.role.waiters.flushed.succeed_up_to(self.log.borrow().durable_end_offset());
         if !self.role.readers.is_empty() {
             self.role.readers.on_advance(|read_committed| {
                 let end = self.visible_end(read_committed);
@@ -634,7 +624,7 @@ impl Partition {
     /// Fails all waiting producers with `error` and wakes all waiting readers.
     pub(crate) fn close(&mut self, error: ErrorCode) {
         self.reject_uncommitted(error);
-        self.role.flushes.drain(..).for_each(|(_, pending, part)| pending.complete(part, Some(error)));
+        self.role.waiters.flushed.fail_all(error);
         self.role.readers.complete_all();
     }
 

@@ -1,5 +1,4 @@
-//! Delayed requests, each with a deadline: produces and markers waiting for stable storage, and readers waiting for new
-//! records.
+//! Delayed fetches: readers that wait for new records, each with a deadline.
 //!
 //! The purgatory does not inspect logs; partitions report progress to it.
 //!
@@ -10,114 +9,17 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::message::{Parts, Produced, Reply};
+use super::message::Reply;
 use super::reply::ReplyTo;
 use crate::io::local::Notify;
 use crate::io::{Instant, Io};
-use crate::protocol::ErrorCode;
-
-/// A produce request that is waiting for some of its batches to reach stable storage.
-pub(crate) struct PendingProduce {
-    results: RefCell<Parts<Produced>>,
-    /// For each partition of the produce request, true while its batch is still waiting to be flushed or replicated.
-    waiting: RefCell<Parts<bool>>,
-    remaining: Cell<usize>,
-    /// Builds the request's reply from its per-partition results.
-    to_reply: fn(Parts<Produced>) -> Reply,
-    waiter: Waiter,
-}
-
-/// The state that every delayed request has: where to send the reply, and the key under which its timeout is
-/// registered.
-struct Waiter {
-    reply: Cell<Option<ReplyTo>>,
-    deadline: Cell<Option<Key>>,
-    purgatory: Rc<Purgatory>,
-}
-
-type Key = (Instant, u64);
-
-impl Waiter {
-    fn new(reply: ReplyTo, purgatory: &Rc<Purgatory>) -> Waiter {
-        Waiter { reply: Cell::new(Some(reply)), deadline: Cell::new(None), purgatory: purgatory.clone() }
-    }
-
-    /// Takes the reply channel and cancels the deadline. Returns `None` if the request was already completed.
-    fn take(&self) -> Option<ReplyTo> {
-        let reply = self.reply.take()?;
-        if let Some(key) = self.deadline.take() {
-            self.purgatory.deadlines.borrow_mut().remove(&key);
-        }
-        Some(reply)
-    }
-}
-
-impl PendingProduce {
-    /// Creates a delayed produce request, which replies once none of its batches is waiting to be flushed or
-    /// replicated. That may be immediately.
-    ///
-    /// - `results` holds each partition's result to send on success.
-    /// - `waiting` tells for each partition whether its batch must still wait.
-    /// - `to_reply` builds the reply from the results.
-    pub(crate) fn new(
-        results: Parts<Produced>,
-        waiting: Parts<bool>,
-        reply: ReplyTo,
-        purgatory: &Rc<Purgatory>,
-        to_reply: fn(Parts<Produced>) -> Reply,
-    ) -> Rc<PendingProduce> {
-        assert_eq!(results.len(), waiting.len(), "results and waiting flags must have the same length");
-        let remaining = waiting.iter().filter(|waits| **waits).count();
-        let (results, waiting) = (RefCell::new(results), RefCell::new(waiting));
-        let pending = Rc::new(PendingProduce {
-            results,
-            waiting,
-            remaining: Cell::new(remaining),
-            to_reply,
-            waiter: Waiter::new(reply, purgatory),
-        });
-        pending.respond_if_complete();
-        pending
-    }
-
-    /// Sets the deadline at which partitions that are still waiting fail with `REQUEST_TIMED_OUT`.
-    pub(crate) fn expire_at(self: &Rc<PendingProduce>, deadline: Instant) {
-        if self.remaining.get() > 0 {
-            let key = self.waiter.purgatory.add(deadline, Expiring::Produce(self.clone()));
-            self.waiter.deadline.set(Some(key));
-        }
-    }
-
-    /// Completes the request's partition at index `part`, successfully or with `error` if given. Completing the last
-    /// partition sends the reply.
-    pub(crate) fn complete(&self, part: usize, error: Option<ErrorCode>) {
-        if !std::mem::replace(&mut self.waiting.borrow_mut()[part], false) {
-            return;
-        }
-        if let Some(error) = error {
-            self.results.borrow_mut()[part] = Produced::rejected(error);
-        }
-        self.remaining.set(self.remaining.get() - 1);
-        self.respond_if_complete();
-    }
-
-    fn respond_if_complete(&self) {
-        if self.remaining.get() == 0
-            && let Some(reply) = self.waiter.take()
-        {
-            reply.send((self.to_reply)(self.results.take()));
-        }
-    }
-
-    fn time_out(&self) {
-        let parts = self.waiting.borrow().len();
-        (0..parts).for_each(|part| self.complete(part, Some(ErrorCode::RequestTimedOut)));
-    }
-}
 
 /// A delayed fetch that awaits new records in one or more partitions.
 pub(crate) struct PendingAwait {
-    waiter: Waiter,
+    /// `None` once the fetch is complete.
+    reply: RefCell<Option<ReplyTo>>,
+    deadline: Instant,
+    purgatory: Rc<Purgatory>,
     /// Bytes of new records that must still arrive to satisfy the waiting fetch's `min_bytes`.
     missing: Cell<u64>,
     /// The id of this waiting fetch, unique within its CPU core. It is the key in each partition's list of waiting
@@ -141,11 +43,16 @@ impl PendingAwait {
         purgatory: &Rc<Purgatory>,
     ) -> Rc<PendingAwait> {
         let request_key = reply.request_key();
-        let number = purgatory.added.get();
-        let waiter = Waiter::new(reply, purgatory);
-        let missing = Cell::new(min_bytes);
-        let pending = Rc::new(PendingAwait { waiter, missing, number, request_key, wait_lists: RefCell::default() });
-        pending.waiter.deadline.set(Some(purgatory.add(deadline, Expiring::Await(pending.clone()))));
+        let pending = Rc::new(PendingAwait {
+            reply: RefCell::new(Some(reply)),
+            deadline,
+            purgatory: purgatory.clone(),
+            missing: Cell::new(min_bytes),
+            number: purgatory.added.replace(purgatory.added.get() + 1),
+            request_key,
+            wait_lists: RefCell::default(),
+        });
+        purgatory.add(pending.clone());
         if let Some(request_key) = request_key {
             purgatory.awaits.borrow_mut().insert(request_key, pending.clone());
         }
@@ -154,10 +61,7 @@ impl PendingAwait {
 
     /// Returns true if the reply has been sent.
     pub(crate) fn is_complete(&self) -> bool {
-        let reply = self.waiter.reply.take();
-        let is_complete = reply.is_none();
-        self.waiter.reply.set(reply);
-        is_complete
+        self.reply.borrow().is_none()
     }
 
     /// Counts `bytes` of new records towards the waiting fetch's `min_bytes`. Returns true once that minimum is
@@ -170,12 +74,13 @@ impl PendingAwait {
     /// Ends this fetch's wait for new records: notifies the requester, and unregisters the fetch from all its
     /// partitions. Does nothing if the wait has already ended.
     pub(crate) fn complete(&self) {
-        let Some(reply) = self.waiter.take() else { return };
+        let Some(reply) = self.reply.take() else { return };
+        self.purgatory.deadlines.borrow_mut().remove(&(self.deadline, self.number));
         for readers in self.wait_lists.take() {
             readers.0.borrow_mut().remove(&self.number);
         }
         if let Some(request_key) = self.request_key {
-            self.waiter.purgatory.awaits.borrow_mut().remove(&request_key);
+            self.purgatory.awaits.borrow_mut().remove(&request_key);
         }
         reply.send(Reply::Await);
     }
@@ -262,15 +167,10 @@ impl Readers {
     }
 }
 
-enum Expiring {
-    Produce(Rc<PendingProduce>),
-    Await(Rc<PendingAwait>),
-}
-
 /// Tracks the deadlines of all delayed requests on one core.
 #[derive(Default)]
 pub(crate) struct Purgatory {
-    deadlines: RefCell<BTreeMap<Key, Expiring>>,
+    deadlines: RefCell<BTreeMap<(Instant, u64), Rc<PendingAwait>>>,
     /// The waiting readers that can be cancelled, by request key.
     awaits: RefCell<BTreeMap<RequestKey, Rc<PendingAwait>>>,
     added: Cell<u64>,
@@ -281,14 +181,12 @@ pub(crate) struct Purgatory {
 }
 
 impl Purgatory {
-    fn add(&self, deadline: Instant, waiter: Expiring) -> Key {
-        let key = (deadline, self.added.get());
-        self.added.set(key.1 + 1);
-        self.deadlines.borrow_mut().insert(key, waiter);
+    fn add(&self, pending: Rc<PendingAwait>) {
+        let deadline = pending.deadline;
+        self.deadlines.borrow_mut().insert((deadline, pending.number), pending);
         if self.wakes_at.get().is_none_or(|wakes_at| deadline < wakes_at) {
             self.notify.notify();
         }
-        key
     }
 
     /// Ends a reader's wait early because its reply is no longer needed. Does nothing if it has already completed.
@@ -324,11 +222,8 @@ impl Purgatory {
                 let mut deadlines = self.deadlines.borrow_mut();
                 deadlines.first_entry().filter(|entry| entry.key().0 <= now).map(|entry| entry.remove())
             };
-            match overdue {
-                None => return,
-                Some(Expiring::Produce(pending)) => pending.time_out(),
-                Some(Expiring::Await(pending)) => pending.complete(),
-            }
+            let Some(pending) = overdue else { return };
+            pending.complete();
         }
     }
 }

@@ -7,11 +7,10 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use super::context::ShardContext;
-use crate::io::Instant;
 use crate::log::PartitionId;
 use crate::stats::Unflushed;
 
-/// Records the latency of the produce stages and the number of acknowledged records that are not yet durable.
+/// Records the number of acknowledged records that are not yet durable.
 pub(crate) struct ProduceStats {
     context: Rc<ShardContext>,
     /// Tracks appends that were acknowledged under `durability=relaxed` and are not yet durable.
@@ -21,15 +20,6 @@ pub(crate) struct ProduceStats {
 impl ProduceStats {
     pub(crate) fn new(context: &Rc<ShardContext>) -> ProduceStats {
         ProduceStats { context: context.clone(), unflushed: RefCell::default() }
-    }
-
-    /// Records how long a produce request was queued, and how long validating and appending it took. Returns the
-    /// current time.
-    pub(super) fn record_stages(&self, sent_at: Instant, started_at: Instant) -> Instant {
-        let (now, stages) = (self.context.io.now(), &self.context.io.stats().stages);
-        stages.queue.record(started_at.since(sent_at));
-        stages.append.record(now.since(started_at));
-        now
     }
 
     /// Adds to the metric of records that were acknowledged to producers but are not flushed yet. Partition `id` is now

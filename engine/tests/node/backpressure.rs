@@ -4,9 +4,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine::io::local::Notify;
 use engine::io::sim::{Faults, World};
 use engine::protocol::ErrorCode;
-use engine::shard::message::{Produce, ProducePart, Reply, Request};
+use engine::shard::message::{Produce, ProducePart};
 
 use crate::appends::batch;
 use crate::broker::Broker;
@@ -35,13 +36,13 @@ fn each_request_times_out_at_its_own_deadline() {
                 deadline: began + timeout,
                 parts: parts.into(),
             };
-            waiting.push((timeout, core.request(0, Request::Produce(produce))));
+            waiting.push((timeout, core.produce(produce, &Notify::default())));
         }
         let mut results = Vec::new();
         // Await the short timeouts first, so that the long ones do not distort their measured time.
         waiting.sort_by_key(|(timeout, _)| *timeout);
         for (timeout, response) in waiting {
-            let Some(Reply::Produce(response)) = response.await else { panic!("a running node replies") };
+            let response = response.results().await;
             results.push((timeout, io.now().since(began), response[0].error));
         }
         results

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic, TopicName};
+use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, NodeId, World};
 use engine::node::{Core, NodeConfig};
 use engine::protocol::ErrorCode;
@@ -90,13 +91,10 @@ impl Broker {
         Produce { acks, version: 12, origin: (0, 0), sent_at: Default::default(), deadline, parts: parts.into() }
     }
 
-    /// Appends batches to partitions that all belong to one shard.
+    /// Appends batches to partitions and waits for the results.
     pub(crate) fn append(&self, acks: i16, parts: Vec<ProducePart>) -> Vec<Produced> {
-        let shard = owner(parts[0].id, self.core.shards());
-        match self.request_on_shard(shard, Request::Produce(self.produce_request(acks, parts))) {
-            Reply::Produce(results) => results.into_vec(),
-            other => panic!("unexpected reply: {other:?}"),
-        }
+        let produce = self.produce_request(acks, parts);
+        self.block_on(|core| async move { core.produce(produce, &Notify::default()).results().await.into_vec() })
     }
 
     /// Appends one non-transactional batch with `acks=all`.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::controller::{ControllerRequest, NewTopic};
 use engine::io::Io;
+use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::{BypassPolicy, Core, NodeConfig};
 use engine::protocol::ErrorCode;
@@ -74,15 +75,15 @@ async fn produce_forever(io: Io, core: Core, history: Rc<RefCell<History>>, part
         batch.append(io.wall_clock_ms(), None, Some(value.as_bytes()), &[]);
         let part = ProducePart { id, records: batch.finish().into(), guard: None };
         let deadline = io.now() + Duration::from_secs(30);
-        let request = Request::Produce(Produce {
+        let request = Produce {
             acks: -1,
             version: 12,
             origin: (0, 0),
             sent_at: Default::default(),
             deadline,
             parts: [part].into(),
-        });
-        let Some(Reply::Produce(results)) = core.request(owner(id, core.shards()), request).await else { return };
+        };
+        let results = core.produce(request, &Notify::default()).results().await;
         if results[0].error != ErrorCode::None {
             return;
         }

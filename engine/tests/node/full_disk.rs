@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use engine::coordinator::group::{GroupReply, GroupRequest};
 use engine::coordinator::{self, CoordinatorKind};
+use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::metadata::Settings;
 use engine::node::NodeConfig;
@@ -364,7 +365,7 @@ fn backpressure_on_one_disk_does_not_delay_another() {
         large.append(0, None, Some(&[1; 400_000]), &[]);
         let parts = vec![ProducePart { id: full, records: large.finish().into(), guard: None }];
         let produce = broker.produce_request(-1, parts);
-        broker.block_on(move |core| async move { drop(core.request(0, Request::Produce(produce))) });
+        broker.block_on(move |core| async move { drop(core.produce(produce, &Notify::default())) });
         assert_eq!(broker.append_large(other), ErrorCode::None);
     }
     let took = world.now().since(began);

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::controller::{ControllerRequest, NewTopic};
+use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, Faults, World};
 use engine::io::{Class, Io};
 use engine::metadata::Settings;
@@ -325,15 +326,15 @@ impl Client {
     async fn produce(&self, id: PartitionId, records: Bytes) -> Option<i64> {
         let deadline = self.io.now() + Duration::from_secs(30);
         let parts = vec![ProducePart { id, records, guard: None }];
-        let request = Request::Produce(Produce {
+        let request = Produce {
             acks: -1,
             version: 12,
             origin: (0, 0),
             sent_at: Default::default(),
             deadline,
             parts: parts.into(),
-        });
-        let Some(Reply::Produce(results)) = self.request(id, request).await else { return None };
+        };
+        let results = self.core.produce(request, &Notify::default()).results().await;
         assert_ne!(
             results[0].error,
             ErrorCode::OutOfOrderSequenceNumber,

@@ -6,11 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::controller::{ControllerRequest, NewTopic};
 use engine::io::TIME_SLICE;
+use engine::io::local::Notify;
 use engine::io::sim::{Faults, World};
 use engine::node::Core;
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, Codec};
-use engine::shard::message::{Origin, PartitionId, Produce, ProducePart, Reply, Request};
+use engine::shard::message::{Origin, PartitionId, Produce, ProducePart};
 
 use crate::test_node::TestNode;
 
@@ -28,12 +29,12 @@ fn send(core: &Core, origin: Origin, parts: Vec<(i32, Bytes)>) -> impl Future<Ou
     let part = |(partition, records)| ProducePart { id: PartitionId { topic_id, partition }, records, guard: None };
     let parts = parts.into_iter().map(part).collect();
     let deadline = core.io().now() + Duration::from_secs(30);
-    let reply = core.request(
-        0,
-        Request::Produce(Produce { acks: -1, version: 12, origin, sent_at: Default::default(), deadline, parts }),
+    let reply = core.produce(
+        Produce { acks: -1, version: 12, origin, sent_at: Default::default(), deadline, parts },
+        &Notify::default(),
     );
     async move {
-        let Some(Reply::Produce(results)) = reply.await else { panic!("a running node replies") };
+        let results = reply.results().await;
         results.iter().map(|result| (result.error, result.base_offset)).collect()
     }
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use engine::controller::{ControllerRequest, NewTopic};
 use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
 use engine::coordinator::{self, Producer, TRANSACTION_TOPIC, partition_of};
+use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::io::{Class, Io};
 use engine::node::{Core, NodeConfig};
@@ -151,17 +152,15 @@ impl Client {
         batch.append(self.io.wall_clock_ms(), None, Some(value.as_bytes()), &[]);
         let part = ProducePart { id: self.partition(index), records: batch.finish().into(), guard };
         let deadline = self.io.now() + Duration::from_secs(10);
-        let produce = Request::Produce(Produce {
+        let produce = Produce {
             acks: -1,
             version: 12,
             origin: (0, 0),
             sent_at: Default::default(),
             deadline,
             parts: [part].into(),
-        });
-        let Reply::Produce(results) = self.request(self.partition(index), produce).await else {
-            panic!("unexpected reply type")
         };
+        let results = self.core.produce(produce, &Notify::default()).results().await;
         assert_ne!(results[0].error, ErrorCode::InvalidTxnState, "{} was verified for {value}", self.name);
         if results[0].error == ErrorCode::None { Ok(()) } else { Err(results[0].error) }
     }

@@ -9,11 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::io::Class;
 use engine::io::buffer::copied_bytes;
+use engine::io::local::Notify;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::{BypassPolicy, NodeConfig};
 use engine::protocol::ErrorCode;
 use engine::record::{BatchBuilder, BatchView, batches};
-use engine::shard::message::{Produce, ProducePart, Read, Reply, Request};
+use engine::shard::message::{Produce, ProducePart, Read};
 
 use crate::broker::Broker;
 use crate::test_node::TestNode;
@@ -58,9 +59,7 @@ impl Load {
                     let deadline = sent_at + Duration::from_secs(30);
                     let produce =
                         Produce { acks: -1, version: 12, origin: (0, producer as u64), sent_at, deadline, parts };
-                    let Some(Reply::Produce(results)) = core.request(0, Request::Produce(produce)).await else {
-                        return;
-                    };
+                    let results = core.produce(produce, &Notify::default()).results().await;
                     if results[0].error != ErrorCode::None {
                         return;
                     }

@@ -168,6 +168,9 @@ fn rust_read(out: &mut String, item: &Item, message: &Message, s: &Struct) {
 
 fn read_field(item: &Item, message: &Message, field: &Field) -> String {
     let plain = read_value(item, message, &field.ty, false);
+    if field.inline {
+        return format!("{}?", plain.replacen("d.array", "d.inline_array", 1));
+    }
     if field.shared {
         return format!("{plain}?.into()");
     }

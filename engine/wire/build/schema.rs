@@ -40,6 +40,8 @@ pub(crate) struct Field {
     pub(crate) tag: Option<u32>,
     /// Whether the field is a `Shared` array, which can appear several times in a message but is stored once.
     pub(crate) shared: bool,
+    /// Whether the field is an `InlineVec`, which holds a single element without an allocation.
+    pub(crate) inline: bool,
 }
 
 #[derive(Clone, PartialEq)]
@@ -180,12 +182,15 @@ fn parse_field(words: &[&str], outer: Range, at: &str) -> Field {
         default: None,
         tag: None,
         shared: false,
+        inline: false,
     };
     for word in &words[2..] {
         if *word == "nullable" {
             field.nullable = Some(field.versions);
         } else if *word == "shared" {
             field.shared = true;
+        } else if *word == "inline" {
+            field.inline = true;
         } else if let Some(range) = word.strip_prefix("nullable=") {
             field.nullable = Some(parse_range(range, field.versions, at));
         } else if let Some(value) = word.strip_prefix("default=") {
@@ -380,6 +385,7 @@ impl Field {
     pub(crate) fn rust_type(&self, message: &Message, lifetime: &str) -> String {
         let inner = match &self.ty {
             Type::Array(element) if self.shared => format!("Shared<{}>", message.rust(element, lifetime)),
+            Type::Array(element) if self.inline => format!("InlineVec<{}>", message.rust(element, lifetime)),
             ty => message.rust(ty, lifetime),
         };
         match self.nullable {

@@ -76,7 +76,7 @@ fn arbitrary_struct(out: &mut String, root: &str, item: &Item, message: &Message
     line!(out, "let _ = version;\nlet mut x = {path}::default();");
     for field in &s.fields {
         let value = arbitrary_value(&field.ty);
-        let value = if field.shared { format!("Vec::into({value})") } else { value };
+        let value = if field.shared || field.inline { format!("Vec::into({value})") } else { value };
         let value = match field.nullable.map(|n| n.condition(item.versions)) {
             None => value,
             Some(None) => format!("if r.null() {{ None }} else {{ Some({value}) }}"),

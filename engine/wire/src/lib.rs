@@ -3,5 +3,6 @@
 //! Everything in this crate is a pure function of its input. It is a separate crate so that it is compiled once for all
 //! its users and can be fuzzed without the engine.
 
+pub mod costs;
 pub mod protocol;
 pub mod record;

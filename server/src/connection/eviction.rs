@@ -54,6 +54,7 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
         for connection in connections.list() {
             yield_budget.spend(1).await;
             connection.detect_disconnect(now);
+            connection.window.borrow_mut().queue.shrink_to_fit();
             if connection.has_timed_out(now) {
                 tracing::debug!(peer = %connection.client.peer, "closing idle or stalled connection");
                 connection.stream.shutdown();

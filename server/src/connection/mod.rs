@@ -2,7 +2,8 @@
 //!
 //! Two tasks share a connection. The reader splits the stream into frames, waits until each request may run alongside
 //! those in flight, and passes it to [`crate::dispatch`]. The writer waits for the oldest response and writes it
-//! together with any others that are ready.
+//! together with any others that are ready. Ordinary Produce requests take a synchronous shortcut through both tasks;
+//! see [`handlers::produce`].
 //!
 //! Invariants:
 //! - Responses are sent in request order.
@@ -15,6 +16,7 @@ mod reader;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
@@ -23,12 +25,13 @@ use engine::io::local::Notify;
 use engine::io::{Class, Instant, Stream};
 use engine::memory::{self, Reservation};
 use engine::node::Accepted;
-use engine::protocol::frame::FrameError;
+use engine::protocol::frame::{FrameError, PREFIX_BYTES};
 use futures_lite::future;
 
 use crate::broker::{Broker, connection_bytes};
 use crate::client::{Client, ClientState};
 use crate::dispatch::{self, PendingResponse};
+use crate::handlers::produce::{self, InFlightProduce};
 use crate::request::{Concurrency, ConnectionError, RequestContext, Response, copy_out, try_reserve_response};
 use crate::response_memory::with_memory;
 use crate::security::authentication::{self, Authenticator};
@@ -93,6 +96,13 @@ struct InFlightRequest {
     bytes: usize,
 }
 
+impl InFlightRequest {
+    /// Returns true for a Produce request that is waiting for results. Its last result notifies the connection.
+    fn awaits_shards(&self) -> bool {
+        matches!(&self.pending, PendingResponse::Produce(produce) if !produce.is_complete())
+    }
+}
+
 /// The reason a connection is closed.
 pub(crate) enum CloseReason {
     /// The peer disconnected, or the broker shut the connection down.
@@ -121,7 +131,7 @@ async fn serve_requests(connection: Rc<Connection>, authenticator: Option<Box<Au
     connections.add(&connection);
     if !broker.is_stopping() {
         broker.io().spawn(Class::Foreground, write_responses(connection.clone()));
-        let close_reason = connection.read_requests(authenticator).await;
+        let Err(close_reason) = connection.read_requests(authenticator).await;
         connection.report(&close_reason);
         connection.client.advance_state(ClientState::Closing);
         connection.window.borrow_mut().reader_done = true;
@@ -195,63 +205,91 @@ impl Connection {
         }
     }
 
-    async fn read_requests(self: &Rc<Self>, mut authenticator: Option<Box<Authenticator>>) -> CloseReason {
+    async fn read_requests(
+        self: &Rc<Self>,
+        mut authenticator: Option<Box<Authenticator>>,
+    ) -> Result<Infallible, CloseReason> {
         let mut reader = FrameReader::new(self);
         loop {
-            self.unmuted().await;
+            if self.is_muted() {
+                self.unmuted().await;
+            }
             let sasl =
                 self.client.listener.sasl.as_ref().filter(|_| authenticator.as_ref().is_some_and(|it| it.is_new()));
             reader.is_unauthenticated = sasl.is_some();
             let max = sasl.map_or(self.broker.limits.request_bytes, |sasl| {
                 sasl.max_request_bytes.min(limits::HANDSHAKE_SLOT_BYTES)
             });
-            let (frame, reservation) = match reader.next(max).await {
-                Ok(next) => next,
-                Err(close_reason) => return close_reason,
-            };
-            if let Err(close_reason) = self.start(frame, reservation, authenticator.as_deref_mut()).await {
-                return close_reason;
+            if !reader.has_frame(max)? {
+                reader.receive_frame(max).await?;
+            }
+            if let Some(authenticator) =
+                authenticator.as_mut().filter(|authenticator| authenticator.expects_raw_token())
+            {
+                let (frame, _reservation) = reader.take_frame();
+                self.admit(Concurrency::Barrier, frame.len()).await?;
+                let response = Box::pin(authenticator.handle_raw_token(&self.broker, &self.client, &frame)).await;
+                self.push(PendingResponse::Ready(Some(response)), frame.len());
+            } else if let Some(context) = self.try_start(reader.take_frame(), authenticator.as_deref_mut())? {
+                self.start(context, authenticator.as_deref_mut()).await?;
             }
         }
     }
 
+    /// Decodes a request's header, and starts the request if it is a Produce that has nothing to wait for. Otherwise
+    /// returns the request, for [`Connection::start`].
+    fn try_start(
+        &self,
+        (frame, reservation): (Bytes, Reservation),
+        authenticator: Option<&mut Authenticator>,
+    ) -> Result<Option<RequestContext>, CloseReason> {
+        let (broker, bytes) = (&self.broker, frame.len());
+        let (client, quotas) = (self.client.clone(), broker.quotas.clone());
+        let context = RequestContext::open(frame, reservation, client, quotas, broker.limits.request_elements)
+            .map_err(CloseReason::Rejected)?;
+        if context.concurrency() == Concurrency::Produce
+            && broker.io().allows_shortcuts()
+            && !self.is_muted()
+            && authenticator.is_none_or(|authenticator| authenticator.permits(&context, broker.io().now()))
+            && self.try_admit(Concurrency::Produce, bytes)?
+            && let Some(progress) = produce::try_start(broker, &context, &self.changed)
+        {
+            self.push(PendingResponse::Produce(InFlightProduce::new(broker, context, progress)), bytes);
+            return Ok(None);
+        }
+        Ok(Some(context))
+    }
+
+    /// Starts any request, after waiting until it may run.
     async fn start(
-        self: &Rc<Self>,
-        frame: Bytes,
-        reservation: Reservation,
+        &self,
+        context: RequestContext,
         authenticator: Option<&mut Authenticator>,
     ) -> Result<(), CloseReason> {
-        let (broker, bytes) = (&self.broker, frame.len());
-        let pending = match authenticator {
-            Some(authenticator) if authenticator.expects_raw_token() => {
-                self.admit(Concurrency::Barrier, bytes).await?;
-                PendingResponse::Ready(Some(
-                    Box::pin(authenticator.handle_raw_token(broker, &self.client, &frame)).await,
-                ))
-            }
-            authenticator => {
-                let (client, quotas) = (self.client.clone(), broker.quotas.clone());
-                let context = RequestContext::open(frame, reservation, client, quotas, broker.limits.request_elements)
-                    .map_err(CloseReason::Rejected)?;
-                self.admit(context.concurrency(), bytes).await?;
-                self.unmuted().await;
-                match authenticator.filter(|authenticator| !authenticator.permits(&context, broker.io().now())) {
-                    Some(authenticator) => Box::pin(authenticator.reply(broker, &context))
-                        .await
-                        .map(|response| PendingResponse::Ready(Some(response))),
-                    None => dispatch::start(broker, context).await,
-                }
-                .map_err(CloseReason::Rejected)?
-            }
+        let (broker, bytes) = (&self.broker, context.size() - PREFIX_BYTES);
+        self.admit(context.concurrency(), bytes).await?;
+        self.unmuted().await;
+        let pending = match authenticator.filter(|authenticator| !authenticator.permits(&context, broker.io().now())) {
+            Some(authenticator) => Box::pin(authenticator.reply(broker, &context))
+                .await
+                .map(|response| PendingResponse::Ready(Some(response))),
+            None => dispatch::start(broker, context, &self.changed).await,
         };
+        self.push(pending.map_err(CloseReason::Rejected)?, bytes);
+        Ok(())
+    }
+
+    /// Adds a started request of `bytes` bytes to the requests in flight.
+    fn push(&self, pending: PendingResponse, bytes: usize) {
         self.mute(pending.throttle());
+        let request = InFlightRequest { pending, bytes };
+        if !request.awaits_shards() {
+            self.changed.notify();
+        }
         let mut window = self.window.borrow_mut();
         window.in_flight += 1;
         window.in_flight_bytes += bytes;
-        window.queue.push_back(InFlightRequest { pending, bytes });
-        drop(window);
-        self.changed.notify();
-        Ok(())
+        window.queue.push_back(request);
     }
 
     /// Waits until the throttle period ends or the client disconnects. Nothing is read in the meantime, so TCP
@@ -280,26 +318,28 @@ impl Connection {
 
     /// Waits until a request of `bytes` bytes may run alongside those in flight. Fails if the connection closes first.
     async fn admit(&self, concurrency: Concurrency, bytes: usize) -> Result<(), CloseReason> {
-        let admitted = || {
-            let mut window = self.window.borrow_mut();
-            if window.writer_done || self.is_evicted.get() {
-                return Some(Err(CloseReason::Closed));
-            }
-            window.admits(concurrency, bytes).then(|| {
-                window.concurrency = concurrency;
-                Ok(())
-            })
-        };
-        let admitted = match admitted() {
-            Some(admitted) => admitted,
-            None => {
-                self.parked.set(Some((bytes, self.broker.io().now())));
-                self.changed.wait_until(admitted).await
-            }
-        };
+        if self.try_admit(concurrency, bytes)? {
+            return Ok(());
+        }
+        self.parked.set(Some((bytes, self.broker.io().now())));
+        let admitted = || self.try_admit(concurrency, bytes).map(|is_admitted| is_admitted.then_some(())).transpose();
+        let admitted = self.changed.wait_until(admitted).await;
         self.parked.set(None);
-        self.last_request_bytes.set(bytes);
         admitted
+    }
+
+    /// Returns true if a request of `bytes` bytes may start now. Fails if the connection has closed.
+    fn try_admit(&self, concurrency: Concurrency, bytes: usize) -> Result<bool, CloseReason> {
+        let mut window = self.window.borrow_mut();
+        if window.writer_done || self.is_evicted.get() {
+            return Err(CloseReason::Closed);
+        }
+        let is_admitted = window.admits(concurrency, bytes);
+        if is_admitted {
+            window.concurrency = concurrency;
+            self.last_request_bytes.set(bytes);
+        }
+        Ok(is_admitted)
     }
 
     /// Sleeps for a short interval, or until the connection's state changes, then returns false.
@@ -312,18 +352,42 @@ impl Connection {
         false
     }
 
+    /// Dequeues the oldest in-flight request, unless it is a Produce that is waiting for results.
+    ///
+    /// Consecutive completed Produce requests come out as one request, with all their responses in one buffer.
+    fn pop_oldest(&self) -> Option<InFlightRequest> {
+        let (mut window, mut buffer) = (self.window.borrow_mut(), self.connections.response_buffer.borrow_mut());
+        let (mut requests, mut bytes, mut throttle, mut close) = (0, 0, Duration::ZERO, false);
+        while !close
+            && buffer.len() < limits::TINY_RESPONSE
+            && self.broker.io().allows_shortcuts()
+            && let Some(InFlightRequest { pending: PendingResponse::Produce(produce), bytes: size }) =
+                window.queue.get_mut(requests)
+            && let Some(stays_open) = produce.try_respond_into(&mut buffer)
+        {
+            requests += 1;
+            bytes += *size;
+            throttle = throttle.max(produce.throttle_time());
+            close = !stays_open;
+        }
+        if requests == 0 {
+            return window.queue.pop_front_if(|oldest| !oldest.awaits_shards());
+        }
+        window.queue.drain(..requests);
+        window.in_flight -= requests - 1;
+        let response = Response { close, throttle, ..Response::from_frames(Bytes::copy_from_slice(&buffer)) };
+        buffer.clear();
+        buffer.shrink_to(2 * limits::TINY_RESPONSE);
+        Some(InFlightRequest { pending: PendingResponse::Ready(Some(response)), bytes })
+    }
+
     /// Waits for the response to the connection's oldest in-flight request. Returns `None` once no requests remain and
     /// no more will be read from the socket.
     async fn oldest_response(&self) -> Option<Response> {
-        let oldest = || {
-            let mut window = self.window.borrow_mut();
-            match window.queue.pop_front() {
-                Some(started) => Some(Some(started)),
-                None => window.reader_done.then_some(None),
-            }
-        };
+        let is_done = || self.window.borrow().reader_done && self.window.borrow().queue.is_empty();
+        let oldest = || self.pop_oldest().map(Some).or_else(|| is_done().then_some(None));
         let mut started = self.changed.wait_until(oldest).await?;
-        self.awaiting_since.set(Some(self.broker.io().now()));
+        self.awaiting_since.set(Some(self.broker.io().coarse_now()));
         let response = started.pending.response().await;
         let response = match self.holds(memory::Class::Responses) {
             // Waiting could deadlock: later responses hold memory that is released only after this one is sent. Fall
@@ -341,7 +405,7 @@ impl Connection {
     /// Takes the response to the connection's oldest in-flight request, without waiting. Returns `None` if no such
     /// response is ready, or if memory cannot be reserved for it right now.
     async fn ready_response(&self) -> Option<Response> {
-        let mut started = self.window.borrow_mut().queue.pop_front()?;
+        let mut started = self.pop_oldest()?;
         match future::poll_once(started.pending.response()).await {
             Some(response) => match try_reserve_response(self.broker.core.memory_budget(), response) {
                 Ok(response) => {
@@ -383,11 +447,11 @@ impl Connection {
         loop {
             let piece = next_piece(&mut self.unwritten.borrow_mut());
             let Some(piece) = piece else { return Ok(()) };
-            self.writing_since.set(Some(self.broker.io().now()));
+            self.writing_since.set(Some(self.broker.io().coarse_now()));
             let written = self.stream.write(piece).await;
             let began = self.writing_since.take().expect("writing_since was set before the write");
             written?;
-            self.last_active.set(self.broker.io().now());
+            self.last_active.set(self.broker.io().coarse_now());
             self.broker.io().stats().stages.respond.record(self.last_active.get().since(began));
         }
     }
@@ -425,8 +489,7 @@ async fn write_responses(connection: Rc<Connection>) {
     while let Some(first) = connection.oldest_response().await {
         let mut bytes = first.bytes();
         let mut close = first.close;
-        let mut chunks = Vec::with_capacity(first.chunks.len() + connection.window.borrow().queue.len());
-        chunks.extend(first.chunks);
+        let mut chunks = first.chunks.into_vec();
         connection
             .write_reservations
             .borrow_mut()
@@ -487,6 +550,8 @@ pub struct Connections {
     /// When this core last looked for connections to close because they hold memory while sending a request too slowly.
     last_eviction_at: Cell<Option<Instant>>,
     suppressed: Cell<u64>,
+    /// Scratch space for encoding Produce responses. Empty between uses.
+    response_buffer: RefCell<Vec<u8>>,
 }
 
 impl Connections {

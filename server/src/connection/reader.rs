@@ -19,6 +19,8 @@ use crate::limits;
 pub(super) struct FrameReader<'a> {
     connection: &'a Rc<Connection>,
     buffer: BytesMut,
+    /// Whether `buffer` is part of an allocation that exceeds the smallest read size.
+    is_buffer_large: bool,
     /// Size of the next socket read in bytes. Grows when reads fill the buffer, and shrinks when they use little of it.
     size: usize,
     /// Whether the last read filled the buffer, which suggests that more data is waiting.
@@ -38,6 +40,7 @@ impl<'a> FrameReader<'a> {
         FrameReader {
             connection,
             buffer,
+            is_buffer_large: false,
             size: *limits::READ_BYTES.start(),
             was_filled,
             held,
@@ -46,8 +49,28 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    /// Reads the next frame, of at most `max` bytes, and returns it with its memory reservation.
-    pub(super) async fn next(&mut self, max: usize) -> Result<(Bytes, Reservation), CloseReason> {
+    /// Returns true if the next frame, of at most `max` bytes, has arrived and its memory could be reserved at once.
+    pub(super) fn has_frame(&mut self, max: usize) -> Result<bool, CloseReason> {
+        let size = declared_size(&self.buffer, max).map_err(CloseReason::Frame)?;
+        Ok(size.is_some_and(|size| self.buffer.len() - PREFIX_BYTES >= size && self.try_reserve(size, size)))
+    }
+
+    /// Returns the frame that [`Self::has_frame`] or [`Self::receive_frame`] has found, with its memory reservation.
+    pub(super) fn take_frame(&mut self) -> (Bytes, Reservation) {
+        let connection = self.connection;
+        let last = connection.last_active.get();
+        let first = if connection.partial_request.take().is_some() { self.began } else { last };
+        connection.broker.io().stats().stages.receive.record(last.since(first));
+        let frame = next_frame(&mut self.buffer, usize::MAX).ok().flatten().expect("the whole frame is in the buffer");
+        if self.buffer.is_empty() && std::mem::take(&mut self.is_buffer_large) {
+            // The empty remainder would pin the whole allocation, and the client may be throttled for minutes.
+            self.buffer = BytesMut::new();
+        }
+        (frame, self.held.take().expect("memory was reserved for the frame"))
+    }
+
+    /// Waits until the next frame, of at most `max` bytes, has arrived and its memory is reserved.
+    pub(super) async fn receive_frame(&mut self, max: usize) -> Result<(), CloseReason> {
         let connection = self.connection;
         loop {
             let Some(size) = declared_size(&self.buffer, max).map_err(CloseReason::Frame)? else {
@@ -56,20 +79,7 @@ impl<'a> FrameReader<'a> {
             };
             let arrived = self.buffer.len() - PREFIX_BYTES;
             if arrived >= size {
-                self.reserve(size, size).await?;
-                let last = connection.last_active.get();
-                let first = if connection.partial_request.get().is_some() { self.began } else { last };
-                connection.broker.io().stats().stages.receive.record(last.since(first));
-                connection.partial_request.set(None);
-                let frame = next_frame(&mut self.buffer, max)
-                    .map_err(CloseReason::Frame)?
-                    .expect("the whole frame is in the buffer");
-                let held = self.held.take().expect("memory was reserved for the frame");
-                if self.buffer.is_empty() {
-                    // The empty remainder would pin the whole allocation, and the client may be throttled for minutes.
-                    self.buffer = BytesMut::new();
-                }
-                return Ok((frame, held));
+                return self.reserve(size, size).await;
             }
             if connection.partial_request.get().is_none() {
                 self.began = connection.last_active.get();
@@ -98,7 +108,7 @@ impl<'a> FrameReader<'a> {
         if planted!(ReservedByAnnouncement) {
             return size;
         }
-        if self.connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().now())) {
+        if self.connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().coarse_now())) {
             return limits::RESERVE_STEP_SLOW;
         }
         let (memory_budget, class) = (broker.core.memory_budget(), request_memory_class(size));
@@ -106,6 +116,13 @@ impl<'a> FrameReader<'a> {
             true => limits::RESERVE_STEP_LARGE,
             false => limits::RESERVE_STEP,
         }
+    }
+
+    /// Like [`Self::reserve`], but returns false instead of waiting.
+    fn try_reserve(&mut self, size: usize, bytes: usize) -> bool {
+        let memory_budget = self.connection.broker.core.memory_budget();
+        let held = self.held.get_or_insert_with(|| memory_budget.empty_reservation(request_memory_class(size)));
+        self.is_unauthenticated || held.try_grow(bytes.saturating_sub(held.bytes()))
     }
 
     /// Grows the memory reservation of the request being received to `bytes`. `size` is the request's full length. If
@@ -116,14 +133,11 @@ impl<'a> FrameReader<'a> {
     async fn reserve(&mut self, size: usize, bytes: usize) -> Result<(), CloseReason> {
         let connection = self.connection;
         let (broker, class) = (&connection.broker, request_memory_class(size));
-        let mut held = self.held.take().unwrap_or_else(|| broker.core.memory_budget().empty_reservation(class));
-        if self.is_unauthenticated {
-            self.held = Some(held);
-            return Ok(());
-        }
-        let more = bytes.saturating_sub(held.bytes());
-        if !held.try_grow(more) {
-            let is_slow = connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().now()));
+        let is_reserved = self.try_reserve(size, bytes);
+        let mut held = self.held.take().expect("an attempt to reserve leaves a reservation");
+        if !is_reserved {
+            let more = bytes.saturating_sub(held.bytes());
+            let is_slow = connection.partial_request.get().is_some_and(|body| body.is_slow(broker.io().coarse_now()));
             let mut grown = pin!(async {
                 match is_slow {
                     true => held.grow(more).await,
@@ -169,14 +183,21 @@ impl<'a> FrameReader<'a> {
                 connection.last_request_bytes.get(),
             ),
         };
-        self.buffer.reserve(wanted);
+        // Several short reads share a small buffer.
+        let min = *limits::READ_BYTES.start();
+        if wanted > min || self.buffer.capacity() - self.buffer.len() < wanted.min(min / 3) {
+            self.buffer.reserve(wanted);
+            self.is_buffer_large |= self.buffer.capacity() > min;
+        }
         let capacity = (self.buffer.capacity() - self.buffer.len()).min(max);
-        let body =
-            connection.partial_request.get().map(|body| PartialRequest { reading_since: Some(io.now()), ..body });
+        let body = connection
+            .partial_request
+            .get()
+            .map(|body| PartialRequest { reading_since: Some(io.coarse_now()), ..body });
         connection.partial_request.set(body);
         let result;
         (result, self.buffer) = connection.stream.read_up_to(std::mem::take(&mut self.buffer), max).await;
-        let now = io.now();
+        let now = io.coarse_now();
         let read = result.map_err(|_| CloseReason::Closed)?;
         connection.partial_request.set(body.map(|body| PartialRequest {
             arrived: body.arrived + read,

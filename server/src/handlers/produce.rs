@@ -1,9 +1,14 @@
 //! The Produce handler: routes record batches to their shards and collects the results.
 //!
-//! [`start`] returns only after every batch has been sent to its shard, so a connection's batches reach their
-//! partitions in request order. The shard validates the contents of a batch.
+//! Most requests are small and outside a transaction. [`try_start`] and [`InFlightProduce::try_respond_into`] handle
+//! them synchronously, so that a connection processes all the requests of one socket read in one loop, and sends their
+//! responses in one buffer. [`start`] and [`InFlightProduce::response`] run the same steps for any request, and can wait
+//! or yield between them.
+//!
+//! Either way a request has started only after every batch has been sent to its shard, so a connection's batches reach
+//! their partitions in request order. The shard validates the contents of a batch.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::ops::Range;
 use std::pin::pin;
@@ -12,16 +17,18 @@ use std::time::Duration;
 
 use engine::coordinator::Producer;
 use engine::io::YieldBudget;
-use engine::io::local::Receiver;
-use engine::metadata::image::LocalImage;
+use engine::io::local::{Notify, poll_now};
+use engine::metadata::image::{LocalImage, Topic};
 use engine::metadata::is_internal;
 use engine::protocol::messages::produce::{
     BatchIndexAndErrorMessage, LeaderIdAndEpoch, PartitionProduceResponse, ProduceRequest, ProduceResponse,
     TopicProduceData, TopicProduceResponse,
 };
-use engine::protocol::{ErrorCode, Records, Str, Uuid};
+use engine::protocol::{Decoder, ErrorCode, InlineVec, Message, Records, Str, Uuid};
+use engine::record::validate::RecordError;
 use engine::record::{BatchView, batches};
-use engine::shard::message::{PartitionId, Parts, Produce, ProducePart, Produced, Reply, Request, owner};
+use engine::shard::exchange::PendingProduce;
+use engine::shard::message::{PartitionId, Parts, Produce, ProducePart, Produced};
 
 use super::flush_deadline;
 use super::route::{self, LeaderHints};
@@ -42,6 +49,8 @@ const IMPLICIT_ADD_VERSION: i16 = 12;
 const ABORTABLE_ERROR_VERSION: i16 = 11;
 /// First Produce version whose response includes the current leader (KIP-951).
 const LEADER_HINT_VERSION: i16 = 10;
+/// The maximum number of topics and partitions in a request that is handled without yielding to other tasks.
+const MAX_SYNCHRONOUS_ELEMENTS: usize = 256;
 
 /// A Produce request that is waiting for replies from the cores that own its partitions.
 pub struct InFlightProduce {
@@ -53,12 +62,12 @@ pub struct InFlightProduce {
 /// The progress of a Produce request: its per-partition results so far, and the replies still awaited from the cores
 /// that own the partitions.
 #[derive(Default)]
-struct ProduceProgress {
+pub struct ProduceProgress {
     acks: i16,
     topics: Parts<TopicParts>,
     outcomes: Parts<PartitionOutcome>,
-    /// Each awaited reply, with the positions in `outcomes` that its results belong to.
-    waiting: Parts<(Receiver<Reply>, Parts<usize>)>,
+    /// The results for the `outcomes` that have no error yet. `None` once they have been copied there.
+    pending: Option<PendingProduce>,
 }
 
 /// One topic of a Produce request. The results of all partitions are kept in one flat list in request order, and
@@ -76,97 +85,129 @@ struct PartitionOutcome {
     produced: Produced,
 }
 
-/// Starts a Produce request: charges the client's quota and sends each batch to the core that owns its partition.
+/// Starts a small, well-formed Produce request without a transactional id. For any other request, does nothing and
+/// returns `None`. `completed` is notified when the request completes.
+pub fn try_start(broker: &Broker, context: &RequestContext, completed: &Notify) -> Option<ProduceProgress> {
+    context.timed(|| {
+        let max_elements = MAX_SYNCHRONOUS_ELEMENTS.min(broker.limits.request_elements);
+        let request =
+            ProduceRequest::decode(&mut Decoder::with_max_elements(context.body(), max_elements), context.version)
+                .ok()?;
+        if request.transactional_id.is_some() {
+            return None;
+        }
+        let (mut progress, mut parts) = Default::default();
+        poll_now(resolve(broker, context, &request, &mut progress, &mut parts, &YieldBudget::default()))
+            .expect("resolving partitions waits only to yield");
+        progress.pending = Some(send(broker, context, &request, parts, completed));
+        Some(progress)
+    })
+}
+
+/// Starts any Produce request. `completed` is notified when the request completes.
 ///
 /// Transactional batches are first verified to belong to an ongoing transaction. Later requests on the connection
 /// cannot overtake them during that check.
 ///
 /// # Errors
 /// If the request is malformed or the node is shutting down.
-pub async fn start(broker: &Rc<Broker>, context: RequestContext) -> Result<Box<InFlightProduce>, ConnectionError> {
-    let mut in_flight =
-        Box::new(InFlightProduce { broker: broker.clone(), context, progress: ProduceProgress::default() });
-    let InFlightProduce { context, progress, .. } = &mut *in_flight;
+pub async fn start(
+    broker: &Rc<Broker>,
+    context: RequestContext,
+    completed: &Notify,
+) -> Result<InFlightProduce, ConnectionError> {
+    let progress = {
+        let mut work = pin!(async {
+            let request: ProduceRequest<'_> = context.decode()?;
+            let (mut progress, mut parts) = Default::default();
+            resolve(broker, &context, &request, &mut progress, &mut parts, &YieldBudget::new(broker.io())).await;
+            if let Some(transactional_id) = request.transactional_id.as_deref() {
+                let errors = verify(broker, transactional_id, context.version, &mut parts).await?;
+                progress.accepted().zip(errors).for_each(|(produced, error)| produced.error = error);
+            }
+            progress.pending = Some(send(broker, &context, &request, parts, completed));
+            Ok::<_, ConnectionError>(progress)
+        });
+        poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?
+    };
+    Ok(InFlightProduce::new(broker, context, progress))
+}
+
+/// Charges the client's quota, then authorizes and looks up the partitions of `request`. Adds each partition to
+/// `progress`, and the batches of those without an error to `parts`.
+async fn resolve(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ProduceRequest<'_>,
+    progress: &mut ProduceProgress,
+    parts: &mut Parts<ProducePart>,
+    yield_budget: &YieldBudget,
+) {
     if context.quotas.has_quotas() {
         let bytes = context.size() as f64;
         context.throttle(context.quotas.record(&context.client, context.client_id(), QuotaType::Produce, bytes));
     }
-    {
-        let mut work = pin!(send(broker, context, progress));
-        poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await?;
-    }
-    Ok(in_flight)
-}
-
-/// Decodes and authorizes a Produce request, then sends its batches to the cores that own their partitions, in one
-/// request per core.
-async fn send(
-    broker: &Rc<Broker>,
-    context: &RequestContext,
-    progress: &mut ProduceProgress,
-) -> Result<(), ConnectionError> {
-    let request: ProduceRequest<'_> = context.decode()?;
-    let ProduceProgress { acks, topics, outcomes, waiting } = progress;
-    *acks = request.acks;
     let partitions = request.topic_data.iter().map(|topic| topic.partition_data.len()).sum();
-    outcomes.reserve_exact(partitions);
-    let mut parts = Parts::new();
-    let yield_budget = YieldBudget::new(broker.io());
-    let checks = ProduceChecks::new(broker, context, &request, &yield_budget).await;
+    progress.acks = request.acks;
+    progress.outcomes.reserve_exact(partitions);
+    parts.reserve_exact(partitions.min(MAX_SYNCHRONOUS_ELEMENTS));
+    let checks = ProduceChecks::new(broker, context, request, yield_budget).await;
     for topic in &request.topic_data {
         let (name, partitions) = (context.range_of(&topic.name), topic.partition_data.len());
-        topics.push(TopicParts { name, id: topic.topic_id, partitions });
+        progress.topics.push(TopicParts { name, id: topic.topic_id, partitions });
+        let mut found = None;
         for data in &topic.partition_data {
-            yield_budget.spend(1).await;
-            let records = data.records.as_ref().map_or(&[][..], bytes_of);
-            let id = checks.partition(topic, data.index);
-            let error = id.err().unwrap_or(ErrorCode::None);
+            yield_budget.spend(2).await;
+            let found = *found.get_or_insert_with(|| checks.topic(topic));
+            let id = found.and_then(|found| checks.partition(topic, found, data.index));
             if let Ok(id) = id {
-                parts.push((outcomes.len(), ProducePart { id, records: context.share(records), guard: None }));
+                let records = context.share(data.records.as_ref().map_or(&[][..], bytes_of));
+                parts.push(ProducePart { id, records, guard: None });
             }
-            outcomes.push(PartitionOutcome { partition: data.index, id: id.ok(), produced: error_result(error) });
+            let produced = Produced::rejected(id.err().unwrap_or(ErrorCode::None));
+            progress.outcomes.push(PartitionOutcome { partition: data.index, id: id.ok(), produced });
         }
     }
-    if let Some(transactional_id) = request.transactional_id.as_deref() {
-        let rejected = Box::pin(verify(broker, transactional_id, context.version, &mut parts)).await?;
-        rejected.into_iter().for_each(|(position, error)| outcomes[position].produced = error_result(error));
-    }
-    let mut groups: Parts<(usize, Parts<usize>, Parts<ProducePart>)> = Parts::new();
-    for (position, part) in parts {
-        yield_budget.spend(1).await;
-        let shard = owner(part.id, broker.core.shards());
-        match groups.iter_mut().find(|(other, ..)| *other == shard) {
-            Some((_, positions, parts)) => {
-                positions.push(position);
-                parts.push(part);
-            }
-            None => groups.push((shard, [position].into(), [part].into())),
-        }
-    }
-    let now = broker.io().now();
-    let deadline = flush_deadline(now, request.timeout_ms).min(now + limits::MAX_FLUSH_WAIT);
+}
+
+/// Sends the batches of `request` to the cores that own their partitions.
+fn send(
+    broker: &Broker,
+    context: &RequestContext,
+    request: &ProduceRequest<'_>,
+    parts: Parts<ProducePart>,
+    completed: &Notify,
+) -> PendingProduce {
+    let sent_at = broker.io().coarse_now();
+    let deadline = flush_deadline(sent_at, request.timeout_ms).min(sent_at + limits::MAX_FLUSH_WAIT);
     let origin = (broker.io().core(), context.client.connection_id);
-    for (shard, positions, parts) in groups {
-        let produce = Produce { acks: *acks, version: context.version, origin, sent_at: now, deadline, parts };
-        waiting.push((broker.core.request(shard, Request::Produce(produce)), positions));
+    broker
+        .core
+        .produce(Produce { acks: request.acks, version: context.version, origin, sent_at, deadline, parts }, completed)
+}
+
+impl ProduceProgress {
+    /// Returns the results of the partitions that have no error so far, in request order.
+    fn accepted(&mut self) -> impl Iterator<Item = &mut Produced> {
+        self.outcomes
+            .iter_mut()
+            .map(|outcome| &mut outcome.produced)
+            .filter(|produced| produced.error == ErrorCode::None)
     }
-    Ok(())
+
+    /// Takes over the results of the shards, unless an earlier call has done so.
+    fn collect_results(&mut self) {
+        let Some(pending) = self.pending.take() else { return };
+        let mut results = pending.into_results().into_iter();
+        self.accepted()
+            .for_each(|produced| *produced = results.next().expect("every batch that was sent has a result"));
+        assert!(results.next().is_none(), "every result must belong to a partition of its Produce request");
+    }
 }
 
 /// Returns the slice of the request frame that holds `records`.
 fn bytes_of<'a>(records: &'a Records<'_>) -> &'a [u8] {
     records.slices().next().expect("decoded records are one contiguous slice")
-}
-
-fn error_result(error: ErrorCode) -> Produced {
-    Produced {
-        error,
-        base_offset: -1,
-        log_append_time_ms: -1,
-        log_start_offset: -1,
-        record_errors: Vec::new(),
-        error_message: None,
-    }
 }
 
 /// The authorization and validity checks applied to each batch before it is sent to the core that owns its partition.
@@ -196,7 +237,7 @@ impl<'b> ProduceChecks<'b> {
         }
     }
 
-    fn partition(&self, topic: &TopicProduceData<'_>, partition: i32) -> Result<PartitionId, ErrorCode> {
+    fn topic(&self, topic: &TopicProduceData<'_>) -> Result<&Topic, ErrorCode> {
         self.request_check?;
         if topic.topic_id.is_zero() {
             authorize(self.broker, self.context, Operation::Write, Resource::Topic(&topic.name))?;
@@ -211,6 +252,10 @@ impl<'b> ProduceChecks<'b> {
         if is_internal(&found.name) && self.context.client_id() != ADMIN_CLIENT {
             return Err(ErrorCode::InvalidTopicException);
         }
+        Ok(found)
+    }
+
+    fn partition(&self, topic: &TopicProduceData<'_>, found: &Topic, partition: i32) -> Result<PartitionId, ErrorCode> {
         if self.duplicates.contains(&(topic.topic_id, &*topic.name, partition)) {
             return Err(ErrorCode::InvalidRequest);
         }
@@ -221,27 +266,28 @@ impl<'b> ProduceChecks<'b> {
 }
 
 /// Verifies that the transactional batches in `parts` belong to an ongoing transaction (KIP-890). Removes the rejected
-/// batches and returns their errors by position in the request.
+/// batches, and returns an error code for each of the original `parts`.
 async fn verify(
     broker: &Broker,
     transactional_id: &str,
     version: i16,
-    parts: &mut Parts<(usize, ProducePart)>,
-) -> Result<BTreeMap<usize, ErrorCode>, ConnectionError> {
+    parts: &mut Parts<ProducePart>,
+) -> Result<Vec<ErrorCode>, ConnectionError> {
     let operation = match version {
         IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
         ABORTABLE_ERROR_VERSION => verification::Operation::VerifyAbortable,
         _ => verification::Operation::Verify,
     };
-    let wanted = |(position, part): (usize, &(usize, ProducePart))| {
-        let batch = BatchView::parse(&part.1.records).ok().filter(|batch| batch.attributes().is_transactional())?;
+    let wanted = |(position, part): (usize, &ProducePart)| {
+        let batch = BatchView::parse(&part.records).ok().filter(|batch| batch.attributes().is_transactional())?;
         let producer = Producer { id: batch.producer_id(), epoch: batch.producer_epoch() };
-        Some((position, TransactionalAppend { id: part.1.id, producer, first_sequence: batch.base_sequence() }))
+        Some((position, TransactionalAppend { id: part.id, producer, first_sequence: batch.base_sequence() }))
     };
     let (positions, wanted): (Vec<usize>, Vec<TransactionalAppend>) =
         parts.iter().enumerate().filter_map(wanted).unzip();
+    let mut errors = vec![ErrorCode::None; parts.len()];
     if wanted.is_empty() {
-        return Ok(BTreeMap::new());
+        return Ok(errors);
     }
     // All transactional batches in a request must come from the same producer.
     let mixed = wanted.iter().any(|other| other.producer != wanted[0].producer);
@@ -249,16 +295,15 @@ async fn verify(
         true => vec![Err(ErrorCode::InvalidProducerIdMapping); wanted.len()],
         false => verification::verify(broker, transactional_id, operation, &wanted).await?,
     };
-    let mut rejected = BTreeMap::new();
     for (position, verified) in positions.into_iter().zip(verified) {
-        let (request_index, part) = &mut parts[position];
         match verified {
-            Ok(guard) => part.guard = guard,
-            Err(error) => drop(rejected.insert(*request_index, error)),
+            Ok(guard) => parts[position].guard = guard,
+            Err(error) => errors[position] = error,
         }
     }
-    parts.retain(|(request_index, _)| !rejected.contains_key(request_index));
-    Ok(rejected)
+    let mut remaining = errors.iter();
+    parts.retain(|_| remaining.next() == Some(&ErrorCode::None));
+    Ok(errors)
 }
 
 fn authorize_transactional_id(
@@ -322,63 +367,75 @@ fn are_few_and_distinct<'a, T, K: PartialEq>(items: &'a [T], key: impl Fn(&'a T)
 }
 
 impl InFlightProduce {
+    /// Combines a request with the progress that [`try_start`] returned for it.
+    pub fn new(broker: &Rc<Broker>, context: RequestContext, progress: ProduceProgress) -> InFlightProduce {
+        InFlightProduce { broker: broker.clone(), context, progress }
+    }
+
+    /// Returns true once every partition has its result.
+    pub fn is_complete(&self) -> bool {
+        self.progress.pending.as_ref().is_none_or(PendingProduce::is_complete)
+    }
+
     /// Returns the throttle time incurred by this request.
     pub fn throttle_time(&self) -> Duration {
         self.context.throttle_time()
     }
 
-    /// Waits for all shards and builds the response. Cancel-safe: the future may be dropped and the method called
-    /// again.
+    /// Appends the response of a small, complete request to `buffer`, and returns whether the connection stays open.
+    /// For any other request, does nothing and returns `None`.
+    pub fn try_respond_into(&mut self, buffer: &mut Vec<u8>) -> Option<bool> {
+        let is_small = self.progress.topics.len() + self.progress.outcomes.len() <= MAX_SYNCHRONOUS_ELEMENTS;
+        if is_small && self.is_complete() { poll_now(self.respond_into(buffer, &YieldBudget::default())) } else { None }
+    }
+
+    /// Builds the response of a complete request. Cancel-safe: the future may be dropped and the method called again.
     pub async fn response(&mut self) -> Response {
-        while let Some((receiver, positions)) = self.progress.waiting.last_mut() {
-            let Some(Reply::Produce(produced)) = receiver.await else { return Response::close_connection() };
-            assert_eq!(produced.len(), positions.len(), "a shard returns one result per partition");
-            for (position, produced) in positions.iter().zip(produced) {
-                self.progress.outcomes[*position].produced = produced;
-            }
-            self.progress.waiting.pop();
-        }
-        let response = match self.progress.acks {
-            0 => self.complete_without_acks(),
-            _ => self
-                .context
-                .respond(&self.build_response(&mut LeaderHints::new(&self.broker, &self.context)).await)
-                .unwrap_or_else(|error| {
-                    tracing::error!(%error, "cannot encode a Produce response; closing the connection");
-                    Response::close_connection()
-                }),
-        };
-        // Count only after the last await, because up to there the future may be cancelled and restarted.
-        let rejected = &self.broker.io().stats().produce_errors;
-        self.progress.outcomes.iter().for_each(|outcome| rejected.record(outcome.produced.error.code()));
-        self.context.record_response(&response);
+        let (mut buffer, yield_budget) = (Vec::new(), YieldBudget::new(self.broker.io()));
+        let stays_open = self.respond_into(&mut buffer, &yield_budget).await;
         // Do not hold decoding memory while waiting for response memory.
         self.context.decode_memory.take();
-        response
+        Response { close: !stays_open, throttle: self.throttle_time(), ..Response::from_frames(buffer.into()) }
     }
 
-    /// Completes a request with acks=0. No response is sent, and an error is signalled by closing the connection.
-    fn complete_without_acks(&self) -> Response {
-        match self.progress.outcomes.iter().find(|outcome| outcome.produced.error != ErrorCode::None) {
-            None => Response { throttle: self.context.throttle_time(), ..Response::empty() },
-            Some(outcome) => {
-                tracing::debug!(
-                    error = outcome.produced.error.name(),
-                    "a Produce request with acks=0 failed; closing the connection"
-                );
-                Response::close_connection()
-            }
-        }
+    /// Appends the response to `buffer`. Returns false if the connection must be closed, which is how a request with
+    /// acks=0 reports an error.
+    async fn respond_into(&mut self, buffer: &mut Vec<u8>, yield_budget: &YieldBudget) -> bool {
+        self.progress.collect_results();
+        let errors = self
+            .progress
+            .outcomes
+            .iter()
+            .map(|outcome| outcome.produced.error)
+            .filter(|error| *error != ErrorCode::None);
+        let stays_open = if self.progress.acks == 0 {
+            let log = |error: &ErrorCode| {
+                tracing::debug!(error = error.name(), "a Produce request with acks=0 failed; closing the connection")
+            };
+            errors.clone().next().inspect(log).is_none()
+        } else {
+            let encoded = self.context.respond_into(buffer, &self.build_response(yield_budget).await);
+            encoded
+                .inspect_err(
+                    |error| tracing::error!(%error, "cannot encode a Produce response; closing the connection"),
+                )
+                .is_ok()
+        };
+        // Count only after the last await, because up to there the future may be cancelled and restarted.
+        errors.for_each(|error| self.broker.io().stats().produce_errors.record(error.code()));
+        stays_open
     }
 
-    async fn build_response<'a>(&'a self, leaders: &'a mut LeaderHints<'_>) -> ProduceResponse<'a> {
-        let yield_budget = YieldBudget::new(self.broker.io());
+    async fn build_response(&self, yield_budget: &YieldBudget) -> ProduceResponse<'_> {
+        let mut leaders = LeaderHints::new(&self.broker, &self.context);
         let mut outcomes = self.progress.outcomes.iter();
-        let mut responses = Vec::with_capacity(self.progress.topics.len());
+        let mut responses = InlineVec::with_capacity(self.progress.topics.len());
         for topic in &self.progress.topics {
-            let topic_outcomes = outcomes.by_ref().take(topic.partitions);
-            let partition_responses =
-                yield_budget.map(topic_outcomes, |outcome| self.partition_response(outcome, leaders)).await;
+            let mut partition_responses = InlineVec::with_capacity(topic.partitions);
+            for outcome in outcomes.by_ref().take(topic.partitions) {
+                yield_budget.spend(1).await;
+                partition_responses.push(self.partition_response(outcome, &mut leaders));
+            }
             let name = self.context.text_at(topic.name.clone());
             responses.push(TopicProduceResponse { name: Str::Borrowed(name), topic_id: topic.id, partition_responses });
         }
@@ -391,20 +448,22 @@ impl InFlightProduce {
         leaders: &mut LeaderHints<'_>,
     ) -> PartitionProduceResponse<'a> {
         let produced = &outcome.produced;
-        let record_error = |(batch_index, message): &'a (i32, Option<String>)| BatchIndexAndErrorMessage {
-            batch_index: *batch_index,
-            batch_index_error_message: message.as_deref().map(Str::Borrowed),
-        };
         let mut response = PartitionProduceResponse {
             index: outcome.partition,
             error_code: produced.error.code(),
             base_offset: produced.base_offset,
             log_append_time_ms: produced.log_append_time_ms,
             log_start_offset: produced.log_start_offset,
-            record_errors: produced.record_errors.iter().map(record_error).collect(),
-            error_message: produced.error_message.as_deref().map(Str::Borrowed),
             ..Default::default()
         };
+        if let Some(details) = &produced.details {
+            let record_error = |error: &'a RecordError| BatchIndexAndErrorMessage {
+                batch_index: error.batch_index,
+                batch_index_error_message: Some(Str::Borrowed(&error.message)),
+            };
+            response.record_errors = details.record_errors.iter().map(record_error).collect();
+            response.error_message = details.message.as_deref().map(Str::Borrowed);
+        }
         let moved = produced.error == ErrorCode::NotLeaderOrFollower && self.context.version >= LEADER_HINT_VERSION;
         if let Some(id) = outcome.id.filter(|_| moved)
             && let Some((leader_id, leader_epoch)) = leaders.add(id)

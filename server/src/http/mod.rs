@@ -170,6 +170,7 @@ impl MetricsServer {
         };
         match path {
             "/metrics" => ("200 OK", metrics::CONTENT_TYPE, self.metrics()),
+            "/costs" if engine::costs::ARE_COUNTED => ("200 OK", PLAIN, engine::costs::report()),
             "/ready" => probe(
                 is_ready(&self.config.shared),
                 if self.shards > 0 { "not accepting produce requests" } else { "no quorum" },

@@ -104,6 +104,11 @@ impl Broker {
         fs::read_to_string(&self.log).expect("the broker's log is readable")
     }
 
+    /// Sends the signal that `flag` names, such as `-STOP`.
+    pub(crate) fn signal(&self, flag: &str) {
+        signal(&self.child, flag);
+    }
+
     /// Sends SIGTERM and waits for the broker to exit.
     pub(crate) fn stop(self) -> Exited {
         terminate(&self.child);
@@ -138,7 +143,11 @@ impl Drop for Broker {
 
 /// Sends SIGTERM to a broker.
 pub(crate) fn terminate(child: &Child) {
-    let sent = Command::new("kill").args(["-TERM", &child.id().to_string()]).status().expect("the kill command runs");
+    signal(child, "-TERM");
+}
+
+fn signal(child: &Child, flag: &str) {
+    let sent = Command::new("kill").args([flag, &child.id().to_string()]).status().expect("the kill command runs");
     assert!(sent.success(), "a child process exists until it is reaped");
 }
 

@@ -147,8 +147,8 @@ impl Client {
 pub(crate) fn produce_request(batch: Vec<u8>) -> ProduceRequest<'static> {
     let records = Some(Records::Chunks(vec![batch.into()]));
     let data = PartitionProduceData { index: 0, records };
-    let topic = TopicProduceData { name: TOPIC.into(), partition_data: vec![data], ..Default::default() };
-    ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
+    let topic = TopicProduceData { name: TOPIC.into(), partition_data: [data].into(), ..Default::default() };
+    ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 /// Appends the record values in `bytes` to `values`, skipping offsets already present.

@@ -20,6 +20,7 @@ use engine::protocol::{ApiKey, ErrorCode};
 use serde_json::Value;
 
 use crate::broker::{Folder, await_some, command, listening, terminate};
+use crate::budgets::large_batch_costs;
 use crate::client::{Client, TOPIC};
 use crate::security::{corelog, write_file};
 
@@ -75,7 +76,7 @@ impl Cluster {
         let mut command = command(&self.folders[number as usize]);
         let protocol = if flags.contains(&"--tls-cert") { "SSL://" } else { "" };
         command
-            .args(["--metrics", "off", "--listen", &format!("{protocol}{}", self.client_address(number))])
+            .args(["--metrics", "127.0.0.1:0", "--listen", &format!("{protocol}{}", self.client_address(number))])
             .args(flags);
         if !flags.contains(&"--node-id") {
             command.args(["--node-id", &number.to_string()]);
@@ -629,4 +630,18 @@ fn cluster_listener_requires_the_shared_secret() {
     cluster.start(3, &["--cluster-secret", &other]);
     cluster.await_log(3, "all nodes need the same --cluster-secret");
     assert_eq!(listening(&cluster.log(3)), None);
+}
+
+#[test]
+fn each_replica_checksums_and_copies_large_batches_once() {
+    let mut cluster = Cluster::new(40, &[0, 1, 2]);
+    (0..3).for_each(|number| cluster.start(number, &["--journal-bypass", "32KiB"]));
+    (0..3).for_each(|number| cluster.await_ready(number));
+    cluster.create_topic(&[0, 1, 2]);
+    cluster.produce(0, b"first");
+    let costs = large_batch_costs(&[0, 1, 2].map(|number| cluster.log(number)), &mut cluster.client(0));
+    // The extra work is for the partial block at the end of each write, which has only one batch here.
+    for name in ["ChecksummedBytes", "CopiedBytes"] {
+        assert!((0.9..=1.15).contains(&(costs[name] / 3.0)), "{name}: {:.2} per byte on three replicas", costs[name]);
+    }
 }

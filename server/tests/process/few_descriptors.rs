@@ -54,7 +54,7 @@ fn produce(client: &mut Client, partitions: std::ops::Range<i32>) {
     let data = |index| PartitionProduceData { index, records: Some(Records::Chunks(vec![batch.clone()])) };
     let topic =
         TopicProduceData { name: TOPIC.into(), partition_data: partitions.map(data).collect(), ..Default::default() };
-    let request = ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() };
+    let request = ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: [topic].into(), ..Default::default() };
     let errors = client.request(&request, 12, |response: ProduceResponse<'_>| {
         response.responses[0].partition_responses.iter().map(|part| part.error_code).collect::<Vec<_>>()
     });

@@ -6,6 +6,7 @@
 
 mod bad_input;
 mod broker;
+mod budgets;
 mod client;
 mod cluster;
 mod disk_faults;

@@ -13,10 +13,13 @@ fn start_with_metrics(folder: &Folder, flags: &[&str]) -> (Broker, SocketAddr) {
     let mut command = command(folder);
     command.args(["--listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"]).args(flags);
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
-    let log = broker.log();
-    let (_, rest) = log.split_once("metrics on http://").expect("the log has the metrics address");
-    let address = rest.split_once('/').expect("a path").0.parse().expect("an address");
+    let address = metrics_address(&broker.log());
     (broker, address)
+}
+
+pub(crate) fn metrics_address(log: &str) -> SocketAddr {
+    let (_, rest) = log.split_once("metrics on http://").expect("the log has the metrics address");
+    rest.split_once('/').expect("a path").0.parse().expect("an address")
 }
 
 /// Sends a raw HTTP request and returns the response's status and body.
@@ -31,7 +34,7 @@ fn http_request(address: SocketAddr, request: &str) -> (u16, String) {
     (status, body.to_owned())
 }
 
-fn get(address: SocketAddr, path: &str) -> (u16, String) {
+pub(crate) fn get(address: SocketAddr, path: &str) -> (u16, String) {
     http_request(address, &format!("GET {path} HTTP/1.1\r\nHost: test\r\n\r\n"))
 }
 

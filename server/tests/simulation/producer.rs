@@ -104,10 +104,10 @@ pub(crate) async fn append_one(
         let records = Some(Records::Chunks(vec![builder.finish().into()]));
         let data = TopicProduceData {
             topic_id: topic.id,
-            partition_data: vec![PartitionProduceData { index, records }],
+            partition_data: [PartitionProduceData { index, records }].into(),
             ..Default::default()
         };
-        let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: vec![data], ..Default::default() };
+        let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: [data].into(), ..Default::default() };
         let reply = connection.request(&request, 13).await?;
         let response: ProduceResponse<'_> = reply.message();
         let reported = &response.responses[0].partition_responses[0];
@@ -286,10 +286,10 @@ impl Producer {
                 if version < 13 { (target.name.clone(), Uuid::ZERO) } else { (String::new(), target.topic) };
             match topics.iter_mut().find(|topic| *topic.name == *name && topic.topic_id == topic_id) {
                 Some(topic) => topic.partition_data.push(data),
-                None => topics.push(TopicProduceData { name: name.into(), topic_id, partition_data: vec![data] }),
+                None => topics.push(TopicProduceData { name: name.into(), topic_id, partition_data: [data].into() }),
             }
         }
-        ProduceRequest { acks: self.acks, timeout_ms: 5_000, topic_data: topics, ..Default::default() }
+        ProduceRequest { acks: self.acks, timeout_ms: 5_000, topic_data: topics.into(), ..Default::default() }
     }
 
     fn handle_response(&mut self, parts: &Parts, response: &ProduceResponse<'_>, crashes: u64, failed: &mut [bool]) {

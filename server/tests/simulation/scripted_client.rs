@@ -241,14 +241,14 @@ impl ScriptedClient {
         let records = Some(Records::Chunks(vec![builder.finish().into()]));
         let data = TopicProduceData {
             topic_id: topic.id,
-            partition_data: vec![PartitionProduceData { index, records }],
+            partition_data: [PartitionProduceData { index, records }].into(),
             ..Default::default()
         };
         let request = ProduceRequest {
             transactional_id: transaction.map(|_| TRANSACTIONAL_ID.into()),
             acks: -1,
             timeout_ms: 5_000,
-            topic_data: vec![data],
+            topic_data: [data].into(),
         };
         let Some(reply) = self.request(&request, 13).await else { return false };
         let response = reply.message::<ProduceResponse<'_>>();

@@ -259,12 +259,13 @@ async fn random_operation(
         Operation::Write => {
             let mut batch = BatchBuilder::new();
             batch.append(io.wall_clock_ms(), None, Some(user.as_bytes()), &[]);
-            let partition_data = vec![produce::PartitionProduceData {
+            let partition_data = [produce::PartitionProduceData {
                 index: 0,
                 records: Some(Records::Chunks(vec![batch.finish().into()])),
-            }];
+            }]
+            .into();
             let topic_data =
-                vec![produce::TopicProduceData { name: topic.into(), partition_data, ..Default::default() }];
+                [produce::TopicProduceData { name: topic.into(), partition_data, ..Default::default() }].into();
             let reply = connection
                 .request(&ProduceRequest { acks: -1, timeout_ms: 1000, topic_data, ..Default::default() }, 11)
                 .await?;

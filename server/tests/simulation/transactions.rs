@@ -339,7 +339,7 @@ impl Producer {
             transactional_id: Some(self.name.clone().into()),
             acks: -1,
             timeout_ms: 5_000,
-            topic_data: vec![TopicProduceData { name: name.into(), topic_id, partition_data: vec![data] }],
+            topic_data: [TopicProduceData { name: name.into(), topic_id, partition_data: [data].into() }].into(),
         }
     }
 

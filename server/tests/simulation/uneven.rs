@@ -442,10 +442,10 @@ async fn upload_slowly(swarm: Rc<Swarm>, io: Io, mut rng: TestRng) {
     let records = Some(Records::Chunks(vec![Bytes::from(vec![0; size])]));
     let data = TopicProduceData {
         topic_id: swarm.topics()[0].id,
-        partition_data: vec![PartitionProduceData { index: 0, records }],
+        partition_data: [PartitionProduceData { index: 0, records }].into(),
         ..Default::default()
     };
-    let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: vec![data], ..Default::default() };
+    let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: [data].into(), ..Default::default() };
     let chunks = request_frame(13, 1, Some("slow"), &request).expect("the request encodes");
     let mut frame: Bytes = chunks.concat().into();
     let piece = rng.between(100, 2_000) as usize;

@@ -236,7 +236,8 @@ fn partitions_of_a_produce() {
                 partition_data: (0..MANY as i32).map(data).collect(),
                 ..Default::default()
             };
-            let request = ProduceRequest { acks: 1, timeout_ms: 1000, topic_data: vec![topic], ..Default::default() };
+            let request =
+                ProduceRequest { acks: 1, timeout_ms: 1000, topic_data: [topic].into(), ..Default::default() };
             let reply = client.request(&request, 12).await;
             assert_eq!(reply.responses[0].partition_responses.len(), MANY);
         }

@@ -427,8 +427,8 @@ fn produce() -> ProduceRequest<'static> {
     let mut batch = BatchBuilder::new();
     batch.append(-1, None, Some(&vec![7; 100_000]), &[]);
     let data = PartitionProduceData { index: 0, records: Some(Records::Chunks(vec![batch.finish().into()])) };
-    let topic = TopicProduceData { name: "t".into(), partition_data: vec![data], ..Default::default() };
-    ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
+    let topic = TopicProduceData { name: "t".into(), partition_data: [data].into(), ..Default::default() };
+    ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 /// Runs one phase of the full-disk test, starting from committed offset `last`. Returns the committed offset

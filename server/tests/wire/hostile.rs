@@ -32,8 +32,8 @@ fn produce(partition: i32, value_bytes: usize) -> ProduceRequest<'static> {
     batch.append(-1, None, Some(&vec![7; value_bytes]), &[]);
     let records = Some(Records::Chunks(vec![batch.finish().into()]));
     let data = PartitionProduceData { index: partition, records };
-    let topic = TopicProduceData { name: "t".into(), partition_data: vec![data], ..Default::default() };
-    ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: vec![topic], ..Default::default() }
+    let topic = TopicProduceData { name: "t".into(), partition_data: [data].into(), ..Default::default() };
+    ProduceRequest { acks: -1, timeout_ms: 30_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 /// Produces one record and asserts that it is acknowledged within `MAX_LATENCY`.

@@ -30,8 +30,8 @@ fn produce(name: &str, acks: i16, partition: i32, value: &str) -> ProduceRequest
     batch.append(-1, Some(b"key"), Some(value.as_bytes()), &[]);
     let records = Some(Records::Chunks(vec![batch.finish().into()]));
     let data = PartitionProduceData { index: partition, records };
-    let topic = TopicProduceData { name: name.to_owned().into(), partition_data: vec![data], ..Default::default() };
-    ProduceRequest { acks, timeout_ms: 10_000, topic_data: vec![topic], ..Default::default() }
+    let topic = TopicProduceData { name: name.to_owned().into(), partition_data: [data].into(), ..Default::default() };
+    ProduceRequest { acks, timeout_ms: 10_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 fn fetch(name: &str, partitions: i32, offset: i64, max_wait_ms: i32) -> FetchRequest<'_> {
@@ -297,8 +297,8 @@ fn produce_as(producer_id: i64, sequence: i32) -> ProduceRequest<'static> {
     batch.append(-1, Some(b"key"), Some(b"value"), &[]);
     let records = Some(Records::Chunks(vec![batch.finish().into()]));
     let data = PartitionProduceData { index: 0, records };
-    let topic = TopicProduceData { name: "t".into(), partition_data: vec![data], ..Default::default() };
-    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: vec![topic], ..Default::default() }
+    let topic = TopicProduceData { name: "t".into(), partition_data: [data].into(), ..Default::default() };
+    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 /// Produces one batch per producer id and asserts consecutive offsets from `base_offset`.
@@ -381,8 +381,8 @@ fn produce_at(timestamp: i64) -> ProduceRequest<'static> {
     batch.append(timestamp, None, Some(&[7; 8_000]), &[]);
     let records = Some(Records::Chunks(vec![batch.finish().into()]));
     let data = PartitionProduceData { index: 0, records };
-    let topic = TopicProduceData { name: "t".into(), partition_data: vec![data], ..Default::default() };
-    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: vec![topic], ..Default::default() }
+    let topic = TopicProduceData { name: "t".into(), partition_data: [data].into(), ..Default::default() };
+    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 #[test]

@@ -71,14 +71,14 @@ async fn append(client: &mut Client, topic: &str, partition: i32, batch: Vec<u8>
     let records = Some(Records::Chunks(vec![batch.into()]));
     let data = TopicProduceData {
         name: topic.into(),
-        partition_data: vec![PartitionProduceData { index: partition, records }],
+        partition_data: [PartitionProduceData { index: partition, records }].into(),
         ..Default::default()
     };
     let request = ProduceRequest {
         acks: -1,
         timeout_ms: 10_000,
         transactional_id: transactional.then(|| "x".into()),
-        topic_data: vec![data],
+        topic_data: [data].into(),
     };
     assert_eq!(client.request(&request, 11).await.responses[0].partition_responses[0].error_code, 0);
 }

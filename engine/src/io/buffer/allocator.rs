@@ -16,6 +16,9 @@ use crate::io::ring::system::page_bytes;
 /// size.
 const MAPPING_BYTES: usize = 4 << 20;
 
+/// The size of a transparent huge page where ordinary pages have 4 KiB.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+
 /// Free lists, indexed by the base-2 logarithm of the block size. Shared by all cores, because one core may free a
 /// block that another allocated.
 static FREE: Mutex<[Vec<Block>; usize::BITS as usize]> = Mutex::new([const { Vec::new() }; usize::BITS as usize]);
@@ -38,7 +41,7 @@ pub(super) fn allocate(size: usize) -> NonNull<u8> {
     if let Some(Block(memory)) = free[class].pop() {
         return memory;
     }
-    let Some(first) = NonNull::new(map(MAPPING_BYTES)) else {
+    let Some(first) = NonNull::new(map(size)) else {
         drop(free);
         handle_alloc_error(Layout::from_size_align(size, 1).expect("an alignment of 1 is always valid"))
     };
@@ -66,18 +69,33 @@ pub(super) unsafe fn release(memory: NonNull<u8>, size: usize) {
     free[size.trailing_zeros() as usize].push(Block(memory));
 }
 
-/// Maps `size` bytes of zeroed anonymous memory. Returns null on failure.
-fn map(size: usize) -> *mut u8 {
+/// Maps `MAPPING_BYTES` of zeroed anonymous memory for blocks of `block_bytes`. Returns null on failure.
+///
+/// Blocks that fill a huge page get huge pages, which makes copying into them and pinning them for direct I/O cheaper.
+/// Smaller blocks do not, because a huge page cannot be partly released.
+fn map(block_bytes: usize) -> *mut u8 {
+    let (advice, slack) = if block_bytes >= HUGE_PAGE_BYTES && page_bytes() == 4096 {
+        (libc::MADV_HUGEPAGE, HUGE_PAGE_BYTES)
+    } else {
+        (libc::MADV_NOHUGEPAGE, 0)
+    };
     let (access, kind) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
     // SAFETY: a new anonymous mapping does not overlap any memory in use.
-    let mapped = unsafe { libc::mmap(null_mut(), size, access, kind, -1, 0) };
+    let mapped = unsafe { libc::mmap(null_mut(), MAPPING_BYTES + slack, access, kind, -1, 0) };
     if mapped == libc::MAP_FAILED {
         return null_mut();
     }
-    // A huge page cannot be partly released. The call fails harmlessly on kernels without huge pages.
-    // SAFETY: we own the mapping.
-    unsafe { libc::madvise(mapped, size, libc::MADV_NOHUGEPAGE) };
-    mapped.cast()
+    // Keep the highest aligned range. Mappings grow downwards, so it adjoins the previous one and the kernel merges them.
+    let after = mapped.addr() % slack.max(1);
+    // SAFETY: we own the mapping, and all three ranges lie within it. The calls fail harmlessly for an empty range and on
+    // kernels without huge pages.
+    unsafe {
+        let start = mapped.byte_add(slack - after);
+        libc::munmap(mapped, slack - after);
+        libc::munmap(start.byte_add(MAPPING_BYTES), after);
+        libc::madvise(start, MAPPING_BYTES, advice);
+        start.cast()
+    }
 }
 
 #[cfg(test)]

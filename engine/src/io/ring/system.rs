@@ -16,6 +16,7 @@ fn check(result: i32) -> io::Result<i32> {
 
 /// The monotonic clock in nanoseconds.
 pub(in crate::io) fn monotonic_ns() -> u64 {
+    crate::costs::Cost::ClockReads.add(1);
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };
@@ -33,13 +34,19 @@ pub(in crate::io) fn thread_cpu_ns() -> u64 {
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Disables transparent huge pages for the process, to save CPU time.
+/// Restricts transparent huge pages to the memory that asks for them, which is the arena.
 ///
-/// With huge pages, even a small allocation makes the kernel zero 2 MiB, and most of the broker's allocations are
-/// small, pooled ones. In one measurement, the broker spent 8 CPU-seconds per GB produced, 5 of them on this zeroing.
-pub(in crate::io) fn disable_huge_pages() {
-    // SAFETY: the call takes no pointers. It fails harmlessly on kernels without huge pages.
-    let _ = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
+/// On the heap, even a small allocation would make the kernel zero 2 MiB that the memory budget does not see. Before
+/// Linux 6.18 the restriction needs the system-wide mode `madvise`; in any other mode the process gets no huge pages.
+pub(in crate::io) fn restrict_huge_pages() {
+    const EXCEPT_ADVISED: libc::c_ulong = 1 << 1;
+    // SAFETY: the call takes no pointers. It fails harmlessly on kernels that do not know `flags`.
+    let disable =
+        |flags: libc::c_ulong| unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, flags, 0_usize, 0_usize) } == 0;
+    let mode = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
+    if !disable(EXCEPT_ADVISED) && !mode.contains("[madvise]") {
+        disable(0);
+    }
 }
 
 /// Raises the soft limit on open files (RLIMIT_NOFILE) to the hard limit. Returns the effective limit, or `None` if

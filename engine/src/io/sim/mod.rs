@@ -461,6 +461,10 @@ pub(crate) struct SimIo {
 }
 
 impl SimIo {
+    pub(super) fn seed(&self) -> u64 {
+        self.sim.seed
+    }
+
     /// Returns immediately if the simulated process that owns this handle is still running. Otherwise never completes,
     /// so that a dead process cannot perform I/O.
     async fn check_alive(&self) {

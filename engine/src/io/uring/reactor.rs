@@ -43,6 +43,7 @@ pub(super) async fn run_reactor(core: Rc<Core>) {
         }
         core.remote_waker.wake_queued(&mut spare);
         core.ring.drive(false);
+        core.timers.begin_round();
         if round == 0 || core.timers.is_deadline_near() {
             core.timers.fire();
         }

@@ -139,7 +139,7 @@ where
     check_cpus(&cores)?;
     let failed = |core| move |source| StartError::System { core, source };
     abort_on_panic();
-    system::disable_huge_pages();
+    system::restrict_huge_pages();
     system::catch_termination().map_err(failed(0))?;
     system::raise_descriptor_limit();
     let locked_memory = LockedMemory::get();

@@ -21,6 +21,8 @@ pub(super) struct Timers {
     next: Cell<u64>,
     /// The last clock reading. Polling a sleep compares with this value and does not read the clock.
     now: Cell<u64>,
+    /// Whether `now` was read in the current round of the event loop.
+    is_now_fresh: Cell<bool>,
 }
 
 impl Timers {
@@ -59,7 +61,18 @@ impl Timers {
         .await;
     }
 
-    fn read_clock(&self) -> u64 {
+    /// Marks the last clock reading as belonging to an earlier round of the event loop.
+    pub(super) fn begin_round(&self) {
+        self.is_now_fresh.set(false);
+    }
+
+    /// Returns the latest clock reading of the current round, and takes one if there is none yet.
+    pub(super) fn coarse_now(&self) -> u64 {
+        if self.is_now_fresh.get() { self.now.get() } else { self.read_clock() }
+    }
+
+    pub(super) fn read_clock(&self) -> u64 {
+        self.is_now_fresh.set(true);
         self.now.set(system::monotonic_ns());
         self.now.get()
     }

@@ -17,7 +17,7 @@ use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::protocol::Uuid;
 use crate::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
-use crate::record::crc::concatenated;
+use crate::record::crc::{self, concatenated};
 
 /// Magic number at the start of each journal write: the bytes "CLJG" on disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLJG");
@@ -270,11 +270,11 @@ impl CommitGroupBuilder {
         write_header(region.unshared_mut(0..HEADER_BYTES), position, total, payload_len, entries.len(), previous.len());
         // Combine the entries' CRCs, unless the entries are so small that another pass is faster.
         let crc = if payload_len < entries.len() * MIN_CRC_COMBINE_BYTES {
-            crc32c::crc32c(&region[CRC_FROM..])
+            crc::of(&region[CRC_FROM..])
         } else {
-            let crc = crc32c::crc32c(&region[CRC_FROM..HEADER_BYTES]);
+            let crc = crc::of(&region[CRC_FROM..HEADER_BYTES]);
             let crc = entries.iter().fold(crc, |crc, entry| concatenated(crc, entry.crc, entry.length as usize));
-            crc32c::crc32c_append(crc, &region[HEADER_BYTES + payload_len..])
+            crc::extended(crc, &region[HEADER_BYTES + payload_len..])
         };
         region.unshared_mut(8..CRC_FROM).copy_from_slice(&crc.to_le_bytes());
         let block = Some(region.block_id());
@@ -286,14 +286,14 @@ impl CommitGroupBuilder {
 /// are checksummed directly.
 pub(in crate::log) fn crc_of_batches(bytes: &[u8]) -> u32 {
     if bytes.len() < MIN_CRC_COMBINE_BYTES {
-        return crc32c::crc32c(bytes);
+        return crc::of(bytes);
     }
     let (mut crc, mut at) = (0, 0);
     for batch in batches(bytes).map_while(Result::ok) {
         crc = if at == 0 { batch.full_crc() } else { concatenated(crc, batch.full_crc(), batch.total_size()) };
         at += batch.total_size();
     }
-    crc32c::crc32c_append(crc, &bytes[at..])
+    crc::extended(crc, &bytes[at..])
 }
 
 fn write_header(
@@ -377,7 +377,7 @@ impl CommitGroup {
         if total > bytes.len() || header.directory_end() != total {
             return Err(CommitGroupError::Corrupt);
         }
-        let mut is_corrupt = crc32c::crc32c(&bytes[CRC_FROM..total]) != header.crc;
+        let mut is_corrupt = crc::of(&bytes[CRC_FROM..total]) != header.crc;
         if planted!(NoCrcAtRecovery) {
             is_corrupt = false;
         }
@@ -423,7 +423,7 @@ impl CommitGroup {
             let from = at;
             at += entry.length as usize;
             let payload = bytes.get(from..at).map(|_| bytes.slice(from..at))?;
-            (crc32c::crc32c(&payload) == entry.crc).then_some(payload)
+            (crc::of(&payload) == entry.crc).then_some(payload)
         };
         directory.iter().map(payload).collect()
     }
@@ -541,11 +541,11 @@ impl FileHeader {
         block.put_u64_le(self.last_sequence);
         block.put_u32_le(self.last_crc);
         block.put_u64_le(self.synced_up_to);
-        let crc = crc32c::crc32c(&block);
+        let crc = crc::of(&block);
         block.put_u32_le(crc);
         block.put_u64_le(self.span.bytes);
         block.put_u8(u8::from(self.span.has_next_file));
-        block.put_u32_le(crc32c::crc32c_append(crc, &block[FILE_HEADER_BYTES..]));
+        block.put_u32_le(crc::extended(crc, &block[FILE_HEADER_BYTES..]));
         block.resize(BLOCK, 0);
         block
     }
@@ -562,7 +562,7 @@ impl FileHeader {
         let checked = block.get(..FILE_HEADER_BYTES)?;
         let (mut body, mut crc) = checked.split_at(FILE_HEADER_BYTES - 4);
         let crc = crc.get_u32_le();
-        if crc32c::crc32c(body) != crc || body.get_u32_le() != FILE_MAGIC {
+        if crc::of(body) != crc || body.get_u32_le() != FILE_MAGIC {
             return None;
         }
         if !(OLDEST_VERSION..=VERSION).contains(&body.get_u16_le()) {
@@ -588,7 +588,7 @@ impl FileSpan {
     /// `None` if that part is missing or fails its own CRC, which is seeded with `header_crc`.
     fn parse(bytes: &[u8], header_crc: u32) -> Option<FileSpan> {
         let (mut body, mut crc) = bytes.get(..FILE_SPAN_BYTES)?.split_at(FILE_SPAN_BYTES - 4);
-        let is_intact = crc32c::crc32c_append(header_crc, body) == crc.get_u32_le();
+        let is_intact = crc::extended(header_crc, body) == crc.get_u32_le();
         is_intact.then(|| FileSpan { bytes: body.get_u64_le(), has_next_file: body.get_u8() != 0 })
     }
 }

@@ -386,7 +386,7 @@ impl Journal {
         let mut state = self.state.borrow_mut();
         let is_first = state.open.is_empty();
         if is_first {
-            state.opened = self.io.now();
+            state.opened = self.io.coarse_now();
             state.opened_s = self.io.wall_clock_s();
         }
         if entry.received_s == 0 {
@@ -729,7 +729,7 @@ impl Journal {
     /// `opened`, when its first entry was added. Empty groups are skipped, because no request waits for them.
     fn count_durable(&self, group: &CommitGroup, opened: Instant) {
         if !group.entries.is_empty() {
-            self.io.stats().stages.flush.record(self.io.now().since(opened));
+            self.io.stats().stages.flush.record(self.io.coarse_now().since(opened));
             self.io.stats().journal.commit_groups.add(1);
         }
     }

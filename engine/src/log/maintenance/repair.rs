@@ -22,6 +22,7 @@ use crate::log::partition::{Log, SharedLog, drain};
 use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, ActiveSegment, Segment};
 use crate::record::batch::batches;
+use crate::record::crc;
 
 /// The result of checking the stored batches around an offset against the CRC in the segment's index.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +62,7 @@ impl RepairRegion {
     ///   region.
     fn matches_original(&self, bytes: &[u8], epochs: &LeaderEpochs) -> bool {
         if let Some(crc) = self.crc {
-            return self.bytes() == bytes.len() as u64 && crc32c::crc32c(bytes) == crc;
+            return self.bytes() == bytes.len() as u64 && crc::of(bytes) == crc;
         }
         let end = batches(bytes).try_fold(self.offsets.start, |next, batch| {
             let batch = batch.ok().filter(|batch| batch.crc_ok() && batch.base_offset() == next)?;

@@ -13,6 +13,7 @@ use crate::limits::DISK_READ_BYTES;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
+use crate::record::crc;
 
 /// Reads a segment from start to end and verifies its checksums.
 ///
@@ -70,7 +71,7 @@ impl Scan {
         let bytes = bytes.freeze();
         let is_intact = |range: &&ChecksumRange| {
             let from = (range.position - start) as usize;
-            bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == range.crc)
+            bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc::of(bytes) == range.crc)
         };
         let intact = ranges.iter().take_while(is_intact).count();
         let Some(last) = ranges[..intact].last() else {

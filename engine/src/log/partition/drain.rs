@@ -28,6 +28,7 @@ use crate::log::segment::chunk::Chunk;
 use crate::log::segment::offset_index::ENTRY_BYTES;
 use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment, SegmentSync, producer_snapshot, roll_timestamp};
 use crate::record::batch::{BatchView, batches};
+use crate::record::crc;
 
 /// The batches selected for one segment write.
 pub(super) struct WritePlan {
@@ -287,8 +288,8 @@ fn is_full(log: &Log, segment: &Segment, size: u64, batch: &BatchView<'_>) -> bo
 /// deterministic for a given partition and segment.
 fn jitter_ms(log: &Log, base_offset: i64) -> i64 {
     let max_jitter = log.config.segment_jitter_ms.min(log.config.segment_ms);
-    let partition_hash = crc32c::crc32c_append(log.id.partition as u32, &log.id.topic_id.0);
-    let share = u64::from(crc32c::crc32c_append(partition_hash, &base_offset.to_le_bytes()));
+    let partition_hash = crc::extended(log.id.partition as u32, &log.id.topic_id.0);
+    let share = u64::from(crc::extended(partition_hash, &base_offset.to_le_bytes()));
     ((u128::from(share) * max_jitter as u128) >> 32) as i64
 }
 

@@ -14,6 +14,7 @@ use crate::log::journal::Journal;
 use crate::log::recovery::compaction_bounds::Bounds;
 use crate::record::BatchBuilder;
 use crate::record::batch::{BatchView, batches};
+use crate::record::crc;
 
 /// Byte range of the CRC in a batch header. The CRC covers everything after it.
 const CRC: Range<usize> = 17..21;
@@ -108,7 +109,7 @@ pub(crate) fn filler(offsets: i64) -> Vec<u8> {
     let mut batch = BatchBuilder::new().finish();
     let delta = i32::try_from(offsets - 1).unwrap_or(i32::MAX);
     batch[LAST_OFFSET_DELTA].copy_from_slice(&delta.to_be_bytes());
-    let crc = crc32c::crc32c(&batch[CRC.end..]);
+    let crc = crc::of(&batch[CRC.end..]);
     batch[CRC].copy_from_slice(&crc.to_be_bytes());
     batch
 }

@@ -11,6 +11,7 @@ use super::Segment;
 use crate::io::buffer::{BLOCK, round_up};
 use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
+use crate::record::crc;
 
 /// The location of record batches in a segment file. Batches can be written directly to their segment instead of
 /// going through the journal. The journal then stores only this location.
@@ -77,6 +78,6 @@ impl Extent {
         if planted!(NoCrcAtRecovery) && found.is_some() {
             return Ok(found);
         }
-        Ok(found.filter(|bytes| crc32c::crc32c(bytes) == self.crc))
+        Ok(found.filter(|bytes| crc::of(bytes) == self.crc))
     }
 }

@@ -31,6 +31,7 @@ use crate::limits::{
 use crate::log::journal;
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::record::batch::{BatchError, BatchView, batches};
+use crate::record::crc;
 use chunk::Chunk;
 use offset_index::{ChecksumRange, ENTRY_BYTES};
 use transaction_index::{IndexWrite, LoadedTransactions};
@@ -764,9 +765,8 @@ async fn load_last_block(file: &File, segment: &Segment) -> io::Result<(Vec<u8>,
         return Err(too_short_error(segment));
     }
     let used = &bytes[..(segment.size - aligned) as usize];
-    let intact = segment
-        .open_range
-        .is_none_or(|range| crc32c::crc32c(&used[(range.position - aligned) as usize..]) == range.crc);
+    let intact =
+        segment.open_range.is_none_or(|range| crc::of(&used[(range.position - aligned) as usize..]) == range.crc);
     Ok((used[(block_start - aligned) as usize..].to_vec(), intact))
 }
 

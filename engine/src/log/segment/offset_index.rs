@@ -14,7 +14,7 @@ use bytes::{Buf, BufMut};
 use crate::limits::is_plausible_count;
 use crate::record::batch::BatchView;
 use crate::record::batch::MIN_CRC_COMBINE_BYTES;
-use crate::record::crc::concatenated;
+use crate::record::crc::{self, concatenated};
 
 /// Size of an index entry on disk, in bytes.
 pub(crate) const ENTRY_BYTES: usize = 48;
@@ -45,7 +45,7 @@ impl ChecksumRange {
     /// Returns this index entry extended to also cover `batch`, which must be the next batch in the segment.
     pub(crate) fn extended(self, batch: &BatchView<'_>) -> ChecksumRange {
         let crc = match batch.total_size() < MIN_CRC_COMBINE_BYTES {
-            true => crc32c::crc32c_append(self.crc, batch.bytes()),
+            true => crc::extended(self.crc, batch.bytes()),
             false => concatenated(self.crc, batch.full_crc(), batch.total_size()),
         };
         ChecksumRange {
@@ -67,7 +67,7 @@ impl ChecksumRange {
         out.put_u32_le(self.crc);
         out.put_i64_le(self.max_timestamp);
         out.put_u32_le(0);
-        let crc = crc32c::crc32c(&out[start..]);
+        let crc = crc::of(&out[start..]);
         out.put_u32_le(crc);
     }
 
@@ -75,7 +75,7 @@ impl ChecksumRange {
     pub(crate) fn decode(bytes: &[u8]) -> Option<ChecksumRange> {
         let entry = bytes.get(..ENTRY_BYTES)?;
         let (mut body, mut crc) = entry.split_at(ENTRY_BYTES - 4);
-        if crc32c::crc32c(body) != crc.get_u32_le() {
+        if crc::of(body) != crc.get_u32_le() {
             return None;
         }
         let range = ChecksumRange {

@@ -5,116 +5,113 @@
 
 use std::rc::Rc;
 
-use super::Appended;
 use crate::limits::{DRAIN_BYTES, TAIL_EVICTION_BATCH};
 use crate::log::journal::commit_group::EntryKind;
 use crate::protocol::ErrorCode;
-use crate::record::Validated;
+use crate::record::{Rejected, Validated};
 use crate::shard::Shard;
-use crate::shard::message::{self, Parts, Produce, Produced, Reply};
-use crate::shard::partition::{AppendOutcome, CommitTarget};
-use crate::shard::purgatory::PendingProduce;
-use crate::shard::reply::ReplyTo;
+use crate::shard::exchange::ProduceBatch;
+use crate::shard::message::Produced;
+use crate::shard::partition::{AppendOutcome, CommitTarget, Partition};
+use crate::shard::waiters::Waiter;
 
 impl Shard {
-    /// Appends a producer's validated batch to its partition. Returns the result for the Produce response, and the
-    /// offset that must be committed before that result is sent. The offset is `None` if there is nothing to wait for,
-    /// as when the batch is rejected.
-    pub(in crate::shard) async fn append(
+    /// Appends a batch that has passed validation, or reports why it has not. Waits if the shard has no capacity.
+    pub(super) async fn append_or_reject(
         self: &Rc<Shard>,
-        produce: &Produce,
-        part: &message::ProducePart,
-        batch: Validated<'_>,
-    ) -> Appended {
-        let size = batch.batch.len();
-        while !self.try_admit(part.id, size) {
+        batch: &ProduceBatch,
+        verdict: Result<Validated<'_>, Rejected>,
+    ) {
+        let id = batch.part.id;
+        let validated = match verdict {
+            Ok(validated) => validated,
+            Err(rejected) => {
+                let result = self.context.partitions.borrow().get(&id).map(|partition| partition.rejected(rejected));
+                return self
+                    .exchange
+                    .send_result(batch.reply_to, result.unwrap_or(Produced::rejected(ErrorCode::NotLeaderOrFollower)));
+            }
+        };
+        let size = validated.batch.len();
+        while !self.try_admit(id, size) {
             // Boxed, because this future is large and rarely needed.
-            if let Err(rejection) = Box::pin(self.wait_as_leader(part.id, size, produce.deadline)).await {
-                return (self.reject_retriable(part, rejection), None);
+            if let Err(error) = Box::pin(self.wait_as_leader(id, size, batch.deadline)).await {
+                return self.reject_retriable(batch, error);
             }
             // Check again: the produce queue and the slow path may have been waiting for the same free space.
-            if self.context.journal.has_capacity(size) && self.has_disk_quota(part.id, size) {
+            if self.context.journal.has_capacity(size) && self.has_disk_quota(id, size) {
                 break;
             }
         }
-        // The shard may have shut down cleanly during a long validation. The next startup would then not replay this
-        // batch.
-        if !self.health.accepts_appends() {
-            return (self.reject_retriable(part, ErrorCode::KafkaStorageError), None);
+        let appended = self
+            .context
+            .partitions
+            .borrow_mut()
+            .get_mut(&id)
+            .map(|partition| self.append(partition, batch, &validated));
+        if let Err(error) = appended.unwrap_or(Err(ErrorCode::NotLeaderOrFollower)) {
+            self.reject_retriable(batch, error);
         }
-        let mut partitions = self.context.partitions.borrow_mut();
-        let Some(partition) = partitions.get_mut(&part.id) else {
-            return (Produced::rejected(ErrorCode::NotLeaderOrFollower), None);
-        };
-        // The log may have failed during the wait above.
-        if partition.log.borrow().is_broken() {
-            partition.record_rejection(part);
-            return (Produced::rejected(ErrorCode::KafkaStorageError), None);
+    }
+
+    /// Appends a validated batch for which the shard has capacity, and sends its result once its `acks` are satisfied.
+    ///
+    /// # Errors
+    /// A retriable error, if the partition cannot accept the batch now. The caller must send it.
+    fn append(
+        self: &Rc<Shard>,
+        partition: &mut Partition,
+        batch: &ProduceBatch,
+        validated: &Validated<'_>,
+    ) -> Result<(), ErrorCode> {
+        let ProduceBatch { acks, deadline, reply_to, ref part, .. } = *batch;
+        // These conditions can change during a long validation or a wait for capacity. After a clean shutdown, the next
+        // startup would not replay this batch.
+        if !self.health.accepts_appends() || partition.log.borrow().is_broken() {
+            return Err(ErrorCode::KafkaStorageError);
         }
         if partition.log.borrow().is_truncating() || !partition.is_active_leader() {
-            partition.record_rejection(part);
-            return (Produced::rejected(ErrorCode::NotLeaderOrFollower), None);
+            return Err(ErrorCode::NotLeaderOrFollower);
         }
-        if produce.acks == -1 && !partition.has_enough_replicas() {
-            partition.record_rejection(part);
-            return (Produced::rejected(ErrorCode::NotEnoughReplicas), None);
+        if acks == -1 && !partition.has_enough_replicas() {
+            return Err(ErrorCode::NotEnoughReplicas);
         }
+        let size = validated.batch.len();
         self.journal_bypass.route(&partition.log, &mut partition.log.borrow_mut(), size);
-        let outcome = partition.append(&self.context.journal, &batch, part.guard);
+        let outcome = partition.append(&self.context.journal, validated, part.guard);
         if matches!(outcome, AppendOutcome::Appended(..)) {
             partition.data_dir().consume_quota(size);
             self.notify_followers(partition);
         }
         match outcome {
-            AppendOutcome::Completed(result) => (result, None),
-            AppendOutcome::Appended(_, result) if produce.acks == 0 => (result, None),
+            AppendOutcome::Completed(result) => self.exchange.send_result(reply_to, result),
+            AppendOutcome::Appended(_, result) if acks == 0 => self.exchange.send_result(reply_to, result),
             // Transactional batches are never acknowledged early: a committed transaction must contain every
             // acknowledged record.
-            AppendOutcome::Appended(end, result) if partition.is_relaxed(produce.acks) && !batch.is_transactional => {
+            AppendOutcome::Appended(end, result) if partition.is_relaxed(acks) && !validated.is_transactional => {
                 self.stats.count_unflushed(part.id, partition.log.borrow().durable_end_offset(), end);
-                (result, None)
+                self.exchange.send_result(reply_to, result);
             }
             AppendOutcome::Appended(end, result) => {
-                let mut acks_all = produce.acks == -1;
-                if planted!(AcknowledgesWithoutFollowers) {
-                    acks_all = false;
-                }
-                (result, Some(CommitTarget { id: part.id, epoch: partition.leader_epoch(), end, acks_all }))
+                let acks_all = acks == -1 && !planted!(AcknowledgesWithoutFollowers);
+                let target = CommitTarget { id: part.id, epoch: partition.leader_epoch(), end, acks_all };
+                let waiter = Waiter { result, deadline, reply_to, exchange: self.exchange.clone() };
+                self.commit_timeouts.wait(partition, target, waiter);
             }
         }
+        Ok(())
     }
 
     /// Rejects a batch with a retriable error. The partition remembers the rejection, so that the producer's later
     /// batches cannot be appended before the retry.
-    pub(super) fn reject_retriable(&self, part: &message::ProducePart, error: ErrorCode) -> Produced {
-        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&part.id) {
-            partition.record_rejection(part);
+    pub(super) fn reject_retriable(&self, batch: &ProduceBatch, error: ErrorCode) {
+        if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&batch.part.id) {
+            partition.record_rejection(&batch.part);
         }
-        Produced::rejected(error)
-    }
-
-    pub(super) fn respond_when_durable(
-        &self,
-        produce: &Produce,
-        results: Parts<Produced>,
-        ends: &[Option<CommitTarget>],
-        reply: ReplyTo,
-    ) {
-        let waiting = ends.iter().map(Option::is_some).collect();
-        let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, Reply::Produce);
-        for (index, end) in ends.iter().copied().enumerate() {
-            if let Some(awaited) = end {
-                self.complete_when_durable(awaited, &pending, index);
-            }
+        if self.cluster.is_some() && matches!(error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut) {
+            self.report_disk_problem(batch.part.id);
         }
-        pending.expire_at(produce.deadline);
-    }
-
-    pub(super) fn complete_when_durable(&self, awaited: CommitTarget, pending: &Rc<PendingProduce>, index: usize) {
-        match self.context.partitions.borrow_mut().get_mut(&awaited.id) {
-            Some(partition) => partition.wait_committed(awaited, pending, index),
-            None => pending.complete(index, Some(ErrorCode::NotLeaderOrFollower)),
-        }
+        self.exchange.send_result(batch.reply_to, Produced::rejected(error));
     }
 
     /// Task that, after each journal flush, marks the flushed batches as durable in their partitions and completes the

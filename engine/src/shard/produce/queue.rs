@@ -1,4 +1,4 @@
-//! The queue of produce requests, and a second queue for expensive batches, called the slow path.
+//! The queue of produced batches, and a second queue for expensive batches, called the slow path.
 //!
 //! Batches are validated and appended one at a time, in arrival order. A batch moves to the slow path, where others can
 //! overtake it, in either of these cases:
@@ -19,16 +19,15 @@ use std::time::Duration;
 
 use futures_lite::future;
 
-use super::Appended;
 use crate::io::local::Notify;
 use crate::io::{BYTES_PER_COST, Instant, Io, TIME_SLICE, YieldBudget};
 use crate::log::PartitionId;
 use crate::protocol::{ErrorCode, Uuid};
 use crate::record::{DetachedValidated, Rejected, Scratch, Validated, validate_yielding};
 use crate::shard::Shard;
-use crate::shard::message::{Origin, Parts, Produce, ProducePart, Produced};
+use crate::shard::exchange::{MAX_IDLE_CAPACITY, ProduceBatch};
+use crate::shard::message::Origin;
 use crate::shard::partition::BatchRules;
-use crate::shard::reply::ReplyTo;
 
 /// Minimum time that a large or slow produced batch gets for validation, even if its request's deadline passes
 /// meanwhile.
@@ -37,32 +36,8 @@ use crate::shard::reply::ReplyTo;
 /// before its deadline, and all would time out.
 const MIN_VALIDATION_TIME: Duration = Duration::from_secs(5);
 
-/// A produce request being processed, with the per-partition results so far.
-pub(super) struct InFlightProduce {
-    pub(super) produce: Produce,
-    reply: Cell<Option<ReplyTo>>,
-    results: RefCell<Parts<Option<Appended>>>,
-    remaining: Cell<usize>,
-    /// When the produce request was taken from the shard's queue for processing.
-    started_at: Instant,
-    /// When the last batch was appended or rejected.
-    finished_at: Cell<Option<Instant>>,
-}
-
-impl InFlightProduce {
-    fn new(produce: Produce, reply: ReplyTo, started_at: Instant) -> Rc<InFlightProduce> {
-        let remaining = Cell::new(produce.parts.len());
-        let results = RefCell::new(produce.parts.iter().map(|_| None).collect());
-        Rc::new(InFlightProduce {
-            produce,
-            reply: Cell::new(Some(reply)),
-            results,
-            remaining,
-            started_at,
-            finished_at: Cell::new(None),
-        })
-    }
-}
+/// The maximum number of consecutive batches that share one reading of the clocks.
+const MAX_BATCHES_PER_CLOCK_READ: usize = 32;
 
 /// A batch validation in progress.
 type PendingValidation = Pin<Box<dyn Future<Output = ValidationOutcome>>>;
@@ -78,19 +53,17 @@ struct ValidationOutcome {
 /// A produced batch that was set aside so that it does not delay others: it is very large or slow to validate, or must
 /// follow such a batch.
 struct SlowBatch {
-    request: Rc<InFlightProduce>,
-    part: usize,
+    batch: ProduceBatch,
     /// The batch's partly completed validation, to be resumed. `None` if validation must start from the beginning.
     check: Option<PendingValidation>,
 }
 
-/// FIFO queue of produce requests waiting to be validated and appended.
+/// FIFO queue of batches waiting to be validated and appended.
 #[derive(Default)]
 pub(crate) struct ProduceQueue {
-    /// The queued requests, each with its reply channel.
-    pub(crate) produces: RefCell<VecDeque<(Produce, ReplyTo)>>,
-    pub(crate) notify: Notify,
-    pub(crate) scratch: RefCell<Scratch>,
+    batches: RefCell<VecDeque<ProduceBatch>>,
+    notify: Notify,
+    scratch: RefCell<Scratch>,
 }
 
 /// Per-connection queues of batches that are too large or too slow to validate for the main produce queue.
@@ -118,10 +91,10 @@ impl SlowPath {
         self.waiting.borrow().is_empty()
     }
 
-    fn push(&self, batch: SlowBatch) {
-        let (origin, id) = (batch.request.produce.origin, batch.request.produce.parts[batch.part].id);
+    fn push(&self, batch: ProduceBatch, check: Option<PendingValidation>) {
+        let (origin, id) = (batch.origin, batch.part.id);
         *self.waiting.borrow_mut().entry((origin, id)).or_default() += 1;
-        self.queues.borrow_mut().entry(origin).or_default().push_back(batch);
+        self.queues.borrow_mut().entry(origin).or_default().push_back(SlowBatch { batch, check });
         self.notify.notify();
     }
 
@@ -144,7 +117,7 @@ impl SlowPath {
     fn take_expired(&self, now: Instant) -> Vec<SlowBatch> {
         let mut expired = Vec::new();
         self.queues.borrow_mut().retain(|_, queue| {
-            let is_expired = |batch: &SlowBatch| batch.request.produce.deadline <= now;
+            let is_expired = |slow: &SlowBatch| slow.batch.deadline <= now;
             let (timed_out, remaining): (VecDeque<_>, _) = std::mem::take(queue).into_iter().partition(is_expired);
             expired.extend(timed_out);
             *queue = remaining;
@@ -165,236 +138,141 @@ impl SlowPath {
 }
 
 impl Shard {
-    /// Task that validates and appends queued produce requests. Never returns.
+    /// Queues a batch for one of this shard's partitions. Batches are validated in the order of these calls.
+    pub(crate) fn enqueue(&self, batch: ProduceBatch) {
+        let mut batches = self.queue.batches.borrow_mut();
+        batches.push_back(batch);
+        if batches.len() == 1 {
+            self.queue.notify.notify();
+        }
+    }
+
+    /// Task that validates and appends queued batches. Never returns.
     pub(in crate::shard) async fn run_produce_queue(self: &Rc<Shard>) {
-        let yield_budget = YieldBudget::new(&self.context.io);
-        let pop = || self.queue.produces.borrow_mut().pop_front();
+        let io = &self.context.io;
+        let (yield_budget, stages) = (YieldBudget::new(io), &io.stats().stages);
+        let pop = || self.queue.batches.borrow_mut().pop_front();
         loop {
-            self.queue.notify.wait_until(|| (!self.queue.produces.borrow().is_empty()).then_some(())).await;
-            // A request starts when the previous one finishes, which saves a clock read.
-            let mut finished_at = None;
-            while let Some((produce, reply)) = pop() {
-                let started_at = finished_at.unwrap_or_else(|| self.context.io.now()).max(produce.sent_at);
-                let request = InFlightProduce::new(produce, reply, started_at);
-                if request.produce.parts.is_empty() {
-                    self.respond_if_complete(&request);
+            let queued = || Some(self.queue.batches.borrow().len()).filter(|queued| *queued > 0);
+            let max_batches = self.queue.notify.wait_until(queued).await.min(MAX_BATCHES_PER_CLOCK_READ) as u32;
+            let (started_at, now_ms, mut processed) = (io.now(), io.wall_clock_ms(), 0);
+            while let Some(batch) = pop() {
+                stages.queue.record(started_at.since(batch.sent_at));
+                yield_budget.spend(1 + batch.part.records.len() / BYTES_PER_COST).await;
+                let cost = self.process(batch, now_ms).await;
+                yield_budget.spend(cost).await;
+                processed += 1;
+                // The coarse clock moves if this task has waited or yielded, which makes `now_ms` stale.
+                if processed == max_batches || io.coarse_now() != started_at {
+                    break;
                 }
-                for part in 0..request.produce.parts.len() {
-                    yield_budget.spend(1 + request.produce.parts[part].records.len() / BYTES_PER_COST).await;
-                    let cost = self.process_part(&request, part).await;
-                    yield_budget.spend(cost).await;
-                }
-                finished_at = request.finished_at.get();
+            }
+            stages.append.record_many(io.now().since(started_at) / processed, processed.into());
+            if queued().is_none() {
+                self.queue.batches.borrow_mut().shrink_to(MAX_IDLE_CAPACITY);
             }
         }
     }
 
-    /// Validates and appends the batch at index `part` of a produce request. A batch that is very large or slow to
-    /// validate is moved to a separate queue instead.
+    /// Validates and appends a batch, or moves it to the slow path.
     ///
     /// Returns the CPU cost of work such as decompression, which the caller uses to decide when to yield. This excludes
     /// the cost for the batch's size on the wire, which the caller counts itself.
-    async fn process_part(self: &Rc<Shard>, request: &Rc<InFlightProduce>, part: usize) -> usize {
-        let input = &request.produce.parts[part];
-        if self.slow_path.contains(request.produce.origin, input.id) {
-            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
+    async fn process(self: &Rc<Shard>, batch: ProduceBatch, now_ms: i64) -> usize {
+        if self.slow_path.contains(batch.origin, batch.part.id) {
+            self.slow_path.push(batch, None);
             return 0;
         }
-        let rules = match self.rules_for(input) {
-            Ok(rules) => rules,
-            Err(rejection) => {
-                self.complete_part(request, part, (rejection, None));
-                return 0;
-            }
-        };
-        let now_ms = self.context.io.wall_clock_ms();
-        if input.records.len() > self.context.max_batch_bytes {
-            // An oversized batch has to wait for a dedicated journal file.
-            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
+        let Some(rules) = self.rules_or_reject(&batch) else { return 0 };
+        let is_cheap = rules.is_cheap_to_validate(&batch.part);
+        // An oversized batch has to wait for a dedicated journal file. A connection with a batch on the slow path
+        // probably sends more of the same.
+        if batch.part.records.len() > self.context.max_batch_bytes
+            || !is_cheap && self.slow_path.contains_origin(batch.origin)
+        {
+            self.slow_path.push(batch, None);
             return 0;
         }
-        if rules.is_cheap_to_validate(input) {
-            let result = rules.validate(input, request.produce.version, now_ms, &mut self.queue.scratch.borrow_mut());
-            let appended = self.append_or_reject(request, part, result).await;
-            self.complete_part(request, part, appended);
-            return 0;
-        }
-        if self.slow_path.contains_origin(request.produce.origin) {
-            // A connection with a batch on the slow path probably sends more of the same, so skip the attempt.
-            self.slow_path.push(SlowBatch { request: request.clone(), part, check: None });
-            return 0;
-        }
-        let scratch = self.queue.scratch.take();
-        let mut check = check(&self.context.io, rules, input, request.produce.version, now_ms, scratch);
-        match future::poll_once(&mut check).await {
-            None => {
+        let (verdict, cost) = if is_cheap {
+            (rules.validate(&batch.part, batch.version, now_ms, &mut self.queue.scratch.borrow_mut()), 0)
+        } else {
+            let mut check = check(&self.context.io, rules, &batch, now_ms, self.queue.scratch.take());
+            let Some(ValidationOutcome { verdict, cost, scratch }) = future::poll_once(&mut check).await else {
                 // A partial validation holds memory. Keep it only if this batch is next; otherwise restart it later.
-                let check = self.slow_path.is_empty().then_some(check);
-                self.slow_path.push(SlowBatch { request: request.clone(), part, check });
-                TIME_SLICE
-            }
-            Some(ValidationOutcome { verdict, cost, scratch }) => {
-                *self.queue.scratch.borrow_mut() = scratch;
-                let result = verdict.map(|verdict| verdict.attach(&input.records));
-                let appended = self.append_or_reject(request, part, result).await;
-                self.complete_part(request, part, appended);
-                cost
-            }
-        }
+                self.slow_path.push(batch, self.slow_path.is_empty().then_some(check));
+                return TIME_SLICE;
+            };
+            *self.queue.scratch.borrow_mut() = scratch;
+            (verdict.map(|verdict| verdict.attach(&batch.part.records)), cost)
+        };
+        self.append_or_reject(&batch, verdict).await;
+        cost
     }
 
     /// Task that validates and appends produced batches that are very large or slow to validate. They have their own
     /// queue, so that they do not delay other batches. Never returns.
     pub(in crate::shard) async fn run_slow_path(self: Rc<Shard>) {
-        let mut last = Origin::default();
+        let (io, mut last) = (&self.context.io, Origin::default());
         loop {
-            let SlowBatch { request, part, check: validation } =
+            let SlowBatch { batch, check: begun } =
                 self.slow_path.notify.wait_until(|| self.slow_path.next(last)).await;
-            let input = &request.produce.parts[part];
-            last = request.produce.origin;
-            let validation = match validation {
-                Some(check) => Ok(check),
-                None => self.rules_for(input).map(|rules| {
-                    let scratch = self.slow_path.scratch.take().unwrap_or_default();
-                    check(
-                        &self.context.io,
-                        rules,
-                        input,
-                        request.produce.version,
-                        self.context.io.wall_clock_ms(),
-                        scratch,
-                    )
-                }),
+            last = batch.origin;
+            let begin = || {
+                let rules = self.rules_or_reject(&batch)?;
+                Some(check(io, rules, &batch, io.wall_clock_ms(), self.slow_path.scratch.take().unwrap_or_default()))
             };
-            let appended = match validation {
-                Err(rejection) => (rejection, None),
-                Ok(check) => match self.validate_with_timeout(&request, check).await {
+            if let Some(check) = begun.or_else(begin) {
+                let timeout = async {
+                    io.sleep_until(batch.deadline.max(io.now() + MIN_VALIDATION_TIME)).await;
+                    None
+                };
+                let outcome = future::or(async { Some(check.await) }, timeout).await;
+                match outcome {
                     Some(ValidationOutcome { verdict, scratch, .. }) => {
                         *self.slow_path.scratch.borrow_mut() = Some(scratch);
-                        let result = verdict.map(|verdict| verdict.attach(&input.records));
-                        self.append_or_reject(&request, part, result).await
+                        self.append_or_reject(&batch, verdict.map(|verdict| verdict.attach(&batch.part.records))).await;
                     }
-                    // The request has timed out. Abandon the validation so that other batches can proceed.
-                    None => (self.reject_retriable(input, ErrorCode::RequestTimedOut), None),
-                },
-            };
-            self.slow_path.finish(last, input.id);
-            self.complete_part(&request, part, appended);
+                    None => self.reject_retriable(&batch, ErrorCode::RequestTimedOut),
+                }
+            }
+            self.slow_path.finish(last, batch.part.id);
         }
     }
 
-    /// Awaits `check`, the validation of a produced batch. Returns `None` if it times out.
-    async fn validate_with_timeout(
-        &self,
-        request: &InFlightProduce,
-        check: PendingValidation,
-    ) -> Option<ValidationOutcome> {
-        let until = request.produce.deadline.max(self.context.io.now() + MIN_VALIDATION_TIME);
-        let timeout = async {
-            self.context.io.sleep_until(until).await;
-            None
-        };
-        future::or(async { Some(check.await) }, timeout).await
-    }
-
-    /// Fails every queued produce request whose deadline has passed, with `REQUEST_TIMED_OUT`. Covers both the main
-    /// queue and the separate queue for batches that are large or slow to validate.
+    /// Fails every batch in either queue whose deadline has passed, with `REQUEST_TIMED_OUT`.
     pub(super) fn expire_queued(&self) {
         if planted!(QueueWaitsForItsHead) {
             return;
         }
         let now = self.context.io.now();
-        let is_expired = |(produce, ..): &(Produce, ReplyTo)| produce.deadline <= now;
-        if self.queue.produces.borrow().iter().any(is_expired) {
-            let queued = self.queue.produces.take();
-            let (timed_out, remaining): (VecDeque<_>, _) = queued.into_iter().partition(is_expired);
-            *self.queue.produces.borrow_mut() = remaining;
-            for (produce, reply) in timed_out {
-                let request = InFlightProduce::new(produce, reply, now);
-                (0..request.produce.parts.len()).for_each(|part| self.expire_part(&request, part));
-            }
+        let is_expired = |batch: &ProduceBatch| batch.deadline <= now;
+        if self.queue.batches.borrow().iter().any(is_expired) {
+            let (timed_out, remaining): (VecDeque<_>, _) = self.queue.batches.take().into_iter().partition(is_expired);
+            *self.queue.batches.borrow_mut() = remaining;
+            timed_out.iter().for_each(|batch| self.reject_retriable(batch, ErrorCode::RequestTimedOut));
         }
-        for SlowBatch { request, part, .. } in self.slow_path.take_expired(now) {
-            self.slow_path.finish(request.produce.origin, request.produce.parts[part].id);
-            self.expire_part(&request, part);
+        for SlowBatch { batch, .. } in self.slow_path.take_expired(now) {
+            self.slow_path.finish(batch.origin, batch.part.id);
+            self.reject_retriable(&batch, ErrorCode::RequestTimedOut);
         }
     }
 
-    fn expire_part(&self, request: &InFlightProduce, part: usize) {
-        let rejection = self.reject_retriable(&request.produce.parts[part], ErrorCode::RequestTimedOut);
-        self.complete_part(request, part, (rejection, None));
-    }
-
-    /// Returns the validation rules for a batch, or an error result if its partition cannot accept appends.
-    fn rules_for(&self, part: &ProducePart) -> Result<BatchRules, Produced> {
-        let rules = match self.context.partitions.borrow().get(&part.id) {
+    /// Returns the validation rules for a batch. If its partition cannot accept appends, rejects the batch instead.
+    fn rules_or_reject(&self, batch: &ProduceBatch) -> Option<BatchRules> {
+        let rules = match self.context.partitions.borrow().get(&batch.part.id) {
             Some(partition) if partition.epoch_if_leader().is_some() && !self.health.accepts_appends() => {
                 Err(ErrorCode::KafkaStorageError)
             }
             Some(partition) => partition.batch_rules(),
             None => Err(ErrorCode::NotLeaderOrFollower),
         };
-        // Record the rejection, so that no later batch of this producer is accepted before this one is retried.
-        rules.map_err(|rejection| self.reject_retriable(part, rejection))
-    }
-
-    async fn append_or_reject(
-        self: &Rc<Shard>,
-        request: &InFlightProduce,
-        part: usize,
-        result: Result<Validated<'_>, Rejected>,
-    ) -> Appended {
-        let input = &request.produce.parts[part];
-        match result {
-            Ok(batch) => self.append(&request.produce, input, batch).await,
-            Err(rejected) => {
-                let partitions = self.context.partitions.borrow();
-                let rejection = partitions.get(&input.id).map(|partition| partition.rejected(rejected));
-                (rejection.unwrap_or(Produced::rejected(ErrorCode::NotLeaderOrFollower)), None)
-            }
-        }
-    }
-
-    fn complete_part(&self, request: &InFlightProduce, part: usize, appended: Appended) {
-        if self.cluster.is_some()
-            && matches!(appended.0.error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut)
-        {
-            self.report_disk_problem(request.produce.parts[part].id);
-        }
-        let previous = request.results.borrow_mut()[part].replace(appended);
-        assert!(previous.is_none(), "each batch of a produce request must get exactly one result");
-        request.remaining.set(request.remaining.get() - 1);
-        self.respond_if_complete(request);
-    }
-
-    fn respond_if_complete(&self, request: &InFlightProduce) {
-        if request.remaining.get() > 0 {
-            return;
-        }
-        let parts = request.produce.parts.len();
-        let (mut results, mut ends) = (Parts::with_capacity(parts), Parts::with_capacity(parts));
-        for result in request.results.borrow_mut().iter_mut() {
-            let (result, end) =
-                result.take().expect("every partition of a completed produce request must have a result");
-            results.push(result);
-            ends.push(end);
-        }
-        request.finished_at.set(Some(self.stats.record_stages(request.produce.sent_at, request.started_at)));
-        let reply = request.reply.take().expect("a produce request must complete only once");
-        self.respond_when_durable(&request.produce, results, &ends, reply);
+        rules.map_err(|error| self.reject_retriable(batch, error)).ok()
     }
 }
 
 /// Returns a future that validates one partition's batch, yielding periodically.
-fn check(
-    io: &Io,
-    rules: BatchRules,
-    part: &ProducePart,
-    version: i16,
-    now_ms: i64,
-    mut scratch: Scratch,
-) -> PendingValidation {
-    let (yield_budget, records) = (YieldBudget::new(io), part.records.clone());
+fn check(io: &Io, rules: BatchRules, batch: &ProduceBatch, now_ms: i64, mut scratch: Scratch) -> PendingValidation {
+    let (yield_budget, records, version) = (YieldBudget::new(io), batch.part.records.clone(), batch.version);
     Box::pin(async move {
         let cost = Cell::new(0);
         let work = async |bytes: usize| {

@@ -8,15 +8,17 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::io::Instant;
+use crate::io::local::Notify;
 use crate::protocol::ErrorCode;
 use crate::record::control::MARKER_SIZE;
 use crate::shard::Shard;
 use crate::shard::message::{
-    ActiveProducer, MarkerPart, PartitionId, Parts, Produced, Reply, Verification, VerifyTransaction,
+    ActiveProducer, MarkerPart, PartitionId, Produced, Reply, Verification, VerifyTransaction,
 };
 use crate::shard::partition::CommitTarget;
-use crate::shard::purgatory::PendingProduce;
 use crate::shard::reply::ReplyTo;
+use crate::shard::waiters::Waiter;
 
 impl Shard {
     pub(in crate::shard) fn verify_transaction(&self, request: &VerifyTransaction) -> Result<Verification, ErrorCode> {
@@ -37,18 +39,18 @@ impl Shard {
 
     /// Appends transaction markers in order and replies when all of them are committed.
     pub(in crate::shard) async fn write_markers(self: Rc<Shard>, parts: Vec<MarkerPart>, reply: ReplyTo) {
-        let mut ends = Vec::with_capacity(parts.len());
-        for part in &parts {
-            ends.push(self.append_marker(part).await);
-        }
-        let result = |end: &Result<CommitTarget, ErrorCode>| Produced::rejected(end.err().unwrap_or(ErrorCode::None));
-        let (results, waiting) = (ends.iter().map(result).collect(), ends.iter().map(Result::is_ok).collect());
-        let pending = PendingProduce::new(results, waiting, reply, &self.purgatory, markers_reply);
-        for (index, end) in ends.into_iter().enumerate() {
-            if let Ok(awaited) = end {
-                self.complete_when_durable(awaited, &pending, index);
+        let pending = self.exchange.begin(parts.len(), &Notify::default());
+        for (index, part) in parts.iter().enumerate() {
+            let (result, reply_to) = (Produced::rejected(ErrorCode::None), pending.address(index));
+            let waiter = Waiter { result, deadline: Instant(u64::MAX), reply_to, exchange: self.exchange.clone() };
+            let appended = self.append_marker(part).await;
+            match (appended, self.context.partitions.borrow_mut().get_mut(&part.id)) {
+                (Ok(target), Some(partition)) => partition.wait_committed(target, waiter),
+                (Ok(_), None) => waiter.fail(ErrorCode::NotLeaderOrFollower),
+                (Err(error), _) => waiter.fail(error),
             }
         }
+        reply.send(Reply::WriteMarkers(pending.results().await.iter().map(|result| result.error).collect()));
     }
 
     /// Appends one transaction marker, waiting for journal space if needed. Returns the log position that must be
@@ -88,7 +90,3 @@ const MARKER_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to pause before trying again to append a transaction marker to a busy partition. The marker must wait while
 /// a coordinator is in the middle of appending its own records there.
 const APPENDING_PAUSE: Duration = Duration::from_millis(1);
-
-fn markers_reply(results: Parts<Produced>) -> Reply {
-    Reply::WriteMarkers(results.into_iter().map(|result| result.error).collect())
-}

@@ -45,7 +45,7 @@ impl Shard {
         leader_link.stats.received_bytes.add(bytes as u64);
         yield_budget.spend(1 + bytes / BYTES_PER_COST).await;
         let timeout = self.cluster().timeouts.retry;
-        let deadline = self.context.io.now() + timeout;
+        let deadline = self.context.io.coarse_now() + timeout;
         loop {
             match self.try_append(leader_link, id, append, chunks) {
                 NextStep::Done => return,

@@ -123,7 +123,7 @@ impl Shard {
         let it = partition.replicated.as_ref()?;
         let follower = it.followers.iter().find(|follower| std::ptr::eq(&*follower.link, link))?;
         Some((
-            it.replica.to_send(self.context.io.now(), link.broker, view(&partition.log.borrow()))?,
+            it.replica.to_send(self.context.io.coarse_now(), link.broker, view(&partition.log.borrow()))?,
             follower.throttles,
         ))
     }

@@ -6,6 +6,7 @@
 
 use std::borrow::Cow;
 
+use super::inline_vec::InlineVec;
 use super::types::{Blob, Records, Str, Uuid};
 
 /// Maximum total number of array elements in one message. Without this limit, a 100 MiB frame of tiny elements would
@@ -259,6 +260,21 @@ impl<'a> Decoder<'a> {
         read: impl FnMut(&mut Self) -> Decoded<T>,
     ) -> Decoded<Vec<T>> {
         self.nullable_array(flexible, min_element_size, read)?.ok_or(DecodeError::UnexpectedNull)
+    }
+
+    /// Like [`Decoder::array`], but does not allocate for a single element.
+    pub(crate) fn inline_array<T>(
+        &mut self,
+        flexible: bool,
+        min_element_size: usize,
+        mut read: impl FnMut(&mut Self) -> Decoded<T>,
+    ) -> Decoded<InlineVec<T>> {
+        let length = self.array_length(flexible, min_element_size)?.ok_or(DecodeError::UnexpectedNull)?;
+        let mut elements = InlineVec::with_capacity(length);
+        for _ in 0..length {
+            elements.push(read(self)?);
+        }
+        Ok(elements)
     }
 
     fn array_length(&mut self, flexible: bool, min_element_size: usize) -> Decoded<Option<usize>> {

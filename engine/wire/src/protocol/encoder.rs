@@ -84,6 +84,22 @@ impl Encoder {
         encoder
     }
 
+    /// Appends to `buffer` one frame with the contents that `write` encodes. After an error, `buffer` is unchanged.
+    ///
+    /// # Panics
+    /// If the contents include record batches or shared arrays, which an encoder does not copy.
+    pub fn append_frame(buffer: &mut Vec<u8>, write: impl FnOnce(&mut Self)) -> Result<(), EncodeError> {
+        let (start, small) = (buffer.len(), std::mem::take(buffer));
+        let mut encoder = Encoder { small, spliced: Vec::new(), framed: false, throttle_time_ms: 0, error: None };
+        encoder.i32(0);
+        write(&mut encoder);
+        assert!(encoder.spliced.is_empty(), "a frame that is appended to a buffer must be contiguous");
+        let size = encoder.int32_length(encoder.small.len() - start - FRAME_PREFIX);
+        *buffer = encoder.small;
+        buffer[start..][..FRAME_PREFIX].copy_from_slice(&size.to_be_bytes());
+        encoder.error.inspect(|_| buffer.truncate(start)).map_or(Ok(()), Err)
+    }
+
     /// Sets the throttle time to report to the client. Responses encoded from now on have at least this value in their
     /// `ThrottleTimeMs` field.
     pub fn throttle(&mut self, time_ms: i32) {

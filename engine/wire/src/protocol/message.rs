@@ -57,6 +57,7 @@ mod prelude {
     pub(super) use super::super::api::ApiKey;
     pub(super) use super::super::decoder::{DecodeError, Decoder};
     pub(super) use super::super::encoder::Encoder;
+    pub(super) use super::super::inline_vec::InlineVec;
     pub(super) use super::super::types::{Blob, IntoStatic, Records, Shared, Str, Uuid};
     pub(super) use super::{Message, RecordData, Request, check_version};
 }

@@ -31,7 +31,7 @@
 //! for topic in &request.topic_data {
 //!     response.responses.push(TopicProduceResponse {
 //!         name: topic.name.clone(),
-//!         partition_responses: vec![PartitionProduceResponse { base_offset: 7, ..Default::default() }],
+//!         partition_responses: [PartitionProduceResponse { base_offset: 7, ..Default::default() }].into(),
 //!         ..Default::default()
 //!     });
 //! }
@@ -50,6 +50,7 @@ pub mod encoder;
 pub mod error;
 pub mod frame;
 pub mod header;
+mod inline_vec;
 mod message;
 pub mod types;
 pub mod value;
@@ -61,5 +62,6 @@ pub use encoder::{EncodeError, Encoder};
 pub use error::ErrorCode;
 pub use frame::{FrameError, next_frame};
 pub use header::{RequestHeader, ResponseHeader, request_frame, response_frame};
+pub use inline_vec::InlineVec;
 pub use message::{Message, RecordData, Request, data, messages};
 pub use types::{Blob, IntoStatic, Records, Shared, Str, Uuid};

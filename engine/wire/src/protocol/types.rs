@@ -4,6 +4,7 @@
 //! struct serves both directions. [`IntoStatic`] converts borrowed values to owned ones.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
@@ -203,8 +204,23 @@ impl<T: IntoStatic + Clone> IntoStatic for Shared<T> {
 
 /// A topic's, directory's or member's id: 16 bytes, big-endian, written as 22 characters of
 /// unpadded base64url (Kafka's `Uuid`).
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Uuid(pub [u8; 16]);
+
+/// The order of the bytes, without the call to `memcmp` that the derived comparison makes.
+impl Ord for Uuid {
+    #[inline]
+    fn cmp(&self, other: &Uuid) -> Ordering {
+        u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+    }
+}
+
+impl PartialOrd for Uuid {
+    #[inline]
+    fn partial_cmp(&self, other: &Uuid) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 /// The alphabet of base64url, RFC 4648 §5.
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";

@@ -20,7 +20,7 @@
 use thiserror::Error;
 
 use super::compression::{self, Codec, CompressionError, Scratch};
-use super::crc::concatenated;
+use super::crc::{self, concatenated};
 use super::record::{Records, next_record};
 
 /// Size of the batch header in bytes.
@@ -221,7 +221,7 @@ impl<'a> BatchView<'a> {
 
     /// Returns true if the stored checksum matches the batch's contents.
     pub fn crc_ok(&self) -> bool {
-        self.crc() == crc32c::crc32c(&self.bytes[ATTRIBUTES..])
+        self.crc() == crc::of(&self.bytes[ATTRIBUTES..])
     }
 
     /// Returns the CRC-32C of the entire batch, including the fields that the stored CRC omits. Assumes that the stored
@@ -229,9 +229,9 @@ impl<'a> BatchView<'a> {
     pub fn full_crc(&self) -> u32 {
         let (head, covered) = self.bytes.split_at(ATTRIBUTES);
         if covered.len() < MIN_CRC_COMBINE_BYTES {
-            return crc32c::crc32c(self.bytes);
+            return crc::of(self.bytes);
         }
-        let crc = concatenated(crc32c::crc32c(head), self.crc(), covered.len());
+        let crc = concatenated(crc::of(head), self.crc(), covered.len());
         debug_assert_eq!(crc, crc32c::crc32c(self.bytes), "an accepted batch must match its stored CRC");
         crc
     }
@@ -426,7 +426,7 @@ pub(super) fn put<const N: usize>(batch: &mut [u8], at: usize, value: [u8; N]) {
 }
 
 fn set_crc(batch: &mut [u8]) {
-    let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
+    let crc = crc::of(&batch[ATTRIBUTES..]);
     put(batch, CRC, crc.to_be_bytes());
 }
 

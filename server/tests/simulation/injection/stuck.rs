@@ -205,9 +205,9 @@ async fn produce(io: &Io, address: std::net::SocketAddr, topic: &Topic, timeout_
     let mut builder = BatchBuilder::new();
     builder.append(io.wall_clock_ms(), None, Some(&[7; 20_000]), &[]);
     let records = Some(Records::Chunks(vec![builder.finish().into()]));
-    let partition_data = vec![PartitionProduceData { index: 0, records }];
+    let partition_data = [PartitionProduceData { index: 0, records }].into();
     let data = TopicProduceData { topic_id: topic.id, partition_data, ..Default::default() };
-    let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms, topic_data: vec![data] };
+    let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms, topic_data: [data].into() };
     let reply = connection.request(&request, 13).await.ok()?;
     Some(error(reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code))
 }

@@ -224,8 +224,8 @@ pub(super) fn batch_of(io: &Io, records: &[Record], producer: (i64, i16, i32), i
 }
 
 pub(super) fn produce_request((topic, index): TopicPartition, batch: Bytes) -> ProduceRequest<'static> {
-    let partition_data = vec![PartitionProduceData { index, records: Some(Records::Chunks(vec![batch])) }];
-    let topic_data = vec![TopicProduceData { name: topic.name().into(), partition_data, ..Default::default() }];
+    let partition_data = [PartitionProduceData { index, records: Some(Records::Chunks(vec![batch])) }].into();
+    let topic_data = [TopicProduceData { name: topic.name().into(), partition_data, ..Default::default() }].into();
     ProduceRequest { acks: -1, timeout_ms: 2_500, topic_data, ..Default::default() }
 }
 

@@ -41,7 +41,7 @@ pub(super) async fn produce_with_new_ids(swarm: Rc<Swarm>, io: Io, mut rng: Test
             PartitionProduceData { index, records: Some(Records::Chunks(vec![builder.finish().into()])) }
         });
         let data = TopicProduceData { topic_id: idle.id, partition_data: parts.collect(), ..Default::default() };
-        let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: vec![data], ..Default::default() };
+        let request = ProduceRequest { acks: -1, timeout_ms: 5_000, topic_data: [data].into(), ..Default::default() };
         let _ = client.request(&request, 13).await;
     }
 }

@@ -89,11 +89,12 @@ fn partitions_of_transactions_are_verified_unless_that_is_turned_off() {
             acks: -1,
             timeout_ms: 10_000,
             transactional_id: Some("x".into()),
-            topic_data: vec![TopicProduceData {
+            topic_data: [TopicProduceData {
                 name: "t".into(),
-                partition_data: vec![PartitionProduceData { index: 0, records: records() }],
+                partition_data: [PartitionProduceData { index: 0, records: records() }].into(),
                 ..Default::default()
-            }],
+            }]
+            .into(),
         };
         let rejected = client.request(&produce(), 11).await.responses[0].partition_responses[0].error_code;
         assert_eq!(rejected, E::TransactionAbortable.code(), "the partition was not added to the transaction");

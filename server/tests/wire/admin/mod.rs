@@ -36,10 +36,10 @@ pub(crate) fn produce(name: &str, value_bytes: usize) -> ProduceRequest<'static>
     let records = Some(Records::Chunks(vec![batch.finish().into()]));
     let topic = TopicProduceData {
         name: name.to_owned().into(),
-        partition_data: vec![PartitionProduceData { index: 0, records }],
+        partition_data: [PartitionProduceData { index: 0, records }].into(),
         ..Default::default()
     };
-    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: vec![topic], ..Default::default() }
+    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 pub(crate) fn fetch(name: &str, offset: i64) -> FetchRequest<'_> {

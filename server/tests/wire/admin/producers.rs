@@ -16,9 +16,9 @@ fn produce_as(name: &str, producer_id: i64, sequence: i32) -> ProduceRequest<'st
     let mut batch = BatchBuilder::new().producer(producer_id, 0, sequence);
     batch.append(-1, None, Some(b"value"), &[]);
     let records = Some(Records::Chunks(vec![batch.finish().into()]));
-    let partition_data = vec![PartitionProduceData { index: 0, records }];
+    let partition_data = [PartitionProduceData { index: 0, records }].into();
     let topic = TopicProduceData { name: name.to_owned().into(), partition_data, ..Default::default() };
-    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: vec![topic], ..Default::default() }
+    ProduceRequest { acks: -1, timeout_ms: 10_000, topic_data: [topic].into(), ..Default::default() }
 }
 
 async fn appended_as(client: &mut Client, producer_id: i64, sequence: i32) -> i16 {

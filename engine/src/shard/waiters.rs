@@ -1,0 +1,100 @@
+//! Appended batches and transaction markers that wait to be flushed or replicated before they are acknowledged.
+//!
+//! A waiter is a plain entry in a queue of its partition. It has no timer, because almost none times out: the shard
+//! calls [`CommitWaiters::expire`] periodically on the partitions that have waiters.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use super::exchange::{Exchange, ResultAddress};
+use super::message::Produced;
+use crate::io::Instant;
+use crate::protocol::ErrorCode;
+
+/// The acknowledgement of one batch, ready to be sent.
+pub(crate) struct Waiter {
+    /// The result to send on success.
+    pub result: Produced,
+    /// When the wait fails with `REQUEST_TIMED_OUT`.
+    pub deadline: Instant,
+    pub reply_to: ResultAddress,
+    pub exchange: Rc<Exchange>,
+}
+
+impl Waiter {
+    pub(super) fn succeed(self) {
+        self.exchange.send_result(self.reply_to, self.result);
+    }
+
+    pub(super) fn fail(self, error: ErrorCode) {
+        self.exchange.send_result(self.reply_to, Produced::rejected(error));
+    }
+}
+
+/// Waiters in the order of their end offsets.
+#[derive(Default)]
+pub(super) struct WaiterQueue(VecDeque<(i64, Waiter)>);
+
+impl WaiterQueue {
+    /// Adds a waiter for the offsets below `end`. The retry of an earlier batch belongs before later batches.
+    pub(super) fn insert(&mut self, end: i64, waiter: Waiter) {
+        let at = self.0.iter().rposition(|(other, _)| *other <= end).map_or(0, |before| before + 1);
+        self.0.insert(at, (end, waiter));
+    }
+
+    /// Acknowledges the batches that end at or below `reached`.
+    pub(super) fn succeed_up_to(&mut self, reached: i64) {
+        while let Some((_, waiter)) = self.0.pop_front_if(|(end, _)| *end <= reached) {
+            waiter.succeed();
+        }
+    }
+
+    pub(super) fn fail_all(&mut self, error: ErrorCode) {
+        self.0.drain(..).for_each(|(_, waiter)| waiter.fail(error));
+    }
+
+    fn expire(&mut self, now: Instant) {
+        let is_overdue = |(_, waiter): &(i64, Waiter)| waiter.deadline <= now;
+        if self.0.iter().any(is_overdue) {
+            let overdue;
+            (overdue, self.0) = std::mem::take(&mut self.0).into_iter().partition(is_overdue);
+            WaiterQueue(overdue).fail_all(ErrorCode::RequestTimedOut);
+        }
+    }
+}
+
+/// The waiters of one partition.
+#[derive(Default)]
+pub(super) struct CommitWaiters {
+    /// Batches with acks=all, which wait for the high watermark.
+    pub committed: WaiterQueue,
+    /// Batches with acks=1, which wait for the leader's flush.
+    pub flushed: WaiterQueue,
+    /// Whether the shard calls [`CommitWaiters::expire`] on this partition.
+    is_watched: bool,
+    /// Whether a waiter was added since the last such call.
+    is_active: bool,
+}
+
+impl CommitWaiters {
+    pub(super) fn len(&self) -> usize {
+        self.committed.0.len() + self.flushed.0.len()
+    }
+
+    /// Records that a waiter was added. Returns true if the caller must start the periodic calls of `expire`.
+    pub(super) fn watch(&mut self) -> bool {
+        self.is_active = true;
+        !std::mem::replace(&mut self.is_watched, true)
+    }
+
+    /// Fails the overdue waiters. If the partition has become idle, frees the queues and returns false, which ends the
+    /// periodic calls.
+    pub(super) fn expire(&mut self, now: Instant) -> bool {
+        self.committed.expire(now);
+        self.flushed.expire(now);
+        if !std::mem::take(&mut self.is_active) && self.len() == 0 {
+            *self = CommitWaiters::default();
+        }
+        self.is_watched
+    }
+}

@@ -77,6 +77,7 @@ cases! {
     a_file_is_truncated_and_allocated,
     open_modes_are_enforced,
     a_lock_excludes_another_open_file,
+    other_users_of_a_file_are_detected,
     directories_are_made_listed_renamed_and_removed,
     a_dropped_write_still_happens,
     a_dropped_read_leaves_the_file_usable,
@@ -751,4 +752,22 @@ async fn many_small_operations_with_pauses(io: Io, world: Arc<World>) {
         last = number;
     }
     client.shutdown();
+}
+
+async fn other_users_of_a_file_are_detected(io: Io, world: Arc<World>) {
+    let path = world.dir.join(format!("shared-{}", io.core()));
+    let file = io.open(&path, OpenMode::CreateNew).await.unwrap();
+    let reader = io.open(&path, OpenMode::Read).await.unwrap();
+    assert!(file.is_open_elsewhere().unwrap());
+    drop(reader);
+    assert!(!file.is_open_elsewhere().unwrap());
+    file.truncate_without_blocking(&io, 5000).await.unwrap();
+    assert_eq!(io.unshared_len(&path), Some(5000));
+    // `Io` cannot create links, so this part needs a real disk.
+    if path.exists() {
+        std::os::unix::fs::symlink(&path, path.with_extension("soft")).unwrap();
+        assert_eq!(io.unshared_len(&path.with_extension("soft")), None);
+        std::fs::hard_link(&path, path.with_extension("hard")).unwrap();
+        assert_eq!(io.unshared_len(&path), None);
+    }
 }

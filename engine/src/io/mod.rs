@@ -311,6 +311,16 @@ impl Io {
         retry_transient(async || backend!(self, Backend, io => io.remove_file(path).await)).await
     }
 
+    /// Returns the length in bytes of the regular file whose only name is `path`. Returns `None` for a symbolic link,
+    /// for a file with other hard links, and on any error.
+    pub fn unshared_len(&self, path: &Path) -> Option<u64> {
+        match &self.0 {
+            Backend::Uring(_) => uring::unshared_len(path),
+            #[cfg(feature = "sim")]
+            Backend::Sim(io) => io.unshared_len(path),
+        }
+    }
+
     /// Removes an empty directory. Durable after [`Io::sync_dir`] of its parent.
     pub async fn remove_dir(&self, path: &Path) -> io::Result<()> {
         retry_transient(async || backend!(self, Backend, io => io.remove_dir(path).await)).await
@@ -570,6 +580,22 @@ impl File {
     /// Truncates or extends the file to exactly `len` bytes.
     pub async fn truncate(&self, len: u64) -> io::Result<()> {
         retry_transient(async || backend!(self, FileBackend, file => file.truncate(len).await)).await
+    }
+
+    /// Like [`File::truncate`], but uses a separate thread on kernels where that call blocks the core.
+    pub async fn truncate_without_blocking(&self, io: &Io, len: u64) -> io::Result<()> {
+        match &self.0 {
+            FileBackend::Uring(file) if file.truncate_blocks() => file.truncate_on_thread(io, len).await,
+            _ => self.truncate(len).await,
+        }
+    }
+
+    /// Returns true if any process has opened this file separately and has not closed it. Clones do not count.
+    ///
+    /// # Errors
+    /// If the filesystem does not support leases, or the file belongs to another user.
+    pub fn is_open_elsewhere(&self) -> io::Result<bool> {
+        backend!(self, FileBackend, file => file.is_open_elsewhere())
     }
 
     /// The file's length in bytes.

@@ -36,6 +36,7 @@ use timers::Timers;
 pub use super::ring::system::{disk_space, inherited_cpus, max_address_space, permitted_cpus, raise_descriptor_limit};
 pub(super) use blocking::{resolve, spawn_blocking};
 pub use file::UringFile;
+pub(super) use file::unshared_len;
 pub use net::{DetachedUringStream, UringListener, UringStream};
 pub use start::{CoreSpec, StartError, run, spawn_background_thread};
 

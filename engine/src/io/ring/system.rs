@@ -242,6 +242,22 @@ pub fn disk_space(at: &Path) -> io::Result<DiskSpace> {
     })
 }
 
+/// Returns true if `file` is also open through another open file description, in any process. The kernel grants a write
+/// lease only if there is none.
+pub(in crate::io) fn is_open_elsewhere(file: &std::fs::File) -> io::Result<bool> {
+    /// From `asm-generic/fcntl.h`. The libc crate does not define it for every target.
+    const F_SETSIG: libc::c_int = 10;
+    let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
+    // SAFETY: the descriptor is open, and these commands take no pointers.
+    let control = |command, argument: libc::c_int| check(unsafe { libc::fcntl(descriptor, command, argument) });
+    // An open during the lease signals this process. The default, SIGIO, would kill it, whereas SIGURG is ignored.
+    control(F_SETSIG, libc::SIGURG)?;
+    match control(libc::F_SETLEASE, libc::F_WRLCK) {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(true),
+        leased => leased.and_then(|_| control(libc::F_SETLEASE, libc::F_UNLCK)).map(|_| false),
+    }
+}
+
 /// Schedules SIGALRM to kill the process after `seconds`, even if its threads are blocked.
 pub(in crate::io) fn kill_process_after(seconds: u32) {
     // SAFETY: the call takes no pointers.

@@ -472,6 +472,23 @@ impl Disk {
         })
     }
 
+    pub(super) fn unshared_len(&self, path: &Path) -> Option<u64> {
+        let inode = self.resolve(path).ok().filter(|inode| !self.is_directory(*inode))?;
+        let directories = self.nodes.values().filter_map(|node| match &node.kind {
+            Kind::Directory(directory) => Some(directory),
+            Kind::File(_) => None,
+        });
+        let names = directories.flat_map(|directory| directory.entries.values()).filter(|named| **named == inode);
+        (names.count() == 1).then(|| self.len(inode))
+    }
+
+    pub(super) fn hard_link(&mut self, existing: &Path, new: &Path) -> io::Result<()> {
+        let (inode, (directory, name)) = (self.resolve(existing)?, self.parent(new)?);
+        self.directory_mut(directory).entries.insert(name.clone(), inode);
+        self.make_durable(DirectoryChange::Link { directory, name, inode });
+        Ok(())
+    }
+
     pub(super) fn grows(&self, inode: Inode, end: u64) -> bool {
         end > self.file(inode).allocated
     }

@@ -182,6 +182,12 @@ impl SimFile {
         self.io.sim.disks.borrow()[self.io.node].is_linked(self.file.inode)
     }
 
+    /// Checks for other descriptors of the file; see [`crate::io::File::is_open_elsewhere`].
+    pub(crate) fn is_open_elsewhere(&self) -> io::Result<bool> {
+        // The inode and this open file each hold one reference.
+        Ok(Rc::strong_count(&self.file.lock) > 2)
+    }
+
     /// Tries to lock the file exclusively; see [`crate::io::File::try_lock`].
     pub(crate) fn try_lock(&self) -> io::Result<bool> {
         if self.file.holds_lock.get() {
@@ -237,6 +243,11 @@ impl SimIo {
     /// Removes a file; see [`crate::io::Io::remove_file`].
     pub(crate) async fn remove_file(&self, path: &Path) -> io::Result<()> {
         self.execute_path_action(|done| PathAction::Remove { path: path.to_owned(), directory: false, done }).await
+    }
+
+    /// Returns the length of a regular file that has one name; see [`crate::io::Io::unshared_len`].
+    pub(crate) fn unshared_len(&self, path: &Path) -> Option<u64> {
+        self.sim.disks.borrow()[self.node].unshared_len(path)
     }
 
     /// Removes an empty directory; see [`crate::io::Io::remove_dir`].

@@ -243,6 +243,14 @@ impl World {
         Ok(())
     }
 
+    /// Durably gives a file a second name. The file's space counts as free once either name is removed.
+    ///
+    /// # Errors
+    /// Fails if `existing` or the directory of `new` does not exist.
+    pub fn hard_link(&self, node: NodeId, existing: &Path, new: &Path) -> io::Result<()> {
+        self.0.disks.borrow_mut()[node.0].hard_link(existing, new)
+    }
+
     /// Durably truncates a file to `len` bytes.
     ///
     /// # Errors

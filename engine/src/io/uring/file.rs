@@ -10,10 +10,10 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::{Core, descriptor};
-use crate::io::OpenMode;
 use crate::io::buffer::Buffer;
 use crate::io::ring::op::{self, Op};
 use crate::io::ring::system;
+use crate::io::{Io, OpenMode};
 
 /// Maximum number of bytes that Linux transfers in one read or write.
 const MAX_IO_BYTES: usize = 0x7fff_f000;
@@ -37,6 +37,12 @@ pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Re
     let (result, _) = core.start(Op::Open { path: name, flags: flags | libc::O_DIRECT }).await;
     let opened = op::opened(result.map_err(|error| explain_open_error(error, path))?);
     Ok(UringFile { core: core.clone(), file: Rc::new(fs::File::from(opened)) })
+}
+
+/// Returns the length of a regular file that has one name; see [`crate::io::Io::unshared_len`].
+pub(in crate::io) fn unshared_len(path: &Path) -> Option<u64> {
+    let metadata = path.symlink_metadata().ok()?;
+    (metadata.is_file() && metadata.nlink() == 1).then_some(metadata.len())
 }
 
 /// Replaces EINVAL from `open` with an error explaining that the filesystem does not support direct I/O.
@@ -94,6 +100,21 @@ impl UringFile {
             true => self.core.start(Op::Truncate { file: descriptor(&self.file), len }).await.0.map(drop),
             false => self.file.set_len(len),
         }
+    }
+
+    /// Returns true if [`UringFile::truncate`] blocks the core.
+    pub(in crate::io) fn truncate_blocks(&self) -> bool {
+        !self.core.ring.supports_truncate()
+    }
+
+    pub(in crate::io) async fn truncate_on_thread(&self, io: &Io, len: u64) -> io::Result<()> {
+        let file = self.file.try_clone()?;
+        io.spawn_blocking(move || file.set_len(len)).await?
+    }
+
+    /// Checks for other descriptors of the file; see [`crate::io::File::is_open_elsewhere`].
+    pub(crate) fn is_open_elsewhere(&self) -> io::Result<bool> {
+        system::is_open_elsewhere(&self.file)
     }
 
     /// Returns the file's length in bytes; see [`crate::io::File::len`].

@@ -210,6 +210,9 @@ pub fn disk_full_threshold(bytes: u64) -> u64 {
     (256 << 20).min(bytes / 50)
 }
 
+/// The bytes of a deleted file that are normally freed at a time. Larger steps delay durable writes for longer.
+pub const DELETION_STEP_BYTES: u64 = 2 << 20;
+
 /// The initial disk allocation of a segment file, in bytes.
 pub(crate) const MIN_SEGMENT_ALLOCATION: u64 = 16 << 10;
 

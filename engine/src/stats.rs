@@ -241,6 +241,8 @@ pub struct HousekeepingStats {
     pub evicted_bytes: Counter,
     /// Bytes of segments deleted by retention or at a client's request.
     pub deleted_bytes: Counter,
+    /// Bytes of deleted files whose disk space is not free yet. Shard 0 reports them for the whole node.
+    pub pending_deletion_bytes: Gauge,
     /// Bytes of segments processed by compaction.
     pub compacted_bytes: Counter,
     /// Bytes that log compaction kept, out of the `compacted_bytes` that it processed.

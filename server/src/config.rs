@@ -16,7 +16,7 @@ use clap::Args;
 
 use engine::limits::{MIN_MEMORY_PER_CORE, RUNTIME_DESCRIPTORS};
 use engine::metadata::configs::broker_configs::is_secret;
-use engine::node::{BypassPolicy, ClusterConfig, MaxDisk};
+use engine::node::{BypassPolicy, ClusterConfig, JournalLocation, MaxDisk};
 use engine::replication::ReplicationTimeouts;
 
 use crate::cores::parse_cores;
@@ -36,6 +36,14 @@ pub struct Serve {
     /// started without it
     #[arg(long, value_name = "DIR")]
     retire_dir: Vec<PathBuf>,
+    /// Existing directory for the journals (write-ahead logs), usually on a device of its own. The broker cannot read
+    /// its partitions without this directory [default: the data directories]
+    #[arg(long, value_name = "DIR")]
+    journal_dir: Option<PathBuf>,
+    /// Former --journal-dir to decommission. Startup moves the journals to the data directories, after which the node
+    /// can be started without it
+    #[arg(long, value_name = "DIR")]
+    retire_journal_dir: Option<PathBuf>,
     /// Address to listen on for clients. NAME is PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL or a name from
     /// listener.security.protocol.map. May be repeated [default: PLAINTEXT://127.0.0.1:9092]
     #[arg(long, value_name = "[NAME://]HOST:PORT", value_delimiter = ',')]
@@ -157,6 +165,8 @@ pub struct Settings {
     pub data_dirs: Vec<PathBuf>,
     /// Number of directories at the end of `data_dirs` that are being decommissioned (`--retire-dir`).
     pub retired_dirs: usize,
+    /// Where the journals are kept (`--journal-dir`, `--retire-journal-dir`).
+    pub journal_location: JournalLocation,
     /// The client listeners: broker listeners first, then the controller listener if there is one.
     pub listeners: Vec<ListenerConfig>,
     /// The security flags that are not specific to a listener.
@@ -234,6 +244,26 @@ impl Settings {
 /// Formats directories as a comma-separated list, like Kafka's `log.dirs`.
 pub fn format_dirs(dirs: &[PathBuf]) -> String {
     dirs.iter().map(|dir| dir.display().to_string()).collect::<Vec<_>>().join(",")
+}
+
+/// Combines `--journal-dir` and `--retire-journal-dir`. The path becomes absolute, because `corelog log` follows it.
+fn journal_location(
+    kept: Option<PathBuf>,
+    retired: Option<PathBuf>,
+    data_dirs: &[PathBuf],
+) -> Result<JournalLocation, String> {
+    let absolute = |dir: PathBuf| match data_dirs.contains(&dir) {
+        true => Err(format!("{} is a data directory; give --journal-dir its own directory.", dir.display())),
+        false => std::path::absolute(dir).map_err(|error| format!("The journal directory is invalid: {error}.")),
+    };
+    match (kept, retired) {
+        (None, None) => Ok(JournalLocation::DataDirs),
+        (Some(dir), None) => absolute(dir).map(JournalLocation::Separate),
+        (None, Some(dir)) => absolute(dir).map(JournalLocation::Retiring),
+        (Some(_), Some(_)) => Err("Both --journal-dir and --retire-journal-dir are set; start once with only \
+                                   --retire-journal-dir, and then with the new --journal-dir."
+            .to_owned()),
+    }
 }
 
 /// Returns the given data directories (or the default), followed by those being decommissioned (`--retire-dir`).
@@ -336,6 +366,7 @@ impl Serve {
             metrics,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
             retired_dirs: self.retire_dir.len(),
+            journal_location: journal_location(self.journal_dir, self.retire_journal_dir, &self.data_dir)?,
             data_dirs: data_dirs(self.data_dir, self.retire_dir)?,
             accept_loss: self.accept_loss,
             broker_configs,
@@ -406,6 +437,11 @@ impl Serve {
                 // Comma-separated, like Kafka's log.dirs.
                 *dirs = listed.split(',').map(|dir| PathBuf::from(dir.trim())).collect();
             }
+        }
+        for (name, dir) in
+            [("journal-dir", &mut self.journal_dir), ("retire-journal-dir", &mut self.retire_journal_dir)]
+        {
+            *dir = dir.take().or(take(name).map(PathBuf::from));
         }
         fill_list(&mut self.listen, take("listen"));
         fill_list(&mut self.advertise, take("advertise"));
@@ -797,6 +833,8 @@ mod tests {
         assert!(
             rejected(&["--data-dir", "/a", "--data-dir", "/b", "--retire-dir", "/a/"]).contains("/a/ is given twice")
         );
+        assert!(rejected(&["--data-dir", "/a", "--journal-dir", "/a/"]).contains("its own directory"));
+        assert!(rejected(&["--journal-dir", "/a", "--retire-journal-dir", "/b"]).contains("start once with only"));
         assert!(rejected(&["--retire-dir", "/a"]).contains("needs a --data-dir"));
         assert!(rejected(&["--set", "node.id=one"]).contains("not a number"));
         assert!(rejected(&["--set", "node.id=1", "--node-id", "2"]).contains("leave one"));

@@ -22,7 +22,7 @@ use corelog::{http, logging, run};
 use engine::io::Io;
 use engine::io::mailbox::Mailbox;
 use engine::io::uring::{self, CoreSpec};
-use engine::limits::MIN_JOURNAL_BYTES;
+use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::node::{Message, NodeConfig, node_mailboxes};
@@ -108,6 +108,8 @@ fn broker_config(
     let mut node = NodeConfig {
         data_dirs: settings.data_dirs.clone(),
         retired_dirs: settings.retired_dirs,
+        journal_location: settings.journal_location.clone(),
+        deletion_step_bytes: DELETION_STEP_BYTES,
         node_id: settings.node_id,
         shards: plan.shards.len(),
         journal_bytes: settings.journal_bytes.unwrap_or(0).max(MIN_JOURNAL_BYTES * shards),

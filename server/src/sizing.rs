@@ -44,7 +44,7 @@ pub fn max_default_shards(memory_bytes: u64, descriptors: Option<usize>) -> (usi
 /// A filesystem that holds journals.
 #[derive(Debug, Clone)]
 pub struct JournalDisk {
-    /// A data directory on the filesystem.
+    /// A data directory or the journal directory on the filesystem.
     dir: PathBuf,
     space: DiskSpace,
     /// The number of journals on the filesystem, at least 1.
@@ -57,12 +57,12 @@ impl JournalDisk {
     pub fn measure(config: &NodeConfig) -> Vec<JournalDisk> {
         let mut disks: Vec<JournalDisk> = Vec::new();
         for shard in 0..config.shards {
-            let dir = &config.data_dirs[config.journal_data_dir(shard)];
+            let dir = config.journal_base(shard);
             let space = dir.ancestors().chain([Path::new(".")]).find_map(|path| uring::disk_space(path).ok());
             let Some(space) = space.filter(|space| space.bytes > 0) else { continue };
             match disks.iter_mut().find(|disk| disk.space.id == space.id) {
                 Some(disk) => disk.journals += 1,
-                None => disks.push(JournalDisk { dir: dir.clone(), space, journals: 1 }),
+                None => disks.push(JournalDisk { dir: dir.to_owned(), space, journals: 1 }),
             }
         }
         disks
@@ -78,9 +78,9 @@ impl JournalDisk {
             return Ok(());
         }
         Err(format!(
-            "the disk of the data directory {} has {}MiB free, but the broker needs {}MiB for its journals (one \
-             write-ahead log per core) and a safety margin; free some space, choose another --data-dir, reduce or omit \
-             --journal, or use fewer --cores",
+            "the disk of the directory {} has {}MiB free, but the broker needs {}MiB for its journals (one \
+             write-ahead log per core) and a safety margin; free some space, choose another --data-dir or \
+             --journal-dir, reduce or omit --journal, or use fewer --cores",
             self.dir.display(),
             self.space.bytes_available >> 20,
             needed.div_ceil(1 << 20)

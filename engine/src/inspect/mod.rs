@@ -22,6 +22,7 @@ use crate::log::recovery;
 use crate::log::recovery::checkpoint::{self, CheckpointContents};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::metadata::{MetadataImage, MetadataRecord};
+use crate::node::journal_dir;
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::storage::metadata_log::MetadataLog;
 
@@ -147,11 +148,12 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     Ok((image, corrupt_mirrors.into_iter().map(|name| directory.join(name)).collect()))
 }
 
-/// Lists the journals (per-core write-ahead logs) in `data_dirs`. Each journal is a numbered directory, and is returned
-/// as its parent directory and its number.
+/// Lists the journals (per-core write-ahead logs) of the broker with `data_dirs`. Each journal is a numbered directory,
+/// and is returned as its parent directory and its number.
 async fn journals(io: &Io, data_dirs: &[PathBuf]) -> io::Result<Vec<(PathBuf, usize)>> {
     let mut found = Vec::new();
-    for data_dir in data_dirs {
+    let separate = journal_dir::locate(io, data_dirs).await?.filter(|dir| !data_dirs.contains(dir));
+    for data_dir in data_dirs.iter().chain(&separate) {
         let root = data_dir.join("@journal");
         let numbers = match recovery::journals(io, &root).await {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,

@@ -7,12 +7,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use crate::log::segment::trash::Trash;
 use crate::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraffic};
 use crate::shard::message::{Produce, Reply, Request, owner};
 use crate::shard::node_events::NodeEvents;
@@ -44,8 +46,8 @@ const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A message between the cores of a node.
 pub enum Message {
     /// Asks a shard to read these journals (write-ahead logs) at startup. Each is given as
-    /// `(data directory index, journal number)`.
-    ReadJournals(Vec<(usize, usize)>),
+    /// `(data or journal directory, journal number)`.
+    ReadJournals(Vec<(PathBuf, usize)>),
     /// Startup: the contents of the journals that a shard read, or the error.
     JournalsRead(Result<Vec<JournalScan>, StartError>),
     /// Startup: hands a shard its recovered logs.
@@ -125,6 +127,7 @@ pub struct ShardRecovery {
     /// Identifies this node as the sender in its messages to other nodes. `None` in single-node mode.
     pub(super) sender: Option<Sender>,
     pub(super) node_events: Arc<NodeEvents>,
+    pub(super) trash: Arc<Trash>,
 }
 
 /// A future for the reply to a long-poll request. Dropping it cancels the wait on the shard.

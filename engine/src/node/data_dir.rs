@@ -2,7 +2,8 @@
 //!
 //! - `@lock`: locks the directory for one process, and records its node id and format version.
 //! - `meta.properties`: identifies the cluster and the node's other data directories.
-//! - `@journal/<core>`: a shard's journal.
+//! - `@journal/<core>`: a shard's journal, unless the node has a separate journal directory.
+//! - `@trash-<random number>`: a deleted file whose space is being freed.
 //! - `@quarantine`: data set aside after corruption, for manual inspection.
 //! - `@metadata`: the metadata log, in exactly one data directory.
 //! - `<topic>-<partition>` or `@<topic id>-<partition>`: a partition.
@@ -87,6 +88,14 @@ pub(super) fn journal_dir(data_dir: &Path, number: usize) -> PathBuf {
     journals_dir(data_dir).join(number.to_string())
 }
 
+/// Returns the reserve from which startup takes the space to repair the metadata log in `data_dir`. This is the reserve
+/// of `journal`, a journal in that directory. A node with a separate journal directory keeps one in `@journal` itself.
+pub(super) async fn metadata_reserve(io: &Io, data_dir: &Path, journal: Option<usize>) -> StartupReserve {
+    let dir = journal.map_or_else(|| journals_dir(data_dir), |number| journal_dir(data_dir, number));
+    let mirror_bytes = MetadataLog::max_mirror_bytes(io, &data_dir.join(METADATA_DIRECTORY)).await;
+    StartupReserve::new(io, &dir, CHECKPOINT_RESERVE_BYTES + mirror_bytes)
+}
+
 /// Ensures that startup has enough free disk space to repair the metadata log. If the disk is too full, releases the
 /// space that the broker sets aside in advance for its next startup.
 ///
@@ -97,10 +106,7 @@ pub(super) async fn free_space_for_metadata(io: &Io, data_dir: &Path) -> io::Res
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         journals => journals?,
     };
-    let Some(number) = journals.into_iter().min() else { return Ok(()) };
-    let metadata = data_dir.join(METADATA_DIRECTORY);
-    let needed = CHECKPOINT_RESERVE_BYTES + MetadataLog::max_mirror_bytes(io, &metadata).await;
-    match StartupReserve::new(io, &journal_dir(data_dir, number), needed).release_if_needed(1).await {
+    match metadata_reserve(io, data_dir, journals.into_iter().min()).await.release_if_needed(1).await {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Ok(true) => {
             tracing::warn!(

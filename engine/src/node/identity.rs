@@ -4,6 +4,7 @@
 //!
 //! Invariant: a broker modifies nothing in a directory that belongs to another node or has an unknown format version.
 
+use std::io;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, BytesMut};
@@ -22,6 +23,9 @@ const MAGIC: u32 = u32::from_le_bytes(*b"CLDD");
 /// The version is stored in the directory's lock file with a magic number and a CRC. Those three fields have the same
 /// position in every version.
 const VERSION: u16 = 2;
+/// The format version while the node has a separate journal directory. It keeps out the builds that would not look for
+/// journals there, and otherwise equals [`VERSION`].
+const JOURNAL_DIR_VERSION: u16 = 3;
 /// The oldest format version that can still be read.
 const OLDEST_VERSION: u16 = 1;
 /// Byte position in the data directory's lock file at which the checksummed data starts. Only the magic number and the
@@ -38,16 +42,16 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
     let failed = || StartError::io(format!("cannot read or write the @lock file in the data directory {directory}"));
     let (block, lost) = file.read_skipping_bad_blocks(io, 0, BLOCK).await.map_err(failed())?;
     let unreadable = !lost.is_empty();
-    let is_known = |version| (OLDEST_VERSION..=VERSION).contains(&version);
+    let is_known = |version| (OLDEST_VERSION..=JOURNAL_DIR_VERSION).contains(&version);
     match parse(&block) {
-        Some((VERSION, found)) if found == node_id => Ok(()),
+        Some((VERSION | JOURNAL_DIR_VERSION, found)) if found == node_id => Ok(()),
         Some((version, found)) if is_known(version) && found != node_id => Err(StartError(format!(
             "the data directory {directory} belongs to node {found}, but this is node {node_id}; start with \
              --node-id {found}, or with another --data-dir"
         ))),
         Some((version, _)) if !is_known(version) => Err(StartError(format!(
             "the data directory {directory} has format {version}, but this version of Corelog supports up to \
-             {VERSION}; run the version that wrote the directory, or use another --data-dir"
+             {JOURNAL_DIR_VERSION}; run the version that wrote the directory, or use another --data-dir"
         ))),
         _ => match file.write_durable_at(0, encode(VERSION, node_id).freeze()).await {
             Err(error) if unreadable => {
@@ -59,6 +63,19 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
             }
             written => written.map_err(failed()),
         },
+    }
+}
+
+/// Durably marks the directory of the lock file `file` as part of a node with a separate journal directory.
+pub(super) async fn require_journal_dir(file: &File, node_id: i32) -> io::Result<()> {
+    file.write_durable_at(0, encode(JOURNAL_DIR_VERSION, node_id).freeze()).await
+}
+
+/// Reverses [`require_journal_dir`]. Does nothing if the lock file is unmarked or unreadable.
+pub(super) async fn allow_older_builds(file: &File) -> io::Result<()> {
+    match file.read_at(0, BLOCK).await.ok().and_then(|block| parse(&block)) {
+        Some((JOURNAL_DIR_VERSION, node_id)) => file.write_durable_at(0, encode(VERSION, node_id).freeze()).await,
+        _ => Ok(()),
     }
 }
 
@@ -117,9 +134,9 @@ mod tests {
         let error = claim(8).expect_err("another node's directory must be rejected");
         assert!(error.contains("belongs to node 7") && error.contains("--node-id 7"), "{error}");
 
-        world.block_on(node, |io| put(io, encode(VERSION + 1, 7)));
+        world.block_on(node, |io| put(io, encode(JOURNAL_DIR_VERSION + 1, 7)));
         let error = claim(7).expect_err("a newer format must be rejected");
-        assert!(error.contains("has format 3") && error.contains("supports up to 2"), "{error}");
+        assert!(error.contains("has format 4") && error.contains("supports up to 3"), "{error}");
 
         world.block_on(node, |io| put(io, encode(OLDEST_VERSION, 7)));
         assert!(claim(8).expect_err("another node's directory must be rejected").contains("belongs to node 7"));

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use super::data_dir::{check_stale_directories, find_metadata, journals_dir};
 use super::meta_properties::Directories;
 use super::strays::DirScan;
-use super::{StartError, identity};
+use super::{StartError, identity, journal_dir};
 use crate::io::Io;
 use crate::log::PartitionId;
 use crate::log::recovery::{Recovered, RecoveredLog};
@@ -63,6 +63,9 @@ pub(crate) async fn dry_run_startup_checks(
     recovered: &Recovered,
     image: &MetadataImage,
 ) -> io::Result<Vec<String>> {
+    let separate = journal_dir::locate(io, data_dirs).await?;
+    let data_dirs: &[PathBuf] =
+        &data_dirs.iter().filter(|dir| Some(*dir) != separate.as_ref()).cloned().collect::<Vec<_>>();
     let (mut found, mut node_id) = (Vec::new(), None);
     let corrupt =
         |path: PathBuf| format!("file {} is corrupt or missing; the next startup will rewrite it", path.display());
@@ -78,7 +81,9 @@ pub(crate) async fn dry_run_startup_checks(
         let directories = Directories::load(io, data_dirs, &image.cluster_id, node_id).await?;
         found.extend(directories.unreadable(data_dirs).map(corrupt));
         check_stale_directories(io, &directories.stale).await?;
-        Losses::detect(find_metadata(io, data_dirs).await?, node_id, &directories, &survey).startup_check
+        let data_dir = find_metadata(io, data_dirs).await?;
+        journal_dir::check(io, data_dir, separate.as_deref(), false).await?;
+        Losses::detect(data_dir, node_id, &directories, &survey).startup_check
     };
     let startup_check = startup_check.await.err();
     found.extend(startup_check.map(|startup_check| format!("startup would fail: {startup_check}")));

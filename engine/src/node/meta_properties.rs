@@ -19,7 +19,7 @@ use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::protocol::Uuid;
 
-const NAME: &str = "meta.properties";
+pub(super) const NAME: &str = "meta.properties";
 /// Key prefix for each of the broker's data directories. The directory id completes the key, and the value is the path.
 const DIRECTORY: &str = "corelog.directory.";
 /// The `meta.properties` key for the number of journals (per-shard write-ahead logs) that the broker has.

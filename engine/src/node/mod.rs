@@ -17,6 +17,7 @@ pub(crate) mod core;
 mod data_dir;
 mod disk_generation;
 mod identity;
+pub(crate) mod journal_dir;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
@@ -27,6 +28,7 @@ mod strays;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, LongPoll, Message, WeakCore};
+pub use self::journal_dir::JournalLocation;
 pub use crate::shard::storage::journal_bypass::BypassPolicy;
 pub use crate::shard::storage::max_disk::MaxDisk;
 
@@ -59,6 +61,10 @@ pub struct NodeConfig {
     /// Number of trailing entries of `data_dirs` that are being evacuated: their contents move to the other directories
     /// and nothing new is placed there.
     pub retired_dirs: usize,
+    /// Where the journals are kept.
+    pub journal_location: JournalLocation,
+    /// The bytes of a deleted file that are normally freed at a time, at least 1. Smaller files are unlinked at once.
+    pub deletion_step_bytes: u64,
     /// The broker's id.
     pub node_id: i32,
     /// Number of cores that own partitions. One additional core handles metadata. Zero means a controller-only node.
@@ -139,8 +145,16 @@ impl NodeConfig {
         self.data_dirs.iter().map(|dir| data_dir::journals_dir(dir))
     }
 
+    /// Returns the separate journal directory, or else the data directory that holds a shard's journal.
+    pub fn journal_base(&self, shard: usize) -> &Path {
+        match &self.journal_location {
+            JournalLocation::Separate(dir) => dir,
+            _ => &self.data_dirs[self.journal_data_dir(shard)],
+        }
+    }
+
     /// Returns the index of the data directory for a shard's journal. Journals are assigned round-robin.
-    pub fn journal_data_dir(&self, shard: usize) -> usize {
+    fn journal_data_dir(&self, shard: usize) -> usize {
         shard % self.active_dirs()
     }
 
@@ -152,7 +166,7 @@ impl NodeConfig {
     }
 
     pub(super) fn own_journal_dir(&self, shard: usize) -> PathBuf {
-        data_dir::journal_dir(&self.data_dirs[self.journal_data_dir(shard)], shard)
+        data_dir::journal_dir(self.journal_base(shard), shard)
     }
 
     /// Returns the file size in bytes with which a journal starts. `existing` is the journal of the previous run, if any.

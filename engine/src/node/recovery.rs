@@ -13,12 +13,13 @@ use std::rc::Rc;
 
 use crate::shard::message::owner;
 use crate::shard::replicas::Cluster;
+use crate::shard::storage::JournalDisk;
 use crate::shard::storage::data_dirs::DataDirs;
 use crate::shard::{Shard, ShardStart};
 
-use super::StartError;
 use super::core::{Core, Message, ShardRecovery};
 use super::data_dir::{journal_dir, journals_dir, make_dir, quarantine_dir};
+use super::{JournalLocation, StartError};
 use crate::io::buffer::set_pool_limit;
 use crate::io::fault::{DiskFault, Exhausted};
 use crate::io::{Class, Io, OpenMode};
@@ -84,10 +85,10 @@ impl Core {
         }
     }
 
-    async fn read_journals(&self, journals: Vec<(usize, usize)>) -> Result<Vec<JournalScan>, StartError> {
+    async fn read_journals(&self, journals: Vec<(PathBuf, usize)>) -> Result<Vec<JournalScan>, StartError> {
         let mut readings = Vec::with_capacity(journals.len());
         for (data_dir, number) in journals {
-            let data_dir = &self.0.config.data_dirs[data_dir];
+            let data_dir = data_dir.as_path();
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
             let read = recovery::read_journal(&self.0.io, &root, number, Some(&quarantine)).await;
             readings
@@ -169,11 +170,13 @@ impl Core {
         *self.0.published.borrow_mut() = start.image.clone().into();
         let data_dirs = DataDirs::new(&config.data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
+        let journal_disk = self.journal_disk().await;
         let shard = Shard::new(ShardStart {
             exchange: self.0.exchange.clone(),
             io: io.clone(),
             data_dirs,
-            journal_dir: config.journal_data_dir(io.core()),
+            journal_disk,
+            trash: start.trash,
             settings: config.settings.clone(),
             image: start.image.clone(),
             cluster: start
@@ -247,6 +250,21 @@ impl Core {
         journal.enforce_file_limit();
         *self.0.shard.borrow_mut() = Some(shard);
         Ok(())
+    }
+
+    async fn journal_disk(&self) -> JournalDisk {
+        let (io, config) = (&self.0.io, &self.0.config);
+        let dir = config.journal_base(io.core()).to_owned();
+        if !matches!(config.journal_location, JournalLocation::Separate(_)) {
+            return JournalDisk { dir, data_dir: Some(config.journal_data_dir(io.core())) };
+        }
+        let filesystem = io.disk_space(&dir).await.ok().map(|space| space.id);
+        for (number, data_dir) in config.data_dirs.iter().enumerate() {
+            if io.disk_space(data_dir).await.is_ok_and(|space| Some(space.id) == filesystem) {
+                return JournalDisk { dir, data_dir: Some(number) };
+            }
+        }
+        JournalDisk { dir, data_dir: None }
     }
 
     /// Recycles or deletes the journal and checkpoint files of earlier runs, which are no longer needed.

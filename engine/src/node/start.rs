@@ -20,6 +20,7 @@ use super::data_dir::{
     DELETED_SUFFIX, check_metadata_dir_active, check_stale_directories, claim, find_metadata, free_space_for_metadata,
     journals_dir, make_dir, quarantine_dir, remove_deleted_journals, warn_if_too_many_partitions,
 };
+use super::journal_dir::JournalDir;
 use super::losses::Losses;
 use super::meta_properties::Directories;
 use super::strays::{DirScan, LostJournals, PartitionLocations};
@@ -27,6 +28,7 @@ use super::{StartError, identity};
 use crate::io::{Class, File};
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
+use crate::log::segment::trash::{self, Trash};
 use crate::metadata::MetadataImage;
 
 /// The source of a node's metadata: its own single-node controller, or the controller quorum.
@@ -95,6 +97,12 @@ impl Core {
         let lock_files = self.claim_data_dirs().await?;
         let data_dir = find_metadata(io, data_dirs).await?;
         check_metadata_dir_active(data_dir, config)?;
+        let mut journal_dir = JournalDir::claim(io, config, data_dir).await?;
+        for dir in data_dirs {
+            trash::remove_leftovers(io, dir)
+                .await
+                .map_err(StartError::io_at("cannot remove the deleted files in", dir))?;
+        }
         free_space_for_metadata(io, data_dir)
             .await
             .map_err(StartError::io_at("cannot free disk space for the metadata log in", data_dir))?;
@@ -105,7 +113,8 @@ impl Core {
         };
         let mut directories = Directories::load(io, data_dirs, &cluster_id, config.node_id).await?;
         check_stale_directories(io, &directories.stale).await?;
-        for data_dir in data_dirs {
+        let sources = journal_dir.sources();
+        for data_dir in &sources {
             let (root, quarantine) = (journals_dir(data_dir), quarantine_dir(data_dir));
             make_dir(io, &root).await.map_err(StartError::io_at("cannot create the journal directory", &root))?;
             remove_deleted_journals(io, &root)
@@ -116,7 +125,7 @@ impl Core {
                 .map_err(StartError::io_at("cannot create the quarantine directory", &quarantine))?;
         }
         let started = io.now();
-        let mut recovered = self.recover().await?;
+        let mut recovered = self.recover(&sources).await?;
         tracing::info!(
             bytes_read = recovered.bytes_read,
             partitions = recovered.logs.len(),
@@ -153,7 +162,16 @@ impl Core {
         };
         let locations = scan.remove_strays(journals).await.map_err(StartError::io(scan_failed))?;
         directories.record_startup(io, data_dirs).await;
-        self.distribute_logs(recovered, &image, &locations, directories, sender).await?;
+        journal_dir
+            .pair(&lock_files)
+            .await
+            .map_err(StartError::io("cannot pair the journal directory with the data directories"))?;
+        let early = self.distribute_logs(recovered, &image, &locations, directories, sender).await?;
+        journal_dir
+            .finish(&lock_files, self.0.failure.clone())
+            .await
+            .map_err(StartError::io("cannot record the location of the journals"))?;
+        early.into_iter().for_each(|message| self.receive(message));
         self.hold_locks(lock_files);
         Ok((source, image))
     }
@@ -174,14 +192,14 @@ impl Core {
 
     /// Recovers the partitions' state from all journals (write-ahead logs) at startup. Journal `n` is read by shard
     /// `n % shards`, and this core merges the results.
-    async fn recover(&self) -> Result<Recovered, StartError> {
+    async fn recover(&self, sources: &[PathBuf]) -> Result<Recovered, StartError> {
         let mut parts = vec![Vec::new(); self.shards()];
-        for (at, data_dir) in self.0.config.data_dirs.iter().enumerate() {
+        for data_dir in sources {
             let root = journals_dir(data_dir);
             let numbers = recovery::journals(&self.0.io, &root)
                 .await
                 .map_err(StartError::io_at("cannot list the journals in", &root))?;
-            numbers.into_iter().for_each(|number| parts[number % self.shards()].push((at, number)));
+            numbers.into_iter().for_each(|number| parts[number % self.shards()].push((data_dir.clone(), number)));
         }
         for (shard, journals) in parts.into_iter().enumerate() {
             self.send(shard, Message::ReadJournals(journals));
@@ -201,7 +219,7 @@ impl Core {
     /// Hands each recovered partition log to the shard (CPU core) that owns it, at startup.
     ///
     /// Waits until every shard has durably rewritten the records that existed only in the previous run's write-ahead
-    /// journals. The old journal files are then recycled or deleted.
+    /// journals. The old journal files are then recycled or deleted. Returns the other messages that arrived meanwhile.
     async fn distribute_logs(
         &self,
         recovered: Recovered,
@@ -209,7 +227,7 @@ impl Core {
         locations: &PartitionLocations,
         mut directories: Directories,
         sender: Option<Sender>,
-    ) -> Result<(), StartError> {
+    ) -> Result<VecDeque<Message>, StartError> {
         let shards = self.shards();
         let Recovered { logs, mut journals, has_unknown_loss, clock_s, .. } = recovered;
         // Release reserved space before any core writes: a core may have reserved less than others, or may inherit
@@ -244,6 +262,7 @@ impl Core {
             at.map(|at| journals.remove(at))
         };
         let node_events = Arc::new(NodeEvents::default());
+        let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let start = |shard| ShardRecovery {
             image: image.clone(),
             journal: journal_of(shard),
@@ -253,6 +272,7 @@ impl Core {
             locations: locations.for_shard(shard, shards),
             sender,
             node_events: node_events.clone(),
+            trash: trash.clone(),
         };
         let mut starts: Vec<ShardRecovery> = (0..shards).map(start).collect();
         for (id, log) in logs {
@@ -296,8 +316,7 @@ impl Core {
                 );
             }
         }
-        early.into_iter().for_each(|message| self.receive(message));
-        Ok(())
+        Ok(early)
     }
 
     /// Deletes a journal that no shard uses any more. Renames it first, because a partly deleted journal would look

@@ -18,6 +18,7 @@ use crate::log::PartitionId;
 use crate::log::maintenance::relocation::parse_staging_name;
 use crate::log::partition::directory::{self, DirContents, PartitionMetadataFile, fallback_name, parse_fallback_name};
 use crate::log::recovery::{Recovered, RecoveredLog, ReplayStep};
+use crate::log::segment::trash::Trash;
 use crate::log::segment::{Segment, SegmentName};
 use crate::metadata::image::MetadataImage;
 use crate::protocol::Uuid;
@@ -227,9 +228,9 @@ impl<'a> DirScan<'a> {
             }
             Ok(Disposition::Delete(reason)) => {
                 tracing::info!(directory, "removing a stray partition directory: {reason}");
-                remove_partition_dir(io, data_dir, &dir).await
+                remove_partition_dir(io, &Trash::default(), data_dir, &dir).await
             }
-            Ok(Disposition::FinishDelete) => delete_renamed(io, data_dir, &dir).await,
+            Ok(Disposition::FinishDelete) => delete_renamed(io, &Trash::default(), data_dir, &dir).await,
             Err(error) => {
                 tracing::warn!(
                     "failed to read the directory {} while checking for stray partitions ({error}); leaving the \
@@ -346,7 +347,9 @@ impl<'a> DirScan<'a> {
             return Ok(());
         }
         tracing::info!("removing directory {}, left over from a log directory move", old_path.display());
-        if let Err(error) = remove_partition_dir(self.io, &self.data_dirs[older.data_dir], &old_path).await {
+        if let Err(error) =
+            remove_partition_dir(self.io, &Trash::default(), &self.data_dirs[older.data_dir], &old_path).await
+        {
             tracing::warn!(
                 "failed to delete the old partition directory {} ({error}); will retry at the next startup",
                 old_path.display()

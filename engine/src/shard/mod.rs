@@ -42,6 +42,7 @@ use crate::log::PartitionId;
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::recovery::checkpoint::Checkpoint;
+use crate::log::segment::trash::Trash;
 use crate::memory::{Class as Memory, MemoryBudget, Reservation};
 use crate::metadata::image::LocalImage;
 use crate::metadata::{MetadataDelta, MetadataImage, Settings};
@@ -69,7 +70,6 @@ use replicas::repairs::Repairs;
 use reply::ReplyTo;
 use share_partitions::Shares;
 use stats::ProduceStats;
-use storage::LogStore;
 use storage::adopt::Adopter;
 use storage::data_dirs::{DataDirs, FoundDir};
 use storage::disk_errors::DiskHealth;
@@ -78,6 +78,7 @@ use storage::housekeeping::Housekeeper;
 use storage::journal_bypass::{BypassPolicy, JournalBypass};
 use storage::max_disk::{MaxDisk, MaxDiskEnforcer};
 use storage::removal::Removal;
+use storage::{JournalDisk, LogStore};
 use upcalls::Upcall;
 
 /// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
@@ -149,8 +150,10 @@ pub(crate) struct ShardStart {
     pub exchange: Rc<Exchange>,
     /// The broker's data directories.
     pub data_dirs: DataDirs,
-    /// Index of the data directory that holds the journal.
-    pub journal_dir: usize,
+    /// The disk that holds the journal.
+    pub journal_disk: JournalDisk,
+    /// Frees the space of deleted files. Shared by all shards of the node.
+    pub trash: Arc<Trash>,
     /// The broker's static settings.
     pub settings: Arc<Settings>,
     /// The initial metadata image.
@@ -227,7 +230,8 @@ impl Shard {
             stopping: Cell::new(false),
             memory_budget: start.memory_budget,
         });
-        let store = Rc::new(LogStore::new(&context, start.data_dirs, start.journal_dir, start.descriptors));
+        let store =
+            Rc::new(LogStore::new(&context, start.data_dirs, start.journal_disk, start.trash, start.descriptors));
         let health = Rc::new(DiskHealth::new(&context, &store, start.reserve, start.max_disk));
         let journal_bypass = Rc::new(JournalBypass::new(&context, &store, &health, start.journal_bypass));
         let removal = Rc::new(Removal::new(&context, &store));
@@ -552,6 +556,12 @@ impl Shard {
         // limits.
         stats.memory[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);
         stats.memory[Memory::Undrained as usize].set(self.store.tails.undrained_total().bytes() as i64);
+        if self.context.number == 0 {
+            stats
+                .housekeeping
+                .pending_deletion_bytes
+                .set(self.store.trash.bytes_in(&self.store.data_dirs.numbers()) as i64);
+        }
         stats.journal.files.set(self.context.journal.files_in_use() as i64);
         stats.is_unready.set(i64::from(
             !self.health.accepts_appends() || self.store.data_dirs.are_full() || self.has_stale_metadata(),

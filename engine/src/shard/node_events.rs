@@ -37,8 +37,9 @@ pub(crate) struct NodeEvents(Mutex<State>);
 #[derive(Default)]
 struct State {
     logged_at: BTreeMap<NodeWarning, Instant>,
-    /// For each data directory, the number of shards whose journal is out of space there.
-    full_journals: BTreeMap<usize, usize>,
+    /// For each data directory, the number of shards whose journal is out of space there. `None` stands for a
+    /// separate journal disk.
+    full_journals: BTreeMap<Option<usize>, usize>,
     /// The latest pass of each shard that has finished one since the last summary.
     scrubs: BTreeMap<usize, ScrubTotals>,
 }
@@ -59,12 +60,12 @@ impl NodeEvents {
     }
 
     /// Records that a shard has run out of space in `data_dir`. Returns true for the first such shard.
-    pub(super) fn on_disk_full(&self, data_dir: usize) -> bool {
+    pub(super) fn on_disk_full(&self, data_dir: Option<usize>) -> bool {
         *self.state().full_journals.entry(data_dir).and_modify(|shards| *shards += 1).or_insert(1) == 1
     }
 
     /// Reverses one call of [`NodeEvents::on_disk_full`]. Returns true for the last shard that was out of space.
-    pub(super) fn on_disk_usable(&self, data_dir: usize) -> bool {
+    pub(super) fn on_disk_usable(&self, data_dir: Option<usize>) -> bool {
         *self.state().full_journals.entry(data_dir).and_modify(|shards| *shards -= 1).or_default() == 0
     }
 

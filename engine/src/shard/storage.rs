@@ -16,7 +16,9 @@ pub(crate) mod max_disk;
 pub(crate) mod removal;
 pub(super) mod tails;
 
+use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::context::ShardContext;
 use crate::io::local::Notify;
@@ -24,15 +26,24 @@ use crate::limits::SegmentDescriptors;
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::cache::ProducerMemory;
+use crate::log::segment::trash::Trash;
 use data_dirs::DataDirs;
 use dirty_logs::DirtyLogs;
 use tails::Tails;
 
+/// The disk that holds a shard's journal.
+pub(crate) struct JournalDisk {
+    /// The data directory or the separate journal directory that contains the journal.
+    pub dir: PathBuf,
+    /// Index of the data directory that shares its free space with the journal, if there is one.
+    pub data_dir: Option<usize>,
+}
+
 /// The directories, open files and caches that the logs of one shard share.
 pub(crate) struct LogStore {
     pub(super) data_dirs: DataDirs,
-    /// Index of the data directory that holds the journal.
-    pub(super) journal_dir: usize,
+    pub(super) journal_disk: JournalDisk,
+    pub(super) trash: Arc<Trash>,
     pub(super) open_segments: OpenSegments,
     pub(super) open_files: OpenFileSlots,
     pub(super) descriptors: SegmentDescriptors,
@@ -50,13 +61,15 @@ impl LogStore {
     pub(super) fn new(
         context: &Rc<ShardContext>,
         data_dirs: DataDirs,
-        journal_dir: usize,
+        journal_disk: JournalDisk,
+        trash: Arc<Trash>,
         descriptors: SegmentDescriptors,
     ) -> LogStore {
         let drained = Notify::default();
         LogStore {
             data_dirs,
-            journal_dir,
+            journal_disk,
+            trash,
             open_segments: OpenSegments::new(&descriptors, &context.memory_budget),
             open_files: OpenFileSlots::new(descriptors.active, &context.memory_budget, drained.clone()),
             descriptors,

@@ -7,8 +7,9 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use engine::io::sim::{NodeId, World};
+use engine::limits::DELETION_STEP_BYTES;
 use engine::metadata::Settings;
-use engine::node::{BypassPolicy, Core, NodeConfig, node_mailboxes, start};
+use engine::node::{BypassPolicy, Core, JournalLocation, NodeConfig, node_mailboxes, start};
 
 /// Enables log output if `CORELOG_LOG` holds a filter.
 fn init_logging() {
@@ -30,6 +31,8 @@ impl TestNode {
         NodeConfig {
             data_dirs: vec!["/data".into()],
             retired_dirs: 0,
+            journal_location: JournalLocation::DataDirs,
+            deletion_step_bytes: DELETION_STEP_BYTES,
             node_id: 1,
             shards,
             journal_bytes: 64 << 20,

@@ -34,7 +34,7 @@ pub enum LogCommand {
 /// Arguments of the subcommands that read a broker's data directories.
 #[derive(Debug, Args)]
 pub struct Directories {
-    /// The broker's data directory. If it has several, list them all
+    /// The broker's data directory. If it has several, list them all. List its journal directory too if that has moved
     #[arg(default_value = "./corelog-data", value_name = "DIR")]
     data_dirs: Vec<PathBuf>,
     /// Print the results as JSON, one object per line, instead of text

@@ -159,6 +159,8 @@ impl Renderer<'_> {
         self.counter("corelog_evicted_bytes_total", help, |core| &core.housekeeping.evicted_bytes);
         let help = "Segment bytes deleted by retention or DeleteRecords.";
         self.counter("corelog_deleted_bytes_total", help, |core| &core.housekeeping.deleted_bytes);
+        let help = "Bytes of deleted files whose disk space is still being freed.";
+        self.gauge("corelog_pending_deletion_bytes", help, |core| &core.housekeeping.pending_deletion_bytes);
         let help = "Segment bytes processed by compaction.";
         self.counter("corelog_compacted_bytes_total", help, |core| &core.housekeeping.compacted_bytes);
         let help = "Segment bytes that compaction processed and kept.";

@@ -16,12 +16,13 @@ use corelog::security::listener::{ListenerConfig, Protocol};
 use corelog::security::node::{Security, SecurityConfig};
 use engine::io::sim::{Faults, NodeId, World};
 use engine::limits::{
-    CHECKPOINT_RESERVE_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS, log_descriptors,
+    CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS,
+    log_descriptors,
 };
 use engine::memory::{Class as Memory, MemoryBudget};
 use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine::metadata::configs::broker_configs::Settings;
-use engine::node::{BypassPolicy, ClusterConfig, NodeConfig, node_mailboxes};
+use engine::node::{BypassPolicy, ClusterConfig, JournalLocation, NodeConfig, node_mailboxes};
 use engine::stats::CoreStats;
 
 use watch::InvariantMonitor;
@@ -34,6 +35,8 @@ pub(crate) const PORT: u16 = 9092;
 pub(crate) const DATA_DIR: &str = "/data";
 /// The available data directories, each on its own disk.
 const DATA_DIRS: [&str; 3] = [DATA_DIR, "/data-2", "/data-3"];
+/// The separate journal directory, its replacement after a lost disk, and its copy.
+const JOURNAL_DIRS: [&str; 3] = ["/journal", "/journal-2", "/journal-3"];
 const DISK_BYTES: u64 = 1 << 40;
 
 /// The broker options that vary by seed.
@@ -133,6 +136,10 @@ pub(crate) struct Broker {
     shards: Cell<usize>,
     /// Data directories of the latest run. The order changes between runs.
     data_dirs: RefCell<Vec<PathBuf>>,
+    journal_dir: Cell<&'static str>,
+    /// One bit per run, lowest first: 1 uses the separate journal directory, and 0 retires it. Zero never names it.
+    journal_dir_runs: Cell<u64>,
+    deletion_step_bytes: Cell<u64>,
     ready: Rc<Cell<bool>>,
     failures: Rc<RefCell<Vec<String>>>,
     /// Configuration of the latest run, which gives access to the per-core stats.
@@ -143,7 +150,7 @@ pub(crate) struct Broker {
 impl Broker {
     fn new(world: &Rc<World>, node_id: i32, options: BrokerOptions, ready: Rc<Cell<bool>>) -> Broker {
         let broker = world.add_node();
-        DATA_DIRS.iter().for_each(|dir| world.mount_disk(broker, dir.as_ref(), DISK_BYTES));
+        DATA_DIRS.iter().chain(&JOURNAL_DIRS).for_each(|dir| world.mount_disk(broker, dir.as_ref(), DISK_BYTES));
         Broker {
             world: world.clone(),
             broker,
@@ -153,10 +160,27 @@ impl Broker {
             cluster: RefCell::default(),
             shards: Cell::new(1),
             data_dirs: RefCell::new(DATA_DIRS.map(PathBuf::from).to_vec()),
+            journal_dir: Cell::new(JOURNAL_DIRS[0]),
+            journal_dir_runs: Cell::new(0),
+            deletion_step_bytes: Cell::new(DELETION_STEP_BYTES),
             ready,
             failures: Rc::default(),
             current_config: RefCell::default(),
             watch: Rc::default(),
+        }
+    }
+
+    /// Sets the deletion step and the runs that use a separate journal directory. Call this before the first start.
+    pub(crate) fn set_disk_options(&self, deletion_step_bytes: u64, journal_dir_runs: u64) {
+        self.deletion_step_bytes.set(deletion_step_bytes);
+        self.journal_dir_runs.set(journal_dir_runs);
+    }
+
+    fn journal_location(&self) -> JournalLocation {
+        match self.journal_dir_runs.get() {
+            0 => JournalLocation::DataDirs,
+            runs if runs & 1 == 1 => JournalLocation::Separate(self.journal_dir.get().into()),
+            _ => JournalLocation::Retiring(self.journal_dir.get().into()),
         }
     }
 
@@ -190,6 +214,7 @@ impl Broker {
         let data_dirs = self.options.borrow().data_dirs;
         self.data_dirs.borrow_mut().truncate(data_dirs);
         self.data_dirs.borrow_mut().rotate_left(1 % data_dirs);
+        self.journal_dir_runs.update(|runs| runs.rotate_right(1));
         self.start_again(shards, accept_loss);
     }
 
@@ -211,6 +236,8 @@ impl Broker {
         let node = NodeConfig {
             data_dirs: self.data_dirs.borrow().clone(),
             retired_dirs: 0,
+            journal_location: self.journal_location(),
+            deletion_step_bytes: self.deletion_step_bytes.get(),
             node_id: self.node_id,
             shards,
             journal_bytes: options.journal_bytes * shards as u64,
@@ -277,15 +304,16 @@ impl Broker {
     /// Simulates disk replacement: later runs use a single empty disk.
     pub(crate) fn lose_disk(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[1].into()]);
+        self.journal_dir.set(JOURNAL_DIRS[1]);
     }
 
-    /// Copies the data directory to a spare disk. The broker must be stopped.
+    /// Copies the data directory and the journal directory to spare disks. The broker must be stopped.
     pub(crate) fn copy_disk(&self) {
         for (path, _) in self.world.files(self.broker) {
-            if let Some((name, content)) =
-                path.strip_prefix(DATA_DIR).ok().zip(self.world.file_content(self.broker, &path))
+            let [from, _, to] = if path.starts_with(DATA_DIR) { DATA_DIRS } else { JOURNAL_DIRS };
+            if let Some((name, content)) = path.strip_prefix(from).ok().zip(self.world.file_content(self.broker, &path))
             {
-                self.world.put_file(self.broker, &Path::new(DATA_DIRS[2]).join(name), &content);
+                self.world.put_file(self.broker, &Path::new(to).join(name), &content);
             }
         }
     }
@@ -293,6 +321,7 @@ impl Broker {
     /// Makes later runs use only the copy made by `copy_disk`.
     pub(crate) fn restore_disk_copy(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[2].into()]);
+        self.journal_dir.set(JOURNAL_DIRS[2]);
     }
 
     /// Returns the shard count of the latest run.
@@ -309,11 +338,17 @@ impl Broker {
         let reserve = (files.min(JOURNAL_FILES as u64) + for_bypass as u64) * file_bytes + CHECKPOINT_RESERVE_BYTES;
         let files = self.world.files(self.broker);
         let data_dirs = self.data_dirs.borrow();
-        let dir_of = |shard: usize| &data_dirs[shard % data_dirs.len()];
-        // The metadata log uses the reserve of a journal on the same disk.
+        let location = self.journal_location();
+        let dir_of = |shard: usize| match &location {
+            JournalLocation::Separate(dir) => dir,
+            _ => &data_dirs[shard % data_dirs.len()],
+        };
+        let has_own_reserve = matches!(location, JournalLocation::Separate(_))
+            && files.iter().any(|(file, len)| file.ends_with("@journal/reserve") && *len >= CHECKPOINT_RESERVE_BYTES);
+        // Without its own reserve, the metadata log uses that of a journal on the same disk.
         let metadata =
             data_dirs.iter().find(|dir| files.iter().any(|(file, _)| file.starts_with(dir.join("@metadata"))));
-        (0..self.shards.get()).any(|shard| metadata == Some(dir_of(shard)))
+        (has_own_reserve || (0..self.shards.get()).any(|shard| metadata == Some(dir_of(shard))))
             && (0..self.shards.get()).all(|shard| {
                 let path = dir_of(shard).join(format!("@journal/{shard}/reserve"));
                 files.iter().any(|(file, len)| *file == path && *len >= reserve)

@@ -72,6 +72,7 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     crate::seed::add_exhaustion_faults(seed, &mut faults);
     let options = (0..count).map(|_| BrokerOptions { journal_grows: seed % 3 == 2, ..broker_options(&mut rng) });
     let cluster = cluster_of(World::new(seed, faults), options.collect());
+    crate::seed::vary_disk_options(&cluster);
     crate::guarded::prepare(&cluster);
     cluster.form_cluster(*rng.pick(&[3, 3, count]));
     let topics: &[Topic] = match has_coordinators {

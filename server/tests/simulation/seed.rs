@@ -10,6 +10,7 @@ use std::time::Duration;
 use checker::{Partition, Rule, Summary, Violation};
 use engine::io::Instant;
 use engine::io::sim::{Coverage, Faults};
+use engine::limits::DELETION_STEP_BYTES;
 use engine::node::BypassPolicy;
 
 use crate::clients::{Clients, Topic, WorkloadConfig, list_topics, partition_key};
@@ -38,6 +39,8 @@ const COMPACTION_STREAM: u64 = 106;
 const RETENTION_STREAM: u64 = 107;
 /// Random stream that picks the number of data directories.
 const DATA_DIR_STREAM: u64 = 108;
+/// Random stream that picks the deletion step and the use of a separate journal directory.
+const DISK_OPTION_STREAM: u64 = 109;
 /// Random stream for descriptor and memory exhaustion.
 const EXHAUSTION_STREAM: u64 = 102;
 const EXHAUSTION_DEFAULT: u64 = 1;
@@ -105,6 +108,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
         faults.clock_jump = 0.0;
     }
     let cluster = Cluster::new(seed, faults, options, ready);
+    vary_disk_options(&cluster);
     crate::guarded::prepare(&cluster);
     let clients = Clients::new(seed, load, cluster.address, corruption);
     clients.start(&cluster.world.io(cluster.clients, 0));
@@ -114,6 +118,15 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     run.run_with_faults();
     run.run_without_faults();
     check_run(run)
+}
+
+/// Picks each broker's deletion step, and whether it uses a separate journal directory never, always or in some runs.
+pub(crate) fn vary_disk_options(cluster: &Cluster) {
+    let mut rng = TestRng::new(cluster.world.seed(), DISK_OPTION_STREAM);
+    for broker in cluster.brokers() {
+        let runs = [0, 0, u64::MAX, rng.next()];
+        broker.set_disk_options(*rng.pick(&[512, 8192, DELETION_STEP_BYTES]), *rng.pick(&runs));
+    }
 }
 
 /// Returns the simulator's swarm faults, with the rare classes amplified in some seeds. Each such fault ends a broker

@@ -151,7 +151,7 @@ impl StartupReserve {
     }
 
     /// Removes the placeholder files that hold disk space and inodes for startup. Returns true if any existed.
-    async fn release(&self) -> io::Result<bool> {
+    pub(crate) async fn release(&self) -> io::Result<bool> {
         let mut existed = false;
         for path in self.empty_files().chain([self.dir.join(NAME)]) {
             match self.io.remove_file(&path).await {

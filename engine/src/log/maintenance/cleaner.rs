@@ -33,6 +33,7 @@ use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::partition::{Log, SharedLog, directory};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::chunk::Chunk;
+use crate::log::segment::trash::Trash;
 use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment};
 use crate::memory::{Class, MemoryBudget};
 use crate::record::batch::{BatchView, batches, set_base_offset};
@@ -112,6 +113,8 @@ pub(crate) struct CleanerContext<'a> {
     pub io: &'a Io,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
+    /// Frees the space of deleted files.
+    pub trash: &'a Trash,
     /// The core's memory budget.
     pub memory: &'a MemoryBudget,
     /// Maximum size in bytes of compaction's map from each key to its latest offset.
@@ -481,7 +484,7 @@ impl<'a> CompactionPass<'a> {
             return Ok(false);
         }
         if !self.group.is_changed && self.group.horizon_ms == first.horizon_ms {
-            remove_files(self.context.io, &dir, into).await?;
+            remove_files(self.context.io, self.context.trash, &dir, into).await?;
             return Ok(true);
         }
         Ok(self.log.borrow_mut().replace_segments(group, new))
@@ -703,9 +706,9 @@ async fn spend(yield_budget: &YieldBudget, bytes: usize) {
 }
 
 /// Removes the files of a segment that belongs to no log.
-async fn remove_files(io: &Io, dir: &Path, segment: Segment) -> io::Result<()> {
+async fn remove_files(io: &Io, trash: &Trash, dir: &Path, segment: Segment) -> io::Result<()> {
     for path in [segment.log_path(dir), segment.index_path(dir), segment.transaction_index_path(dir)] {
-        match io.remove_file(&path).await {
+        match trash.remove_file(io, &path).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }

@@ -14,6 +14,7 @@ use crate::log::partition::activity::Activity;
 use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::{Log, SharedLog};
+use crate::log::segment::trash::Trash;
 use crate::log::segment::{Segment, SegmentName};
 
 /// Removes orphan files: the files of segments that are no longer part of the log. Returns true if none remain.
@@ -30,6 +31,7 @@ use crate::log::segment::{Segment, SegmentName};
 /// If the directory cannot be listed or a file cannot be removed.
 pub(crate) async fn remove_orphan_files(
     io: &Io,
+    trash: &Trash,
     log: &SharedLog,
     slots: &OpenFileSlots,
     until: Instant,
@@ -58,7 +60,7 @@ pub(crate) async fn remove_orphan_files(
         let known: Vec<SegmentName> = log.segments().iter().map(Segment::name).collect();
         (log.dir().clone(), known)
     };
-    match remove_all_but(io, &dir, log, &known, until).await {
+    match remove_all_but(io, trash, &dir, log, &known, until).await {
         Ok(true) => truncation::remove_excess(io, log).await.map(|()| true),
         unfinished => unfinished,
     }
@@ -66,6 +68,7 @@ pub(crate) async fn remove_orphan_files(
 
 async fn remove_all_but(
     io: &Io,
+    trash: &Trash,
     dir: &Path,
     log: &SharedLog,
     known: &[SegmentName],
@@ -76,7 +79,7 @@ async fn remove_all_but(
         return Ok(true);
     }
     while let Some(name) = orphans.pop() {
-        io.remove_file(&dir.join(name)).await?;
+        trash.remove_file(io, &dir.join(name)).await?;
         if io.now() >= until {
             break;
         }

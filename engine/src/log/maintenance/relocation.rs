@@ -25,6 +25,7 @@ use crate::log::partition::directory::{self, PartitionMetadataFile, fallback_nam
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::partition::{Log, SharedLog, drain};
+use crate::log::segment::trash::Trash;
 use crate::log::segment::{Segment, SegmentName};
 
 /// Name prefix of the temporary directory into which a partition is copied while it moves to another log directory.
@@ -61,6 +62,8 @@ pub(crate) struct RelocationContext<'a> {
     pub slots: &'a OpenFileSlots,
     /// The cache of segment files open for reading.
     pub opened: &'a OpenSegments,
+    /// Frees the space of deleted files.
+    pub trash: &'a Trash,
 }
 
 /// How much of one segment has been copied, during a move to another log directory.
@@ -111,7 +114,7 @@ impl<'a> Relocation<'a> {
         let (copy, rewrites) = (data_dir.join(staging_name(log.borrow().id)), log.borrow().rewrites());
         match context.io.create_dir(&copy).await {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => remove_files(context.io, &copy, |_| true).await?,
+            _ => remove_files(context.io, context.trash, &copy, |_| true).await?,
         }
         Ok(Relocation { context, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), rewrites })
     }
@@ -131,7 +134,7 @@ impl<'a> Relocation<'a> {
         let rewrites = self.log.borrow().rewrites();
         if self.rewrites != rewrites {
             // After a truncation or repair the copied batches may be stale, so start over.
-            remove_files(self.context.io, &self.copy, |_| true).await?;
+            remove_files(self.context.io, self.context.trash, &self.copy, |_| true).await?;
             (self.rewrites, self.copied) = (rewrites, BTreeMap::new());
         }
         let remaining = self.log.borrow().segments().iter().find(|segment| self.needs_copying(segment)).copied();
@@ -286,7 +289,7 @@ impl<'a> Relocation<'a> {
             let name = SegmentName::parse(name).map(|(name, _)| name);
             !segments.iter().any(|segment| Some(segment.name()) == name)
         };
-        remove_files(io, &self.copy, is_orphan).await?;
+        remove_files(io, self.context.trash, &self.copy, is_orphan).await?;
         for name in outdated_files(io, &log).await? {
             copy_file(io, &old.join(&name), &self.copy.join(&name)).await?;
         }
@@ -332,7 +335,7 @@ impl<'a> Relocation<'a> {
     /// # Errors
     /// If the copy's directory cannot be removed.
     pub(crate) async fn abandon(&self) -> io::Result<()> {
-        remove_copy(self.context.io, &self.copy).await
+        remove_copy(self.context.io, self.context.trash, &self.copy).await
     }
 }
 
@@ -352,9 +355,9 @@ async fn outdated_files(io: &Io, log: &SharedLog) -> io::Result<Vec<String>> {
 ///
 /// # Errors
 /// If a file or the directory cannot be removed.
-pub(crate) async fn remove_copy(io: &Io, copy: &Path) -> io::Result<()> {
+pub(crate) async fn remove_copy(io: &Io, trash: &Trash, copy: &Path) -> io::Result<()> {
     let removed = async {
-        remove_files(io, copy, |_| true).await?;
+        remove_files(io, trash, copy, |_| true).await?;
         io.remove_dir(copy).await
     };
     match removed.await {
@@ -363,9 +366,9 @@ pub(crate) async fn remove_copy(io: &Io, copy: &Path) -> io::Result<()> {
     }
 }
 
-async fn remove_files(io: &Io, dir: &Path, which: impl Fn(&str) -> bool) -> io::Result<()> {
+async fn remove_files(io: &Io, trash: &Trash, dir: &Path, which: impl Fn(&str) -> bool) -> io::Result<()> {
     for entry in io.read_dir(dir).await?.iter().filter(|entry| which(&entry.name)) {
-        io.remove_file(&dir.join(&entry.name)).await?;
+        trash.remove_file(io, &dir.join(&entry.name)).await?;
     }
     Ok(())
 }

@@ -16,6 +16,7 @@ use crate::io::fault::DiskFault;
 use crate::io::{DirEntry, Io, OpenMode};
 use crate::log::PartitionId;
 use crate::log::segment::SegmentName;
+use crate::log::segment::trash::Trash;
 use crate::protocol::Uuid;
 
 /// Name of the file that records a partition directory's topic id, as in Kafka.
@@ -300,12 +301,12 @@ pub(in crate::log) async fn write_metadata(io: &Io, dir: &Path, id: PartitionId,
 /// # Errors
 /// If a deletion fails; the first error is returned. Also if the directory holds anything other than log files. Such
 /// entries are kept.
-pub(crate) async fn remove(io: &Io, dir: &Path) -> io::Result<()> {
+pub(crate) async fn remove(io: &Io, trash: &Trash, dir: &Path) -> io::Result<()> {
     let mut result = Ok(());
     let mut entries = io.read_dir(dir).await?;
     entries.sort_by_key(|entry| entry.name == PARTITION_METADATA);
     for entry in entries.iter().filter(|entry| is_log_file(entry)) {
-        let removed = io.remove_file(&dir.join(&entry.name)).await;
+        let removed = trash.remove_file(io, &dir.join(&entry.name)).await;
         result = result.and(removed);
     }
     result?;

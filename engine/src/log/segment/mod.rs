@@ -13,6 +13,7 @@ pub(crate) mod extent;
 pub(crate) mod offset_index;
 pub(crate) mod producer_snapshot;
 pub(crate) mod transaction_index;
+pub(crate) mod trash;
 
 use std::cell::Cell;
 use std::io;

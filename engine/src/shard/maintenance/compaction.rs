@@ -154,6 +154,7 @@ impl Compactor {
         let context = CleanerContext {
             io: &self.context.io,
             opened: &self.store.open_segments,
+            trash: &self.store.trash,
             memory: &self.context.memory_budget,
             max_key_bytes: max_key_bytes.min(max_bytes / 5 * 3),
             // A batch is held in memory twice: the original and the compacted copy.

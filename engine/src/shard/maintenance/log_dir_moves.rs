@@ -140,12 +140,16 @@ impl Moves {
             self.notify.notify();
             let copy = self.store.data_dirs.path(before).join(staging_name(id));
             if self.copying.get() != Some((id, before)) {
-                remove_copy(&self.context.io, &copy).await.map_err(failed)?;
+                remove_copy(&self.context.io, &self.store.trash, &copy).await.map_err(failed)?;
             }
         }
         if current_dir != to {
             let size = self.log_size(id).map_or(0, |size| size.bytes);
-            self.store.data_dirs.check_space(&self.context.io, to, size, self.max_disk).await.map_err(failed)?;
+            self.store
+                .data_dirs
+                .check_space(&self.context.io, &self.store.trash, to, size, self.max_disk)
+                .await
+                .map_err(failed)?;
             let dir = self.store.data_dirs.path(to);
             match self.context.io.create_dir(&dir.join(staging_name(id))).await {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(failed(error)),
@@ -166,7 +170,8 @@ impl Moves {
             if self.store.data_dirs.is_active(to) && !is_moving && assignment != Some(to) {
                 self.schedule_move(id, to);
             } else if let Err(error) =
-                remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(staging_name(id))).await
+                remove_copy(&self.context.io, &self.store.trash, &self.store.data_dirs.path(to).join(staging_name(id)))
+                    .await
             {
                 tracing::warn!(
                     partition = %self.context.partition_name(id),
@@ -239,12 +244,23 @@ impl Moves {
             self.copying.set(Some((id, to)));
             let moved = match &log {
                 Some(log) => self.relocate(log, id, number, to).await,
-                None => remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(staging_name(id))).await,
+                None => {
+                    remove_copy(
+                        &self.context.io,
+                        &self.store.trash,
+                        &self.store.data_dirs.path(to).join(staging_name(id)),
+                    )
+                    .await
+                }
             };
             self.copying.set(None);
             if self.finish_move_attempt(id, number, moved.err().filter(|_| log.is_some()))
-                && let Err(error) =
-                    remove_copy(&self.context.io, &self.store.data_dirs.path(to).join(staging_name(id))).await
+                && let Err(error) = remove_copy(
+                    &self.context.io,
+                    &self.store.trash,
+                    &self.store.data_dirs.path(to).join(staging_name(id)),
+                )
+                .await
             {
                 tracing::warn!(
                     partition = %self.context.partition_name(id),
@@ -293,11 +309,12 @@ impl Moves {
             failure: &self.context.failure,
             slots: &self.store.open_files,
             opened: &self.store.open_segments,
+            trash: &self.store.trash,
         };
         // Begin before checking for space, because this deletes the files left by an earlier attempt.
         let mut relocation = Relocation::begin(context, log.clone(), self.store.data_dirs.path(to)).await?;
         let size = log.borrow().size_bytes();
-        self.store.data_dirs.check_space(&self.context.io, to, size, self.max_disk).await?;
+        self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, size, self.max_disk).await?;
         for tries in 0.. {
             self.copy_bulk(&mut relocation, log, id, (number, to)).await?;
             if self.context.is_shutting_down() {
@@ -367,7 +384,7 @@ impl Moves {
             }
             // Check again, because producers and other cores' moves also fill the destination disk.
             let remaining = log.borrow().size_bytes().saturating_sub(relocation.copied().0);
-            self.store.data_dirs.check_space(&self.context.io, to, remaining, self.max_disk).await?;
+            self.store.data_dirs.check_space(&self.context.io, &self.store.trash, to, remaining, self.max_disk).await?;
             limiter.record(copied);
             self.throttle_move(&limiter).await;
         }
@@ -404,7 +421,11 @@ impl Moves {
         let removed = async {
             // A log without segments has never claimed its directory, so the path may belong to another partition.
             let is_foreign = DirContents::read(&self.context.io, &dir).await?.metadata.belongs_to_other(id);
-            if is_foreign { Ok(()) } else { remove_partition_dir(&self.context.io, data_dir, &dir).await }
+            if is_foreign {
+                Ok(())
+            } else {
+                remove_partition_dir(&self.context.io, &self.store.trash, data_dir, &dir).await
+            }
         };
         match removed.await {
             // A log without segments has no directory.

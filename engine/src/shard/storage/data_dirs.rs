@@ -14,6 +14,7 @@ use std::rc::Rc;
 use super::max_disk::MaxDisk;
 use crate::io::Io;
 use crate::limits::disk_full_threshold;
+use crate::log::segment::trash::Trash;
 use crate::shard::message::{DirUsage, QuotaGrant};
 
 /// The location of a partition directory found at startup.
@@ -151,7 +152,7 @@ impl DataDirs {
     }
 
     /// Returns the indexes of all data directories.
-    pub(super) fn numbers(&self) -> Vec<usize> {
+    pub(crate) fn numbers(&self) -> Vec<usize> {
         (0..self.len()).collect()
     }
 
@@ -210,11 +211,14 @@ impl DataDirs {
     pub(crate) async fn check_space(
         &self,
         io: &Io,
+        trash: &Trash,
         number: usize,
         bytes: u64,
         limit: Option<MaxDisk>,
     ) -> io::Result<()> {
-        let space = io.disk_space(self.path(number)).await?;
+        let mut space = io.disk_space(self.path(number)).await?;
+        // Deleted files are freed at once when their space is needed.
+        space.bytes_available += trash.bytes_in(&[number]);
         let used = space.bytes.saturating_sub(space.bytes_available);
         let max_used = limit.map_or(space.bytes, |limit| limit.low_water_of(space.bytes));
         let available = max_used.saturating_sub(used).min(space.bytes_available);

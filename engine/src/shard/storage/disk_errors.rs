@@ -143,7 +143,7 @@ impl DiskHealth {
     pub(super) async fn grow_journal(&self) {
         let journal = &self.context.journal;
         let Some(request) = journal.growth_request() else { return };
-        let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
+        let space = self.context.io.disk_space(&self.store.journal_disk.dir).await;
         let allowed = |bytes| self.max_disk.map_or(u64::MAX, |limit| limit.bytes_on(bytes));
         let free_bytes = space.map_or(u64::MAX, |space| space.bytes_available.min(allowed(space.bytes)));
         let file_bytes = request.affordable(free_bytes, self.context.shards);
@@ -191,11 +191,9 @@ impl DiskHealth {
     /// Returns true if the disk has enough space and inodes to drain the write-ahead journal, that is, to copy all its
     /// pending records to their segment files. Only the journal's own disk is checked.
     async fn has_space_to_drain(&self) -> bool {
-        let space = self.context.io.disk_space(self.store.data_dirs.path(self.store.journal_dir)).await;
-        space.is_ok_and(|space| {
-            space.bytes_available > self.store.tails.undrained_total().waiting() as u64
-                && space.files_available >= MIN_FREE_INODES
-        })
+        let space = self.context.io.disk_space(&self.store.journal_disk.dir).await;
+        let needed = self.store.journal_disk.data_dir.map_or(0, |_| self.store.tails.undrained_total().waiting());
+        space.is_ok_and(|space| space.bytes_available > needed as u64 && space.files_available >= MIN_FREE_INODES)
     }
 
     fn claim_warning(&self, warning: NodeWarning) -> bool {
@@ -203,8 +201,8 @@ impl DiskHealth {
     }
 
     fn mark_disk_usable(&self) {
-        if self.disk_full.replace(false) && self.context.node_events.on_disk_usable(self.store.journal_dir) {
-            let journal_dir = self.store.data_dirs.path(self.store.journal_dir).display();
+        if self.disk_full.replace(false) && self.context.node_events.on_disk_usable(self.store.journal_disk.data_dir) {
+            let journal_dir = self.store.journal_disk.dir.display();
             tracing::info!(%journal_dir, "disk space is available again; accepting produce requests");
         }
     }
@@ -214,8 +212,8 @@ impl DiskHealth {
             return;
         }
         self.notify.notify();
-        if self.context.node_events.on_disk_full(self.store.journal_dir) {
-            let journal = self.store.data_dirs.path(self.store.journal_dir).display();
+        if self.context.node_events.on_disk_full(self.store.journal_disk.data_dir) {
+            let journal = self.store.journal_disk.dir.display();
             tracing::error!(
                 "the disk is full ({reason}); rejecting produce requests to the partitions whose journal \
                  (write-ahead log) is in directory {journal}. Free some space on that disk to resume"
@@ -242,7 +240,8 @@ impl DiskHealth {
     /// accepting batches, and the write is retried later. Other errors are returned.
     pub(super) fn handle_log_io_error(&self, log: &SharedLog, result: io::Result<()>) -> io::Result<()> {
         // A full disk that does not hold the journal affects only the logs stored on it.
-        let is_elsewhere = !log.borrow().dir().starts_with(self.store.data_dirs.path(self.store.journal_dir));
+        let shared = self.store.journal_disk.data_dir.map(|number| self.store.data_dirs.path(number));
+        let is_elsewhere = shared.is_none_or(|dir| !log.borrow().dir().starts_with(dir));
         let is_own = |error| {
             DiskFault::is_file_error(error) || is_elsewhere && DiskFault::exhausted(error) == Some(Exhausted::Space)
         };

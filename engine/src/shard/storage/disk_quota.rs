@@ -33,6 +33,10 @@ use crate::shard::upcalls::{RequestRouter, Upcall};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between disk usage checks while a produced batch is waiting for disk space.
 const STARVED_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A disk is nearly full if producers can fill less than its size divided by this number.
+const NEARLY_FULL_DIVISOR: u64 = 20;
+/// A disk is nearly full if it has fewer free inodes than this.
+const NEARLY_FULL_INODES: u64 = 256;
 
 /// One shard's disk usage: the total size of its records and its journal in bytes, and details per data directory.
 pub(super) struct ShardUsage {
@@ -47,7 +51,7 @@ pub(crate) struct Disk {
     pub(super) space: DiskSpace,
     /// False if the free space could not be measured, in which case `space` is a placeholder.
     is_known: bool,
-    /// Bytes of deleted segments whose files have not been removed yet.
+    /// Bytes of deleted segments whose space has not been freed yet.
     pub(super) pending_deletion: u64,
     /// Bytes that will be written to this disk even if no more records arrive: journaled records not yet in segments,
     /// and journal files not created yet.
@@ -76,6 +80,13 @@ impl Disk {
     /// `reserved_bytes`.
     pub(super) fn shortfall(&self) -> u64 {
         (self.reserved_bytes() as i64 - self.available_to_producers().max(0)).max(0) as u64
+    }
+
+    /// Returns true if a batch is waiting for space on this disk, or the disk is nearly full.
+    pub(super) fn needs_space(&self) -> bool {
+        self.has_waiters
+            || self.available_to_producers() < (self.space.bytes / NEARLY_FULL_DIVISOR) as i64
+            || self.space.files_available < NEARLY_FULL_INODES
     }
 
     /// Returns true if almost no space is left for producers. The threshold is higher if the disk `was_full`, to avoid
@@ -222,6 +233,7 @@ impl DiskQuota {
             };
             let disk = disks.entry(space.id).or_insert(new);
             disk.data_dirs.push(number);
+            disk.pending_deletion += self.store.trash.bytes_in(&[number]);
             for dir_usage in usages.iter().map(|shard_usage| shard_usage.data_dirs[number]) {
                 disk.pending_deletion += dir_usage.pending_deletion;
                 disk.pending_writes += dir_usage.pending_writes;
@@ -263,7 +275,9 @@ impl DiskQuota {
         let journal_bytes = self.context.journal.file_bytes() * JOURNAL_FILES as u64;
         let bytes = journal_bytes + self.store.dirty_logs.bytes() + self.store.tails.undrained_total().bytes() as u64;
         let mut data_dirs = self.store.data_dirs.release_quota();
-        data_dirs[self.store.journal_dir].pending_writes += self.context.journal.remaining_growth_bytes();
+        if let Some(number) = self.store.journal_disk.data_dir {
+            data_dirs[number].pending_writes += self.context.journal.remaining_growth_bytes();
+        }
         let yield_budget = YieldBudget::new(&self.context.io);
         for log in busy {
             yield_budget.spend(1).await;

@@ -293,7 +293,8 @@ impl Housekeeper {
     async fn remove_unknown_files(&self, log: &SharedLog, until: Instant) -> bool {
         self.store.open_segments.invalidate(log.borrow().id);
         let bytes = log.borrow().unremoved_bytes();
-        let removed = prune::remove_orphan_files(&self.context.io, log, &self.store.open_files, until).await;
+        let removed =
+            prune::remove_orphan_files(&self.context.io, &self.store.trash, log, &self.store.open_files, until).await;
         if !matches!(removed, Ok(false)) {
             log.borrow_mut().on_pruned(bytes);
         }

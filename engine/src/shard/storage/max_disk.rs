@@ -67,6 +67,8 @@ impl MaxDisk {
 
 /// The percentage of the disk usage limit (`--max-disk`) above which old segments are deleted.
 const LOW_WATER_PERCENT: u64 = 90;
+/// The percentage of `--max-disk` above which the space of deleted files is freed at once instead of in steps.
+const URGENT_PERCENT: u64 = 95;
 /// The disk usage limit (`--max-disk`) counts as reached when at most this percentage of it is still unused.
 const FULL_PERCENT: u64 = 1;
 /// How long to wait after deleting old segments from a disk before deleting more. A filesystem may be slow to report
@@ -88,13 +90,17 @@ struct LimitState {
 struct LimitUsage<'a> {
     used: u64,
     limit: u64,
-    /// Bytes of deleted segments whose files have not been removed yet. They are included in `used`.
+    /// Bytes of deleted segments whose space has not been freed yet. They are included in `used`.
     pending_deletion: u64,
     /// The disk that the limit applies to. `None` for the broker-wide limit.
     disk: Option<&'a Disk>,
 }
 
 impl LimitUsage<'_> {
+    fn is_urgent(&self) -> bool {
+        self.used > self.limit / 100 * URGENT_PERCENT
+    }
+
     fn of_disk(max_disk: Option<MaxDisk>, disk: &Disk) -> LimitUsage<'_> {
         let (used, limit) = match max_disk {
             Some(MaxDisk::Percent(percent)) => {
@@ -133,7 +139,8 @@ impl MaxDiskEnforcer {
         MaxDiskEnforcer { context: context.clone(), store: store.clone(), router: router.clone(), max_disk }
     }
 
-    /// Deletes old segments if usage is close to the `--max-disk` limit or to a disk's capacity. Returns:
+    /// Deletes old segments if usage is close to the `--max-disk` limit or to a disk's capacity, and sets the pace at
+    /// which deleted files are freed. Returns:
     /// - The bytes below `--max-disk` that are neither used nor reserved for producers. This is effectively unlimited
     ///   unless `--max-disk` is given in bytes.
     /// - For each data directory, whether it is full.
@@ -148,6 +155,11 @@ impl MaxDiskEnforcer {
         let used = usages.iter().map(|shard_usage| shard_usage.bytes).sum::<u64>() + pending_deletion;
         let limit = if let Some(MaxDisk::Bytes(limit)) = self.max_disk { limit } else { u64::MAX };
         let all = LimitUsage { used, limit, pending_deletion, disk: None };
+        for disk in disks {
+            let is_urgent =
+                disk.needs_space() || all.is_urgent() || LimitUsage::of_disk(self.max_disk, disk).is_urgent();
+            self.store.trash.reclaim(&self.context.io, &disk.data_dirs, is_urgent);
+        }
         states.0.resize(1 + disks.len(), LimitState::default());
         let (mut are_full, mut has_deleted) = (vec![false; self.store.data_dirs.len()], false);
         let disk_usages = disks.iter().map(|disk| LimitUsage::of_disk(self.max_disk, disk));

@@ -1,8 +1,8 @@
 //! Removes the partitions of deleted topics, and their files.
 //!
 //! A log is first dropped from memory. Its directory is then renamed to a name that no topic can have, which frees the
-//! original name immediately. The metadata change completes once the rename is durable. The files are unlinked
-//! afterwards, which can take seconds for many or large files.
+//! original name immediately. The metadata change completes once the rename is durable. The files are deleted
+//! afterwards, through the [`Trash`].
 //!
 //! In a cluster, applying metadata waits only a limited time for the rename, unless a new topic reuses the name. A
 //! broker with a hung disk must still learn which partitions it leads, so that it can hand them over.
@@ -28,6 +28,7 @@ use crate::io::local::Notify;
 use crate::io::{Class, Io};
 use crate::log::PartitionId;
 use crate::log::partition::{SharedLog, directory};
+use crate::log::segment::trash::Trash;
 use crate::metadata::image::Topic;
 use crate::protocol::Uuid;
 use crate::shard::context::ShardContext;
@@ -174,7 +175,7 @@ impl Removal {
             }
             if planted!(ChangeWaitsForUnlinks) {
                 for dir in std::mem::take(&mut to_delete) {
-                    directory::remove(&self.context.io, &dir).await?;
+                    directory::remove(&self.context.io, &Trash::default(), &dir).await?;
                 }
             }
             self.to_delete.borrow_mut().extend(to_delete);
@@ -188,8 +189,8 @@ impl Removal {
     pub(in crate::shard) async fn delete_pending(self: Rc<Self>) {
         loop {
             let dir: PathBuf = self.notify.wait_until(|| self.to_delete.borrow_mut().pop_front()).await;
-            if let Err(error) = self.retry_on_exhaustion(async || directory::remove(&self.context.io, &dir).await).await
-            {
+            let remove = async || directory::remove(&self.context.io, &self.store.trash, &dir).await;
+            if let Err(error) = self.retry_on_exhaustion(remove).await {
                 warn_not_deleted(&dir, &error);
             }
         }
@@ -214,28 +215,28 @@ fn warn_not_deleted(dir: &Path, error: &io::Error) {
 async fn rename_for_deletion(io: &Io, dir: &Path, to_delete: &Path) -> io::Result<bool> {
     match io.rename(dir, to_delete).await {
         Err(error) if DiskFault::exhausted(&error) == Some(Exhausted::Space) => {
-            directory::remove(io, dir).await.map(|()| false)
+            directory::remove(io, &Trash::default(), dir).await.map(|()| false)
         }
         renamed => renamed.map(|()| true),
     }
 }
 
 /// Deletes a partition directory, renaming it first so that its name is free immediately.
-pub(crate) async fn remove_partition_dir(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
+pub(crate) async fn remove_partition_dir(io: &Io, trash: &Trash, data_dir: &Path, dir: &Path) -> io::Result<()> {
     // Use a random name. A descriptive one could collide with a directory that failed to be deleted, or exceed the file
     // name length limit.
     let to_delete = data_dir.join(format!("{PENDING_DELETE_PREFIX}{:016x}", io.random_u64()));
     match rename_for_deletion(io, dir, &to_delete).await? {
-        true => delete_renamed(io, data_dir, &to_delete).await,
+        true => delete_renamed(io, trash, data_dir, &to_delete).await,
         false => io.sync_dir(data_dir).await,
     }
 }
 
 /// Deletes a partition directory that was renamed to mark it for deletion. Makes the rename durable first, so that a
 /// crash cannot bring back a half-deleted directory under its original name.
-pub(crate) async fn delete_renamed(io: &Io, data_dir: &Path, dir: &Path) -> io::Result<()> {
+pub(crate) async fn delete_renamed(io: &Io, trash: &Trash, data_dir: &Path, dir: &Path) -> io::Result<()> {
     io.sync_dir(data_dir).await?;
-    directory::remove(io, dir).await
+    directory::remove(io, trash, dir).await
 }
 
 /// Removes a directory and its files. It must not contain subdirectories.

@@ -120,7 +120,7 @@ impl<'a> JournalDir<'a> {
         matches!(self.config.journal_location, JournalLocation::Separate(_))
     }
 
-    /// Completes a startup in which every shard has adopted its logs. Keeps the directory locked and its token changing,
+    /// Completes startup once every shard has adopted its logs. Keeps the directory locked and its token changing,
     /// or ends the pairing if the journals are now in the data directories.
     pub(super) async fn finish(self, lock_files: &[File], failure: DiskFailure) -> io::Result<()> {
         if !self.is_kept() {

@@ -96,7 +96,7 @@ fn remove_keeps_foreign_files() {
             put(&io, &format!("/t-3/{foreign}")).await;
         }
         io.create_dir(Path::new("/t-3/more")).await.expect("the directory can be created");
-        remove(&io, dir).await.expect_err("foreign files remain");
+        remove(&io, &Trash::default(), dir).await.expect_err("foreign files remain");
         let left: Vec<_> = io.read_dir(dir).await.expect("readable").into_iter().map(|entry| entry.name).collect();
         assert_eq!(left, ["00000000000000000000.log.gz", "app.log", "more", "notes.txt"]);
     });

@@ -1,14 +1,17 @@
 //! Client quotas: usage tracking and throttle times (KIP-13, KIP-219).
 //!
-//! A client's connections may be on several cores, so usage is shared under a lock. Only clients with a quota take the
-//! lock, and never across an await.
+//! A client's connections may be on several cores. Each core counts the rates of its active clients itself, and merges
+//! them with the node's totals periodically; see `CoreRates`. Controller mutations use the totals directly.
 //!
 //! Invariant: a client's rate, averaged over the sample windows, does not exceed its quota. A request over the quota
 //! gets its response immediately, and the connection is then muted for the throttle time in that response.
 
+mod core_rates;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -20,6 +23,7 @@ use engine::stats::CoreStats;
 
 use crate::client::Client;
 use crate::limits;
+use core_rates::CoreRates;
 
 /// The resource that a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,7 +80,7 @@ impl SampleWindows {
 }
 
 /// A rate measured over sample windows (Kafka's `Rate` over `SampledStat`).
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone)]
 pub struct Rate {
     /// The start time of each quota sample window and the amount recorded in it, oldest first.
     samples: VecDeque<(Instant, f64)>,
@@ -224,6 +228,7 @@ pub struct QuotaUsage {
 /// A core's interface for recording client usage and computing throttle times.
 pub struct QuotaManager {
     core: Core,
+    rates: Rc<CoreRates>,
     usage: Arc<Mutex<QuotaUsage>>,
     windows: SampleWindows,
     mutation_windows: SampleWindows,
@@ -249,7 +254,8 @@ impl QuotaManager {
         let windows = SampleWindows::new(values, "quota");
         let mutation_windows = SampleWindows::new(values, "controller.quota");
         let max_entries = limits::max_quota_entries(memory_bytes);
-        QuotaManager { core, usage, windows, mutation_windows, max_entries }
+        let rates = Rc::new(CoreRates::new(usage.clone(), windows, max_entries, max_entries / core.shards().max(1)));
+        QuotaManager { core, rates, usage, windows, mutation_windows, max_entries }
     }
 
     /// Returns this core's statistics.
@@ -293,21 +299,15 @@ impl QuotaManager {
         let Some(EffectiveQuota { key, limit }) = self.effective_quota(client, client_id, kind) else {
             return Duration::ZERO;
         };
-        let eviction = self.eviction(self.windows);
-        let mut usage = self.usage();
-        let rate = usage.rates.entry(key, eviction, Rate::default);
-        rate.record(eviction.now, self.windows, amount);
-        rate.throttle(eviction.now, self.windows, limit)
+        let throttle = self.rates.record(key, self.now(), amount, limit);
+        self.rates.start_merging(self.core.io());
+        throttle
     }
 
     /// Subtracts a previously recorded `amount` from the client's quota usage, such as for fetched records that were
     /// not sent after all.
     pub fn unrecord(&self, client: &Client, client_id: &str, kind: QuotaType, amount: f64) {
-        if let Some(EffectiveQuota { key, .. }) = self.effective_quota(client, client_id, kind)
-            && let Some((_, rate)) = self.usage().rates.entries.get_mut(&key)
-        {
-            rate.record(self.now(), self.windows, -amount);
-        }
+        self.record(client, client_id, kind, -amount);
     }
 
     /// Records request processing time and returns the throttle time. As in Kafka, the result is capped at one window

@@ -19,6 +19,10 @@
 #                  three nodes, replication factor 3, acks=all; CPU time is the sum over the nodes
 #     idle-cluster CPU use and wake-ups per node of three nodes without clients
 #     shards       `small` and `wide` on this build alone, for each shard count in SHARDS ("1 2 8 32")
+#   Workloads for interference, run only when named; each compares produce p99 with that of a quiet run:
+#     backlog      `large` at half of its saturated rate, while a consumer reads a backlog of twice MEMORY
+#     catch-up     the same on three nodes with replication factor 3, while new followers copy the backlog
+#     deletion     `low` while the backlog is deleted
 #   Workloads for long-lived logs, run only when named:
 #     restart      time from kill -9 until 100 partitions respond, out of 100,000 (Kafka: 5,000); a tenth hold data
 #     idle         `large`, topic creation and ACL creation with 100,000 idle partitions and with ten
@@ -27,11 +31,14 @@
 #
 # BASE=BINARY scripts/bench.sh [large mid small]
 #   Compares this build with another Corelog build. Passes if the median ratio of CPU time per GB is at most 1.03,
-#   or if its 90% confidence interval contains 1. Also runs wide, low, and the workloads for clusters and many cores.
+#   or if its 90% confidence interval contains 1. Also runs wide, low, and the workloads for clusters, many cores
+#   and interference.
 # AGED=1 scripts/bench.sh [large mid small]
 #   Compares a broker that has run AGE_SECONDS (120) of mixed load with a fresh one. Passes if the aged broker
 #   does at least 0.9 times the work per CPU second.
-# Neither mode needs Kafka. scripts/README.md explains the method and the results.
+# SOLO=1 scripts/bench.sh [large mid small]
+#   Measures only this build, with any workload that BASE accepts.
+# These modes do not need Kafka. scripts/README.md explains the method and the results.
 #
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
 #   NEW           Corelog binary under test (this repository's release build)
@@ -46,7 +53,7 @@
 #   SETTLE        seconds for the disk to settle before latency and idle measurements (10)
 #   KAFKA_WARMUP  maximum seconds of Kafka's warm-up per workload (180)
 #   KAFKA_FLUSH=0 omit the third single-node contestant, Kafka with flush.messages=1
-#   ROUNDS        runs per broker (2; with BASE or AGED, 8)
+#   ROUNDS        runs per broker (2; with BASE, AGED or SOLO, 8)
 #   KAFKA_LIBS    directory of Kafka 4.1 jars (downloaded once with Maven)
 #   GB, KEYS      data size and key count for restart, maintenance and compaction (10, 10000000)
 #   TRACE=1       `maintenance` also traces disk and scheduler waits; needs perf, tracefs and root
@@ -64,7 +71,7 @@ if [ -z "${BENCH_BIN:-}" ]; then
   done
 fi
 export BENCH_BIN PYTHONDONTWRITEBYTECODE=1
-if [ -n "${BASE:-}${AGED:-}" ]; then
+if [ -n "${BASE:-}${AGED:-}${SOLO:-}" ]; then
   ROUNDS=${ROUNDS:-8} exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"
 fi
 source "$ROOT/scripts/lib/kafka-libs.sh"

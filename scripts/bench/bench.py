@@ -266,7 +266,7 @@ def loadgen(broker, command, topic, options, tag):
     return Started(process, path, counting, option(options, "--warmup"))
 
 
-def finish(started):
+def finish(started, on_warm=lambda: None):
     """Waits for loadgen and returns its report, with the broker's counts. Call this before the warm-up ends."""
     process, path, counting, warming = started
     output = ""
@@ -276,6 +276,7 @@ def finish(started):
         if warming and re.match(r" *\d+ s +\d", line):
             counting.reset()
             warming = False
+            on_warm()
     process.wait()
     counts = counting.finish()
     text = path.read_text() if path.exists() else '{"ok": false}'

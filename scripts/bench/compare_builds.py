@@ -1,4 +1,4 @@
-"""Implements the BASE and AGED modes of bench.sh: compares two builds, or an aged broker with a fresh one."""
+"""Implements the modes of bench.sh without Kafka: two builds (BASE), aged against fresh (AGED), or one build (SOLO)."""
 
 import os, shutil, signal, statistics, sys, time
 from math import comb
@@ -72,6 +72,7 @@ def evaluate(results, workloads, aged):
 
 def main():
     aged, workloads = bool(os.environ.get("AGED")), sys.argv[1:] or ["large", "mid", "small"]
+    base = os.environ.get("BASE")
     results = bench.begin(workloads, PRODUCE if aged else data_path.WORKLOADS)
     if aged:
         brokers = [Corelog("fresh"), Corelog("aged")]
@@ -83,10 +84,10 @@ def main():
                 results.save()
     else:
         for workload in workloads:
-            data_path.run(results, workload, lambda: [Corelog("base", os.environ["BASE"]), Corelog("new")])
+            data_path.run(results, workload, lambda: [Corelog("base", base), Corelog("new")] if base else [Corelog("new")])
     shutil.rmtree(DATA, ignore_errors=True)
     within_budgets = data_path.summarize(results, "aged" if aged else "new")
-    return evaluate(results, workloads, aged) and within_budgets
+    return (not (aged or base) or evaluate(results, workloads, aged)) and within_budgets
 
 
 if __name__ == "__main__":

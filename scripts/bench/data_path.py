@@ -2,10 +2,10 @@
 
 import json, os, statistics, subprocess, sys, time
 
-import bench
+import bench, interference
 from bench import DATA, PRODUCE, ROUNDS, SECONDS, WARMUP
 
-WORKLOADS = [*PRODUCE, "large-rf3", "small-rf3", "low-rf3", "idle-cluster", "shards"]
+WORKLOADS = [*PRODUCE, "large-rf3", "small-rf3", "low-rf3", "idle-cluster", "shards", *interference.MAX_P99_RATIO]
 SHARDS = [int(count) for count in os.environ.get("SHARDS", "1 2 8 32").split()]
 # A disk can stall several seconds after a burst of writes or a deletion.
 SETTLE = float(os.environ.get("SETTLE", 10))
@@ -178,10 +178,12 @@ def shards(results):
 def run(results, workload, contestants):
     """Runs a workload on fresh brokers. Each call of `contestants` returns one new broker per contestant."""
     brokers = contestants()
-    if workload.endswith(("-rf3", "-cluster")):
+    if workload.endswith(("-rf3", "-cluster")) or workload == "catch-up":
         brokers = [bench.Cluster(nodes) for nodes in zip(brokers, contestants(), contestants())]
     if workload == "shards":
         shards(results)
+    elif workload in interference.MAX_P99_RATIO:
+        interference.run(results, workload, [Load(broker, PRODUCE["large"]) for broker in brokers])
     else:
         with bench.running(brokers):
             if workload == "idle-cluster":
@@ -209,6 +211,11 @@ def summarize(results, name):
             ("shards-small", "cpu_us_per_request", "8-shards", "2-shards", MAX_SHARD_CPU_RATIO)]:
         if found := results.ratios(workload, "produce", column, over, under):
             checks.append((workload, f"{column}, {over} to {under}", statistics.median(found), limit))
+    for workload, contestant, what in groups:
+        if workload in interference.MAX_P99_RATIO and what == "busy":
+            found = interference.p99_ratios(results, workload, contestant)
+            checks.append((workload, f"p99_ms of {contestant}, busy to quiet", statistics.median(found) if found else None,
+                           interference.MAX_P99_RATIO[workload] if contestant == name else None))
     verdict = lambda value, limit: ("not measured" if value is None else "info" if limit is None
                                     else "within" if value <= limit else "OVER")
     rows = [[*check, verdict(*check[2:])] for check in checks]

@@ -16,6 +16,7 @@
 //!   [`Reservation::grow_or_overdraw`].
 
 mod queue;
+mod spare;
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -24,6 +25,7 @@ use std::task::Poll;
 
 use crate::limits::{MIN_MEMORY_PER_CORE, PARTITION_BYTES, SETTINGS_MEMORY_DIVISOR};
 use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
+pub(crate) use spare::{Loan, SpareMemory};
 
 /// A category of memory use. Each class has its own limit, so that none can starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,11 +75,15 @@ pub enum Class {
     OpenSegments,
     /// The fixed memory overhead of each connection. The amount is based on measurements of idle connections.
     Connections,
+    /// Memory for records that were read from disk ahead of a sequential reader.
+    ReadAhead,
+    /// Buffers that the kernel may still read for zero-copy sends.
+    ZeroCopy,
 }
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 20] = [
+    pub const ALL: [Class; 22] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
@@ -98,10 +104,17 @@ impl Class {
         Class::Compaction,
         Class::OpenSegments,
         Class::Connections,
+        Class::ReadAhead,
+        Class::ZeroCopy,
     ];
 
     fn index(self) -> usize {
         self as usize
+    }
+
+    /// Returns true if this class serves an optimization that is skipped when memory is short.
+    fn is_optional(self) -> bool {
+        matches!(self, Class::ReadAhead | Class::ZeroCopy)
     }
 
     /// Returns true if this memory category may exceed its own budget by borrowing from the budget for cached record
@@ -111,6 +124,7 @@ impl Class {
     /// the lender because shrinking it costs only performance.
     fn may_borrow(self) -> bool {
         matches!(self, Class::Groups | Class::Transactions | Class::Compaction | Class::OpenSegments)
+            || self.is_optional()
     }
 }
 
@@ -154,6 +168,8 @@ const fn class_shares(class: Class) -> u64 {
         Class::RequestProcessing => 1,
         // These borrow from the tail cache's share, all of it if necessary.
         Class::Partitions | Class::Compaction | Class::OpenSegments | Class::Connections => 0,
+        // These borrow a limited part of the tail cache's share; see `SpareMemory`.
+        Class::ReadAhead | Class::ZeroCopy => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
         Class::ResponsesWaiting => 0,
     }
@@ -254,6 +270,8 @@ impl MemoryBudget {
     /// category `excluded`, if given, are not counted.
     fn lent(&self, excluded: Option<Class>) -> usize {
         let states = Class::ALL.into_iter().filter(|class| class.may_borrow() && Some(*class) != excluded);
+        // Optimizations must not lower the limits of groups, transactions or compaction. They stop borrowing instead.
+        let states = states.filter(|class| !class.is_optional() || excluded.is_none_or(Class::is_optional));
         let of_states = states.map(|class| self.used(class).saturating_sub(self.of(class).limit)).sum::<usize>();
         // Capped at half: with that many connections, most other classes are largely unused.
         let of_connections = self.used(Class::Connections).min(self.of(Class::TailCache).limit / 2);
@@ -586,6 +604,17 @@ mod tests {
         assert!(budget.exceeded().is_empty());
         drop((groups, ids));
         assert_eq!((budget.limit(Class::Groups), budget.limit(Class::TailCache)), (200, 100));
+    }
+
+    #[test]
+    fn spare_memory_shrinks_only_the_tail_cache() {
+        let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+        let limits = || [Class::Groups, Class::TailCache].map(|class| budget.limit(class));
+        let ([groups, cache], spare) = (limits(), SpareMemory::new(&budget, Class::ReadAhead));
+        let _loan = spare.try_borrow(100);
+        assert_eq!(limits(), [groups, cache - 100]);
+        let _all = budget.try_reserve(Class::Groups, groups);
+        assert!(spare.try_borrow(1).is_none());
     }
 
     #[test]

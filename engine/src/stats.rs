@@ -214,6 +214,17 @@ impl ErrorCounts {
     }
 }
 
+/// Metrics of zero-copy sends.
+#[derive(Debug, Default)]
+pub struct ZeroCopyStats {
+    /// Bytes of zero-copy sends whose buffers the kernel has released.
+    pub sent_bytes: Counter,
+    /// The part of `sent_bytes` that the kernel copied anyway.
+    pub copied_bytes: Counter,
+    /// The number of writes that used a normal send because of a memory limit or missing kernel support.
+    pub fallbacks: Counter,
+}
+
 /// Metrics of a core's journal, the write-ahead log that its partitions share.
 #[derive(Debug, Default)]
 pub struct JournalStats {
@@ -377,6 +388,8 @@ pub struct CoreStats {
     pub replication: ReplicationStats,
     /// Open, accepted and rejected client connections.
     pub connections: ConnectionStats,
+    /// Results of zero-copy sends. All zero unless they are enabled.
+    pub zero_copy: ZeroCopyStats,
     /// The number of requests that are waiting on this core's partitions, either for records to become durable or for
     /// new records to arrive.
     pub waiting: Gauge,
@@ -402,6 +415,7 @@ impl Default for CoreStats {
             housekeeping: HousekeepingStats::default(),
             replication: ReplicationStats::default(),
             connections: ConnectionStats::default(),
+            zero_copy: ZeroCopyStats::default(),
             waiting: Gauge::default(),
             memory: Default::default(),
             acknowledged_not_durable: Gauge::default(),

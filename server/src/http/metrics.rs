@@ -40,6 +40,7 @@ pub(super) fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessSta
     text.journal();
     text.replication();
     text.connections();
+    text.zero_copy();
     text.node(node);
     text.process(process);
     text.out
@@ -224,6 +225,15 @@ impl Renderer<'_> {
         self.by_peer("corelog_replication_lag_records", "gauge", help, |peer| peer.lag.get().into());
         let help = "Corrupt checksum ranges repaired from another replica.";
         self.counter("corelog_repaired_ranges_total", help, |core| &core.replication.repaired_ranges);
+    }
+
+    fn zero_copy(&mut self) {
+        let help = "Bytes sent with --zero-copy-send, including those that the kernel copied anyway.";
+        self.counter("corelog_zero_copy_sent_bytes_total", help, |core| &core.zero_copy.sent_bytes);
+        let help = "Bytes of zero-copy sends that the kernel copied anyway. The connection then uses normal sends.";
+        self.counter("corelog_zero_copy_copied_bytes_total", help, |core| &core.zero_copy.copied_bytes);
+        let help = "Zero-copy sends replaced by normal sends because of a memory limit or missing kernel support.";
+        self.counter("corelog_zero_copy_fallbacks_total", help, |core| &core.zero_copy.fallbacks);
     }
 
     fn connections(&mut self) {
@@ -425,6 +435,8 @@ fn class_name(class: Class) -> &'static str {
         Class::Groups => "groups",
         Class::Transactions => "transactions",
         Class::Indexes => "indexes",
+        Class::ReadAhead => "read_ahead",
+        Class::ZeroCopy => "zero_copy",
         Class::RequestProcessing => "request_processing",
     }
 }

@@ -5,10 +5,14 @@
 //! counts as corrupt. A batch's own CRC does not identify its partition, so a misdirected write could leave a valid,
 //! plausible batch of another partition.
 
+mod read_ahead;
+#[cfg(test)]
+mod sequential_tests;
+
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -27,10 +31,22 @@ use crate::log::segment::{self, Segment, SegmentName, transaction_index};
 use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
+use read_ahead::{Piece, ReadAhead};
 
-/// Maximum bytes of one core's log reads that are in flight. It limits how long a journal write can queue behind reads
-/// in the device. A larger read runs alone.
+pub(crate) use read_ahead::read_sequentially;
+
+/// Maximum bytes of one core's log reads that are in flight in one data directory. It limits how long a journal write
+/// can queue behind reads in the device. A larger read runs alone.
 const MAX_READ_BYTES_IN_FLIGHT: usize = 2 * DISK_READ_BYTES;
+
+/// The batches that a read asks for; see [`read`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReadBounds {
+    pub offset: i64,
+    pub end_offset: i64,
+    pub max_bytes: usize,
+    pub at_least_one: bool,
+}
 
 /// The result of reading a log.
 #[derive(Debug)]
@@ -86,36 +102,52 @@ struct Cache {
     /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
     /// window, and a producer can make both large.
     searches: FifoLock,
-    in_flight: BytesInFlight,
+    max_reads_per_disk: usize,
+    disks: RefCell<BTreeMap<PathBuf, Rc<DiskLimits>>>,
+    read_ahead: ReadAhead,
 }
 
-/// Enforces [`MAX_READ_BYTES_IN_FLIGHT`]. Reads start in arrival order, so small reads cannot starve a large one.
+/// One core's limits on the reads of one data directory. Each directory has its own, so that reads that are stuck on
+/// one disk do not block the other disks.
+struct DiskLimits {
+    /// Enforces [`MAX_READ_BYTES_IN_FLIGHT`].
+    bytes: InFlight,
+    /// Limits the directory to half of the core's [`Permit`]s.
+    reads: InFlight,
+}
+
+/// Limits an amount in flight. Reads start in arrival order, so small reads cannot starve a large one.
 #[derive(Default)]
-struct BytesInFlight {
-    bytes: Cell<usize>,
+struct InFlight {
+    max: usize,
+    used: Cell<usize>,
     queue: FifoLock,
     released: Notify,
 }
 
-impl BytesInFlight {
-    async fn acquire(&self, bytes: usize) -> BytesPermit<'_> {
+impl InFlight {
+    fn new(max: usize) -> InFlight {
+        InFlight { max, ..InFlight::default() }
+    }
+
+    async fn acquire(&self, amount: usize) -> InFlightPermit<'_> {
         let _guard = self.queue.lock().await;
-        let fits = || self.bytes.get() == 0 || self.bytes.get() + bytes <= MAX_READ_BYTES_IN_FLIGHT;
+        let fits = || self.used.get() == 0 || self.used.get() + amount <= self.max;
         self.released.wait_until(|| fits().then_some(())).await;
-        self.bytes.update(|all| all + bytes);
-        BytesPermit { in_flight: self, bytes }
+        self.used.update(|all| all + amount);
+        InFlightPermit { in_flight: self, amount }
     }
 }
 
-/// One read's share of [`BytesInFlight`]. Released on drop.
-struct BytesPermit<'a> {
-    in_flight: &'a BytesInFlight,
-    bytes: usize,
+/// One read's share of an [`InFlight`] limit. Released on drop.
+struct InFlightPermit<'a> {
+    in_flight: &'a InFlight,
+    amount: usize,
 }
 
-impl Drop for BytesPermit<'_> {
+impl Drop for InFlightPermit<'_> {
     fn drop(&mut self) {
-        self.in_flight.bytes.update(|all| all - self.bytes);
+        self.in_flight.used.update(|all| all - self.amount);
         self.in_flight.released.notify();
     }
 }
@@ -144,13 +176,27 @@ impl OpenSegments {
             ended: Notify::default(),
             large_reads: FifoLock::default(),
             searches: FifoLock::default(),
-            in_flight: BytesInFlight::default(),
+            max_reads_per_disk: reads / 2,
+            disks: RefCell::default(),
+            read_ahead: ReadAhead::new(memory),
         }))
     }
 
     /// Evicts all cached segments of a partition, after its topic was deleted or its indexes changed.
     pub(crate) fn invalidate(&self, id: PartitionId) {
         self.0.opened.borrow_mut().retain(|opened| opened.key.0 != id);
+        self.0.read_ahead.invalidate(id);
+    }
+
+    /// Returns the limits of the data directory that contains the partition directory `log_dir`.
+    fn disk_of(&self, log_dir: &Path) -> Rc<DiskLimits> {
+        let new = || {
+            Rc::new(DiskLimits {
+                bytes: InFlight::new(MAX_READ_BYTES_IN_FLIGHT),
+                reads: InFlight::new(self.0.max_reads_per_disk),
+            })
+        };
+        self.0.disks.borrow_mut().entry(log_dir.parent().unwrap_or(log_dir).into()).or_insert_with(new).clone()
     }
 
     /// Waits until the core's limit on concurrent disk reads allows another read, and returns the permit for it.
@@ -230,13 +276,24 @@ pub(crate) async fn read(
     max_bytes: usize,
     at_least_one: bool,
 ) -> io::Result<ReadOutcome> {
+    read_with(io, log, opened, ReadBounds { offset, end_offset, max_bytes, at_least_one }, None).await
+}
+
+/// Like [`read`], but does not read the ranges that `piece` holds from disk again.
+async fn read_with(
+    io: &Io,
+    log: &SharedLog,
+    opened: &OpenSegments,
+    bounds: ReadBounds,
+    piece: Option<&Piece>,
+) -> io::Result<ReadOutcome> {
+    let ReadBounds { mut offset, end_offset, max_bytes, at_least_one } = bounds;
     if offset >= end_offset {
         return Ok(ReadOutcome::Batches(Vec::new()));
     }
     if max_bytes == 0 && !at_least_one {
         return Ok(ReadOutcome::TooLarge);
     }
-    let mut offset = offset;
     while offset < end_offset {
         let visible_end = {
             let log = log.borrow();
@@ -254,9 +311,11 @@ pub(crate) async fn read(
             }
             visible_end
         };
+        let limits = opened.disk_of(&log.borrow().dir);
+        let _disk_permit = limits.reads.acquire(1).await;
         // Take the permit first, because a planned read holds an open file.
         let _permit = opened.permit_for(io, log).await?;
-        let disk = plan_with(&log.borrow(), offset, |closed, open| ranges_of_read(closed, open, offset))
+        let disk = plan_read(&log.borrow(), offset)
             .filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
         let Some(disk) = disk else {
             // Compaction may have removed the last segment entirely. The log then continues in the tail until a new
@@ -269,7 +328,7 @@ pub(crate) async fn read(
             continue;
         };
         let name = disk.segment.name();
-        match disk.run(io, opened, offset, visible_end, max_bytes, at_least_one).await {
+        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, piece).await {
             // The segment was replaced by compaction or deleted by retention.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(name) => {
                 if offset < log.borrow().log_start_offset() {
@@ -369,6 +428,11 @@ pub(in crate::log) fn plan(log: &Log, offset: i64) -> Option<DiskRead> {
     plan_with(log, offset, |closed, open| closed.iter().copied().chain(open).collect())
 }
 
+/// Like [`plan`], but for a single read at `offset`.
+fn plan_read(log: &Log, offset: i64) -> Option<DiskRead> {
+    plan_with(log, offset, |closed, open| ranges_of_read(closed, open, offset))
+}
+
 /// Returns the index entries that one read at `offset` can reach, out of a segment's `closed` ranges and `open` range.
 fn ranges_of_read(closed: &[ChecksumRange], open: Option<ChecksumRange>, offset: i64) -> Vec<ChecksumRange> {
     let rest = &closed[closed.partition_point(|range| range.end_offset <= offset)..];
@@ -418,52 +482,54 @@ impl DiskRead {
         Ok((file, ranges))
     }
 
+    /// Returns the entries of the segment's index that a read needs, or `None` if no entry covers its offset.
+    fn select<'a>(&self, ranges: &'a [ChecksumRange], bounds: ReadBounds) -> Option<&'a [ChecksumRange]> {
+        let offset = bounds.offset.max(self.segment.base_offset);
+        let first = offset_index::find(ranges, offset);
+        let start = ranges.get(first).filter(|range| range.base_offset <= offset)?.position;
+        let wanted = bounds.max_bytes.min(DISK_READ_BYTES) as u64;
+        let mut last = first;
+        while ranges
+            .get(last + 1)
+            .filter(|range| range.base_offset == ranges[last].end_offset)
+            .is_some_and(|range| range.end_position() - start <= wanted && range.base_offset < bounds.end_offset)
+        {
+            last += 1;
+        }
+        Some(&ranges[first..=last])
+    }
+
     async fn run(
         self,
         io: &Io,
         opened: &OpenSegments,
-        offset: i64,
-        end_offset: i64,
-        max_bytes: usize,
-        at_least_one: bool,
+        bounds: ReadBounds,
+        piece: Option<&Piece>,
     ) -> io::Result<SegmentRead> {
-        let (file, ranges) = self.open(io, opened).await?;
+        let ReadBounds { offset, end_offset, max_bytes, at_least_one } = bounds;
         let offset = offset.max(self.segment.base_offset);
-        let first = offset_index::find(&ranges, offset);
+        let (file, index) = self.open(io, opened).await?;
         // No range covers the offset: an index rebuild skipped these batches because they are corrupt.
-        let Some(first_range) = ranges.get(first).copied().filter(|run| run.base_offset <= offset) else {
+        let Some(ranges) = self.select(&index, bounds) else {
             return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
         };
-        let wanted = max_bytes.min(DISK_READ_BYTES) as u64;
-        let mut last = first;
-        while ranges
-            .get(last + 1)
-            .filter(|run| run.base_offset == ranges[last].end_offset)
-            .is_some_and(|run| run.end_position() - first_range.position <= wanted && run.base_offset < end_offset)
-        {
-            last += 1;
+        let mut loaded: Vec<_> =
+            piece.iter().flat_map(|piece| piece.matching(self.segment.name(), ranges)).map(Some).collect();
+        if let missing @ [first, ..] = &ranges[loaded.len()..] {
+            let disk = opened.disk_of(&self.dir);
+            let _in_flight = disk.bytes.acquire(total_length(missing)).await;
+            let is_large = first.length as usize > 2 * DISK_READ_BYTES;
+            let _guard = if is_large { Some(opened.0.large_reads.lock().await) } else { None };
+            let (start, len) = aligned_span(missing);
+            // An unreadable block fails its range's checksum, like any other corruption.
+            let bytes = file.read_skipping_bad_blocks(io, start, len).await?.0.freeze();
+            loaded.extend(missing.iter().map(|range| verified(&bytes, start, range)));
         }
-        let start = first_range.position - first_range.position % BLOCK as u64;
-        let end = ranges[last].end_position();
-        let is_large = first_range.length as usize > 2 * DISK_READ_BYTES;
-        let _guard = if is_large { Some(opened.0.large_reads.lock().await) } else { None };
-        let _in_flight = opened.0.in_flight.acquire((end - first_range.position) as usize).await;
-        // An unreadable block fails its range's checksum, like any other corruption.
-        let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up((end - start) as usize)).await?;
-        let bytes = bytes.freeze();
         let mut taken = BatchCollector::new(max_bytes, at_least_one);
         let is_before = |bytes: &Bytes| batches(bytes).flatten().all(|batch| batch.last_offset() < offset);
         let mut gap = None;
-        for run in &ranges[first..=last] {
-            let from = (run.position - start) as usize;
-            let to = (from + run.length as usize).min(bytes.len());
-            let range_bytes = bytes.slice(from.min(to)..to);
-            let is_complete = range_bytes.len() == run.length as usize;
-            let mut is_intact = is_complete && crc32c::crc32c(&range_bytes) == run.crc;
-            if planted!(NoCrcAtRecovery) {
-                is_intact = is_complete;
-            }
-            if is_intact {
+        for (run, range_bytes) in ranges.iter().zip(loaded) {
+            if let Some(range_bytes) = range_bytes {
                 if self.segment.generation > 0 && taken.is_empty() && is_before(&range_bytes) {
                     gap = Some(run.end_offset);
                     continue;
@@ -490,6 +556,23 @@ impl DiskRead {
             None => SegmentRead::Found(ReadOutcome::from_chunks(taken.into_chunks(), at_least_one)),
         })
     }
+}
+
+fn total_length(ranges: &[ChecksumRange]) -> usize {
+    ranges.iter().map(|range| range.length as usize).sum()
+}
+
+/// Returns the position and length of the whole blocks that hold `ranges`, which must be consecutive and not empty.
+fn aligned_span(ranges: &[ChecksumRange]) -> (u64, usize) {
+    let start = ranges[0].position - ranges[0].position % BLOCK as u64;
+    (start, round_up((ranges[ranges.len() - 1].end_position() - start) as usize))
+}
+
+/// Returns the part of `bytes` that `range` covers, if it matches its CRC. `bytes` were read at position `start`.
+fn verified(bytes: &Bytes, start: u64, range: &ChecksumRange) -> Option<Bytes> {
+    let within = (range.position - start) as usize..(range.end_position() - start) as usize;
+    let is_intact = crc32c::crc32c(bytes.get(within.clone())?) == range.crc;
+    (planted!(NoCrcAtRecovery) || is_intact).then(|| bytes.slice(within))
 }
 
 /// Reads the bytes that the consecutive index entries `ranges` cover, and returns for each entry whether they match its
@@ -707,7 +790,7 @@ mod tests {
 
     #[test]
     fn reads_wait_in_order_and_an_oversized_read_runs_alone() {
-        let limit = BytesInFlight::default();
+        let limit = InFlight::new(MAX_READ_BYTES_IN_FLIGHT);
         let [mut first, mut second, mut huge, mut small] =
             [DISK_READ_BYTES, 1, 2 * MAX_READ_BYTES_IN_FLIGHT, 1].map(|bytes| Box::pin(limit.acquire(bytes)));
         let running = [&mut first, &mut second, &mut huge, &mut small].map(|read| block_on(poll_once(read)));

@@ -9,7 +9,7 @@ use futures_lite::future::or;
 use super::Fetcher;
 use crate::io::{Class, local};
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, ReadOutcome};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
 use crate::shard::corruption_log::Unrepaired;
 
 impl Fetcher {
@@ -30,7 +30,7 @@ impl Fetcher {
     }
 
     /// Like [`Fetcher::read_log`], but a read from disk runs in [`Class::CatchUp`]. Consumers and followers read this
-    /// way, so that a backlog takes only a limited share of the CPU from producers.
+    /// way, so that a backlog takes only a limited share of the CPU from producers. Sequential readers get read-ahead.
     pub(in crate::shard) async fn read_log_at_low_priority(
         &self,
         log: &SharedLog,
@@ -49,7 +49,8 @@ impl Fetcher {
             let (_cancel_on_drop, cancelled) = local::oneshot::<()>();
             self.context.io.spawn(Class::CatchUp, async move {
                 let read = async {
-                    sender.send(reader::read(&io, &log, &opened, offset, end_offset, max_bytes, at_least_one).await)
+                    let bounds = ReadBounds { offset, end_offset, max_bytes, at_least_one };
+                    sender.send(reader::read_sequentially(&io, &log, &opened, bounds).await)
                 };
                 or(async { _ = cancelled.await }, read).await;
             });

@@ -21,6 +21,7 @@ use engine::io::mailbox::{Mailbox, mailboxes};
 use engine::io::sim::{self, Faults};
 use engine::io::uring::{self, CoreSpec};
 use engine::io::{Class, DetachedStream, File, Io, OpenMode, Stream};
+use engine::memory::{self, MemoryBudget};
 
 const CORES: usize = 2;
 /// Maximum duration of one operation. Exceeding it indicates a lost or late wake-up.
@@ -89,6 +90,8 @@ cases! {
     idle_connections_do_not_block_file_io,
     a_stream_echoes_large_writes_through_small_reads,
     a_stream_is_written_in_many_chunks,
+    zero_copy_sends_arrive_in_order_and_release_their_memory,
+    a_dropped_zero_copy_send_keeps_its_buffer,
     shutdown_wakes_readers_at_both_ends,
     a_dropped_stream_reaches_the_peer,
     peer_close_is_detected_with_unread_data,
@@ -424,6 +427,61 @@ async fn read_exactly(stream: &Stream, len: usize, at_once: usize) -> Vec<u8> {
         whole.extend_from_slice(&buffer);
     }
     whole
+}
+
+fn enable_zero_copy(io: &Io) -> MemoryBudget {
+    let budget = MemoryBudget::new(4 << 30);
+    io.enable_zero_copy(BLOCK, &budget);
+    budget
+}
+
+async fn wait_for_notifications(io: &Io, budget: &MemoryBudget) {
+    for _ in 0..6_000 {
+        if budget.used(memory::Class::ZeroCopy) == 0 {
+            return;
+        }
+        io.sleep(Duration::from_millis(10)).await;
+    }
+    panic!("the buffers of a zero-copy send were never released");
+}
+
+async fn zero_copy_sends_arrive_in_order_and_release_their_memory(io: Io, _: Arc<World>) {
+    on_core_0!(io);
+    let budget = enable_zero_copy(&io);
+    for round in 0..4 {
+        let (server, client) = pair(&io).await;
+        let chunks: Vec<_> = (0..50).flat_map(|at| [Bytes::from_static(b"header"), pattern(round + at, 2)]).collect();
+        let expected = chunks.concat();
+        io.spawn(Class::Foreground, async move { server.write(chunks).await.unwrap() });
+        assert!(read_exactly(&client, expected.len(), 10_007).await == expected);
+    }
+    wait_for_notifications(&io, &budget).await;
+    let stats = &io.stats().zero_copy;
+    assert!(stats.sent_bytes.get() > 0 || stats.fallbacks.get() >= 4, "{stats:?}");
+}
+
+async fn a_dropped_zero_copy_send_keeps_its_buffer(io: Io, _: Arc<World>) {
+    on_core_0!(io);
+    let budget = enable_zero_copy(&io);
+    let (server, client) = pair(&io).await;
+    let expected = pattern(1, 256);
+    let sent = Buffer::copy_of(&expected).freeze();
+    start_and_drop(&io, async move { drop(server.write(vec![sent]).await) }).await;
+    io.sleep(Duration::from_millis(20)).await;
+    // The pool would hand out the same memory again if the send had released it.
+    let _overwritten = Buffer::zeroed(expected.len());
+    let mut received = Vec::new();
+    while let (Ok(1..), buffer) = client.read(BytesMut::with_capacity(1 << 16)).await {
+        received.extend_from_slice(&buffer);
+    }
+    assert!(expected.starts_with(&received));
+    wait_for_notifications(&io, &budget).await;
+
+    // The core must be able to stop while a notification is outstanding.
+    let (server, client) = pair(&io).await;
+    std::mem::forget(client.detach());
+    io.spawn(Class::Foreground, async move { drop(server.write(vec![expected]).await) });
+    io.sleep(Duration::from_millis(20)).await;
 }
 
 async fn a_stream_echoes_large_writes_through_small_reads(io: Io, _: Arc<World>) {

@@ -105,6 +105,10 @@ pub struct Serve {
     /// Microseconds that an idle core busy-polls before sleeping. Reduces latency at the cost of CPU time [default: 0]
     #[arg(long, value_name = "N")]
     spin_us: Option<u64>,
+    /// Send large plaintext fetch responses and replication traffic without copying them into the kernel. Needs Linux
+    /// 6.2 or later, and uses locked memory (ulimit -l)
+    #[arg(long)]
+    zero_copy_send: bool,
     /// HTTP address for Prometheus metrics (/metrics) and health probes (/ready, /live), or off to disable them
     /// [default: 127.0.0.1:9644, if the port is free]
     #[arg(long, value_name = "HOST:PORT|off")]
@@ -194,6 +198,8 @@ pub struct Settings {
     pub journal_bypass: BypassPolicy,
     /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
+    /// Whether large plaintext socket writes use zero-copy sends.
+    pub zero_copy_send: bool,
     /// Address of the metrics endpoint; `None` if it is disabled.
     pub metrics: Option<MetricsAddress>,
     /// Whether the operator has accepted data loss with `--accept-loss`. A partition that lost acknowledged records to
@@ -365,6 +371,7 @@ impl Serve {
             },
             metrics,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
+            zero_copy_send: self.zero_copy_send,
             retired_dirs: self.retire_dir.len(),
             journal_location: journal_location(self.journal_dir, self.retire_journal_dir, &self.data_dir)?,
             data_dirs: data_dirs(self.data_dir, self.retire_dir)?,
@@ -472,6 +479,7 @@ impl Serve {
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));
         let spin_us = take("spin-us").map(|text| number("spin-us", text)).transpose()?;
         fill(&mut self.spin_us, spin_us.map(|us: i64| u64::try_from(us).unwrap_or(0)));
+        self.zero_copy_send |= take("zero-copy-send").is_some_and(|text| text == "true");
         self.insecure |= take("insecure").is_some_and(|text| text == "true");
         Ok(())
     }

@@ -19,7 +19,9 @@ pub mod sim;
 mod tls;
 pub mod uring;
 mod yield_budget;
+mod zero_copy;
 
+use std::cell::OnceCell;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -32,11 +34,14 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use rustls::pki_types::CertificateDer;
 
+use crate::memory::MemoryBudget;
 use crate::stats::CoreStats;
 use buffer::{BLOCK, Buffer};
+use zero_copy::{ZeroCopy, ZeroCopySender};
 
 pub(crate) use rate_limiter::RateLimiter;
 pub use yield_budget::{BYTES_COPIED_PER_COST, BYTES_PER_COST, CpuBudget, TIME_SLICE, TimedYieldBudget, YieldBudget};
+pub use zero_copy::MIN_ZERO_COPY_BYTES;
 
 /// A boxed future that stays on the core that created it.
 ///
@@ -135,7 +140,21 @@ pub struct DirEntry {
 
 /// A core's handle for I/O, time, randomness and spawning tasks. Cheap to clone, but cannot be sent to another core.
 #[derive(Clone)]
-pub struct Io(Backend, Arc<CoreStats>);
+pub struct Io(Backend, Rc<CoreState>);
+
+/// The state of a core that does not depend on the backend.
+#[derive(Default)]
+struct CoreState {
+    stats: Arc<CoreStats>,
+    zero_copy: OnceCell<Rc<ZeroCopy>>,
+}
+
+impl CoreState {
+    /// Wraps a socket in a plaintext stream of this core.
+    fn stream(&self, backend: StreamBackend) -> Stream {
+        Stream { socket: Socket(backend), tls: None, zero_copy: self.zero_copy.get().map(ZeroCopySender::new) }
+    }
+}
 
 #[derive(Clone)]
 enum Backend {
@@ -157,14 +176,14 @@ macro_rules! backend {
 
 impl From<uring::UringIo> for Io {
     fn from(io: uring::UringIo) -> Io {
-        Io(Backend::Uring(io), Arc::default())
+        Io(Backend::Uring(io), Rc::default())
     }
 }
 
 #[cfg(feature = "sim")]
 impl From<sim::SimIo> for Io {
     fn from(io: sim::SimIo) -> Io {
-        Io(Backend::Sim(io), Arc::default())
+        Io(Backend::Sim(io), Rc::default())
     }
 }
 
@@ -176,7 +195,7 @@ impl Io {
 
     /// Returns this core's metrics, which any thread may read.
     pub fn stats(&self) -> &Arc<CoreStats> {
-        &self.1
+        &self.1.stats
     }
 
     /// Reads the monotonic clock. This is the only clock that the engine may base decisions on.
@@ -336,18 +355,26 @@ impl Io {
         backend!(self, Backend, io => io.disk_space(path).await)
     }
 
+    /// Makes this core's new plaintext connections send writes of at least `min_bytes` without a copy, where possible.
+    /// The buffers are charged to `budget` until the kernel releases them. Only the first call has an effect.
+    pub fn enable_zero_copy(&self, min_bytes: usize, budget: &MemoryBudget) {
+        let by_address = matches!(self.0, Backend::Uring(_));
+        self.1.zero_copy.get_or_init(|| Rc::new(ZeroCopy::new(min_bytes, budget, by_address, self.stats().clone())));
+    }
+
     /// Listens on `address`. Port 0 selects a free port.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
-        Ok(Listener(match &self.0 {
+        let backend = match &self.0 {
             Backend::Uring(io) => ListenerBackend::Uring(io.listen(address).await?),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => ListenerBackend::Sim(io.listen(address).await?),
-        }))
+        };
+        Ok(Listener(backend, self.1.clone()))
     }
 
     /// Connects to `address`.
     pub async fn connect(&self, address: SocketAddr) -> io::Result<Stream> {
-        Ok(Stream::plain(match &self.0 {
+        Ok(self.1.stream(match &self.0 {
             Backend::Uring(io) => StreamBackend::Uring(io.connect(address).await?),
             #[cfg(feature = "sim")]
             Backend::Sim(io) => StreamBackend::Sim(io.connect(address).await?),
@@ -372,14 +399,14 @@ impl Io {
     /// # Panics
     /// Panics if the stream was created by a different backend.
     pub fn adopt(&self, stream: DetachedStream) -> Stream {
-        let socket = Socket(match (&self.0, stream.0) {
+        let plain = self.1.stream(match (&self.0, stream.0) {
             (Backend::Uring(io), DetachedBackend::Uring(stream)) => StreamBackend::Uring(io.adopt(stream)),
             #[cfg(feature = "sim")]
             (Backend::Sim(io), DetachedBackend::Sim(stream)) => StreamBackend::Sim(io.adopt(stream)),
             #[cfg(feature = "sim")]
             _ => unreachable!("a stream must be adopted by the backend that created it"),
         });
-        Stream { socket, tls: stream.1.map(|parts| Rc::new(tls::Session::from_parts(*parts))) }
+        Stream { tls: stream.1.map(|parts| Rc::new(tls::Session::from_parts(*parts))), ..plain }
     }
 
     /// Runs the blocking function `work` on a new thread and returns its result. The simulator calls it directly
@@ -626,7 +653,7 @@ fn assert_aligned(position: u64, len: usize) {
 }
 
 /// A listening socket.
-pub struct Listener(ListenerBackend);
+pub struct Listener(ListenerBackend, Rc<CoreState>);
 
 enum ListenerBackend {
     Uring(uring::UringListener),
@@ -640,12 +667,12 @@ impl Listener {
         match &self.0 {
             ListenerBackend::Uring(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((Stream::plain(StreamBackend::Uring(stream)), peer))
+                Ok((self.1.stream(StreamBackend::Uring(stream)), peer))
             }
             #[cfg(feature = "sim")]
             ListenerBackend::Sim(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((Stream::plain(StreamBackend::Sim(stream)), peer))
+                Ok((self.1.stream(StreamBackend::Sim(stream)), peer))
             }
         }
     }
@@ -661,6 +688,7 @@ impl Listener {
 pub struct Stream {
     socket: Socket,
     tls: Option<Rc<tls::Session>>,
+    zero_copy: Option<Rc<ZeroCopySender>>,
 }
 
 /// The raw TCP socket underneath the TLS layer.
@@ -684,10 +712,6 @@ enum DetachedBackend {
 }
 
 impl Stream {
-    fn plain(backend: StreamBackend) -> Stream {
-        Stream { socket: Socket(backend), tls: None }
-    }
-
     /// Enables TLS on the connection. Call [`Stream::handshake`] before any read or write.
     ///
     /// # Panics
@@ -754,9 +778,12 @@ impl Stream {
 
     /// Writes all of `chunks`, in order.
     pub async fn write(&self, chunks: Vec<Bytes>) -> io::Result<()> {
-        match &self.tls {
-            None => self.socket.write(chunks).await,
-            Some(tls) => Box::pin(tls.write(&self.socket, chunks)).await,
+        match (&self.tls, &self.zero_copy) {
+            (None, Some(sender)) if sender.applies_to(&chunks) => {
+                Box::pin(self.socket.write_zero_copy(sender, chunks)).await
+            }
+            (None, _) => self.socket.write(chunks).await,
+            (Some(tls), _) => Box::pin(tls.write(&self.socket, chunks)).await,
         }
     }
 
@@ -835,6 +862,20 @@ impl Socket {
                  simulation"
             ),
         }
+    }
+
+    /// Writes `chunks` with zero-copy sends for as long as `sender` allows, and the rest with normal sends.
+    async fn write_zero_copy(&self, sender: &Rc<ZeroCopySender>, mut chunks: Vec<Bytes>) -> io::Result<()> {
+        chunks.retain(|chunk| !chunk.is_empty());
+        while let Some(send) = sender.pin(&chunks) {
+            match send.on_result(backend!(self, StreamBackend, stream => stream.write_pinned(send.clone()).await)) {
+                None | Some(Ok(0)) => break,
+                Some(Ok(written)) => advance(&mut chunks, written),
+                Some(Err(error)) if is_transient(&error) => {}
+                Some(Err(error)) => return Err(error),
+            }
+        }
+        self.write(chunks).await
     }
 
     async fn write(&self, mut chunks: Vec<Bytes>) -> io::Result<()> {

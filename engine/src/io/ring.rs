@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - The ring owns all memory that an operation points to, from queueing until its completion is reaped, even if the
-//!   operation's future is dropped.
+//!   operation's future is dropped. It owns the buffers of a zero-copy send until the notification.
 //! - The number of operations in the kernel is limited, and the excess waits in a backlog. The completion queue
 //!   normally has an entry for each of them. If it is smaller, the kernel buffers any overflow (`IORING_FEAT_NODROP`).
 //! - Network operations, which may wait for a peer indefinitely, always leave capacity for other operations.
@@ -18,7 +18,7 @@ pub(super) mod op;
 pub(super) mod system;
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -29,8 +29,11 @@ use std::task::{Context, Poll, Waker};
 use io_uring::types::{CancelBuilder, TimeoutFlags, Timespec};
 use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 
+use super::zero_copy::PinnedSend;
 use op::{Kind, Op};
 
+/// `IORING_NOTIF_USAGE_ZC_COPIED`: set in the result of a notification if the kernel copied the data.
+const USAGE_COPIED: i32 = 1 << 31;
 /// The `user_data` of completions that are ignored: cancellations and timer updates.
 const IGNORED: u64 = u64::MAX;
 /// The io_uring `user_data` value that identifies the timeout operation. Each ring has only one, which serves as its
@@ -64,6 +67,9 @@ struct Inner {
     supports_truncate: bool,
     slots: Vec<Slot>,
     free: Vec<usize>,
+    /// The zero-copy sends that await their notification, by slot. A notification cannot be cancelled and may take
+    /// minutes, so it does not count as in flight.
+    pinned: BTreeMap<usize, Rc<PinnedSend>>,
     /// For each [`Kind`] of operation, how many are in flight and which are still waiting to be submitted.
     kinds: [KindQueue; 3],
     control: VecDeque<squeue::Entry>,
@@ -140,6 +146,7 @@ impl Ring {
             kinds,
             slots: Vec::new(),
             free: Vec::new(),
+            pinned: BTreeMap::new(),
             control: VecDeque::new(),
             in_flight: 0,
             max_operations,
@@ -258,7 +265,7 @@ impl Ring {
                 let Slot::Done { op, result } = inner.take(index) else {
                     unreachable!("a completed io_uring operation changed state while its result was being taken")
                 };
-                inner.free.push(index);
+                inner.recycle(index);
                 Poll::Ready((result, op))
             }
             Slot::Free | Slot::Abandoned(_) => {
@@ -284,6 +291,9 @@ impl Inner {
             self.slots.push(Slot::Free);
             self.slots.len() - 1
         });
+        if let Op::SendZeroCopy { send, .. } = &op {
+            self.pinned.insert(index, send.clone());
+        }
         self.slots[index] = Slot::Waiting { op, waker: None };
         let Slot::Waiting { op, .. } = &mut self.slots[index] else {
             unreachable!("a newly queued io_uring operation is not in the Waiting state")
@@ -303,6 +313,20 @@ impl Inner {
     /// a new entry there or add `index` to the list of free indexes.
     fn take(&mut self, index: usize) -> Slot {
         std::mem::replace(&mut self.slots[index], Slot::Free)
+    }
+
+    /// Makes a slot available again, unless its operation or its notification is outstanding.
+    fn recycle(&mut self, index: usize) {
+        if matches!(self.slots[index], Slot::Free) && !self.pinned.contains_key(&index) {
+            self.free.push(index);
+        }
+    }
+
+    fn on_notification(&mut self, index: usize, usage: i32) {
+        if let Some(send) = self.pinned.remove(&index) {
+            send.on_notification(usage & USAGE_COPIED != 0);
+            self.recycle(index);
+        }
     }
 
     /// Pushes `entry` to the io_uring submission queue. Returns false, without pushing, in either of these cases:
@@ -435,11 +459,15 @@ impl Inner {
         loop {
             let Some(entry) = self.ring.completion().next() else { return reaped };
             reaped += 1;
-            assert!(
-                !cqueue::more(entry.flags()),
-                "the kernel announced further completions for an io_uring operation, but no multishot operation \
-                 was submitted"
-            );
+            let index = entry.user_data() as usize;
+            if cqueue::notif(entry.flags()) {
+                self.on_notification(index, entry.result());
+                continue;
+            }
+            // A zero-copy send that fails early gets no notification.
+            if !cqueue::more(entry.flags()) {
+                self.pinned.remove(&index);
+            }
             self.in_flight -= 1;
             self.complete(entry.user_data(), entry.result());
         }
@@ -470,7 +498,7 @@ impl Inner {
                 self.woken.extend(waker);
             }
             Slot::Abandoned(op) => {
-                self.free.push(index);
+                self.recycle(index);
                 op.discard(result);
             }
             Slot::Free | Slot::Done { .. } => unreachable!("an io_uring operation completed twice"),
@@ -511,7 +539,7 @@ impl Inner {
     fn abandon(&mut self, index: usize) -> Option<Op> {
         match self.take(index) {
             Slot::Done { op, result } => {
-                self.free.push(index);
+                self.recycle(index);
                 op.discard(result);
                 None
             }
@@ -520,7 +548,8 @@ impl Inner {
                 let queued = backlog.iter().position(|entry| entry.get_user_data() == index as u64);
                 if let Some(queued) = queued {
                     backlog.remove(queued);
-                    self.free.push(index);
+                    self.pinned.remove(&index);
+                    self.recycle(index);
                     return Some(op);
                 }
                 if op.waits_for_peer() {
@@ -574,6 +603,8 @@ impl Drop for Inner {
         if self.in_flight > 0 {
             std::process::abort();
         }
+        // A closed socket may still be sending these buffers, so they must never be reused.
+        std::mem::forget(std::mem::take(&mut self.pinned));
     }
 }
 

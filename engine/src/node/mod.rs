@@ -87,6 +87,8 @@ pub struct NodeConfig {
     /// How many bytes a coordinator's log or the metadata quorum's Raft log may grow before a new snapshot of its state
     /// is written. `None` selects the default.
     pub snapshot_after_bytes: Option<u64>,
+    /// Plaintext socket writes of at least this many bytes use zero-copy sends. `None` disables them.
+    pub min_zero_copy_bytes: Option<usize>,
     /// The process's file descriptor limit, or `None` if unlimited. See
     /// [`log_descriptors`](crate::limits::log_descriptors).
     pub descriptors: Option<usize>,

@@ -167,6 +167,9 @@ impl Core {
         let replay_from = journal.current_file_sequence();
         let memory = config.memory_bytes / config.shards as u64;
         set_pool_limit((memory / POOL_SHARE) as usize);
+        if let Some(min_bytes) = config.min_zero_copy_bytes {
+            io.enable_zero_copy(min_bytes, &self.0.memory_budget);
+        }
         *self.0.published.borrow_mut() = start.image.clone().into();
         let data_dirs = DataDirs::new(&config.data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;

@@ -13,6 +13,12 @@ use io_uring::{opcode, squeue};
 
 use super::target;
 use crate::io::buffer::Buffer;
+use crate::io::zero_copy::PinnedSend;
+
+/// `IORING_SEND_ZC_REPORT_USAGE`: the notification reports whether the kernel copied the data.
+const REPORT_USAGE: u16 = 1 << 3;
+/// MSG_WAITALL makes the kernel continue after a partial send instead of completing early.
+const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
 
 /// A shared file, socket or eventfd descriptor. Operations hold a clone to keep it open.
 pub(in crate::io) type Descriptor = Rc<dyn AsRawFd>;
@@ -99,6 +105,12 @@ pub(in crate::io) enum Op {
         socket: Descriptor,
         chunks: Vec<Bytes>,
         message: Option<Box<Message>>,
+    },
+    /// Sends without a copy. The ring holds `send` beyond the result, until the kernel's notification.
+    SendZeroCopy {
+        socket: Descriptor,
+        send: Rc<PinnedSend>,
+        message: Box<Message>,
     },
     /// Waits until an eventfd is signalled, and resets it.
     ReadEvent {
@@ -205,12 +217,23 @@ impl Op {
         Op::Send { socket, chunks, message }
     }
 
+    /// Creates an operation that sends the chunks of `send` without copying them.
+    pub(in crate::io) fn send_zero_copy(socket: Descriptor, send: Rc<PinnedSend>) -> Op {
+        Op::SendZeroCopy { socket, message: Message::new(&send.chunks), send }
+    }
+
     /// Returns true if the operation waits for a peer or an event, and so may never complete.
     pub(super) fn waits_for_peer(&self) -> bool {
-        use Op::{Accept, Connect, ReadEvent, Readable, Receive, Send};
+        use Op::{Accept, Connect, ReadEvent, Readable, Receive, Send, SendZeroCopy};
         matches!(
             self,
-            Accept { .. } | Connect { .. } | Receive { .. } | Send { .. } | ReadEvent { .. } | Readable { .. }
+            Accept { .. }
+                | Connect { .. }
+                | Receive { .. }
+                | Send { .. }
+                | SendZeroCopy { .. }
+                | ReadEvent { .. }
+                | Readable { .. }
         )
     }
 
@@ -219,7 +242,7 @@ impl Op {
     pub(super) fn kind(&self) -> Kind {
         match self {
             Op::Receive { .. } => Kind::Receive,
-            Op::Send { .. } => Kind::Send,
+            Op::Send { .. } | Op::SendZeroCopy { .. } => Kind::Send,
             _ => Kind::Other,
         }
     }
@@ -276,6 +299,10 @@ impl Op {
                 opcode::Recv::new(target(&**socket), spare.as_mut_ptr().cast(), len).build()
             }
             Op::Send { socket, chunks, message } => send_entry(target(&**socket), chunks, message.as_deref()),
+            Op::SendZeroCopy { socket, message, .. } => {
+                let send = opcode::SendMsgZc::new(target(&**socket), &raw const message.header);
+                send.ioprio(REPORT_USAGE).flags(SEND_FLAGS as u32).build()
+            }
             Op::ReadEvent { event, count } => {
                 opcode::Read::new(target(&**event), count.as_mut_ptr(), count.len() as u32).build()
             }
@@ -284,18 +311,18 @@ impl Op {
     }
 }
 
-/// Builds the submission entry for a send. MSG_WAITALL makes the kernel continue after a partial send instead of
-/// completing early.
+/// Builds the submission entry for a send.
 fn send_entry(socket: Fd, chunks: &[Bytes], message: Option<&Message>) -> squeue::Entry {
-    let flags = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
     match message {
         Some(message) => {
             debug_assert_eq!(message.header.msg_iov.cast_const(), message.vector.as_ptr());
-            opcode::SendMsg::new(socket, &raw const message.header).flags(flags as u32).build()
+            opcode::SendMsg::new(socket, &raw const message.header).flags(SEND_FLAGS as u32).build()
         }
         None => {
             let chunk = &chunks[0];
-            opcode::Send::new(socket, chunk.as_ptr(), chunk.len().min(u32::MAX as usize) as u32).flags(flags).build()
+            opcode::Send::new(socket, chunk.as_ptr(), chunk.len().min(u32::MAX as usize) as u32)
+                .flags(SEND_FLAGS)
+                .build()
         }
     }
 }

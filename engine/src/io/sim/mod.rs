@@ -70,6 +70,12 @@ impl World {
         self.0.seed
     }
 
+    /// Returns this seed's threshold for [`Io::enable_zero_copy`]. Three seeds in four leave zero-copy sends off.
+    pub fn min_zero_copy_bytes(&self) -> Option<usize> {
+        let mut random = random::Random::stream(self.seed(), 4);
+        random.with_probability(0.25).then(|| 128 << random.below(6))
+    }
+
     /// Adds a machine with an empty disk and no running process.
     pub fn add_node(&self) -> NodeId {
         NodeId(self.0.add_machine())

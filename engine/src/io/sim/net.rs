@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -18,7 +19,9 @@ use super::executor::{Event, SharedSignals, Sim, address_of, lock};
 use super::faults::FaultClass;
 use super::random::Random;
 use super::{NodeId, SimIo};
+use crate::io::Class;
 use crate::io::local::{Sender, oneshot};
+use crate::io::zero_copy::PinnedSend;
 
 /// Maximum number of connections per listener that can wait to be accepted.
 const BACKLOG: usize = 128;
@@ -209,6 +212,35 @@ impl SimStream {
         self.0.io.check_alive().await;
         let (done, result) = oneshot();
         self.0.io.sim.start_write(self.0.connection, self.0.side, chunks, done);
+        match result.await {
+            Some(result) => result,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Performs a single zero-copy send. Its notification follows the result by up to 2 s. Some sends fail for lack of
+    /// locked memory, and some are reported as copied.
+    pub(in crate::io) async fn write_pinned(&self, send: Rc<PinnedSend>) -> io::Result<usize> {
+        let io = self.0.io.clone();
+        io.check_alive().await;
+        let mut random = Random::stream(io.sim.seed ^ io.sim.now(), 0x3000 + self.0.connection);
+        if random.with_probability(0.02) {
+            return Err(os_error(libc::ENOMEM));
+        }
+        let checksum = |chunks: &[Bytes]| chunks.iter().fold(0, |crc, chunk| crc32c::crc32c_append(crc, chunk));
+        let submitted = checksum(&send.chunks);
+        let ((written, write), (done, result)) = (oneshot(), oneshot());
+        io.sim.start_write(self.0.connection, self.0.side, send.chunks.clone(), written);
+        let kernel = async move {
+            if let Some((result, _)) = write.await {
+                done.send(result);
+            }
+            let max_delay_us = if random.with_probability(0.05) { 2_000_000 } else { 5_000 };
+            io.sleep(Duration::from_micros(random.between(50, max_delay_us))).await;
+            assert_eq!(checksum(&send.chunks), submitted, "a zero-copy buffer changed before its notification");
+            send.on_notification(random.with_probability(0.01));
+        };
+        self.0.io.spawn(Class::Foreground, Box::pin(kernel));
         match result.await {
             Some(result) => result,
             None => std::future::pending().await,

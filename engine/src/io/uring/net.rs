@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use super::{Core, UringIo, descriptor};
 use crate::io::ring::op::{self, Address, MAX_CHUNKS, Op, PeerAddress};
 use crate::io::ring::system;
+use crate::io::zero_copy::PinnedSend;
 
 /// Number of times that binding a port in use is retried, `BIND_PAUSE` apart.
 const BIND_TRIES: u32 = 150;
@@ -113,6 +114,11 @@ impl UringStream {
             (result, Op::Send { chunks, .. }) => (result, chunks),
             _ => unreachable!("io_uring completed a socket write as a different kind of operation"),
         }
+    }
+
+    /// Performs a single zero-copy send, which may write only a prefix. Does not wait for the notification.
+    pub(in crate::io) async fn write_pinned(&self, send: Rc<PinnedSend>) -> io::Result<usize> {
+        self.core.start(Op::send_zero_copy(descriptor(&self.socket), send)).await.0
     }
 
     /// Writes as much of `slices` as possible without blocking. Returns the byte count, which may be 0.

@@ -10,6 +10,7 @@ pub mod properties;
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -102,6 +103,10 @@ pub struct Serve {
     /// partitions under load (auto), never (off), or from a batch size such as 64KiB [default: auto]
     #[arg(long, value_name = "auto|off|SIZE")]
     journal_bypass: Option<String>,
+    /// Maximum number of journal writes under 64 KiB per second and directory, for volumes with an IOPS limit. Requests
+    /// wait longer, and more of them share a write [default: no limit]
+    #[arg(long, value_name = "N")]
+    journal_iops: Option<NonZeroU32>,
     /// Microseconds that an idle core busy-polls before sleeping. Reduces latency at the cost of CPU time [default: 0]
     #[arg(long, value_name = "N")]
     spin_us: Option<u64>,
@@ -196,6 +201,8 @@ pub struct Settings {
     pub max_disk: Option<MaxDisk>,
     /// When batches are written directly to their log segment instead of first to the write-ahead journal.
     pub journal_bypass: BypassPolicy,
+    /// Limit on small journal writes per second and directory (`--journal-iops`).
+    pub journal_iops: Option<NonZeroU32>,
     /// How long an idle core busy-polls before sleeping.
     pub spin: std::time::Duration,
     /// Whether large plaintext socket writes use zero-copy sends.
@@ -371,6 +378,7 @@ impl Serve {
             },
             metrics,
             spin: std::time::Duration::from_micros(self.spin_us.unwrap_or(0)),
+            journal_iops: self.journal_iops,
             zero_copy_send: self.zero_copy_send,
             retired_dirs: self.retire_dir.len(),
             journal_location: journal_location(self.journal_dir, self.retire_journal_dir, &self.data_dir)?,
@@ -474,6 +482,9 @@ impl Serve {
         fill(&mut self.journal, take("journal"));
         fill(&mut self.max_disk, take("max-disk"));
         fill(&mut self.journal_bypass, take("journal-bypass"));
+        let iops =
+            |text: String| text.parse().map_err(|_| format!("journal-iops is '{text}'; expected a positive number."));
+        fill(&mut self.journal_iops, take("journal-iops").map(iops).transpose()?);
         fill(&mut self.metrics, take("metrics"));
         let node_id = take("node-id").map(|text| number("node-id", text)).transpose()?;
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));

@@ -34,9 +34,11 @@ pub use crate::shard::storage::max_disk::MaxDisk;
 
 use std::cell::{Cell, RefCell};
 use std::io;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::core::CoreState;
 use crate::controller::MetadataLimits;
@@ -89,6 +91,8 @@ pub struct NodeConfig {
     pub snapshot_after_bytes: Option<u64>,
     /// Plaintext socket writes of at least this many bytes use zero-copy sends. `None` disables them.
     pub min_zero_copy_bytes: Option<usize>,
+    /// The maximum number of small journal writes per second in each directory. `None` for no limit.
+    pub journal_iops: Option<NonZeroU32>,
     /// The process's file descriptor limit, or `None` if unlimited. See
     /// [`log_descriptors`](crate::limits::log_descriptors).
     pub descriptors: Option<usize>,
@@ -158,6 +162,13 @@ impl NodeConfig {
     /// Returns the index of the data directory for a shard's journal. Journals are assigned round-robin.
     fn journal_data_dir(&self, shard: usize) -> usize {
         shard % self.active_dirs()
+    }
+
+    /// Divides `journal_iops` evenly among the shards whose journals share a directory.
+    fn min_journal_write_interval(&self) -> Duration {
+        let dirs = if matches!(self.journal_location, JournalLocation::Separate(_)) { 1 } else { self.active_dirs() };
+        self.journal_iops
+            .map_or(Duration::ZERO, |iops| Duration::from_secs(self.shards.div_ceil(dirs) as u64) / iops.get())
     }
 
     /// Returns how many data directories may receive new data. They come first in `data_dirs`. The rest are retired,

@@ -152,7 +152,13 @@ impl Core {
         let generation = known.as_ref().map_or(0, |journal| journal.generation);
         let journal = Journal::new(
             io.clone(),
-            JournalConfig { dir: dir.clone(), file_bytes, max_file_bytes, memory_bytes: config.core_memory_bytes() },
+            JournalConfig {
+                dir: dir.clone(),
+                file_bytes,
+                max_file_bytes,
+                memory_bytes: config.core_memory_bytes(),
+                min_write_interval: config.min_journal_write_interval(),
+            },
             begin,
             reusable,
             next_name,

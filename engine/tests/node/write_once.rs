@@ -182,3 +182,17 @@ fn planted_bypass_bugs_are_found() {
     let bugs = [Bug::DirectWriteDropsLastBlock, Bug::RollCutsUnsettledWrite];
     crate::assert_found(&bugs.map(|bug| (bug, acknowledged_batches_survive_power_loss_across_rolls as fn())));
 }
+
+#[test]
+fn journal_iops_limits_small_writes() {
+    let writes = |iops| {
+        let world = Rc::new(World::new(1, Faults::none()));
+        let config = NodeConfig { journal_iops: std::num::NonZeroU32::new(iops), ..TestNode::config(1) };
+        let broker = Broker::start(world.clone(), world.add_node(), config, 1, &[]);
+        Load::start(&broker, 1, 4, 100);
+        world.run_for(Duration::from_millis(500));
+        broker.core.io().stats().journal.commit_groups.get()
+    };
+    assert!(writes(0) > 200);
+    assert!((40..=51).contains(&writes(100)));
+}

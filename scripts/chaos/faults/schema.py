@@ -32,7 +32,7 @@ class Field:
                 self.default = word[8:]
             elif word.startswith("tag="):
                 self.tag = int(word[4:])
-            elif word == "shared":
+            elif word in ("shared", "inline"):
                 pass  # affects only the broker's in-memory representation
             else:
                 self.versions = versions_of(word, outer)

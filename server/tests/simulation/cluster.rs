@@ -247,6 +247,7 @@ impl Broker {
             accept_loss,
             journal_bypass: options.journal_bypass,
             snapshot_after_bytes: options.snapshot_after_bytes,
+            journal_iops: std::num::NonZeroU32::new(2_000).filter(|_| self.world.seed() % 11 == 10),
             min_zero_copy_bytes: self.world.min_zero_copy_bytes(),
             descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: None,

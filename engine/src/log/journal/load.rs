@@ -14,12 +14,18 @@ pub(super) struct WriteLoad {
     /// The summed durations of the writes that completed since `window_start`.
     busy: Duration,
     /// The average number of writes in flight during the last complete window, in hundredths.
-    pub percent: u32,
+    percent: u32,
     /// A moving average of the duration of one write.
     pub write_time: Duration,
 }
 
 impl WriteLoad {
+    /// Returns the recent average number of writes in flight, in hundredths.
+    pub(super) fn percent(&self, now: Instant) -> u32 {
+        // Only a write ends a window.
+        if now.since(self.window_start) > 10 * WINDOW { 0 } else { self.percent }
+    }
+
     /// Records a write that was in flight from `began` to `ended`.
     pub(super) fn record(&mut self, began: Instant, ended: Instant) {
         let (duration, window) = (ended.since(began), ended.since(self.window_start));

@@ -24,6 +24,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -87,12 +88,20 @@ pub struct JournalConfig {
     pub max_file_bytes: u64,
     /// The memory of the journal's core in bytes, which determines the size of its write buffers.
     pub memory_bytes: u64,
+    /// The minimum time from one write to the next write of a small commit group. Zero for no limit.
+    pub min_write_interval: Duration,
 }
 
 impl JournalConfig {
     /// Returns the configuration of a journal in `dir` whose files always have `file_bytes`.
     pub fn fixed(dir: PathBuf, file_bytes: u64) -> JournalConfig {
-        JournalConfig { dir, file_bytes, max_file_bytes: file_bytes, memory_bytes: u64::MAX }
+        JournalConfig {
+            dir,
+            file_bytes,
+            max_file_bytes: file_bytes,
+            memory_bytes: u64::MAX,
+            min_write_interval: Duration::ZERO,
+        }
     }
 }
 
@@ -413,7 +422,7 @@ impl Journal {
 
     /// Returns the recent average number of durable writes that this core had in flight, in hundredths.
     pub(crate) fn load_percent(&self) -> u32 {
-        self.state.borrow().load.percent
+        self.state.borrow().load.percent(self.io.coarse_now())
     }
 
     /// Records that a durable write of `bytes` directly to a segment, started at `began`, has completed.
@@ -521,6 +530,15 @@ impl Journal {
             self.io.yield_now().await;
             if self.can_write() {
                 self.write_group();
+            }
+            if !self.config.min_write_interval.is_zero() {
+                let is_large =
+                    || (self.state.borrow().open.payload_bytes() >= MIN_CONCURRENT_GROUP_BYTES).then_some(());
+                futures_lite::future::or(
+                    self.work_notify.wait_until(is_large),
+                    self.io.sleep(self.config.min_write_interval),
+                )
+                .await;
             }
         }
     }

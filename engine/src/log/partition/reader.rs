@@ -5,6 +5,7 @@
 //! counts as corrupt. A batch's own CRC does not identify its partition, so a misdirected write could leave a valid,
 //! plausible batch of another partition.
 
+mod pacing;
 mod read_ahead;
 #[cfg(test)]
 mod sequential_tests;
@@ -31,6 +32,7 @@ use crate::log::segment::{self, Segment, SegmentName, transaction_index};
 use crate::memory::{Class, MemoryBudget, Reservation};
 use crate::record::batch::{BatchView, batches};
 use crate::record::{Scratch, TimestampType};
+use pacing::ReadPacer;
 use read_ahead::{Piece, ReadAhead};
 
 pub(crate) use read_ahead::read_sequentially;
@@ -114,6 +116,7 @@ struct DiskLimits {
     bytes: InFlight,
     /// Limits the directory to half of the core's [`Permit`]s.
     reads: InFlight,
+    pacer: ReadPacer,
 }
 
 /// Limits an amount in flight. Reads start in arrival order, so small reads cannot starve a large one.
@@ -194,6 +197,7 @@ impl OpenSegments {
             Rc::new(DiskLimits {
                 bytes: InFlight::new(MAX_READ_BYTES_IN_FLIGHT),
                 reads: InFlight::new(self.0.max_reads_per_disk),
+                pacer: ReadPacer::default(),
             })
         };
         self.0.disks.borrow_mut().entry(log_dir.parent().unwrap_or(log_dir).into()).or_insert_with(new).clone()
@@ -521,8 +525,10 @@ impl DiskRead {
             let is_large = first.length as usize > 2 * DISK_READ_BYTES;
             let _guard = if is_large { Some(opened.0.large_reads.lock().await) } else { None };
             let (start, len) = aligned_span(missing);
+            let began = io.now();
             // An unreadable block fails its range's checksum, like any other corruption.
             let bytes = file.read_skipping_bad_blocks(io, start, len).await?.0.freeze();
+            disk.pacer.record(io.now().since(began));
             loaded.extend(missing.iter().map(|range| verified(&bytes, start, range)));
         }
         let mut taken = BatchCollector::new(max_bytes, at_least_one);

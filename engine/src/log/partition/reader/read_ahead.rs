@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_lite::future::or;
 
+use super::pacing::Progress;
 use super::{OpenSegments, ReadBounds, ReadOutcome};
 use crate::io::local::{Receiver, Sender, oneshot};
 use crate::io::{Class, Io};
@@ -51,6 +52,7 @@ impl Piece {
 /// The state kept for the offset at which a recent read ended.
 struct Position {
     piece: Receiver<Piece>,
+    progress: Progress,
     expires_next: bool,
     _cancel_on_drop: Sender<()>,
     _loan: Loan,
@@ -86,16 +88,26 @@ impl ReadAhead {
     }
 }
 
-/// Returns the same batches as [`super::read`], and reads ahead if the read is sequential.
+/// Returns the same batches as [`super::read`], but paces a sequential read and reads ahead of it.
+/// `write_load_percent` is the core's average number of durable writes in flight, in hundredths.
 pub(crate) async fn read_sequentially(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
     bounds: ReadBounds,
+    write_load_percent: u32,
 ) -> io::Result<ReadOutcome> {
     let mut position = opened.0.read_ahead.positions.borrow_mut().remove(&(log.borrow().id, bounds.offset));
     let piece = match &mut position {
-        Some(position) => (&mut position.piece).await,
+        Some(position) => {
+            if position.progress.may_pause(bounds.offset, log.borrow().log_end_offset()) {
+                let delay = opened.disk_of(&log.borrow().dir).pacer.delay(io.now(), write_load_percent);
+                if !delay.is_zero() {
+                    io.sleep(delay).await;
+                }
+            }
+            (&mut position.piece).await
+        }
         None => None,
     };
     let outcome = super::read_with(io, log, opened, bounds, piece.as_ref()).await?;
@@ -103,13 +115,20 @@ pub(crate) async fn read_sequentially(
     if let ReadOutcome::Batches(chunks) = &outcome
         && let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last())
     {
-        expect_read(io, log, opened, ReadBounds { offset: last.last_offset() + 1, ..bounds }, position.is_some());
+        expect_read(
+            io,
+            log,
+            opened,
+            ReadBounds { offset: last.last_offset() + 1, ..bounds },
+            position.map(|position| position.progress),
+        );
     }
     Ok(outcome)
 }
 
-/// Remembers the position of the read `next`. Starts to load its piece if the reader `is_sequential`.
-fn expect_read(io: &Io, log: &SharedLog, opened: &OpenSegments, next: ReadBounds, is_sequential: bool) {
+/// Remembers the position of the read `next`. Starts to load its piece if the reader is sequential, in which
+/// case it has a `previous` progress.
+fn expect_read(io: &Io, log: &SharedLog, opened: &OpenSegments, next: ReadBounds, previous: Option<Progress>) {
     let (ahead, key) = (&opened.0.read_ahead, (log.borrow().id, next.offset));
     let needs_disk = next.offset < next.end_offset && !super::is_in_memory(&log.borrow(), next.offset);
     if !needs_disk || log.borrow().is_deleted() || ahead.positions.borrow().contains_key(&key) {
@@ -117,9 +136,10 @@ fn expect_read(io: &Io, log: &SharedLog, opened: &OpenSegments, next: ReadBounds
     }
     let Some(loan) = ahead.memory.try_borrow(POSITION_BYTES) else { return };
     let ((loaded, piece), (cancel, cancelled)) = (oneshot(), oneshot());
-    let position = Position { piece, expires_next: false, _cancel_on_drop: cancel, _loan: loan };
+    let progress = previous.unwrap_or(Progress::new(next.offset, log.borrow().log_end_offset()));
+    let position = Position { piece, progress, expires_next: false, _cancel_on_drop: cancel, _loan: loan };
     ahead.positions.borrow_mut().insert(key, position);
-    if is_sequential {
+    if previous.is_some() {
         let (task_io, log, opened) = (io.clone(), log.clone(), opened.clone());
         io.spawn(Class::CatchUp, async move {
             if let Some(piece) = load(&task_io, &log, &opened, next, cancelled).await {
@@ -158,7 +178,9 @@ async fn load(
     let (segment, file, ranges, loan, _permits) = or(async { cancelled.await.and(None) }, prepare).await?;
     // A submitted read cannot be cancelled, so it keeps its memory and permits until it completes.
     let (start, len) = super::aligned_span(&ranges);
+    let began = io.now();
     let bytes = file.read_at(start, len).await.ok()?.freeze();
+    disk.pacer.record(io.now().since(began));
     let ranges = ranges.iter().map_while(|range| Some((*range, super::verified(&bytes, start, range)?))).collect();
     Some(Piece { segment, ranges, _loan: loan })
 }

@@ -68,7 +68,7 @@ impl Fixture {
     fn read(&self, log: &SharedLog, offset: i64, count: usize) -> (Vec<u8>, bool) {
         let (log, opened) = (log.clone(), self.opened.clone());
         let (outcome, waited) = self.world.block_on(self.node, |io| async move {
-            let mut read = Box::pin(read_sequentially(&io, &log, &opened, bounds(offset, count)));
+            let mut read = Box::pin(read_sequentially(&io, &log, &opened, bounds(offset, count), 0));
             match poll_once(&mut read).await {
                 Some(outcome) => (outcome, false),
                 None => (read.await, true),
@@ -98,7 +98,7 @@ fn a_sequential_reader_does_not_wait_for_the_disk() {
     let fixture = Fixture::new(64 << 20);
     let log = fixture.primed_log();
     assert_eq!(fixture.read(&log, 2, 1), (vec![2], false));
-    assert_eq!(fixture.read(&log, 3, 3), (vec![3, 4, 5], true), "the disk provides what the piece lacks");
+    assert_eq!(fixture.read(&log, 3, 3), (vec![3, 4, 5], true), "the disk provides the rest");
     assert_eq!(fixture.read(&log, 6, 2), (vec![6, 7], false));
     assert_eq!(fixture.read(&log, 8, 2), (vec![8, 9], false));
     assert_eq!(fixture.memory.used(Class::ReadAhead), 0);
@@ -138,7 +138,7 @@ fn stuck_reads_do_not_block_another_data_directory() {
     let fixture = Fixture::new(64 << 20);
     let (stuck, healthy, io) = (fixture.log("/a", 0), fixture.log("/b", 100), fixture.world.io(fixture.node, 0));
     // These reads are polled only once, so they never finish.
-    let start = |_| Box::pin(read_sequentially(&io, &stuck, &fixture.opened, bounds(0, BATCHES.into())));
+    let start = |_| Box::pin(read_sequentially(&io, &stuck, &fixture.opened, bounds(0, BATCHES.into()), 0));
     let mut reads: Vec<_> = (0..100).map(start).collect();
     assert!(reads.iter_mut().all(|read| block_on(poll_once(read)).is_none()));
     assert_eq!(fixture.read(&healthy, 0, 2).0, [100, 101]);

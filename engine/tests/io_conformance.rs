@@ -92,6 +92,7 @@ cases! {
     a_stream_is_written_in_many_chunks,
     zero_copy_sends_arrive_in_order_and_release_their_memory,
     a_dropped_zero_copy_send_keeps_its_buffer,
+    a_blocked_write_releases_shared_buffers,
     shutdown_wakes_readers_at_both_ends,
     a_dropped_stream_reaches_the_peer,
     peer_close_is_detected_with_unread_data,
@@ -427,6 +428,25 @@ async fn read_exactly(stream: &Stream, len: usize, at_once: usize) -> Vec<u8> {
         whole.extend_from_slice(&buffer);
     }
     whole
+}
+
+async fn a_blocked_write_releases_shared_buffers(io: Io, world: Arc<World>) {
+    on_core_0!(io);
+    // The simulation, whose directories are not real, has no resident memory to protect.
+    if !world.dir.exists() {
+        return;
+    }
+    let (server, client) = pair(&io).await;
+    let shared = Bytes::from(pattern(1, 64).to_vec());
+    let chunks: Vec<_> = (0..200).map(|at| shared.slice(at..)).collect();
+    let expected = chunks.concat();
+    io.spawn(Class::Foreground, async move { server.write(chunks).await.unwrap() });
+    let deadline = io.now() + Duration::from_secs(30);
+    while !shared.is_unique() {
+        assert!(io.now() < deadline, "the write still holds the shared buffer");
+        io.sleep(Duration::from_millis(10)).await;
+    }
+    assert!(read_exactly(&client, expected.len(), 1 << 20).await == expected);
 }
 
 fn enable_zero_copy(io: &Io) -> MemoryBudget {

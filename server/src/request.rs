@@ -4,13 +4,13 @@
 //! semantics are left to the handlers.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::io::Instant;
+use engine::io::{Instant, copy_out};
 use engine::limits::WAITER_BYTES;
 use engine::memory::{Class as Memory, MemoryBudget, Reservation};
 use engine::node::coordinators::Stopping;
@@ -432,18 +432,6 @@ fn distinct_bytes(chunks: &[Bytes]) -> usize {
         [one] => one.len(),
         _ => chunks.iter().map(buffer_key).collect::<BTreeSet<_>>().into_iter().map(|(_, len)| len).sum(),
     }
-}
-
-/// Replaces each chunk with a copy, so that it no longer keeps a larger shared buffer allocated. A chunk that appears
-/// several times is copied once. Returns the number of bytes copied.
-pub fn copy_out<'a>(chunks: impl IntoIterator<Item = &'a mut Bytes>) -> usize {
-    // Keep the originals alive until the end, so that no copy reuses the address of an original.
-    let mut copies: BTreeMap<(usize, usize), (Bytes, Bytes)> = BTreeMap::new();
-    for chunk in chunks {
-        let copied = copies.entry(buffer_key(chunk)).or_insert_with(|| (chunk.clone(), Bytes::copy_from_slice(chunk)));
-        *chunk = copied.1.clone();
-    }
-    copies.into_keys().map(|(_, len)| len).sum()
 }
 
 impl Response {

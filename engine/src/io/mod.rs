@@ -17,6 +17,7 @@ mod ring;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod tls;
+mod unsent;
 pub mod uring;
 mod yield_budget;
 mod zero_copy;
@@ -40,6 +41,8 @@ use buffer::{BLOCK, Buffer};
 use zero_copy::{ZeroCopy, ZeroCopySender};
 
 pub(crate) use rate_limiter::RateLimiter;
+use unsent::Unsent;
+pub use unsent::copy_out;
 pub use yield_budget::{BYTES_COPIED_PER_COST, BYTES_PER_COST, CpuBudget, TIME_SLICE, TimedYieldBudget, YieldBudget};
 pub use zero_copy::MIN_ZERO_COPY_BYTES;
 
@@ -782,6 +785,7 @@ impl Stream {
             (None, Some(sender)) if sender.applies_to(&chunks) => {
                 Box::pin(self.socket.write_zero_copy(sender, chunks)).await
             }
+            (None, _) if Unsent::may_be_shared(&chunks) => Box::pin(Unsent::new(chunks).write_to(&self.socket)).await,
             (None, _) => self.socket.write(chunks).await,
             (Some(tls), _) => Box::pin(tls.write(&self.socket, chunks)).await,
         }
@@ -826,6 +830,15 @@ impl Stream {
 }
 
 impl Socket {
+    /// Returns the core of a real socket, or `None` for a simulated socket.
+    fn uring(&self) -> Option<uring::UringIo> {
+        match &self.0 {
+            StreamBackend::Uring(stream) => Some(stream.io()),
+            #[cfg(feature = "sim")]
+            StreamBackend::Sim(_) => None,
+        }
+    }
+
     fn is_peer_closed(&self) -> bool {
         backend!(self, StreamBackend, stream => stream.is_peer_closed())
     }
@@ -875,7 +888,7 @@ impl Socket {
                 Some(Err(error)) => return Err(error),
             }
         }
-        self.write(chunks).await
+        Unsent::new(chunks).write_to(self).await
     }
 
     async fn write(&self, mut chunks: Vec<Bytes>) -> io::Result<()> {

@@ -15,6 +15,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rustls::Connection;
 
 use super::local::Notify;
+use super::unsent::Unsent;
 use super::{CpuBudget, Socket, advance};
 
 /// Maximum plaintext size of a TLS record, in bytes (RFC 8446, section 5.1).
@@ -124,18 +125,18 @@ impl Session {
         }
     }
 
-    pub(super) async fn write(&self, socket: &Socket, mut chunks: Vec<Bytes>) -> io::Result<()> {
-        chunks.retain(|chunk| !chunk.is_empty());
+    pub(super) async fn write(&self, socket: &Socket, chunks: Vec<Bytes>) -> io::Result<()> {
+        let mut unsent = Unsent::new(chunks);
         let _guard = self.written.wait_until(|| self.try_lock_write()).await;
-        while !chunks.is_empty() {
+        while !unsent.chunks.is_empty() {
             // An io_uring send needs a copy of the records, and a direct send does not. For small writes, the copy is
             // cheaper than the system call.
-            if self.encrypt(&mut chunks)? > RECORD_BYTES {
+            if self.encrypt(&mut unsent.chunks)? > RECORD_BYTES {
                 self.tls.borrow_mut().write_tls(&mut NonBlockingWriter(socket))?;
             }
             match self.take_records()? {
                 rest if rest.is_empty() => socket.yield_now().await,
-                rest => socket.write(vec![rest]).await?,
+                rest => unsent.write_first(socket, rest).await?,
             }
         }
         Ok(())

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::io::local::Notify;
-use engine::io::{Class, Instant, Stream};
+use engine::io::{Class, Instant, Stream, copy_out};
 use engine::memory::{self, Reservation};
 use engine::node::Accepted;
 use engine::protocol::frame::{FrameError, PREFIX_BYTES};
@@ -32,7 +32,7 @@ use crate::broker::{Broker, connection_bytes};
 use crate::client::{Client, ClientState};
 use crate::dispatch::{self, PendingResponse};
 use crate::handlers::produce::{self, InFlightProduce};
-use crate::request::{Concurrency, ConnectionError, RequestContext, Response, copy_out, try_reserve_response};
+use crate::request::{Concurrency, ConnectionError, RequestContext, Response, try_reserve_response};
 use crate::response_memory::with_memory;
 use crate::security::authentication::{self, Authenticator};
 use crate::{handlers, limits, listener};
@@ -457,7 +457,7 @@ impl Connection {
     }
 
     /// Copies unsent response data into its own allocations, so that a slow client does not keep larger shared buffers
-    /// alive. Skips the piece being written. Returns the number of bytes copied.
+    /// alive. The stream does that for the piece being written. Returns the number of bytes copied.
     fn copy_out(&self) -> usize {
         let mut copied = 0;
         if !self.has_own_memory.replace(true) {

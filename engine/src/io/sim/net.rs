@@ -218,7 +218,7 @@ impl SimStream {
         }
     }
 
-    /// Performs a single zero-copy send. Its notification follows the result by up to 2 s. Some sends fail for lack of
+    /// Performs a single zero-copy send. Its notification follows the result by up to 2 s. Some sends fail for shortage of
     /// locked memory, and some are reported as copied.
     pub(in crate::io) async fn write_pinned(&self, send: Rc<PinnedSend>) -> io::Result<usize> {
         let io = self.0.io.clone();

@@ -94,6 +94,10 @@ pub struct UringStream {
 pub struct DetachedUringStream(TcpStream);
 
 impl UringStream {
+    pub(in crate::io) fn io(&self) -> UringIo {
+        UringIo(self.core.clone())
+    }
+
     /// Reads up to `max` bytes into the spare capacity of `buffer`.
     pub(in crate::io) async fn read_once(&self, buffer: BytesMut, max: usize) -> (io::Result<usize>, BytesMut) {
         let op = Op::Receive { socket: descriptor(&self.socket), buffer, max };

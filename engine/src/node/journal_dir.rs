@@ -64,7 +64,7 @@ impl<'a> JournalDir<'a> {
     /// Locks the configured journal directory, and checks it against `data_dir`, which holds the metadata log.
     ///
     /// # Errors
-    /// If the directory is in use, foreign or outdated. Without `--accept-loss`, also if the node's journals are in a
+    /// If the directory is in use, foreign or outdated. Also if the node's journals are in a
     /// directory that is not configured.
     pub(super) async fn claim(io: &'a Io, config: &'a NodeConfig, data_dir: &'a Path) -> Result<Self, StartError> {
         if let Some(dir) =
@@ -241,7 +241,8 @@ pub(super) async fn check(
             )));
         }
     }
-    let Some(expected) = expected.filter(|_| !accept_loss) else { return Ok((was_paired, None)) };
+    // `--accept-loss` has other uses, so a forgotten `--journal-dir` must not discard the journals.
+    let Some(expected) = expected.filter(|_| !accept_loss || dir.is_none()) else { return Ok((was_paired, None)) };
     let found = match dir {
         Some(dir) => format!("the directory {} does not hold them", dir.display()),
         None => "that directory is missing or not configured".to_owned(),
@@ -249,7 +250,7 @@ pub(super) async fn check(
     Err(StartError(format!(
         "this broker keeps its journals (write-ahead logs) in {0}, but {found}. Mount its device and start with \
          --journal-dir {0}, or with --retire-journal-dir {0} to move the journals to the data directories. If the \
-         device is lost, --accept-loss starts the broker with empty partitions",
+         device is lost, --accept-loss with an empty --journal-dir starts the broker with empty partitions",
         expected.dir.display()
     )))
 }

@@ -136,7 +136,13 @@ fn directory_is_adopted_moved_and_retired() {
 #[test]
 fn wrong_configurations_are_refused() {
     let mut machine = Machine::after(1, separate("/fast"));
-    for config in [plain(), separate("/other"), retiring("/other"), retiring("/gone")] {
+    for config in [
+        plain(),
+        NodeConfig { accept_loss: true, ..plain() },
+        separate("/other"),
+        retiring("/other"),
+        retiring("/gone"),
+    ] {
         machine.assert_refused(config, "--journal-dir /fast");
     }
     machine.assert_refused(separate("/gone"), "mount its device");

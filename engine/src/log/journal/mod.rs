@@ -422,13 +422,18 @@ impl Journal {
 
     /// Returns the recent average number of durable writes that this core had in flight, in hundredths.
     pub(crate) fn load_percent(&self) -> u32 {
-        self.state.borrow().load.percent(self.io.coarse_now())
+        self.state.borrow().load.percent
+    }
+
+    /// Returns the recent rate of the core's durable writes, in bytes per second.
+    pub(crate) fn write_rate(&self) -> u64 {
+        self.state.borrow().load.bytes_per_second(self.io.coarse_now())
     }
 
     /// Records that a durable write of `bytes` directly to a segment, started at `began`, has completed.
     pub(crate) fn on_bypass_write(&self, began: Instant, bytes: usize) {
         let (state, now) = (&mut *self.state.borrow_mut(), self.io.now());
-        state.load.record(began, now);
+        state.load.record(began, now, bytes);
         state.growth.on_bypassed(bytes as u64, now);
         self.io.stats().journal.bypassed_bytes.add(bytes as u64);
     }
@@ -705,7 +710,7 @@ impl Journal {
         }
         result?;
         let (stats, now) = (&self.io.stats().journal, self.io.now());
-        self.state.borrow_mut().load.record(began, now);
+        self.state.borrow_mut().load.record(began, now, written);
         stats.flush.record(now.since(began));
         stats.written_bytes.add(written as u64);
         Ok(())

@@ -528,7 +528,7 @@ impl DiskRead {
             let began = io.now();
             // An unreadable block fails its range's checksum, like any other corruption.
             let bytes = file.read_skipping_bad_blocks(io, start, len).await?.0.freeze();
-            disk.pacer.record(io.now().since(began));
+            disk.pacer.record(len, io.now().since(began));
             loaded.extend(missing.iter().map(|range| verified(&bytes, start, range)));
         }
         let mut taken = BatchCollector::new(max_bytes, at_least_one);

@@ -45,13 +45,13 @@ impl Fetcher {
         }
         let read = || async {
             let (io, log, opened) = (self.context.io.clone(), log.clone(), self.store.open_segments.clone());
-            let write_load = self.context.journal.load_percent();
+            let write_rate = self.context.journal.write_rate();
             let (sender, outcome) = local::oneshot();
             let (_cancel_on_drop, cancelled) = local::oneshot::<()>();
             self.context.io.spawn(Class::CatchUp, async move {
                 let read = async {
                     let bounds = ReadBounds { offset, end_offset, max_bytes, at_least_one };
-                    sender.send(reader::read_sequentially(&io, &log, &opened, bounds, write_load).await)
+                    sender.send(reader::read_sequentially(&io, &log, &opened, bounds, write_rate).await)
                 };
                 or(async { _ = cancelled.await }, read).await;
             });

@@ -2,8 +2,8 @@
 //!
 //! A bound on the bytes in flight does not protect producers by itself: back-to-back reads still take half of a disk's
 //! bandwidth, and a follower's disk must write all that is read. Each sequential read is therefore followed by a pause
-//! that is a multiple of the time that a read takes. The multiple grows with the core's write load, so a fast or idle
-//! disk is slowed little or not at all.
+//! that is a multiple of the time that a read takes. The multiple grows with the share of the disk's
+//! bandwidth that the core's writes take, so light writes or a fast disk slow the reader little or not at all.
 //!
 //! Invariant: a reader pauses only while it advances at least [`MIN_SPEED`] times as fast as its log grows. Pacing
 //! thus cannot keep a reader from catching up.
@@ -15,8 +15,8 @@ use crate::io::Instant;
 
 /// The speed below which a reader is not paced, as a multiple of the growth of its log.
 const MIN_SPEED: i64 = 2;
-/// The pause grows by the time of one read for each such step of the write load, in hundredths of a write in flight.
-const LOAD_PERCENT_PER_STEP: u32 = 10;
+/// The pause grows by the time of one read for each such share of the read bandwidth that the writes take.
+const WRITE_SHARE_PER_STEP: f64 = 0.02;
 const MAX_STEPS: u32 = 10;
 /// The longest delay of one read.
 const MAX_DELAY: Duration = Duration::from_millis(200);
@@ -26,18 +26,22 @@ const MAX_DELAY: Duration = Duration::from_millis(200);
 pub(super) struct ReadPacer {
     /// A moving average of the duration of a read.
     read_time: Cell<Duration>,
+    /// A moving average of the size of a read.
+    read_bytes: Cell<usize>,
     next_start: Cell<Instant>,
 }
 
 impl ReadPacer {
-    pub(super) fn record(&self, read_time: Duration) {
+    pub(super) fn record(&self, bytes: usize, read_time: Duration) {
+        self.read_bytes.update(|average| (7 * average + bytes) / 8);
         self.read_time.update(|average| (7 * average + read_time.min(MAX_DELAY)) / 8);
     }
 
-    /// Schedules a read, and returns how long it must wait.
-    pub(super) fn delay(&self, now: Instant, write_load_percent: u32) -> Duration {
+    /// Schedules a read, and returns how long it must wait. `write_rate` is in bytes per second.
+    pub(super) fn delay(&self, now: Instant, write_rate: u64) -> Duration {
         let delay = self.next_start.get().since(now).min(MAX_DELAY);
-        let steps = (write_load_percent / LOAD_PERCENT_PER_STEP).min(MAX_STEPS);
+        let write_share = write_rate as f64 * self.read_time.get().as_secs_f64() / self.read_bytes.get().max(1) as f64;
+        let steps = ((write_share / WRITE_SHARE_PER_STEP) as u32).min(MAX_STEPS);
         self.next_start.set(now + delay + self.read_time.get() * steps);
         delay
     }
@@ -69,15 +73,15 @@ impl Progress {
 mod tests {
     use super::*;
 
-    /// Returns the records that a reader gets in 10 s, if a read of 100 records takes 1 ms.
-    fn records_read(write_load_percent: u32, appended_per_ms: i64) -> i64 {
+    /// Returns the records that a reader gets in 10 s, if a read of 100 records and 1 MiB takes 1 ms.
+    fn records_read(write_rate: u64, appended_per_ms: i64) -> i64 {
         let (pacer, mut progress, read_time) = (ReadPacer::default(), Progress::new(0, 0), Duration::from_millis(1));
         let (mut elapsed, mut offset) = (Duration::ZERO, 0);
         while elapsed.as_secs() < 10 {
             if progress.may_pause(offset, elapsed.as_millis() as i64 * appended_per_ms) {
-                elapsed += pacer.delay(Instant::default() + elapsed, write_load_percent);
+                elapsed += pacer.delay(Instant::default() + elapsed, write_rate);
             }
-            pacer.record(read_time);
+            pacer.record(1 << 20, read_time);
             elapsed += read_time;
             offset += 100;
         }
@@ -86,8 +90,8 @@ mod tests {
 
     #[test]
     fn readers_yield_to_writes_but_still_catch_up() {
-        assert_eq!(records_read(0, 0), 1_000_000);
-        assert!((100_000..102_000).contains(&records_read(300, 0)));
-        assert!((590_000..800_000).contains(&records_read(300, 30)), "the log grew by 300,000 records");
+        assert_eq!(records_read(10 << 20, 0), 1_000_000, "light writes must not slow the reader");
+        assert!((100_000..102_000).contains(&records_read(300 << 20, 0)));
+        assert!((590_000..800_000).contains(&records_read(300 << 20, 30)), "the log grew by 300,000 records");
     }
 }

@@ -89,19 +89,19 @@ impl ReadAhead {
 }
 
 /// Returns the same batches as [`super::read`], but paces a sequential read and reads ahead of it.
-/// `write_load_percent` is the core's average number of durable writes in flight, in hundredths.
+/// `write_rate` is the rate of the core's durable writes, in bytes per second.
 pub(crate) async fn read_sequentially(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
     bounds: ReadBounds,
-    write_load_percent: u32,
+    write_rate: u64,
 ) -> io::Result<ReadOutcome> {
     let mut position = opened.0.read_ahead.positions.borrow_mut().remove(&(log.borrow().id, bounds.offset));
     let piece = match &mut position {
         Some(position) => {
             if position.progress.may_pause(bounds.offset, log.borrow().log_end_offset()) {
-                let delay = opened.disk_of(&log.borrow().dir).pacer.delay(io.now(), write_load_percent);
+                let delay = opened.disk_of(&log.borrow().dir).pacer.delay(io.now(), write_rate);
                 if !delay.is_zero() {
                     io.sleep(delay).await;
                 }
@@ -180,7 +180,7 @@ async fn load(
     let (start, len) = super::aligned_span(&ranges);
     let began = io.now();
     let bytes = file.read_at(start, len).await.ok()?.freeze();
-    disk.pacer.record(io.now().since(began));
+    disk.pacer.record(len, io.now().since(began));
     let ranges = ranges.iter().map_while(|range| Some((*range, super::verified(&bytes, start, range)?))).collect();
     Some(Piece { segment, ranges, _loan: loan })
 }

@@ -364,6 +364,8 @@ pub struct CoreStats {
     /// The time at which the core last ran its tasks, which shows whether it has stalled. In nanoseconds on the
     /// [`crate::io::Io::now`] clock; 0 until the core first runs them.
     pub heartbeat_ns: Counter,
+    /// The highest [`crate::io::Io::busy_time`] at any heartbeat, in nanoseconds.
+    pub busy_ns: Counter,
     /// 1 while the core is not ready to serve, otherwise 0. It is not ready in either of these cases:
     /// - Produce requests are rejected because the disk is full or has failed.
     /// - The node is only a controller and has no contact with an active controller.
@@ -404,6 +406,7 @@ impl Default for CoreStats {
     fn default() -> CoreStats {
         CoreStats {
             heartbeat_ns: Counter::default(),
+            busy_ns: Counter::default(),
             is_unready: Gauge::default(),
             partitions: Gauge::default(),
             apis: std::array::from_fn(|_| ApiStats::default()),

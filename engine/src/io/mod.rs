@@ -201,6 +201,16 @@ impl Io {
         &self.1.stats
     }
 
+    /// Returns the CPU time that this core's thread has used, without busy-polling. It costs a system call and is only
+    /// for metrics. Always zero in the simulator.
+    pub fn busy_time(&self) -> Duration {
+        match &self.0 {
+            Backend::Uring(io) => io.busy_time(),
+            #[cfg(feature = "sim")]
+            Backend::Sim(_) => Duration::ZERO,
+        }
+    }
+
     /// Reads the monotonic clock. This is the only clock that the engine may base decisions on.
     pub fn now(&self) -> Instant {
         backend!(self, Backend, io => io.now())

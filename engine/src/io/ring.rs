@@ -131,7 +131,7 @@ impl Ring {
         let submitter = ring.submitter();
         submitter.register_iowq_max_workers(&mut MAX_KERNEL_WORKERS.clone())?;
         if let Some(cpu) = cpu {
-            submitter.register_iowq_aff(&system::cpu_set(cpu))?;
+            submitter.register_iowq_aff(&system::cpu_set(&[cpu]))?;
         }
         let mut probe = Probe::new();
         submitter.register_probe(&mut probe)?;

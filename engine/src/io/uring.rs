@@ -8,6 +8,7 @@
 
 mod blocking;
 mod file;
+mod helper_threads;
 mod locked_memory;
 mod net;
 mod reactor;
@@ -37,8 +38,9 @@ pub use super::ring::system::{disk_space, inherited_cpus, max_address_space, per
 pub(super) use blocking::{resolve, spawn_blocking};
 pub use file::UringFile;
 pub(super) use file::unshared_len;
+pub use helper_threads::{set_helper_cpus, spawn_background_thread};
 pub use net::{DetachedUringStream, UringListener, UringStream};
-pub use start::{CoreSpec, StartError, run, spawn_background_thread};
+pub use start::{CoreSpec, StartError, check_io_uring, check_locked_memory, run};
 
 /// Reads the same monotonic clock as [`super::Io::now`], for threads that have no `Io` handle.
 pub fn now() -> Instant {
@@ -64,6 +66,8 @@ struct Core {
     timers: Timers,
     /// How long the reactor busy-polls for events before it sleeps.
     spin: Duration,
+    /// Total time that the reactor has busy-polled without finding work, in nanoseconds.
+    polling_ns: Cell<u64>,
     random: RefCell<RandomNumbers>,
     tasks: Tasks,
     stopping: Cell<bool>,
@@ -269,6 +273,11 @@ impl UringIo {
     pub(crate) async fn remove_dir(&self, path: &Path) -> io::Result<()> {
         let path = system::path(path)?;
         self.execute(Op::Remove { path, dir: true }).await
+    }
+
+    /// Returns the thread's CPU time without busy-polling; see [`super::Io::busy_time`].
+    pub(crate) fn busy_time(&self) -> Duration {
+        Duration::from_nanos(system::thread_cpu_ns().saturating_sub(self.0.polling_ns.get()))
     }
 
     /// Makes a directory's entries durable; see [`super::Io::sync_dir`].

@@ -25,7 +25,6 @@ pub(in crate::io) fn monotonic_ns() -> u64 {
 }
 
 /// Returns the CPU time used by the current thread, in nanoseconds.
-#[cfg(feature = "sim")]
 pub(in crate::io) fn thread_cpu_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
@@ -169,15 +168,22 @@ fn signal_raw(event: i32) {
     let _ = unsafe { libc::write(event, (&raw const one).cast(), size_of::<u64>()) };
 }
 
-/// Returns a CPU set that contains only `cpu`.
-pub(super) fn cpu_set(cpu: usize) -> libc::cpu_set_t {
-    assert!(cpu < libc::CPU_SETSIZE as usize, "the CPU number must be below CPU_SETSIZE");
-    // SAFETY: a set of zeros is the empty set, and `cpu` is within its size.
+/// Returns a CPU set that contains only `cpus`.
+pub(super) fn cpu_set(cpus: &[usize]) -> libc::cpu_set_t {
+    assert!(cpus.iter().all(|cpu| *cpu < libc::CPU_SETSIZE as usize), "a CPU number must be below CPU_SETSIZE");
+    // SAFETY: a set of zeros is the empty set, and each CPU is within its size.
     unsafe {
         let mut set = std::mem::zeroed();
-        libc::CPU_SET(cpu, &mut set);
+        cpus.iter().for_each(|cpu| libc::CPU_SET(*cpu, &mut set));
         set
     }
+}
+
+/// Restricts the thread with the id `thread` (0 for the current one) to `cpus`. Failure is ignored.
+pub(in crate::io) fn set_affinity(thread: u32, cpus: &[usize]) {
+    let set = cpu_set(cpus);
+    // SAFETY: `set` is valid for the call.
+    let _ = unsafe { libc::sched_setaffinity(thread.cast_signed(), size_of_val(&set), &raw const set) };
 }
 
 /// A stream socket for `address`'s family.

@@ -29,7 +29,7 @@ pub(in crate::io) async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (done, outcome) = std::sync::mpsc::channel();
-    super::spawn_background_thread("blocking", None, move || drop(done.send(work())))?;
+    super::spawn_background_thread("blocking", move || drop(done.send(work())))?;
     loop {
         match outcome.try_recv() {
             Err(TryRecvError::Empty) => io.sleep(POLL_INTERVAL).await,
@@ -61,6 +61,7 @@ fn start_lookup(address: &str) -> io::Result<SharedLookup> {
     let lookup = SharedLookup::default();
     let (name, result_slot) = (address.to_owned(), lookup.clone());
     std::thread::Builder::new().name("names".to_owned()).spawn(move || {
+        super::helper_threads::move_to_helper_cpus();
         result_slot.get_or_init(|| name.to_socket_addrs().map(Iterator::collect));
         pending_lookups().remove(&name);
     })?;

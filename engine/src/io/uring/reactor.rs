@@ -26,12 +26,14 @@ use crate::io::ring::{Operation, system};
 const FULL_ROUND_INTERVAL: u32 = 4;
 /// Retry delay after ENOMEM when reading the eventfd through which other cores wake this core.
 const WAKEUP_RETRY_NS: u64 = 10_000_000;
+/// A round of busy-polling that takes longer than this was preempted, so its duration is not CPU time.
+const MAX_POLL_NS: u64 = 50_000;
 
 /// Runs the core's I/O event loop until shutdown. It processes io_uring operations, timers and wake-ups from other
 /// cores, and sleeps when there is no work.
 pub(super) async fn run_reactor(core: Rc<Core>) {
     let event = Rc::new(core.remote_waker.event().expect("failed to duplicate the core's wake-up eventfd"));
-    let mut reactor = Reactor { core: &core, event, event_read: None, idle_since: None };
+    let mut reactor = Reactor { core: &core, event, event_read: None, idle_since: None, last_poll: None };
     let (mut spare, mut round) = (Vec::new(), 0);
     while !core.ended.get() {
         if reactor.should_sleep() {
@@ -50,7 +52,7 @@ pub(super) async fn run_reactor(core: Rc<Core>) {
         round = (round + 1) % FULL_ROUND_INTERVAL;
         let runnable = task::runnable();
         if runnable.all > 0 {
-            reactor.idle_since = None;
+            (reactor.idle_since, reactor.last_poll) = (None, None);
         }
         if round == 0 || runnable.outside_foreground > 0 {
             super::yield_now().await;
@@ -67,6 +69,8 @@ struct Reactor<'a> {
     event_read: Option<Operation>,
     /// When busy-polling began, in monotonic nanoseconds.
     idle_since: Option<u64>,
+    /// When the current round began, if it only polls. The first idle round does not count: it submits operations.
+    last_poll: Option<u64>,
 }
 
 impl Reactor<'_> {
@@ -74,6 +78,10 @@ impl Reactor<'_> {
     fn should_sleep(&mut self) -> bool {
         let mut has_spun = || {
             let now = system::monotonic_ns();
+            if let Some(polled) = self.last_poll.map(|last| now - last).filter(|polled| *polled <= MAX_POLL_NS) {
+                self.core.polling_ns.update(|total| total + polled);
+            }
+            self.last_poll = self.idle_since.and(Some(now));
             now - *self.idle_since.get_or_insert(now) >= self.core.spin.as_nanos() as u64
         };
         task::runnable().all == 0 && (self.core.spin.is_zero() || has_spun())
@@ -83,6 +91,7 @@ impl Reactor<'_> {
     /// immediately if one of these has already happened.
     fn sleep(&mut self) {
         let core = self.core;
+        self.last_poll = None;
         if core.remote_waker.prepare_to_sleep() {
             self.ensure_event_read();
             if let Some(deadline) = core.timers.first() {

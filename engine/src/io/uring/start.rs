@@ -174,6 +174,30 @@ where
     ready.map_err(|error| locked_memory.explain(error, needed))
 }
 
+/// Checks that the process may create the kind of io_uring instance that a core needs.
+///
+/// # Errors
+/// The error that [`run`] would return.
+pub fn check_io_uring() -> Result<(), StartError> {
+    let locked_memory = LockedMemory::get();
+    let spec = CoreSpec { submission_entries: 64, completion_entries: 128, ..CoreSpec::new("", None, Duration::ZERO) };
+    let ring =
+        make_ring(0, &spec).map_err(|error| locked_memory.explain(error, locked_memory.charged_bytes(&[spec])))?;
+    ring.close(CLOSE_TIMEOUT_NS);
+    Ok(())
+}
+
+/// Checks that the limit on locked memory is enough for `threads` cores. Returns false if their queues must shrink.
+///
+/// # Errors
+/// [`StartError::LockedMemory`] if even the smallest queues exceed the limit.
+pub fn check_locked_memory(threads: usize) -> Result<bool, StartError> {
+    let full = CoreSpec::new("", None, Duration::ZERO);
+    let mut cores = vec![full.clone(); threads];
+    LockedMemory::get().fit(&mut cores)?;
+    Ok(cores.iter().all(|core| core.submission_entries == full.submission_entries))
+}
+
 /// The arguments passed to a new core thread.
 struct CoreThreadArgs {
     index: usize,
@@ -194,22 +218,6 @@ where
         core_thread(setup, main);
     };
     system::with_signals_blocked(|| std::thread::Builder::new().name(name).spawn(body))
-}
-
-/// Runs `body` on a new low-priority thread, pinned to `cpu` if one is given.
-///
-/// # Errors
-/// Fails if the thread cannot be spawned.
-pub fn spawn_background_thread(name: &str, cpu: Option<usize>, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    let body = move || {
-        if let Some(id) = cpu {
-            // A failure to pin is harmless, because the thread only sleeps and reads.
-            core_affinity::set_for_current(core_affinity::CoreId { id });
-        }
-        system::lower_priority();
-        body();
-    };
-    system::with_signals_blocked(|| std::thread::Builder::new().name(name.to_owned()).spawn(body)).map(drop)
 }
 
 thread_local! {
@@ -258,7 +266,7 @@ where
     Fut: Future<Output = ()> + 'static,
 {
     // Create the ring first: it reports missing kernel support as an error, whereas glommio would panic.
-    let create = || Ok((make_ring(&setup)?, make_executor(&setup)?));
+    let create = || Ok((make_ring(setup.index, &setup.spec)?, make_executor(&setup)?));
     let prepared = pin(&setup).and_then(|()| LockedMemory::get().create_rings(create));
     let (ring, executor) = match prepared {
         Ok(prepared) => prepared,
@@ -284,13 +292,12 @@ fn pin(setup: &CoreThreadArgs) -> Result<(), StartError> {
     }
 }
 
-fn make_ring(setup: &CoreThreadArgs) -> Result<Ring, StartError> {
-    let spec = &setup.spec;
+fn make_ring(core: usize, spec: &CoreSpec) -> Result<Ring, StartError> {
     let ring = Ring::new(spec.submission_entries, spec.completion_entries, spec.max_operations as usize, spec.cpu);
     ring.map_err(|error| match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => StartError::Forbidden(error),
         Some(libc::EINVAL) => StartError::Kernel(error),
-        _ => StartError::System { core: setup.index, source: error },
+        _ => StartError::System { core, source: error },
     })
 }
 
@@ -323,6 +330,7 @@ where
         queues: make_queues(),
         timers: Timers::default(),
         spin: setup.spec.spin,
+        polling_ns: Cell::new(0),
         random: RefCell::new(RandomNumbers::default()),
         tasks: Tasks::default(),
         stopping: Cell::new(false),

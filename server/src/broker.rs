@@ -44,6 +44,8 @@ pub struct BrokerConfig {
     pub node: Arc<NodeConfig>,
     /// The listeners and their authentication settings.
     pub security: Security,
+    /// True if a data or journal directory is held in memory, so that a reboot erases it.
+    pub has_volatile_storage: bool,
     /// Mutable state shared by all cores.
     pub shared: SharedState,
 }
@@ -66,8 +68,8 @@ pub struct SharedState {
     pub stopped: AtomicBool,
     /// How much of its quota each client has used recently. Clients without a quota are not tracked.
     pub quota_usage: Arc<Mutex<QuotaUsage>>,
-    /// The statistics of each core, in the order the cores started.
-    pub stats: Mutex<Vec<Arc<CoreStats>>>,
+    /// The statistics of each core that has started, by core index.
+    pub stats: Mutex<BTreeMap<usize, Arc<CoreStats>>>,
 }
 
 /// State shared by the connections and request handlers of one core.

@@ -79,7 +79,7 @@ pub struct Serve {
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
     /// CPUs to run on, such as 0-3,6. The partitions are divided among them, with one thread per CPU. May include CPUs
-    /// isolated with isolcpus [default: the CPUs in the affinity mask of the process]
+    /// isolated with isolcpus [default: the CPUs in the affinity mask of the process, up to its cgroup CPU quota]
     #[arg(long, value_name = "LIST")]
     cores: Option<String>,
     /// CPU to run the cluster metadata thread on. By default, the thread gets a dedicated CPU if there are at least
@@ -303,13 +303,18 @@ impl Serve {
     /// # Errors
     /// A message that describes the problem and how to fix it.
     pub fn read(self) -> Result<Settings, String> {
+        Serve { retries_dns: true, ..self }.read_without_waiting()
+    }
+
+    /// Like [`Serve::read`], but a host name that does not resolve is an error even for a cluster node.
+    pub(crate) fn read_without_waiting(self) -> Result<Settings, String> {
         let file = self
             .config
             .as_deref()
             .map(read_file)
             .transpose()
             .map_err(|reason| format!("Cannot read the configuration file: {reason}."))?;
-        Serve { retries_dns: true, ..self }.settings(file.as_deref())
+        self.settings(file.as_deref())
     }
 
     /// Builds the settings from the flags and the configuration file contents in `file`. Flags take precedence.

@@ -7,28 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use engine::io::uring;
-
 /// The CPUs on which the process can run.
 #[derive(Debug, Clone)]
 pub struct Topology {
     /// The CPUs of the inherited affinity mask, which are used by default.
-    inherited: Vec<usize>,
+    pub(crate) inherited: Vec<usize>,
     /// Maps each CPU that a flag may name to its physical core, which is identified by its lowest CPU number.
-    permitted: BTreeMap<usize, usize>,
-}
-
-impl Topology {
-    /// Reads the topology from the kernel. If `/sys` is not mounted, every CPU counts as a physical core.
-    #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
-    pub fn detect() -> Topology {
-        let physical_core = |cpu| {
-            let list = std::fs::read(format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list")).ok()?;
-            parse_cores(str::from_utf8(&list).ok()?).ok()?.into_iter().min()
-        };
-        let permitted = uring::permitted_cpus().into_iter().map(|cpu| (cpu, physical_core(cpu).unwrap_or(cpu)));
-        Topology { inherited: uring::inherited_cpus(), permitted: permitted.collect() }
-    }
+    pub(crate) permitted: BTreeMap<usize, usize>,
 }
 
 /// The assignment of a node's threads to CPU cores.
@@ -44,7 +29,7 @@ pub struct CorePlan {
 
 /// Minimum number of CPU cores at which the metadata thread gets a core to itself. With fewer, it shares the last core
 /// with a thread that serves partitions.
-const MIN_CORES_FOR_DEDICATED_METADATA: usize = 4;
+pub(crate) const MIN_CORES_FOR_DEDICATED_METADATA: usize = 4;
 
 /// Minimum number of physical cores at which the metadata thread gets a whole one, including its hyperthread siblings.
 const MIN_PHYSICAL_CORES_FOR_WHOLE_CORE: usize = 8;
@@ -89,6 +74,14 @@ impl CorePlan {
             }
         }
         Ok(CorePlan { shards, metadata })
+    }
+
+    /// Returns the CPUs for all other threads, such as logging and metrics: the inherited CPUs and the metadata CPU,
+    /// without those of the shards. If none remains, returns the inherited CPUs.
+    pub fn helper_cpus(&self, topology: &Topology) -> Vec<usize> {
+        let cpus = topology.inherited.iter().copied().chain([self.metadata]);
+        let spare: BTreeSet<usize> = cpus.filter(|cpu| !self.shards.contains(cpu)).collect();
+        if spare.is_empty() { topology.inherited.clone() } else { Vec::from_iter(spare) }
     }
 
     /// Returns a CPU on which several shards run, if there is one.
@@ -197,6 +190,15 @@ mod tests {
         assert_eq!(plan(16, |cpu| cpu % 8, None), "shards on cores 0-6,8-14, metadata on core 15");
         assert_eq!(plan(16, |cpu| cpu % 8, Some(&[0])), "shards on cores 1-7,9-15, metadata on core 0");
         assert_eq!(plan(14, |cpu| cpu & !1, None), "shards on cores 0-12, metadata on core 13");
+    }
+
+    #[test]
+    fn helpers_share_cpus_with_shards_only_if_there_is_no_other() {
+        let helpers =
+            |shards: &[usize], metadata| CorePlan { shards: shards.to_vec(), metadata }.helper_cpus(&plain(&[0, 1]));
+        assert_eq!(helpers(&[1], 1), [0]);
+        assert_eq!(helpers(&[0, 1], 5), [5]);
+        assert_eq!(helpers(&[0, 1], 1), [0, 1]);
     }
 
     #[test]

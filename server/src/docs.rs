@@ -78,7 +78,7 @@ fn command_sections(path: &str, command: &Command) -> String {
     }
     let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
     let header = table_header(&["Argument", "Default", "Description"]);
-    let rows: String = command.get_arguments().map(flag_row).collect();
+    let rows: String = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(flag_row).collect();
     format!("\n### `{path}`\n\n{}.\n{header}{rows}", about.trim_end_matches('.'))
 }
 

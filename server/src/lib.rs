@@ -9,8 +9,8 @@
 //! - [`handlers`] call the shards and the controller.
 //!
 //! All I/O goes through the engine's `Io`, and only the binary chooses its backend. The exceptions are the threads of
-//! [`logging`] and of [`http`], which exports the counters recorded by [`stats`]. The operator commands in [`cli`] also
-//! use blocking I/O.
+//! [`logging`] and of [`http`], which exports the counters recorded by [`stats`]. The operator commands in [`cli`] and
+//! the checks in [`host`] also use blocking I/O.
 
 /// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
 /// without the `planted` feature.
@@ -38,6 +38,7 @@ pub mod connection;
 pub mod cores;
 pub mod dispatch;
 pub mod handlers;
+pub mod host;
 pub mod http;
 pub mod large_requests;
 pub mod limits;

@@ -46,7 +46,7 @@ pub fn start() -> Result<(), String> {
         format!("{FILTER_ENV}={levels} is not a valid log filter ({error}). Try debug, or corelog=trace,info.")
     })?;
     let (sender, queue) = channel();
-    if uring::spawn_background_thread("log", None, move || write(&queue)).is_ok() {
+    if uring::spawn_background_thread("log", move || write(&queue)).is_ok() {
         assert!(LOG_SENDER.set(sender).is_ok(), "logging is started only once");
     }
     let ansi = io::IsTerminal::is_terminal(&io::stderr());
@@ -85,7 +85,7 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
             }
         }
     };
-    uring::spawn_background_thread("audit", None, write).map(|()| sender).map_err(to_message)
+    uring::spawn_background_thread("audit", write).map(|()| sender).map_err(to_message)
 }
 
 fn open_audit(path: &Path) -> io::Result<File> {

@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
@@ -14,7 +14,9 @@ use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, SharedState};
 use corelog::cli::{self, Cli, Command};
 use corelog::config::{self, Settings, check_address_space, check_descriptors, check_memory};
-use corelog::cores::{CorePlan, Topology};
+use corelog::cores::{CoreList, CorePlan};
+use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
+use corelog::host::{Host, checks, cpus};
 use corelog::security::audit::{Actor, Audit};
 use corelog::security::node::Security;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
@@ -30,14 +32,13 @@ use engine::node::{Message, NodeConfig, node_mailboxes};
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Assumed machine memory in bytes, if the real amount cannot be determined.
-const FALLBACK_MEMORY: u64 = 2 << 30;
-
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let serve = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
+        Some(Command::Doctor(args)) => return exit_code(cli::host::doctor(*args)),
+        Some(Command::Tune(args)) => return exit_code(cli::host::tune(*args).map(|()| ExitCode::SUCCESS)),
         Some(Command::Log(command)) => return exit_code(cli::log::run(command)),
         Some(Command::Cluster(command)) => {
             return exit_code(cli::cluster::cluster(command).map(|()| ExitCode::SUCCESS));
@@ -60,9 +61,10 @@ fn exit_code(result: Result<ExitCode, String>) -> ExitCode {
 }
 
 fn run(settings: &Settings) -> Result<(), String> {
-    let descriptors = uring::raise_descriptor_limit();
-    let plan = core_plan(settings, descriptors)?;
-    let config = broker_config(settings, &plan, descriptors)?;
+    let host = Host::current();
+    let plan = place_threads(&host, settings)?;
+    let config = broker_config(&host, settings, &plan)?;
+    checks::log_problems(&host, settings, &plan);
     allocator::tune_for_limit(config.node.memory_bytes);
     if let Some(listener) = http::listen(settings.metrics)? {
         http::serve(listener, config.clone(), &plan)
@@ -74,34 +76,31 @@ fn run(settings: &Settings) -> Result<(), String> {
     uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
 }
 
-fn core_plan(settings: &Settings, descriptors: Option<usize>) -> Result<CorePlan, String> {
-    let mut plan = CorePlan::new(&Topology::detect(), settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
-    plan.shards.retain(|_| settings.is_broker);
-    let memory_bytes = settings.memory_bytes.unwrap_or_else(|| available_memory().unwrap_or(FALLBACK_MEMORY) / 2);
-    let (max_shards, setting) = sizing::max_default_shards(memory_bytes, descriptors);
-    if settings.cores.is_none() && plan.shards.len() > max_shards {
-        tracing::warn!(
-            "serving partitions on only {max_shards} of {} CPUs; raise {setting} to use more",
-            plan.shards.len()
-        );
-        plan.shards.truncate(max_shards);
+/// Chooses and logs the CPUs of all threads, and moves the helper threads to theirs.
+fn place_threads(host: &Host, settings: &Settings) -> Result<CorePlan, String> {
+    let topology = cpus::topology(host);
+    let (plan, limit) = cpus::core_plan(host, &topology, settings)?;
+    if let Some(message) = limit {
+        tracing::warn!("{message}");
     }
     if let Some(cpu) = plan.repeated_cpu() {
         tracing::warn!("--cores lists CPU {cpu} more than once; several threads share that CPU, which is slower");
     }
+    let helpers = plan.helper_cpus(&topology);
+    uring::set_helper_cpus(&helpers);
+    let threads = core_specs(&plan, settings.spin).into_iter().zip(plan.all());
+    let threads: Vec<String> = threads.map(|(spec, cpu)| format!("{}={cpu}", spec.name)).collect();
+    tracing::info!("CPU of each thread: {} helpers={}", threads.join(" "), CoreList(&helpers));
     Ok(plan)
 }
 
-fn broker_config(
-    settings: &Settings,
-    plan: &CorePlan,
-    descriptors: Option<usize>,
-) -> Result<Arc<BrokerConfig>, String> {
+fn broker_config(host: &Host, settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfig>, String> {
+    let descriptors = host.descriptors;
     // A dedicated controller gets the memory of one shard.
     let shards = plan.shards.len().max(1) as u64;
     let memory_bytes = match settings.memory_bytes {
-        Some(bytes) => check_memory(bytes, shards, available_memory().unwrap_or(u64::MAX))?,
-        None => sizing::default_memory(available_memory().unwrap_or(FALLBACK_MEMORY), shards),
+        Some(bytes) => check_memory(bytes, shards, available_memory(host).unwrap_or(u64::MAX))?,
+        None => sizing::default_memory(available_memory(host).unwrap_or(FALLBACK_MEMORY), shards),
     };
     check_address_space(memory_bytes, uring::max_address_space())?;
     check_descriptors(plan.shards.len(), descriptors.unwrap_or(usize::MAX))?;
@@ -143,7 +142,8 @@ fn broker_config(
         disks.iter().try_for_each(|disk| disk.check_space(node.new_journal_disk_bytes()))?;
     }
     let security = security(settings, &node.settings)?;
-    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, shared: SharedState::default() }))
+    let has_volatile_storage = checks::has_volatile_storage(host, settings);
+    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared: SharedState::default() }))
 }
 
 fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Security, String> {
@@ -237,52 +237,4 @@ static ERROR_REPORTED: Once = Once::new();
 fn with_period(text: &str) -> String {
     let text = text.trim();
     if text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
-}
-
-/// Returns the memory available to the process in bytes: the minimum of the machine's memory and all cgroup limits.
-#[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
-fn available_memory() -> Option<u64> {
-    let read = |path: &Path| std::fs::read(path).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-    let total = read(Path::new("/proc/meminfo")).and_then(|text| {
-        let line = text.lines().find(|line| line.starts_with("MemTotal:"))?.to_owned();
-        Some(line.split_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
-    });
-    let groups = read(Path::new("/proc/self/cgroup")).map(|text| memory_limits(&text)).unwrap_or_default();
-    let groups = groups.iter().filter_map(|path| read(path)?.trim().parse::<u64>().ok());
-    total.into_iter().chain(groups).min()
-}
-
-/// Returns the paths of the memory limit files (cgroup v1 and v2) for the groups listed in `/proc/self/cgroup` and all
-/// their ancestors. Inside a container, only the root may be visible.
-fn memory_limits(groups: &str) -> Vec<PathBuf> {
-    let limits = |line: &str| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (controllers, group) = (fields.next()?, fields.next()?.trim_start_matches('/'));
-        let (root, limit) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => return None,
-        };
-        Some(Path::new(group).ancestors().map(|above| Path::new(root).join(above).join(limit)).collect::<Vec<_>>())
-    };
-    groups.lines().filter_map(limits).flatten().collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn limits_of_ancestor_cgroups_are_included() {
-        let of = |text| memory_limits(text).iter().map(|path| path.display().to_string()).collect::<Vec<_>>();
-        let unit = "/sys/fs/cgroup/system.slice/corelog.service/memory.max";
-        let above = ["/sys/fs/cgroup/system.slice/memory.max", "/sys/fs/cgroup/memory.max"];
-        assert_eq!(of("0::/system.slice/corelog.service\n"), [unit, above[0], above[1]]);
-        let first =
-            ["/sys/fs/cgroup/memory/docker/memory.limit_in_bytes", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-        assert_eq!(of("5:cpu,cpuacct:/docker\n4:memory:/docker\n"), first);
-        assert_eq!(of("0::/\n"), [above[1]]);
-    }
 }

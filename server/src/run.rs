@@ -172,7 +172,10 @@ async fn serve_until_stopped(
     if !is_clean {
         return Err(FatalError::UncleanShutdown);
     }
-    tracing::info!("stopped, everything is on stable storage: the node shut down cleanly");
+    match config.has_volatile_storage {
+        true => tracing::warn!("stopped, but the data is only in memory until a reboot: the node shut down cleanly"),
+        false => tracing::info!("stopped, everything is on stable storage: the node shut down cleanly"),
+    }
     Ok(())
 }
 
@@ -216,11 +219,13 @@ fn close(broker: &Broker, connections: &Connections) {
 
 /// Registers the core's statistics with the metrics endpoint and starts its liveness heartbeat.
 fn start_heartbeat(io: &Io, shared: &SharedState) {
-    shared.stats.lock().expect("the stats lock is not poisoned").push(io.stats().clone());
+    shared.stats.lock().expect("the stats lock is not poisoned").insert(io.core(), io.stats().clone());
     let task_io = io.clone();
     io.spawn(Class::Foreground, async move {
         loop {
             task_io.stats().record_heartbeat(task_io.now().0);
+            let busy_ns = &task_io.stats().busy_ns;
+            busy_ns.add((task_io.busy_time().as_nanos() as u64).saturating_sub(busy_ns.get()));
             task_io.sleep(limits::HEARTBEAT_INTERVAL).await;
         }
     });

@@ -33,11 +33,18 @@ pub fn default_memory(available: u64, shards: u64) -> u64 {
 }
 
 /// Returns the largest number of shards to run by default, at least 1, and the name of the setting that limits it.
-/// `memory_bytes` is the node's memory budget, and `descriptors` is its limit on open files.
-pub fn max_default_shards(memory_bytes: u64, descriptors: Option<usize>) -> (usize, &'static str) {
+/// `memory_bytes` is the node's memory budget, `descriptors` is its limit on open files, and `cpu_quota` is in CPUs.
+/// The quota is rounded down, because the kernel pauses all shards when they exceed it.
+pub fn max_default_shards(
+    memory_bytes: u64,
+    descriptors: Option<usize>,
+    cpu_quota: Option<f64>,
+) -> (usize, &'static str) {
     let by_memory = ((memory_bytes / MIN_MEMORY_PER_CORE) as usize, "--memory");
     let by_descriptors = descriptors.map_or(usize::MAX, |limit| limit / DESCRIPTORS_PER_SHARD);
-    let (shards, setting) = by_memory.min((by_descriptors, "the open file limit (ulimit -n, LimitNOFILE=)"));
+    let by_quota = (cpu_quota.map_or(usize::MAX, |cpus| cpus as usize), "the cgroup CPU quota");
+    let (shards, setting) =
+        by_memory.min(by_quota).min((by_descriptors, "the open file limit (ulimit -n, LimitNOFILE=)"));
     (shards.max(1), setting)
 }
 
@@ -145,9 +152,9 @@ mod tests {
 
     #[test]
     fn default_shards_fit_into_memory_and_descriptors() {
-        assert_eq!(max_default_shards(512 << 20, None), (16, "--memory"));
-        assert_eq!(max_default_shards(64 << 30, Some(4096)).0, 32);
-        assert_eq!(max_default_shards(1, Some(1)).0, 1);
+        assert_eq!(max_default_shards(512 << 20, None, None), (16, "--memory"));
+        assert_eq!(max_default_shards(64 << 30, Some(4096), None).0, 32);
+        assert_eq!(max_default_shards(1, Some(1), None).0, 1);
         assert_eq!(default_memory(1 << 30, 16), 512 << 20);
     }
 }

@@ -3,6 +3,7 @@
 pub mod cert;
 pub mod cluster;
 pub mod connect;
+pub mod host;
 pub mod log;
 mod status;
 
@@ -10,6 +11,7 @@ use clap::{Parser, Subcommand};
 
 use self::cert::CertArgs;
 use self::cluster::{ClusterCommand, MetadataCommand};
+use self::host::{DoctorArgs, TuneArgs};
 use self::log::LogCommand;
 use crate::config::Serve;
 
@@ -46,6 +48,16 @@ pub enum Command {
     /// Run a broker (the default command)
     #[command(after_help = EXAMPLES)]
     Serve(Box<Serve>),
+    /// Check whether this host suits a broker, and change nothing
+    ///
+    /// Takes all flags of corelog serve. Run it with the broker's flags, user and limits. The exit status is 1 if a
+    /// check fails
+    Doctor(Box<DoctorArgs>),
+    /// Plan the cores, interrupts and kernel settings for this host
+    ///
+    /// Takes all flags of corelog serve. If --cores is set, the plan keeps those cores. Changes nothing without --apply
+    /// or --revert
+    Tune(Box<TuneArgs>),
     /// Inspect the files in a data directory (read-only)
     #[command(subcommand)]
     Log(LogCommand),

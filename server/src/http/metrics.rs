@@ -29,6 +29,8 @@ pub(super) struct Node {
     pub(super) is_ready: bool,
     pub(super) memory_limit_bytes: u64,
     pub(super) shards: usize,
+    /// The CPU of each core.
+    pub(super) cpus: Vec<usize>,
     pub(super) now: Instant,
 }
 
@@ -61,7 +63,11 @@ pub(crate) fn example() -> String {
         max_descriptors: Some(0),
         threads: Some(0),
     };
-    render(&[core], &Node { is_ready: true, memory_limit_bytes: 0, shards: 1, now: Instant(0) }, &process)
+    render(
+        &[core],
+        &Node { is_ready: true, memory_limit_bytes: 0, shards: 1, cpus: vec![0], now: Instant(0) },
+        &process,
+    )
 }
 
 struct Renderer<'a> {
@@ -282,6 +288,20 @@ impl Renderer<'_> {
         );
         for (index, core) in self.cores.iter().enumerate() {
             self.sample(name, &label("core", &index.to_string()), super::heartbeat_age(core, node.now).as_secs_f64());
+        }
+        let name = "corelog_core_cpu";
+        self.family(name, "gauge", "Number of the CPU to which each core is pinned.");
+        for (index, cpu) in node.cpus.iter().enumerate() {
+            self.sample(name, &label("core", &index.to_string()), cpu);
+        }
+        let name = "corelog_core_busy_seconds_total";
+        self.family(name, "counter", "User and system CPU time of each core in seconds, without --spin-us polling.");
+        for (index, core) in self.cores.iter().enumerate() {
+            self.sample(
+                name,
+                &label("core", &index.to_string()),
+                Duration::from_nanos(core.busy_ns.get()).as_secs_f64(),
+            );
         }
         self.family("corelog_build_info", "gauge", "Always 1. The label gives the Corelog version.");
         self.sample("corelog_build_info", &label("version", env!("CARGO_PKG_VERSION")), 1);

@@ -65,17 +65,23 @@ pub fn serve(listener: TcpListener, config: Arc<BrokerConfig>, plan: &CorePlan) 
     let scheme =
         if config.security.metrics.as_ref().is_some_and(|guard| guard.tls.is_some()) { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{}/metrics", listener.local_addr()?);
-    // Run on the metadata CPU unless a shard shares it. In that case let the OS pick an idle CPU.
-    let cpu = (!plan.metadata_shares_core()).then_some(plan.metadata);
     let (shards, process) = (plan.shards.len(), process::ProcFiles::open());
-    let server =
-        Arc::new(MetricsServer { config, shards, process, connections: Mutex::default(), ended: Condvar::new() });
-    uring::spawn_background_thread("metrics", cpu, move || server.serve(&listener))
+    let server = Arc::new(MetricsServer {
+        config,
+        shards,
+        cpus: plan.all(),
+        process,
+        connections: Mutex::default(),
+        ended: Condvar::new(),
+    });
+    uring::spawn_background_thread("metrics", move || server.serve(&listener))
 }
 
 struct MetricsServer {
     config: Arc<BrokerConfig>,
     shards: usize,
+    /// The CPU of each core.
+    cpus: Vec<usize>,
     process: process::ProcFiles,
     /// The connections being served, oldest first.
     connections: Mutex<Vec<(IpAddr, Arc<TcpStream>)>>,
@@ -114,7 +120,7 @@ impl MetricsServer {
             server.connections().retain(|(_, other)| !Arc::ptr_eq(other, &stream));
             server.ended.notify_one();
         };
-        if uring::spawn_background_thread("metrics", None, body).is_err() {
+        if uring::spawn_background_thread("metrics", body).is_err() {
             connections.pop();
         }
     }
@@ -187,6 +193,7 @@ impl MetricsServer {
             is_ready: is_ready(&self.config.shared),
             memory_limit_bytes: self.config.node.memory_bytes,
             shards: self.config.node.shards,
+            cpus: self.cpus.clone(),
             now: uring::now(),
         };
         metrics::render(&cores(&self.config.shared), &node, &self.process.stats())
@@ -194,7 +201,7 @@ impl MetricsServer {
 }
 
 fn cores(shared: &SharedState) -> Vec<Arc<CoreStats>> {
-    shared.stats.lock().expect("the stats lock is not poisoned").clone()
+    shared.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
 }
 
 /// Returns true if clients can connect and produce.
@@ -301,7 +308,7 @@ mod tests {
     #[test]
     fn ready_requires_listening_and_accepting_produce() {
         let (shared, core) = (SharedState::default(), Arc::new(CoreStats::default()));
-        shared.stats.lock().expect("the stats lock is not poisoned").push(core.clone());
+        shared.stats.lock().expect("the stats lock is not poisoned").insert(0, core.clone());
         assert!(!is_ready(&shared), "not ready before listening");
         shared.listening.store(true, Ordering::Relaxed);
         assert!(is_ready(&shared));
@@ -318,7 +325,8 @@ mod tests {
         let add = |at: Instant| {
             let core = Arc::new(CoreStats::default());
             core.record_heartbeat(at.0);
-            shared.stats.lock().expect("the stats lock is not poisoned").push(core);
+            let index = cores(&shared).len();
+            shared.stats.lock().expect("the stats lock is not poisoned").insert(index, core);
         };
         add(now);
         assert!(!is_live(&shared, 1, now), "the metadata core has not started");

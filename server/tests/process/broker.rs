@@ -99,6 +99,11 @@ impl Broker {
         Ok(Broker { child, log, address })
     }
 
+    /// Returns the process id.
+    pub(crate) fn id(&self) -> u32 {
+        self.child.id()
+    }
+
     /// Returns the broker's log so far.
     pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.log).expect("the broker's log is readable")

@@ -564,7 +564,7 @@ fn controller_listener_works_with_or_without_broker_role() {
     }
     terminate(&cluster.nodes[&1]);
     cluster.await_exit(1);
-    cluster.await_log(1, "stopped, everything");
+    cluster.await_log(1, "the node shut down cleanly");
 }
 
 #[test]

@@ -43,7 +43,7 @@ fn nearly_empty_broker_with_many_shards_uses_little_disk_and_logs_little() {
     let log = broker.stop().log;
     let bytes = allocated_bytes(&folder.data());
     assert!(bytes < 1_000_000_000, "{bytes} bytes");
-    assert!(log.lines().count() < 20, "{log}");
+    assert!(log.lines().filter(|line| !line.contains("corelog::host")).count() < 20, "{log}");
 }
 
 #[test]

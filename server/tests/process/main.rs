@@ -12,6 +12,7 @@ mod cluster;
 mod disk_faults;
 mod few_descriptors;
 mod first_checkpoint;
+mod host;
 mod large_batches;
 mod large_machines;
 mod log;

@@ -112,6 +112,20 @@ fn a_running_broker_serves_the_documented_metrics() {
 }
 
 #[test]
+fn each_core_reports_its_cpu_and_busy_time() {
+    let folder = Folder::new("metrics-cores");
+    let cpus = engine::io::uring::inherited_cpus();
+    let (first, last) = (cpus[0], cpus[cpus.len() - 1]);
+    let (_broker, address) = start_with_metrics(&folder, &["--metadata-cores", &last.to_string()]);
+    for (core, cpu) in [first, last].into_iter().enumerate() {
+        let value = |name: &str| scrape(address).value(&format!("{name}{{core=\"{core}\"}}"));
+        assert_eq!(value("corelog_core_cpu"), cpu as f64);
+        let before = value("corelog_core_busy_seconds_total");
+        await_some("the busy time to grow", || (value("corelog_core_busy_seconds_total") > before).then_some(()));
+    }
+}
+
+#[test]
 fn client_activity_is_counted() {
     let folder = Folder::new("metrics-counts");
     let (broker, address) = start_with_metrics(&folder, &[]);

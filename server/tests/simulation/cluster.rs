@@ -258,7 +258,12 @@ impl Broker {
         let security =
             Security::new(&[ListenerConfig::new(self.protocol(), self.address)], &node.settings.static_configs, &flags);
         let security = security.expect("the test's security settings are valid");
-        let config = Arc::new(BrokerConfig { node: Arc::new(node), security, shared: SharedState::default() });
+        let config = Arc::new(BrokerConfig {
+            node: Arc::new(node),
+            security,
+            has_volatile_storage: false,
+            shared: SharedState::default(),
+        });
         *self.current_config.borrow_mut() = Some(config.clone());
         self.watch.reset();
         self.world.start(self.broker, shards + 1, |io| {
@@ -440,7 +445,7 @@ impl Broker {
     pub(crate) fn stats(&self) -> Vec<Arc<CoreStats>> {
         let current_config = self.current_config.borrow();
         let current_config = current_config.as_ref().expect("the broker has been started");
-        current_config.shared.stats.lock().expect("the stats lock is not poisoned").clone()
+        current_config.shared.stats.lock().expect("the stats lock is not poisoned").values().cloned().collect()
     }
 
     /// Returns the fatal errors that stopped the broker since the last call.

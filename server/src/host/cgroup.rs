@@ -1,0 +1,55 @@
+//! Reads the limits of the process's control groups, in version 1 and 2. The lowest limit of any ancestor applies.
+
+use std::path::{Path, PathBuf};
+
+use super::Host;
+
+/// Assumed machine memory in bytes, if the real amount cannot be determined.
+pub const FALLBACK_MEMORY: u64 = 2 << 30;
+
+/// Returns the directories of the process's groups for `controller`, and of all their ancestors. Inside a container,
+/// only the topmost one may exist.
+fn groups(host: &Host, controller: &str) -> Vec<PathBuf> {
+    let mut dirs = Vec::new();
+    for line in host.read("/proc/self/cgroup").unwrap_or_default().lines() {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
+        let mount = match controllers {
+            "" => PathBuf::from("/sys/fs/cgroup"),
+            _ if controllers.split(',').any(|name| name == controller) => Path::new("/sys/fs/cgroup").join(controller),
+            _ => continue,
+        };
+        dirs.extend(Path::new(group.trim_start_matches('/')).ancestors().map(|group| mount.join(group)));
+    }
+    dirs
+}
+
+/// Returns the CPU time that the process may use, in CPUs. `None` means no limit.
+pub(super) fn cpu_quota(host: &Host) -> Option<f64> {
+    let quota = |dir: &PathBuf| {
+        // The values for "no limit", `max` and -1, do not parse.
+        let (quota, period): (u64, u64) = match host.read(dir.join("cpu.max")) {
+            Some(text) => {
+                text.split_once(' ').and_then(|(quota, period)| quota.parse().ok().zip(period.parse().ok()))?
+            }
+            None => (host.number(dir.join("cpu.cfs_quota_us"))?, host.number(dir.join("cpu.cfs_period_us"))?),
+        };
+        (period > 0).then(|| quota as f64 / period as f64)
+    };
+    groups(host, "cpu").iter().filter_map(quota).min_by(f64::total_cmp)
+}
+
+/// Returns the memory available to the process in bytes: the minimum of the machine's memory and all cgroup limits.
+pub fn available_memory(host: &Host) -> Option<u64> {
+    let total = host.read("/proc/meminfo").and_then(|text| {
+        let kib = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?.split_whitespace().next()?;
+        Some(kib.parse::<u64>().ok()? << 10)
+    });
+    let limit = |dir: &PathBuf| host.number(dir.join("memory.max")).or(host.number(dir.join("memory.limit_in_bytes")));
+    groups(host, "memory").iter().filter_map(limit).chain(total).min()
+}
+
+/// Returns true if a cgroup keeps the process out of swap.
+pub(super) fn forbids_swap(host: &Host) -> bool {
+    groups(host, "memory").iter().any(|dir| host.number(dir.join("memory.swap.max")) == Some(0_u64))
+}

@@ -1,0 +1,193 @@
+//! The checks that only `corelog doctor` runs, because they take time or because a start reports the problem itself.
+
+use std::ffi::CString;
+use std::fs::File;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Duration;
+
+use engine::io::uring;
+use engine::node::JournalLocation;
+
+use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
+use super::mounts::{self, Mount};
+use super::{Host, cpus, kernel, tuning};
+use crate::config::Settings;
+
+/// Size and alignment in bytes of the writes that measure the flush latency.
+const BLOCK: usize = 4096;
+/// Size in bytes of the writes that measure the bandwidth.
+const CHUNK: usize = 4 << 20;
+const MAX_TEST_BYTES: u64 = 512 << 20;
+const MAX_FLUSHES: usize = 1000;
+/// Each of the two disk measurements starts no further write after this time.
+const MAX_TEST_TIME: Duration = Duration::from_secs(3);
+/// The highest median flush latency that passes.
+const MAX_FLUSH_LATENCY: Duration = Duration::from_millis(5);
+/// The lowest write bandwidth that passes.
+const MIN_MIB_PER_SECOND: f64 = 100.0;
+
+/// Runs all checks except the disk measurement. Fails if a requested CPU or interface is unavailable.
+pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -> Result<Vec<Finding>, String> {
+    let nics = tuning::select_nics(host, interfaces)?;
+    let (cores, limit) = cpus::core_plan(host, &cpus::topology(host), settings)?;
+    let io_uring = uring::check_io_uring().map_or_else(|error| fail(error.to_string()), |()| pass("available"));
+    let mut findings = vec![
+        Finding::new("io_uring", io_uring),
+        Finding::new("locked memory", locked_memory(cores.all().len())),
+        Finding::new("cores", limit.map_or_else(|| pass(cores.to_string()), warn)),
+    ];
+    findings.extend(checks::reliability(host, settings, &cores));
+    for dir in mounts::storage_dirs(settings) {
+        let is_journal_dir = settings.journal_location == JournalLocation::Separate(dir.clone());
+        findings.push(Finding::new("access", access(host, &dir, is_journal_dir)));
+        findings.push(Finding::new("direct I/O", direct_io(host, &dir)));
+    }
+    findings.extend(checks::performance(host, settings, &cores, &nics));
+    findings.push(Finding::new("irqbalance", irqbalance(host)));
+    findings.push(Finding::new("clock sync", clock_sync()));
+    Ok(findings)
+}
+
+fn locked_memory(threads: usize) -> Outcome {
+    match uring::check_locked_memory(threads) {
+        Ok(true) => pass("enough for the io_uring queues"),
+        Ok(false) => warn("the limit allows only small io_uring queues; remove it (ulimit -l, LimitMEMLOCK=infinity)"),
+        Err(error) => fail(error.to_string()),
+    }
+}
+
+fn irqbalance(host: &Host) -> Outcome {
+    match kernel::runs_irqbalance(host) {
+        true => warn("irqbalance moves IRQs between shards; disable it, then run corelog tune --apply"),
+        false => pass("no such process is visible"),
+    }
+}
+
+#[expect(unsafe_code, reason = "the standard library has no adjtimex")]
+fn clock_sync() -> Outcome {
+    // SAFETY: an all-zero `timex` is valid, and it asks the kernel to change nothing.
+    match unsafe { libc::adjtimex(&mut std::mem::zeroed()) } {
+        -1 => None,
+        libc::TIME_ERROR => warn("the clock is not synchronized, but retention depends on it; run an NTP client"),
+        _ => pass("synchronized"),
+    }
+}
+
+#[expect(unsafe_code, reason = "the standard library cannot test write permission without writing")]
+fn access(host: &Host, dir: &Path, is_journal_dir: bool) -> Outcome {
+    let existing = host.nearest_existing(dir)?;
+    let exists = host.resolve(std::path::absolute(dir).ok()?).is_some();
+    if !host.path(&existing).is_dir() {
+        return fail(format!("{} is not a directory; choose another path", existing.display()));
+    }
+    if is_journal_dir && !exists {
+        return fail(format!("the journal directory {} does not exist; create or mount it", dir.display()));
+    }
+    let name = CString::new(host.path(&existing).as_os_str().as_bytes()).ok()?;
+    // SAFETY: the name ends with a zero byte.
+    if unsafe { libc::access(name.as_ptr(), libc::W_OK | libc::X_OK) } != 0 {
+        let error = io::Error::last_os_error();
+        return fail(format!(
+            "cannot write to {}: {error}; run doctor as the broker's user, and make that user the owner of {}",
+            existing.display(),
+            dir.display()
+        ));
+    }
+    pass(format!("this user can {} {}", if exists { "write to" } else { "create" }, dir.display()))
+}
+
+/// Decides by the type of the filesystem, because a test would have to create a file.
+fn direct_io(host: &Host, dir: &Path) -> Outcome {
+    let (mount, dir) = (Mount::of(host, dir)?, dir.display());
+    match mount.kind.as_str() {
+        "ext4" if mount.options.iter().any(|option| option == "data=journal") => {
+            warn(format!("data=journal turns off direct I/O for {dir}; mount it with data=ordered"))
+        }
+        "ext4" | "xfs" | "btrfs" | "f2fs" => pass(format!("supported for {dir}")),
+        "ramfs" => fail(format!("not supported for {dir}; use ext4 or XFS")),
+        _ => Some((Verdict::Skip, format!("unknown for {dir} (--disk tests it)"))),
+    }
+}
+
+/// Measures the disk of each directory when the iterator reaches it.
+pub(crate) fn measure_disks(host: &Host, settings: &Settings) -> impl Iterator<Item = Finding> {
+    mounts::storage_dirs(settings).into_iter().map(move |dir| {
+        let outcome = host.nearest_existing(&dir).and_then(|existing| match DiskSpeed::measure(&host.path(existing)) {
+            Ok(speed) => speed.assess(&dir),
+            Err(error) => fail(format!(
+                "cannot write a test file for {} with direct I/O: {error}; check the permissions, the free space and \
+                 the filesystem type",
+                dir.display()
+            )),
+        });
+        Finding::new("disk speed", outcome)
+    })
+}
+
+/// The speed of a disk with one write in flight.
+pub(super) struct DiskSpeed {
+    pub(super) mib_per_second: f64,
+    /// The time of each small write and its flush, in ascending order. Never empty.
+    pub(super) flushes: Vec<Duration>,
+}
+
+impl DiskSpeed {
+    #[expect(clippy::disallowed_methods, reason = "a subcommand has no Io")]
+    fn measure(dir: &Path) -> io::Result<DiskSpeed> {
+        // A broker may be running on this disk, so most of the free space must remain.
+        let max_bytes = MAX_TEST_BYTES.min(uring::disk_space(dir)?.bytes_available / 10);
+        if max_bytes < CHUNK as u64 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        // The name is removed before the first write, so that an interrupted test leaves nothing behind.
+        let path = dir.join(format!(".corelog-doctor-{}", std::process::id()));
+        File::create_new(&path)?;
+        let file = File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_NOFOLLOW).open(&path);
+        std::fs::remove_file(&path)?;
+        let file = file?;
+
+        // Some devices compress or skip zeros.
+        let mut memory = vec![0; CHUNK + BLOCK];
+        aws_lc_rs::rand::fill(&mut memory).map_err(|_| io::Error::other("no random numbers are available"))?;
+        let chunk = &memory[memory.as_ptr().align_offset(BLOCK)..][..CHUNK];
+        let (start, mut bytes) = (uring::now(), 0);
+        while bytes == 0 || (bytes + CHUNK as u64 <= max_bytes && uring::now().since(start) < MAX_TEST_TIME) {
+            file.write_all_at(chunk, bytes)?;
+            bytes += CHUNK as u64;
+        }
+        file.sync_all()?;
+        let mib_per_second = (bytes >> 20) as f64 / uring::now().since(start).as_secs_f64();
+
+        // Like the journal, overwrite allocated blocks, so that a flush has no filesystem metadata to write.
+        let (start, mut flushes) = (uring::now(), Vec::new());
+        while flushes.is_empty() || (flushes.len() < MAX_FLUSHES && uring::now().since(start) < MAX_TEST_TIME) {
+            let before = uring::now();
+            file.write_all_at(&chunk[..BLOCK], (flushes.len() * BLOCK) as u64)?;
+            file.sync_data()?;
+            flushes.push(uring::now().since(before));
+        }
+        flushes.sort_unstable();
+        Ok(DiskSpeed { mib_per_second, flushes })
+    }
+
+    pub(super) fn assess(&self, dir: &Path) -> Outcome {
+        let [p50, p99] = [50, 99].map(|percent| self.flushes[self.flushes.len() * percent / 100]);
+        let speed = format!(
+            "{}: flush p50 {:.2} ms, p99 {:.2} ms, sequential writes {:.0} MiB/s",
+            dir.display(),
+            p50.as_secs_f64() * 1e3,
+            p99.as_secs_f64() * 1e3,
+            self.mib_per_second
+        );
+        if p50 > MAX_FLUSH_LATENCY {
+            warn(format!("{speed}; every acknowledgement waits for a flush, so put --journal-dir on a faster device"))
+        } else if self.mib_per_second < MIN_MIB_PER_SECOND {
+            warn(format!("{speed}; producers may get only half of that rate, so use faster or more disks"))
+        } else {
+            pass(speed)
+        }
+    }
+}

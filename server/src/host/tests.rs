@@ -1,0 +1,451 @@
+//! Checks and tunes machines that are constructed in a temporary directory.
+#![expect(clippy::disallowed_methods, reason = "the tests construct files without an Io")]
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use clap::Parser;
+
+use super::changes::{self, Reverted, SAVED_FILE};
+use super::checks::Verdict::{self, Fail, Pass, Warn};
+use super::checks::{self, Finding};
+use super::kernel::{HUGE_PAGES, SWAPPINESS, governor_path};
+use super::probes::{self, DiskSpeed};
+use super::tuning::TuningPlan;
+use super::{Host, cgroup, cpus};
+use crate::cli::Cli;
+use crate::config::Settings;
+use crate::cores::CoreList;
+
+const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+const CLOCK_SOURCE: &str = "/sys/devices/system/clocksource/clocksource0/current_clocksource";
+const SWAP_ON: &str = "Filename Type Size Used Priority\n/swap file 1024 0 -2";
+
+struct Machine(Host);
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        drop(fs::remove_dir_all(&self.0.root));
+    }
+}
+
+fn settings(flags: &str) -> Settings {
+    let words = ["corelog", "--data-dir", "/data/corelog"].into_iter().chain(flags.split_whitespace());
+    Cli::parse_from(words).serve.settings(None).unwrap()
+}
+
+impl Machine {
+    /// A container without `/sys` and `/proc`.
+    fn empty(cpus: usize) -> Machine {
+        static COUNT: AtomicUsize = AtomicUsize::new(0);
+        let name = format!("corelog-host-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let root = std::env::temp_dir().canonicalize().unwrap().join(name);
+        fs::create_dir(&root).unwrap();
+        let cpus = Vec::from_iter(0..cpus);
+        Machine(Host { root, inherited_cpus: cpus.clone(), permitted_cpus: cpus, descriptors: Some(1 << 20) })
+    }
+
+    /// A machine with good settings and no devices. CPU `n` is a thread of the physical core `n % cores`.
+    fn new(sockets: usize, cores: usize, cpus: usize) -> Machine {
+        let machine = Machine::empty(cpus);
+        let list = |has: &dyn Fn(&usize) -> bool| CoreList(&Vec::from_iter((0..cpus).filter(has))).to_string();
+        for cpu in 0..cpus {
+            let siblings = list(&|other| other % cores == cpu % cores);
+            machine.write(&format!("/sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list"), &siblings);
+            machine.write(&governor_path(cpu), "performance");
+        }
+        for node in 0..sockets {
+            let members = list(&|cpu| cpu % cores / (cores / sockets) == node);
+            machine.write(&format!("/sys/devices/system/node/node{node}/cpulist"), &members);
+        }
+        machine.write("/proc/meminfo", "MemTotal:       67108864 kB");
+        machine.write("/proc/self/cgroup", "0::/system.slice/corelog.service");
+        machine.write("/proc/self/mountinfo", "1 0 4000:0 / / rw shared:1 - ext4 /dev/root rw");
+        machine.write("/proc/swaps", "Filename Type Size Used Priority");
+        machine.write("/proc/sys/kernel/osrelease", "6.8.0-31-generic");
+        machine.write(SWAPPINESS, "60");
+        machine.write(HUGE_PAGES, "always [madvise] never");
+        machine.write(CLOCK_SOURCE, "tsc");
+        machine.write(BOOT_ID, "first");
+        machine
+    }
+
+    /// Four CPUs, a virtio NIC with one queue, and a partition of a virtio disk.
+    fn virtual_machine() -> Machine {
+        let machine = Machine::new(1, 4, 4);
+        let pci = machine.pci(-1, 30, &["virtio0-config", "virtio0-input.0", "virtio0-output.0"]);
+        machine.nic(&format!("{pci}/virtio0"), "eth0", 1);
+        let pci = machine.pci(-1, 40, &["virtio1-config", "virtio1-req.0"]);
+        machine.mount_data(&machine.partition(&format!("{pci}/virtio1/block"), "vda"));
+        machine
+    }
+
+    /// Two sockets with 8 cores and 16 threads each. A bond of two NICs is on node 1, and so is LVM on a RAID of two
+    /// NVMe disks, except that the multipath disk is on `disk_node`.
+    fn two_sockets(disk_node: i32) -> Machine {
+        let machine = Machine::new(2, 16, 32);
+        for (name, first_irq, pattern) in
+            [("eth0", 100, "mlx5_comp#@pci:0000:81:00.0"), ("eth1", 200, "ice-eth1-TxRx-#")]
+        {
+            let names = Vec::from_iter((0..16).map(|queue| pattern.replace('#', &queue.to_string())));
+            let names = Vec::from_iter(names.iter().map(String::as_str).chain(["mlx5_async0@pci:0000:81:00.0"]));
+            machine.nic(&machine.pci(1, first_irq, &names), name, 14);
+            machine.link(&format!("/sys/devices/virtual/net/bond0/lower_{name}"), &format!("/sys/class/net/{name}"));
+        }
+        machine.nic("/sys/devices/virtual", "bond0", 16);
+        machine.nic(&machine.pci(0, 50, &["eno1"]), "eno1", 1);
+        machine.write("/sys/class/net/eno1/operstate", "down");
+        let (subsystem, block) = ("/sys/devices/virtual/nvme-subsystem/nvme-subsys1", "/sys/devices/virtual/block");
+        machine.link(&format!("{subsystem}/nvme1"), &machine.pci(disk_node, 400, &["nvme1q0", "nvme1q1"]));
+        let direct = machine.partition(&machine.pci(1, 300, &["nvme0q0", "nvme0q1"]), "nvme0n1");
+        machine.link(&format!("{block}/md0/slaves/nvme0n1p1"), &direct);
+        machine.link(&format!("{block}/md0/slaves/nvme1n1p1"), &machine.partition(subsystem, "nvme1n1"));
+        machine.link(&format!("{block}/dm-0/slaves/md0"), &format!("{block}/md0"));
+        machine.mount_data(&format!("{block}/dm-0"));
+        machine
+    }
+
+    fn write(&self, path: &str, text: &str) {
+        fs::create_dir_all(self.0.path(path).parent().unwrap()).unwrap();
+        fs::write(self.0.path(path), format!("{text}\n")).unwrap();
+    }
+
+    fn link(&self, path: &str, target: &str) {
+        fs::create_dir_all(self.0.path(path).parent().unwrap()).unwrap();
+        symlink(self.0.path(target), self.0.path(path)).unwrap();
+    }
+
+    /// Adds a PCI function whose IRQs all arrive on the last CPU, and returns its directory.
+    fn pci(&self, node: i32, first_irq: usize, handlers: &[&str]) -> String {
+        let (dir, last) = (format!("/sys/devices/pci0000:00/0000:{first_irq}:00.0"), self.0.permitted_cpus.len() - 1);
+        self.write(&format!("{dir}/irq"), "0");
+        self.write(&format!("{dir}/numa_node"), &node.to_string());
+        for (irq, handler) in (first_irq..).zip(handlers) {
+            self.write(&format!("{dir}/msi_irqs/{irq}"), "msix");
+            self.write(&affinity(irq), &format!("0-{last}"));
+            self.write(&format!("/proc/irq/{irq}/effective_affinity_list"), &last.to_string());
+            fs::create_dir(self.0.path(format!("/proc/irq/{irq}/{handler}"))).unwrap();
+        }
+        dir
+    }
+
+    fn nic(&self, parent: &str, name: &str, queues: usize) {
+        let dir = format!("{parent}/net/{name}");
+        self.write(&format!("{dir}/operstate"), "up");
+        (0..queues).for_each(|queue| self.write(&format!("{dir}/queues/rx-{queue}/rps_cpus"), "0"));
+        self.link(&format!("/sys/class/net/{name}"), &dir);
+    }
+
+    /// Adds a disk and returns the directory of its partition.
+    fn partition(&self, parent: &str, disk: &str) -> String {
+        self.write(&format!("{parent}/{disk}/queue/write_cache"), "write back");
+        self.write(&format!("{parent}/{disk}/{disk}p1/partition"), "1");
+        self.link(&format!("/sys/block/{disk}"), &format!("{parent}/{disk}"));
+        format!("{parent}/{disk}/{disk}p1")
+    }
+
+    fn mount_data(&self, device: &str) {
+        self.link("/sys/dev/block/4000:1", device);
+        self.mount("4000:1", "/data", "xfs /dev/data rw");
+    }
+
+    fn mount(&self, number: &str, point: &str, filesystem: &str) {
+        fs::create_dir_all(self.0.path(point)).unwrap();
+        let (table, point) = (self.0.read("/proc/self/mountinfo").unwrap(), point.replace(' ', "\\040"));
+        self.write("/proc/self/mountinfo", &format!("{table}\n2 1 {number} / {point} rw - {filesystem}"));
+    }
+
+    /// Returns the findings that do not depend on the real kernel.
+    fn findings(&self, flags: &str) -> Vec<Finding> {
+        let mut findings = probes::examine(&self.0, &settings(flags), &[]).unwrap();
+        findings.retain(|it| !["io_uring", "locked memory", "clock sync"].contains(&it.check));
+        findings
+    }
+
+    /// Asserts that the warnings and failures are exactly `expected`, and that each has a remedy.
+    #[track_caller]
+    fn assert_problems(&self, flags: &str, expected: &[(Verdict, &str)]) {
+        let mut found = self.findings(flags);
+        found.retain(|it| matches!(it.verdict, Warn | Fail));
+        assert_eq!(found.len(), expected.len(), "{found:#?}");
+        for (it, (verdict, text)) in found.iter().zip(expected) {
+            assert!(it.verdict == *verdict && it.message.contains(text) && it.message.contains("; "), "{it:?}");
+        }
+    }
+
+    fn default_shards(&self, flags: &str) -> Vec<usize> {
+        cpus::core_plan(&self.0, &cpus::topology(&self.0), &settings(flags)).unwrap().0.shards
+    }
+
+    fn plan(&self, flags: &str) -> TuningPlan {
+        TuningPlan::new(&self.0, &settings(flags), &[]).unwrap()
+    }
+
+    fn apply(&self, flags: &str) {
+        assert!(changes::apply(&self.0, &self.plan(flags).changes).unwrap().iter().all(|it| it.result.is_ok()));
+    }
+
+    fn value(&self, path: &str) -> String {
+        self.0.setting(path).unwrap()
+    }
+}
+
+fn affinity(irq: usize) -> String {
+    format!("/proc/irq/{irq}/smp_affinity_list")
+}
+
+/// Asserts that the plan changes nothing except the given pairs of IRQ and CPU.
+#[track_caller]
+fn assert_moves(plan: &TuningPlan, moves: impl IntoIterator<Item = (usize, usize)>) {
+    let planned = Vec::from_iter(plan.changes.iter().map(|it| (it.path.clone(), it.new.clone())));
+    assert_eq!(planned, Vec::from_iter(moves.into_iter().map(|(irq, cpu)| (affinity(irq), cpu.to_string()))));
+}
+
+#[test]
+fn good_machine_passes_every_check() {
+    let findings = Machine::virtual_machine().findings("");
+    assert!(findings.iter().all(|it| it.verdict == Pass), "{findings:#?}");
+}
+
+#[test]
+fn missing_information_is_skipped_and_never_passed() {
+    let machine = Machine::empty(2);
+    let known = Vec::from_iter(machine.findings("").iter().filter(|it| it.verdict != Verdict::Skip).map(|it| it.check));
+    assert_eq!(known, ["cores", "open files", "access", "irqbalance"]);
+    assert_eq!(machine.plan("").flags(), "--cores 0-1 --metadata-cores 1");
+    assert_moves(&machine.plan(""), []);
+    assert!(machine.0.list("/").is_empty());
+}
+
+#[test]
+fn unsuitable_filesystems_are_reported() {
+    for (filesystem, verdict, text) in [
+        ("tmpfs tmpfs rw", Fail, "in memory (tmpfs)"),
+        ("ext4 /dev/zram0 rw", Fail, "in memory (zram0)"),
+        ("overlay overlay rw,lowerdir=/a", Warn, "overlayfs"),
+        ("overlay overlay rw,fsync=volatile", Fail, "power failure"),
+        ("ext4 /dev/sda rw,nobarrier", Fail, "nobarrier"),
+        ("ext4 /dev/sda ro", Fail, "read-only"),
+        ("ext4 /dev/sda rw,errors=remount-ro,data=journal", Warn, "direct I/O"),
+        ("nfs4 server:/export rw", Warn, "not tested"),
+    ] {
+        let machine = Machine::virtual_machine();
+        machine.write("/dev/zram0", "");
+        machine.write("/sys/class/block/zram0/size", "1");
+        machine.mount("4000:2", "/data", filesystem);
+        machine.assert_problems("", &[(verdict, text)]);
+        assert_eq!(checks::has_volatile_storage(&machine.0, &settings("")), text.contains("in memory"));
+    }
+}
+
+#[test]
+fn journal_directory_is_checked_through_symbolic_links() {
+    let machine = Machine::virtual_machine();
+    machine.assert_problems("--journal-dir /journal", &[(Fail, "does not exist")]);
+    machine.mount("4000:2", "/mnt/fast disk", "tmpfs tmpfs rw");
+    machine.link("/journal", "/mnt/fast disk");
+    machine.assert_problems("--journal-dir /journal", &[(Fail, "/journal is in memory")]);
+    assert!(checks::has_volatile_storage(&machine.0, &settings("--journal-dir /journal")));
+}
+
+#[test]
+fn bad_kernel_settings_are_reported() {
+    for (path, value, text) in [
+        (governor_path(1).as_str(), "powersave", "CPUs 1 slow down"),
+        (HUGE_PAGES, "always madvise [never]", "huge pages"),
+        (HUGE_PAGES, "[always] madvise never", "huge pages"),
+        ("/proc/swaps", SWAP_ON, "swapped"),
+        (CLOCK_SOURCE, "hpet", "hpet"),
+        ("/proc/812/comm", "irqbalance", "irqbalance"),
+        ("/proc/irq/31/effective_affinity_list", "1", "eth0 interrupts are concentrated on shard CPUs 1"),
+    ] {
+        let machine = Machine::virtual_machine();
+        machine.write(path, value);
+        machine.assert_problems("", &[(Warn, text)]);
+    }
+}
+
+#[test]
+fn settings_that_do_not_affect_the_broker_pass() {
+    let machine = Machine::virtual_machine();
+    machine.write(HUGE_PAGES, "[always] madvise never");
+    machine.write("/proc/sys/kernel/osrelease", "6.18.0");
+    machine.write("/proc/swaps", SWAP_ON);
+    machine.write("/sys/fs/cgroup/system.slice/memory.swap.max", "0");
+    machine.assert_problems("", &[]);
+}
+
+#[test]
+fn write_cache_that_is_never_flushed_fails() {
+    for file in ["cache_type", "device/scsi_disk/0:0:0:0/cache_type"] {
+        let machine = Machine::virtual_machine();
+        machine.write("/sys/block/vda/queue/write_cache", "write through");
+        machine.assert_problems("", &[]);
+        machine.write(&format!("/sys/block/vda/{file}"), "write back");
+        machine.assert_problems("", &[(Fail, "write cache of vda")]);
+    }
+}
+
+#[test]
+fn low_open_file_limits_are_reported() {
+    let mut machine = Machine::virtual_machine();
+    for (limit, verdict) in [(1024, Warn), (24, Fail)] {
+        machine.0.descriptors = Some(limit);
+        machine.assert_problems("--cores 0", &[(verdict, "open file limit")]);
+    }
+}
+
+#[test]
+fn lowest_limit_of_nested_v2_cgroups_applies() {
+    let machine = Machine::new(1, 8, 16);
+    for (group, cpu, memory) in [
+        ("", "800000 100000", "4294967296"),
+        ("system.slice", "125000 50000", "1073741824"),
+        ("system.slice/corelog.service", "max 100000", "max"),
+    ] {
+        machine.write(&format!("/sys/fs/cgroup/{group}/cpu.max"), cpu);
+        machine.write(&format!("/sys/fs/cgroup/{group}/memory.max"), memory);
+    }
+    assert_eq!(machine.default_shards(""), [0, 1]);
+    assert_eq!(machine.default_shards("--node-id 2"), [2, 3]);
+    assert_eq!(machine.plan("").flags(), "--cores 1-2 --metadata-cores 0");
+    machine.assert_problems("--cores 0-2", &[(Warn, "raise it to 3, or use --cores 0-1")]);
+    machine.assert_problems("--cores 0-1 --memory 1000MiB", &[(Warn, "OOM")]);
+    machine.assert_problems("--cores 0-1 --memory 2GiB", &[(Fail, "only 1024MiB")]);
+}
+
+#[test]
+fn v1_limits_apply_when_only_an_ancestor_is_visible() {
+    let machine = Machine::new(1, 4, 4);
+    machine.write("/proc/self/cgroup", "5:cpu,cpuacct:/docker/a\n4:memory:/docker/a\n3:cpuset:/\n0::/");
+    machine.write("/sys/fs/cgroup/memory/docker/memory.limit_in_bytes", "1073741824");
+    machine.write("/sys/fs/cgroup/cpu/cpu.cfs_period_us", "100000");
+    machine.write("/sys/fs/cgroup/cpu/cpu.cfs_quota_us", "-1");
+    assert_eq!((machine.default_shards(""), cgroup::available_memory(&machine.0)), (vec![0, 1, 2], Some(1 << 30)));
+    machine.write("/sys/fs/cgroup/cpu/cpu.cfs_quota_us", "50000");
+    machine.assert_problems("", &[(Warn, "only 1 of 3 CPUs"), (Warn, "0.50 CPUs")]);
+}
+
+#[test]
+fn poor_choices_of_cores_are_reported() {
+    let machine = Machine::two_sockets(1);
+    machine.assert_problems("--cores 8,24", &[(Warn, "CPUs 8,24 share physical cores while the core of CPU 9")]);
+    machine.assert_problems("--cores 6-8", &[(Warn, "CPUs 6-7 have no NIC or disk")]);
+}
+
+#[test]
+fn slow_disks_are_reported() {
+    for (flush_ms, mib_per_second, verdict) in [(1, 900.0, Pass), (12, 900.0, Warn), (1, 40.0, Warn)] {
+        let speed = DiskSpeed { mib_per_second, flushes: vec![Duration::from_millis(flush_ms)] };
+        assert_eq!(speed.assess(Path::new("data")).unwrap().0, verdict);
+    }
+}
+
+#[test]
+fn single_queue_moves_off_the_shards_unless_the_kernel_manages_it() {
+    let machine = Machine::virtual_machine();
+    let plan = machine.plan("");
+    assert_eq!(plan.flags(), "--cores 1-3 --metadata-cores 0");
+    assert_moves(&plan, [(31, 0), (32, 0)]);
+    assert!(plan.notes[0].contains("ethtool -L eth0 combined 3"));
+    fs::set_permissions(machine.0.path(affinity(31)), fs::Permissions::from_mode(0o444)).unwrap();
+    assert_moves(&machine.plan(""), [(32, 0)]);
+}
+
+#[test]
+fn two_socket_machine_gets_one_queue_per_shard_on_the_node_of_its_devices() {
+    let machine = Machine::two_sockets(1);
+    let (plan, shards) = (machine.plan(""), (9..16).chain(25..32));
+    assert_eq!(plan.flags(), "--cores 9-15,25-31 --metadata-cores 8");
+    assert_moves(&plan, (100..).zip(shards.clone()).chain((200..).zip(shards)));
+    machine.assert_problems(&plan.flags(), &[(Warn, "eth0 interrupts"), (Warn, "eth1 interrupts")]);
+    machine.apply("");
+    machine.assert_problems(&plan.flags(), &[]);
+    assert_moves(&machine.plan(&plan.flags()), []);
+}
+
+#[test]
+fn devices_on_both_sockets_use_both_with_queues_near_the_nic() {
+    let machine = Machine::two_sockets(0);
+    let plan = |nic: &str| TuningPlan::new(&machine.0, &settings(""), &[nic.to_owned()]);
+    assert_eq!(plan("eth0").unwrap().flags(), "--cores 1-15,17-31 --metadata-cores 0");
+    assert_moves(&plan("eth0").unwrap(), (100..).zip((8..16).chain(24..30)));
+    assert_eq!(plan("bond0").unwrap().changes.len(), 28);
+    assert!(plan("eth7").is_err());
+}
+
+#[test]
+fn isolated_cpus_get_the_shards_and_no_sata_interrupt() {
+    let mut machine = Machine::new(1, 8, 8);
+    machine.0.inherited_cpus = vec![0, 1];
+    machine.write("/sys/devices/system/cpu/isolated", "2-7");
+    machine.write("/proc/812/comm", "irqbalance");
+    machine.mount_data(&machine.partition(&machine.pci(0, 20, &["ahci"]), "sda"));
+    let plan = machine.plan("");
+    assert_eq!(plan.flags(), "--cores 2-7 --metadata-cores 0");
+    assert_moves(&plan, [(20, 1)]);
+    assert!(plan.notes.iter().any(|note| note.contains("irqbalance")));
+}
+
+#[test]
+fn revert_restores_the_values_from_before_the_first_apply() {
+    let machine = Machine::virtual_machine();
+    machine.write(HUGE_PAGES, "always madvise [never]");
+    machine.write(&governor_path(2), "powersave");
+    machine.write("/proc/swaps", SWAP_ON);
+    let values = || [&affinity(31), HUGE_PAGES, &governor_path(2), SWAPPINESS].map(|path| machine.value(path));
+    machine.apply("");
+    assert_moves(&machine.plan(""), []);
+    machine.apply("--cores 0-2");
+    assert_eq!(values(), ["3", "madvise", "performance", "1"]);
+    changes::revert(&machine.0).unwrap();
+    assert_eq!(values(), ["0-3", "never", "powersave", "60"]);
+    assert!(matches!(changes::revert(&machine.0), Ok(Reverted::NothingSaved)));
+}
+
+#[test]
+fn values_from_an_earlier_boot_are_never_restored() {
+    for applies_again in [false, true] {
+        let machine = Machine::virtual_machine();
+        machine.apply("");
+        machine.write(BOOT_ID, "second");
+        machine.write(&affinity(31), "2");
+        if applies_again {
+            machine.apply("");
+        }
+        assert_eq!(matches!(changes::revert(&machine.0).unwrap(), Reverted::Rebooted), !applies_again);
+        assert_eq!(machine.value(&affinity(31)), "2");
+        assert!(!machine.0.path(SAVED_FILE).exists());
+    }
+}
+
+#[test]
+fn nothing_changes_unless_the_old_values_are_saved() {
+    for obstacle in [SAVED_FILE, "/var/lib/corelog-tune/saved.tmp/file"] {
+        let machine = Machine::virtual_machine();
+        machine.write(obstacle, "{");
+        assert!(changes::apply(&machine.0, &machine.plan("").changes).is_err());
+        assert_eq!(machine.value(&affinity(31)), "0-3");
+    }
+}
+
+#[test]
+fn failed_write_does_not_stop_the_others_and_revert_can_be_repeated() {
+    let machine = Machine::virtual_machine();
+    let (plan, broken) = (machine.plan(""), machine.0.path(affinity(31)));
+    // Even root cannot write to a directory.
+    fs::remove_file(&broken).unwrap();
+    fs::create_dir(&broken).unwrap();
+    let applied = changes::apply(&machine.0, &plan.changes).unwrap();
+    let Ok(Reverted::Restored(restored)) = changes::revert(&machine.0) else { panic!("values are saved") };
+    for writes in [applied, restored] {
+        assert_eq!(Vec::from_iter(writes.iter().map(|it| it.result.is_ok())), [false, true]);
+    }
+    fs::remove_dir(&broken).unwrap();
+    machine.write(&affinity(31), "0");
+    changes::revert(&machine.0).unwrap();
+    assert_eq!(machine.value(&affinity(31)), "0-3");
+}

@@ -133,7 +133,8 @@ fn open_files(host: &Host, cores: &CorePlan) -> Outcome {
 }
 
 fn cpu_quota(host: &Host, cores: &CorePlan) -> Outcome {
-    let Some(quota) = cgroup::cpu_quota(host) else { return host.read("/proc/self/cgroup").and(pass("none")) };
+    host.read("/proc/self/cgroup").and(host.list("/sys/fs/cgroup").first())?;
+    let Some(quota) = cgroup::cpu_quota(host) else { return pass("none") };
     let cpus = Vec::from_iter(BTreeSet::from_iter(cores.shards.iter().copied()));
     let needed = cpus.len().max(1);
     if needed as f64 <= quota {

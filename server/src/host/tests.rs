@@ -66,6 +66,7 @@ impl Machine {
         machine.write("/proc/self/mountinfo", "1 0 4000:0 / / rw shared:1 - ext4 /dev/root rw");
         machine.write("/proc/swaps", "Filename Type Size Used Priority");
         machine.write("/proc/sys/kernel/osrelease", "6.8.0-31-generic");
+        machine.write("/sys/fs/cgroup/cgroup.controllers", "cpu memory");
         machine.write(SWAPPINESS, "60");
         machine.write(HUGE_PAGES, "always [madvise] never");
         machine.write(CLOCK_SOURCE, "tsc");

@@ -12,7 +12,7 @@ from .results import METRICS, number
 
 # The Okabe-Ito palette, which colour-blind readers can distinguish.
 COLORS = {"corelog": "#0072b2", "kafka": "#d55e00", "rabbitmq": "#e69f00", "activemq": "#cc79a7", "nats": "#009e73"}
-INK, GREY, RED = "#1f2328", "#6e7781", "#cf222e"
+INK, GREY, RED, DARK_KAFKA = "#1f2328", "#6e7781", "#cf222e", "#5c2800"
 WIDTH_INCHES = 9.5
 matplotlib.rcParams.update({
     "svg.fonttype": "none", "svg.hashsalt": "corelog", "font.sans-serif": ["DejaVu Sans", "Verdana", "Arial"], "font.size": 9,
@@ -64,7 +64,8 @@ def bars(section, cases):
 
 def draw_curve(axes, about, name, points):
     """Draws (offered load, spread) points. A load without any result is marked on the upper edge."""
-    color, found = COLORS[about["product"]], [(load, spread) for load, spread in points if spread.values]
+    color = DARK_KAFKA if about["product"] == "kafka" and about["flushes"] else COLORS[about["product"]]
+    found = [(load, spread) for load, spread in points if spread.values]
     loads = [load for load, _ in found]
     axes.plot(loads, [spread.median for _, spread in found], "o-" if about["flushes"] else "o--", color=color, label=name,
               markerfacecolor=color if about["flushes"] else "white")

@@ -147,7 +147,7 @@ class RunLength:
 
     def records(self, seconds):
         """Returns a multiple of 500, so that the last batch and the last window are full."""
-        return max(2, int(min(self.rate * seconds, self.max_records) / 500)) * 500
+        return max(1, int(min(self.rate * seconds, self.max_records) / 500)) * 500
 
 
 def settle(max_seconds):

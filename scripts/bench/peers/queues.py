@@ -94,7 +94,7 @@ class ActiveMq(Queue):
             "ActiveMQ, async" if is_async else "ActiveMQ", server, client, product="activemq",
             version=f"Classic {install.VERSIONS['activemq']}", flushes=not is_async,
             durability="KahaDB, persistent messages, " + ("useAsyncSend=true" if is_async else "default"),
-            client=f"Performance module {install.VERSIONS['activemq-perf']}. {window} Prefetch {PREFETCH}, "
+            client=f"Performance module {install.VERSIONS['activemq-perf']}. {window} Prefetch and maxPageSize {PREFETCH}, "
                    f"one transaction per {WINDOW} received messages.")
         self.is_async, self.url, self.payload = is_async, f"tcp://127.0.0.1:{server.port}", server.dir / "payload"
         self.destination = f"destName=queue://{'async' if is_async else 'default'}"
@@ -124,11 +124,14 @@ class ActiveMq(Queue):
 
 class Nats(Queue):
     def __init__(self, flushes, server):
+        # Each variant uses the kind of batch that is faster for it.
+        self.batch_mode = "atomic" if flushes else f"fast --max-outstanding-acks {WINDOW // 50}"
+        batches = "one atomic batch" if flushes else f"{WINDOW // 50} fast batches"
         super().__init__(
             "NATS, flushed" if flushes else "NATS", server, None, product="nats", version=install.VERSIONS["nats-server"],
             flushes=flushes, durability="JetStream file storage, " + ("sync_interval: always" if flushes else "default"),
-            client=f"nats bench {install.VERSIONS['natscli']}. Groups of {WINDOW} asynchronous publishes, or fast batch "
-                   f"publishing with {WINDOW // 50} batches of 50 in flight. Ordered consumer that buffers {PREFETCH} messages.")
+            client=f"nats bench {install.VERSIONS['natscli']}. Groups of {WINDOW} asynchronous publishes, or {batches} "
+                   f"of 50 in flight. Ordered consumer that buffers {PREFETCH} messages.")
 
     def prepare(self):
         sync = ", sync_interval: always" if self.about["flushes"] else ""
@@ -149,7 +152,7 @@ class Nats(Queue):
         return find_number(r"([\d,]+) msgs/sec", output)
 
     def send(self, batch, count):
-        mode = f"async --batch {WINDOW}" if batch == 1 else f"fast --batch {batch} --max-outstanding-acks {WINDOW // batch}"
+        mode = f"async --batch {WINDOW}" if batch == 1 else f"{self.batch_mode} --batch {batch}"
         return self.nats_bench(f"pub {mode} bench --create --maxbytes 2GB", count)
 
     def receive(self, count):

@@ -14,7 +14,8 @@ METHOD = [
     "and idle brokers keep running. Values are medians, with the range of the rounds in parentheses. No run is retried or "
     "discarded. MB and GB are decimal and count record values.",
     "Every JVM, broker or client, is warmed up and then kept for all rounds. Kafka has its stock settings, except that it "
-    "removes deleted topics promptly. Broker CPU time covers the broker's processes, but not the kernel's writeback threads. "
+    "removes deleted topics promptly. Broker CPU time covers the broker's processes, but not JIT compilation or the kernel's "
+    "writeback threads. The flush behaviour of each setting is not verified by this benchmark. "
     "Dirty pages are written between runs, so short runs favour contestants that do not flush.",
 ]
 # A run counts as not fully warm if JIT compilation exceeds this share of the broker's CPU time.
@@ -82,8 +83,7 @@ def add_peer_wins(document, sections):
         for case, metric in comparisons(section):
             if winners := section.winners(case, metric):
                 ours = section.spreads(case, metric)[SUBJECT]
-                peers = [f"{peer}{'' if section.contestants[peer]['flushes'] else ' (no flush)'}: {spread.text()}"
-                         f"{' ≈' if spread.overlaps(ours) else ''}" for peer, spread in winners.items()]
+                peers = [f"{peer}: {spread.text()}{' ≈' if spread.overlaps(ours) else ''}" for peer, spread in winners.items()]
                 rows.append([f"{PLANS[name].title}: {case}", METRICS[metric].label, ours.text(), "\n".join(peers)])
     total = sum(len(comparisons(section)) for section in sections.values())
     document.heading("Where a peer wins")

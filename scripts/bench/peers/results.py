@@ -19,11 +19,16 @@ class Metric:
     higher_is_better: bool = False
 
 
+def broker_cpu(run):
+    """Returns CPU seconds without JIT compilation, which a long-running JVM has finished."""
+    return run["cpu_s"] - run.get("jit_cpu_s", 0)
+
+
 METRICS = {
     "records": Metric("records/s", lambda run: run["records"] / run["seconds"], True),
     "mb": Metric("MB/s", lambda run: run["bytes"] / 1e6 / run["seconds"], True),
-    "cpu_gb": Metric("broker CPU seconds per GB", lambda run: run["cpu_s"] * 1e9 / run["bytes"]),
-    "cpu_record": Metric("broker CPU µs per record", lambda run: run["cpu_s"] * 1e6 / run["records"]),
+    "cpu_gb": Metric("broker CPU seconds per GB", lambda run: broker_cpu(run) * 1e9 / run["bytes"]),
+    "cpu_record": Metric("broker CPU µs per record", lambda run: broker_cpu(run) * 1e6 / run["records"]),
     "p50": Metric("p50 latency, ms", lambda run: run.get("p50_ms")),
     "p99": Metric("p99 latency, ms", lambda run: run.get("p99_ms")),
 }

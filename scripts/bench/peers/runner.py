@@ -11,6 +11,8 @@ from .results import METRICS, number
 
 # bench.py reports a broker's failure with SystemExit.
 FAILURES = (RunFailed, OSError, EOFError, subprocess.SubprocessError, SystemExit)
+# A warm-up ends early at this mean number of failures per trial.
+MAX_WARMUP_FAILURES = 3
 
 
 def describe(error):
@@ -64,10 +66,12 @@ class Runner:
         for product, seconds in seconds_by_product.items():
             own = [trial for trial in trials if trial.contestant.about["product"] == product]
             # The first cycle starts processes and creates topics, so it does not count.
-            own = [trial for trial in own if self.run(trial, 0, min(0.5, self.options.seconds))]
+            for trial in own:
+                self.run(trial, 0, min(0.5, self.options.seconds))
             end, step = time.monotonic() + seconds, round(min(3, max(0.3, seconds / 6 / max(1, len(own)))), 2)
-            while own and time.monotonic() < end:
-                own = [trial for trial in own if self.run(trial, 0, step)]
+            failures = 0
+            while failures < MAX_WARMUP_FAILURES * len(own) and time.monotonic() < end:
+                failures += sum(not self.run(trial, 0, step) for trial in own)
 
     def rounds(self, trials):
         """Runs every case in every round. The order of the contestants rotates between rounds."""

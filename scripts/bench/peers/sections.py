@@ -153,7 +153,7 @@ def paper(runner, logs):
                    for log in contestants if log.config is None]
         trials += [Trial(case, queue, queue.consume, queue.prepare) for queue in others]
         warmup = runner.options.warmup
-        runner.warm_up(trials, {**log_warmup(runner, logs), "activemq": warmup / 3, "rabbitmq": warmup / 6, "nats": warmup / 60})
+        runner.warm_up(trials, {**log_warmup(runner, logs), "activemq": warmup / 3, "rabbitmq": warmup / 4, "nats": warmup / 20})
         runner.rounds(trials)
 
 
@@ -187,7 +187,7 @@ PLANS = {
                   "Unlike in the paper, the producers wait for acknowledgements, share the broker's machine, and run for "
                   "seconds instead of 10 million messages. The clients differ, and their cost affects throughput. Kafka's "
                   "Java producer keeps only five requests in flight by default. RabbitMQ streams and ActiveMQ Artemis are "
-                  "not measured.", 50, 0.8, 28),
+                  "not measured.", 50, 0.9, 28),
     "cluster": Plan(cluster, "Replication factor 3",
                     "Three nodes share the machine and its disk, with min.insync.replicas=2. CPU time is the sum over the "
                     "nodes, and each record counts once.", 55, 1.5, 13),

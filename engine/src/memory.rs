@@ -403,6 +403,11 @@ pub struct Reservation {
 }
 
 impl Reservation {
+    /// Returns true if this is the one reservation of its category that may exceed the limit.
+    pub fn has_overdraft(&self) -> bool {
+        self.has_overdraft
+    }
+
     /// Returns the memory category that the reservation is charged to.
     pub fn class(&self) -> Class {
         self.class

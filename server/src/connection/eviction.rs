@@ -95,7 +95,8 @@ impl Connections {
     /// Closes slow connections to free memory for incoming requests. `class` is the exhausted memory budget: the one
     /// for small, medium or large requests.
     ///
-    /// A connection whose client stopped sending in the middle of a request is always closed.
+    /// A connection whose client stopped sending in the middle of a request is always closed. So is one whose stuck
+    /// request holds the overdraft, because the partly received requests may all be waiting for that.
     ///
     /// Other connections count as slow if their request arrives slowly, or is stuck behind an earlier request or
     /// response. They are closed slowest first, until the remaining ones hold at most half of the budget. Those may
@@ -114,10 +115,13 @@ impl Connections {
         let is_candidate = |connection: &Rc<Connection>| {
             let body = connection.partial_request.get().filter(|body| body.class() == class && body.is_slow(now));
             let slow = body.map(|body| (!body.is_stalled(now), body.rate(now), body.held));
-            let waiting = || {
-                connection.unread_bytes(class, now).or_else(|| connection.parked_bytes(class, responses_stalled, now))
+            let unread = || connection.unread_bytes(class, now).map(|bytes| (true, 0, bytes));
+            let parked = || {
+                connection
+                    .parked_bytes(class, responses_stalled, now)
+                    .map(|bytes| (!connection.has_overdraft.get(), 0, bytes))
             };
-            let slow = slow.or_else(|| waiting().map(|bytes| (true, 0, bytes)));
+            let slow = slow.or_else(unread).or_else(parked);
             slow.filter(|_| !connection.is_evicted.get())
         };
         let mut slow: Vec<_> = self

@@ -70,6 +70,8 @@ pub struct Connection {
     parked: Cell<Option<(usize, Instant)>>,
     /// Size in bytes of the most recently started request.
     last_request_bytes: Cell<usize>,
+    /// Whether the most recently received request holds the overdraft of its memory class.
+    has_overdraft: Cell<bool>,
     /// Whether the connection has been evicted to free memory for others.
     is_evicted: Cell<bool>,
     /// End of the quota throttle period, during which no requests are read.
@@ -172,6 +174,7 @@ impl Connection {
             partial_request: Cell::new(None),
             parked: Cell::new(None),
             last_request_bytes: Cell::new(0),
+            has_overdraft: Cell::new(false),
             is_evicted: Cell::new(false),
             muted_until: Cell::default(),
         }

@@ -66,7 +66,9 @@ impl<'a> FrameReader<'a> {
             // The empty remainder would pin the whole allocation, and the client may be throttled for minutes.
             self.buffer = BytesMut::new();
         }
-        (frame, self.held.take().expect("memory was reserved for the frame"))
+        let held = self.held.take().expect("memory was reserved for the frame");
+        connection.has_overdraft.set(held.has_overdraft());
+        (frame, held)
     }
 
     /// Waits until the next frame, of at most `max` bytes, has arrived and its memory is reserved.

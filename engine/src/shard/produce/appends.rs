@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use crate::limits::{DRAIN_BYTES, TAIL_EVICTION_BATCH};
+use crate::limits::DRAIN_BYTES;
 use crate::log::journal::commit_group::EntryKind;
 use crate::protocol::ErrorCode;
 use crate::record::{Rejected, Validated};
@@ -119,6 +119,7 @@ impl Shard {
     pub(in crate::shard) async fn apply_durable_commit_groups(&self) {
         loop {
             let durable = self.context.journal.next_durable().await;
+            let cached_before = self.store.tails.cached_bytes();
             let mut partitions = self.context.partitions.borrow_mut();
             let mut touched = Vec::with_capacity(durable.group.entries.len());
             let mut cached = Vec::with_capacity(durable.group.entries.len());
@@ -164,12 +165,11 @@ impl Shard {
             }
             drop(partitions);
             let block = durable.group.block.expect("a commit group is built in an arena block");
-            let extents = durable.group.entries.len() - cached.len();
             self.store.tails.cache_buffer(&durable.group.bytes, block, cached);
             if self.store.tails.undrained_total().waiting() > self.store.tails.undrained_limit() / 2 {
                 self.housekeeper.wake();
             }
-            self.store.tails.evict(TAIL_EVICTION_BATCH + extents);
+            self.store.tails.evict_after_growth(cached_before);
             self.context.journal.notify_applied();
         }
     }

@@ -95,6 +95,12 @@ impl Tails {
         self.update_tail_memory();
     }
 
+    /// Evicts after the cache has grown from `bytes_before`. The work is proportional to the growth, so eviction keeps
+    /// up even if a large buffer displaces thousands of tiny ones.
+    pub(in crate::shard) fn evict_after_growth(&self, bytes_before: usize) {
+        self.evict(TAIL_EVICTION_BATCH + self.cached_bytes().saturating_sub(bytes_before) / CHUNK_OVERHEAD_BYTES);
+    }
+
     /// Shrinks the cache of recent batches to its memory budget by calling [`Self::evict`] repeatedly, yielding in
     /// between. Gives up once every cached buffer has been examined.
     pub(super) async fn evict_all(&self) {

@@ -339,6 +339,16 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
+/// Deletes `checkpoints`, which are listed newest first and have a successor in `dir`.
+pub(super) async fn remove_superseded(io: &Io, dir: &Path, checkpoints: &[CheckpointContents]) -> io::Result<()> {
+    // The process may have been killed before the successor's name was durable.
+    io.sync_dir(dir).await?;
+    for checkpoint in checkpoints.iter().rev() {
+        remove_generation(io, dir, checkpoint.generation).await?;
+    }
+    Ok(())
+}
+
 /// Deletes all checkpoints in `dir` except the one numbered `keep`. With `None`, deletes all of them.
 pub(crate) async fn remove_others(io: &Io, dir: &Path, keep: Option<u64>) -> io::Result<()> {
     for generation in generations(io, dir).await?.into_keys() {

@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use crate::io::buffer::Buffer;
+use crate::io::fault::DiskFault;
 use crate::io::{Io, OpenMode};
 use crate::limits::COMMIT_GROUP_BYTES;
 use crate::log::PartitionId;
@@ -190,6 +191,16 @@ pub struct JournalScan {
 }
 
 impl JournalScan {
+    /// Returns the checkpoints before the newest one, unless another journal may depend on them. None does if this
+    /// journal is intact and its newest checkpoint has every log that the journal mentions.
+    fn superseded_checkpoints(&self) -> &[CheckpointContents] {
+        let [newest, older @ ..] = &self.contents[..] else { return &[] };
+        let in_groups = self.walk.groups.iter().flat_map(|group| &group.entries).map(|(entry, _)| &entry.id);
+        let mut mentioned = older.iter().flat_map(|contents| contents.logs.keys()).chain(in_groups);
+        let is_intact = self.walk.corrupt_groups == 0 && self.walk.unknown.is_empty() && self.walk.lost.is_empty();
+        if !older.is_empty() && is_intact && mentioned.all(|id| newest.logs.contains_key(id)) { older } else { &[] }
+    }
+
     /// Returns the number of commit groups that were flushed to disk but are now corrupt. A commit group is a set of
     /// journal entries written together.
     pub(crate) fn corrupt_groups(&self) -> u64 {
@@ -218,12 +229,31 @@ pub(crate) async fn journals(io: &Io, root: &Path) -> io::Result<Vec<usize>> {
 ///
 /// `quarantine` is the directory in which to save a copy of any write that a crash seems to have interrupted. Passing
 /// `None` selects read-only mode, in which nothing is locked, flushed or written.
+///
+/// A startup that crashes after this journal's first checkpoint leaves the earlier checkpoints and their journal files.
+/// Those are released here if possible, because a series of such crashes would use up the startup reserve.
 pub(crate) async fn read_journal(
     io: &Io,
     root: &Path,
     number: usize,
     quarantine: Option<&Path>,
 ) -> io::Result<JournalScan> {
+    let mut may_delete = quarantine.is_some();
+    loop {
+        let scan = scan_journal(io, root, number, quarantine).await?;
+        let superseded = if std::mem::take(&mut may_delete) { scan.superseded_checkpoints() } else { &[] };
+        if superseded.is_empty() {
+            return Ok(scan);
+        }
+        match checkpoint::remove_superseded(io, &scan.journal.dir, superseded).await {
+            Ok(()) => {}
+            Err(error) if matches!(DiskFault::classify(&error), DiskFault::Flush) => return Err(error),
+            Err(_) => return Ok(scan),
+        }
+    }
+}
+
+async fn scan_journal(io: &Io, root: &Path, number: usize, quarantine: Option<&Path>) -> io::Result<JournalScan> {
     let dir = root.join(number.to_string());
     let (contents, generation) = checkpoint::load(io, &dir).await?;
     for contents in &contents {

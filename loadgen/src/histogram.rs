@@ -1,11 +1,16 @@
-//! Latency histograms (HDR, three significant digits, 1 µs to 10 minutes) and their text output.
+//! Latency histograms (HDR, three significant digits, 1 µs to 10 minutes) and HdrHistogram's exchange formats.
 //!
-//! A percentile is reported only if there are enough samples; p99.99 needs a million.
+//! The binary format is implemented here, because the `serialization` feature of the hdrhistogram crate would change
+//! the features of flate2, and thus force a second build of the engine.
 
 use std::fmt::Write;
+use std::io::Read;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::{Buf, BufMut};
+use flate2::read::{ZlibDecoder, ZlibEncoder};
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const LOWEST_NS: u64 = 1_000;
 const HIGHEST_NS: u64 = 600_000_000_000;
@@ -13,30 +18,40 @@ const DIGITS: u8 = 3;
 /// Minimum sample count for reporting p99.99, so that 100 samples lie above it.
 const MIN_SAMPLES_FOR_P9999: u64 = 1_000_000;
 
+/// The magic numbers of HdrHistogram's V2 encoding and of its compressed wrapper.
+const COOKIE: u32 = 0x1c84_9313;
+const COMPRESSED_COOKIE: u32 = 0x1c84_9314;
+/// More than the uncompressed size of any histogram with this range and precision.
+const MAX_ENCODED_BYTES: u64 = 1 << 20;
+
 /// A histogram of latencies in nanoseconds.
 #[derive(Clone)]
 pub(crate) struct Latencies(Histogram<u64>);
 
-impl Latencies {
-    /// Creates an empty histogram.
-    pub(crate) fn new() -> Latencies {
-        Latencies(
-            Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS)
-                .expect("the histogram range and precision are valid"),
-        )
+impl Default for Latencies {
+    fn default() -> Latencies {
+        Latencies(Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS).expect("the range and precision are valid"))
     }
+}
 
-    /// Records one latency, clamped to the histogram's range.
-    pub(crate) fn record(&mut self, ns: u64) {
-        self.0.saturating_record(ns.clamp(LOWEST_NS, HIGHEST_NS));
+impl Latencies {
+    /// Records `count` samples of a latency, clamped to the histogram's range.
+    pub(crate) fn record(&mut self, ns: u64, count: u64) {
+        self.0.saturating_record_n(ns.clamp(LOWEST_NS, HIGHEST_NS), count);
     }
 
     /// Moves all samples from `other` into this histogram.
     pub(crate) fn drain_from(&mut self, other: &mut Latencies) {
-        if !other.0.is_empty() {
+        if self.0.is_empty() {
+            std::mem::swap(self, other);
+        } else if !other.0.is_empty() {
             self.0.add(&other.0).expect("all latency histograms have the same range");
-            other.0.reset();
+            other.clear();
         }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.0.reset();
     }
 
     /// Returns the number of samples.
@@ -44,14 +59,31 @@ impl Latencies {
         self.0.len()
     }
 
-    /// Returns the latency at `percentile` (0 to 100) in nanoseconds, or `None` if there are no samples.
-    pub(crate) fn percentile(&self, percentile: f64) -> Option<u64> {
-        (!self.0.is_empty()).then(|| self.0.value_at_quantile(percentile / 100.0))
+    /// Returns the latency at `percentile` (0 to 100), or `None` if there are no samples.
+    pub(crate) fn percentile_ms(&self, percentile: f64) -> Option<f64> {
+        (!self.0.is_empty()).then(|| self.0.value_at_quantile(percentile / 100.0) as f64 / 1e6)
     }
 
-    /// Returns the sample count, mean and percentiles for the report.
-    pub(crate) fn summary(&self) -> Summary {
-        let ms = |percentile| self.percentile(percentile).map(|ns| ns as f64 / 1e6);
+    /// Returns `points` pairs of a percentile and its latency in milliseconds, ending with the maximum. Percentiles are
+    /// evenly spaced in *nines*: 1 is p90, and 2 is p99.
+    pub(crate) fn curve(&self, points: usize) -> Vec<(f64, f64)> {
+        let last = (self.len() as f64 + 1.0).log10();
+        let nines = (0..points).map(|point| last * point as f64 / (points - 1) as f64);
+        nines.filter_map(|nines| Some((nines, self.percentile_ms(100.0 - 100.0 * 0.1f64.powf(nines))?))).collect()
+    }
+
+    /// Returns the share of the samples up to each of the ascending `bounds_ms` and above the previous bound.
+    pub(crate) fn shares(&self, bounds_ms: &[f64]) -> Vec<f64> {
+        let mut shares = vec![0.0; bounds_ms.len()];
+        for value in self.0.iter_recorded() {
+            let bucket = bounds_ms.partition_point(|&bound| bound < value.value_iterated_to() as f64 / 1e6);
+            shares[bucket.min(bounds_ms.len() - 1)] += value.count_at_value() as f64 / self.len() as f64;
+        }
+        shares
+    }
+
+    pub(crate) fn into_summary(self) -> Summary {
+        let ms = |percentile| self.percentile_ms(percentile);
         Summary {
             n: self.len(),
             mean_ms: (!self.0.is_empty()).then(|| self.0.mean() / 1e6),
@@ -62,7 +94,47 @@ impl Latencies {
             p99_9_ms: ms(99.9),
             p99_99_ms: ms(99.99).filter(|_| self.len() >= MIN_SAMPLES_FOR_P9999),
             max_ms: ms(100.0),
+            histogram: self,
         }
+    }
+
+    /// Returns the compressed V2 encoding in base64, as in an interval log.
+    pub(crate) fn encode(&self) -> String {
+        let (mut counts, mut zeros) = (Vec::new(), 0);
+        for count in self.0.iter_all().map(|value| value.count_at_value()) {
+            if count == 0 {
+                zeros += 1;
+                continue;
+            }
+            // ZigZag encoding. A negative number stands for a run of empty buckets.
+            if zeros > 0 {
+                put_varint(&mut counts, std::mem::take(&mut zeros) * 2 - 1);
+            }
+            put_varint(&mut counts, count * 2);
+        }
+        let (plain, mut compressed) = ([header(counts.len()), counts].concat(), Vec::new());
+        ZlibEncoder::new(&plain[..], flate2::Compression::default())
+            .read_to_end(&mut compressed)
+            .expect("memory is readable");
+        BASE64_STANDARD.encode(
+            [&COMPRESSED_COOKIE.to_be_bytes(), &(compressed.len() as u32).to_be_bytes(), &compressed[..]].concat(),
+        )
+    }
+
+    /// Reverses [`Latencies::encode`]. Returns `None` for any other input.
+    fn decode(text: &str) -> Option<Latencies> {
+        let (wrapped, mut plain) = (BASE64_STANDARD.decode(text).ok()?, Vec::new());
+        ZlibDecoder::new(wrapped.get(8..)?).take(MAX_ENCODED_BYTES).read_to_end(&mut plain).ok()?;
+        let mut counts = plain.strip_prefix(&header(plain.len().checked_sub(header(0).len())?)[..])?;
+        let (empty, mut latencies) = <(Latencies, Latencies)>::default();
+        let mut buckets = empty.0.iter_all();
+        while !counts.is_empty() {
+            match take_varint(&mut counts)? {
+                zeros if zeros % 2 == 1 => _ = buckets.nth(zeros as usize / 2)?,
+                count => latencies.record(buckets.next()?.value_iterated_to(), count / 2),
+            }
+        }
+        Some(latencies)
     }
 
     /// Formats the distribution in HdrHistogram's text format (`.hgrm`), in milliseconds.
@@ -89,8 +161,46 @@ impl Latencies {
     }
 }
 
+fn header(counts_bytes: usize) -> Vec<u8> {
+    let mut header = Vec::new();
+    let (index_offset, conversion_ratio) = (0, 1.0);
+    [COOKIE, counts_bytes as u32, index_offset, DIGITS.into()].into_iter().for_each(|field| header.put_u32(field));
+    header.put_u64(LOWEST_NS);
+    header.put_u64(HIGHEST_NS);
+    header.put_f64(conversion_ratio);
+    header
+}
+
+fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
+    while value >= 0x80 {
+        bytes.push(value as u8 | 0x80);
+        value >>= 7;
+    }
+    bytes.push(value as u8);
+}
+
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    let len = bytes.iter().take(7).position(|byte| byte & 0x80 == 0)? + 1;
+    let value = bytes[..len].iter().rfold(0, |value, byte| value << 7 | u64::from(byte & 0x7f));
+    bytes.advance(len);
+    Some(value)
+}
+
+impl Serialize for Latencies {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&self.encode())
+    }
+}
+
+impl<'de> Deserialize<'de> for Latencies {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Latencies, D::Error> {
+        Latencies::decode(&String::deserialize(deserializer)?)
+            .ok_or_else(|| serde::de::Error::custom("corrupt histogram"))
+    }
+}
+
 /// Latency statistics in milliseconds; `None` where there are too few samples.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Summary {
     pub(crate) n: u64,
     pub(crate) mean_ms: Option<f64>,
@@ -101,22 +211,16 @@ pub(crate) struct Summary {
     pub(crate) p99_9_ms: Option<f64>,
     pub(crate) p99_99_ms: Option<f64>,
     pub(crate) max_ms: Option<f64>,
+    pub(crate) histogram: Latencies,
 }
 
-impl std::fmt::Display for Summary {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let names = ["p50", "p75", "p90", "p99", "p99.9", "p99.99", "max"];
-        let values = [self.p50_ms, self.p75_ms, self.p90_ms, self.p99_ms, self.p99_9_ms, self.p99_99_ms, self.max_ms];
-        for (name, value) in names.into_iter().zip(values) {
-            write!(f, "{name} {}  ", milliseconds(value))?;
-        }
-        write!(f, "ms  n {}", self.n)
+impl Summary {
+    /// The names of [`Summary::values`].
+    pub(crate) const NAMES: [&str; 8] = ["mean", "p50", "p75", "p90", "p99", "p99.9", "p99.99", "max"];
+
+    pub(crate) fn values(&self) -> [Option<f64>; 8] {
+        [self.mean_ms, self.p50_ms, self.p75_ms, self.p90_ms, self.p99_ms, self.p99_9_ms, self.p99_99_ms, self.max_ms]
     }
-}
-
-/// Formats a value with three decimals, or `None` as a dash.
-pub(crate) fn milliseconds(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".into(), |value| format!("{value:.3}"))
 }
 
 #[cfg(test)]
@@ -124,39 +228,36 @@ mod tests {
     use super::*;
 
     fn evenly(n: u64) -> Latencies {
-        let mut latencies = Latencies::new();
-        for i in 1..=n {
-            latencies.record(i * 1_000_000_000 / n);
-        }
+        let mut latencies = Latencies::default();
+        (1..=n).for_each(|i| latencies.record(i * 1_000_000_000 / n, 1));
         latencies
     }
 
     #[test]
     fn percentiles_have_three_significant_digits() {
-        let summary = evenly(1000).summary();
-        let text = summary.to_string();
-        let near = |value: Option<f64>, expected: f64| (value.unwrap() / expected - 1.0).abs() < 0.001;
-        assert!(near(summary.p50_ms, 500.0) && near(summary.p75_ms, 750.0) && near(summary.p99_ms, 990.0), "{text}");
-        assert!(near(summary.max_ms, 1000.0) && summary.n == 1000, "{text}");
+        let summary = evenly(1000).into_summary();
+        for (value, expected) in [(summary.p50_ms, 500.0), (summary.p99_ms, 990.0), (summary.max_ms, 1000.0)] {
+            assert!((value.unwrap() / expected - 1.0).abs() < 0.001, "{value:?}");
+        }
+        assert_eq!(summary.histogram.curve(10)[9].1, summary.max_ms.unwrap());
     }
 
     #[test]
-    fn a_percentile_without_samples_is_a_dash() {
-        let text = Latencies::new().summary().to_string();
-        assert_eq!(text, "p50 -  p75 -  p90 -  p99 -  p99.9 -  p99.99 -  max -  ms  n 0");
-        assert!(evenly(999_999).summary().to_string().contains("p99.99 -  max"));
-        let enough = evenly(1_000_000).summary();
-        assert!((enough.p99_99_ms.unwrap() / 999.9 - 1.0).abs() < 0.001);
+    fn a_percentile_needs_enough_samples() {
+        assert_eq!(Latencies::default().into_summary().values(), [None; 8]);
+        assert!(evenly(999_999).into_summary().p99_99_ms.is_none());
+        assert!(evenly(1_000_000).into_summary().p99_99_ms.is_some());
     }
 
     #[test]
-    fn out_of_range_values_are_clamped() {
-        let mut latencies = Latencies::new();
-        latencies.record(0);
-        latencies.record(u64::MAX);
-        assert_eq!(latencies.len(), 2);
-        let max = latencies.summary().max_ms.unwrap();
-        assert!((599_000.0..602_000.0).contains(&max), "{max}");
+    fn encoding_keeps_all_samples_including_clamped_ones() {
+        let mut latencies = evenly(5000);
+        latencies.record(0, 300);
+        latencies.record(u64::MAX, 1);
+        let text = latencies.encode();
+        assert!(text.starts_with("HISTF") && latencies.len() == 5301);
+        assert!(Latencies::decode(&text).unwrap().0 == latencies.0);
+        assert!(Latencies::decode(&text[..40]).is_none());
     }
 
     #[test]

@@ -5,7 +5,20 @@
 //! never on the broker. Requests delayed by a broker stall therefore keep their original scheduled times. Times are
 //! nanoseconds on the caller's clock.
 
-use crate::config::Arrival;
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+
+/// How sends are spaced over time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Arrival {
+    /// Evenly spaced
+    Uniform,
+    /// At independent, random times
+    Poisson,
+    /// In bursts, separated by pauses
+    Burst,
+}
 
 /// A small deterministic random number generator (SplitMix64; Steele, Lea and Flood, 2014).
 #[derive(Debug, Clone)]

@@ -21,36 +21,42 @@
 //! Invariant: a stamped template is a valid v2 record batch.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
+use anyhow::ensure;
 use bytes::{Bytes, BytesMut};
-use clap::ValueEnum;
+use engine::io::Instant;
 use engine::record::batch::{HEADER_SIZE, LOG_OVERHEAD};
 use engine::record::compression::{Codec, compress};
 use engine::record::{BatchBuilder, BatchView, Records};
-use serde::Serialize;
 
-use crate::schedule::Random;
+use super::schedule::Random;
 
 /// Size in bytes of the header that loadgen writes at the start of each record value, so that consumers can verify the
 /// record. It is also the minimum value size.
-pub(crate) const STAMP_BYTES: usize = 32;
+const STAMP_BYTES: usize = 32;
 const MAGIC: u32 = 0x434c_4731;
 /// Number of bits in the sequence number that loadgen writes into each record value. The sequence number takes the low
 /// bits of a `u64`, and the partition takes the high bits.
 const SEQUENCE_BITS: u32 = 40;
 /// Size of a record key in bytes.
-pub(crate) const KEY_BYTES: usize = 8;
+const KEY_BYTES: usize = 8;
 
 // Byte offsets of the batch header fields that stamping rewrites (see `engine::record::batch`).
 const BATCH_LENGTH: usize = 8;
 const CRC: usize = 17;
 const ATTRIBUTES: usize = 21;
+const LAST_OFFSET_DELTA: usize = 23;
 const BASE_TIMESTAMP: usize = 27;
 const MAX_TIMESTAMP: usize = 35;
 const PRODUCER_ID: usize = 43;
 const PRODUCER_EPOCH: usize = 51;
 const BASE_SEQUENCE: usize = 53;
+const RECORD_COUNT: usize = 57;
+/// The attribute bit of a transactional batch.
+const TRANSACTIONAL: i16 = 0x10;
+/// Maximum size of a batch in bytes. Brokers normally have a much lower limit (`message.max.bytes`).
+const MAX_BATCH_BYTES: usize = 64 << 20;
 
 /// Returns an id for this machine's CLOCK_MONOTONIC, derived from the boot id. Times are comparable only if their clock
 /// ids match.
@@ -74,15 +80,47 @@ pub(crate) fn producer_id(clock: u16, random: u64) -> u64 {
 }
 
 /// The kind of data with which loadgen pads each record value to the requested size, after the header at its start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Debug, Clone)]
 pub(crate) enum Filler {
-    /// Incompressible random bytes
     Random,
-    /// Zero bytes
     Zeros,
-    /// Random words from a small vocabulary
+    /// Random words from a small vocabulary.
     Text,
+    /// This share of random bytes, from 0 to 1, followed by zeros.
+    PartlyRandom(f64),
+    /// These bytes, repeated as needed.
+    Repeated(Arc<[u8]>),
+}
+
+/// The size and contents of a producer's batches.
+#[derive(Debug, Clone)]
+pub(crate) struct BatchFormat {
+    pub(crate) max_records: usize,
+    pub(crate) value_bytes: usize,
+    /// Number of distinct keys; `None` if records have no key.
+    pub(crate) keys: Option<u64>,
+    pub(crate) filler: Filler,
+    pub(crate) codec: Codec,
+}
+
+impl BatchFormat {
+    pub(crate) fn validate(&self) -> anyhow::Result<()> {
+        ensure!(
+            self.value_bytes >= STAMP_BYTES,
+            "a record needs at least {STAMP_BYTES} bytes, for its verification data"
+        );
+        ensure!(self.max_records >= 1, "a batch must hold at least one record");
+        ensure!(self.keys != Some(0), "the number of keys must be at least 1");
+        let bytes = self.max_records.saturating_mul(self.value_bytes);
+        ensure!(bytes <= MAX_BATCH_BYTES, "a batch must not exceed {MAX_BATCH_BYTES} bytes");
+        Ok(())
+    }
+}
+
+/// Returns the number of records in a batch of up to `batch_bytes`, which is at least one.
+pub(crate) fn records_per_batch(batch_bytes: usize, has_keys: bool, value_bytes: usize) -> usize {
+    let bytes = batch_bytes.min(MAX_BATCH_BYTES).saturating_sub(HEADER_SIZE);
+    records_that_fit(bytes, if has_keys { KEY_BYTES } else { 0 }, value_bytes.min(MAX_BATCH_BYTES)).max(1)
 }
 
 const WORDS: [&str; 32] = [
@@ -121,9 +159,15 @@ const WORDS: [&str; 32] = [
 ];
 
 impl Filler {
-    fn fill(self, bytes: &mut [u8], random: &mut Random) {
+    fn fill(&self, bytes: &mut [u8], random: &mut Random) {
         match self {
             Filler::Zeros => bytes.fill(0),
+            Filler::Repeated(source) => bytes.iter_mut().zip(source.iter().cycle()).for_each(|(to, from)| *to = *from),
+            Filler::PartlyRandom(share) => {
+                let (noise, zeros) = bytes.split_at_mut((bytes.len() as f64 * share) as usize);
+                Filler::Random.fill(noise, random);
+                zeros.fill(0);
+            }
             Filler::Random => {
                 for part in bytes.chunks_mut(8) {
                     part.copy_from_slice(&random.next().to_le_bytes()[..part.len()]);
@@ -139,7 +183,7 @@ impl Filler {
 }
 
 /// Returns how many uncompressed records with the given key and value sizes fit in `bytes`.
-pub(crate) fn records_that_fit(bytes: usize, key_bytes: usize, value_bytes: usize) -> usize {
+fn records_that_fit(bytes: usize, key_bytes: usize, value_bytes: usize) -> usize {
     let varint = |n: usize| match n {
         0..=63 => 1,
         64..=8191 => 2,
@@ -192,8 +236,8 @@ impl Shift {
 }
 
 /// The record positions and CRC lookup tables of a prebuilt batch. They let loadgen update the batch's records and CRC
-/// cheaply before each send. All copies of the batch share them.
-pub(crate) struct Layout {
+/// cheaply before each send.
+struct Layout {
     codec: Codec,
     /// Byte offset of each record value in the batch.
     values: Vec<usize>,
@@ -208,7 +252,7 @@ pub(crate) struct Layout {
 
 /// The values that loadgen writes into a reusable, prebuilt record batch each time it sends that batch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stamp {
+pub(crate) struct Stamp<'a> {
     /// The id of the loadgen connection that sends the batch. Its top 16 bits identify the sending machine's monotonic
     /// clock, on which the send time is measured.
     pub(crate) producer: u64,
@@ -217,8 +261,11 @@ pub(crate) struct Stamp {
     /// The sequence number that loadgen writes into the value of the batch's first record. Consumers use it to detect
     /// missing and duplicate records.
     pub(crate) sequence: u64,
-    /// The time at which the batch is scheduled to be sent, in CLOCK_MONOTONIC nanoseconds.
-    pub(crate) due_ns: u64,
+    /// The number of records, from 1 to the template's maximum.
+    pub(crate) records: usize,
+    /// The time at which each record was due, or a single time for all.
+    pub(crate) due: &'a [Instant],
+    pub(crate) is_transactional: bool,
     /// The record timestamp, in milliseconds since the Unix epoch.
     pub(crate) wall_clock_ms: i64,
     /// The producer id, epoch and base sequence for the batch header; `None` if the producer is not idempotent.
@@ -228,11 +275,12 @@ pub(crate) struct Stamp {
 /// A prebuilt record batch that is reused for each send. Only fields such as sequence numbers, times and checksums are
 /// rewritten.
 pub(crate) struct Template {
-    bytes: Bytes,
+    bytes: Vec<u8>,
+    value_bytes: usize,
     /// Number of distinct keys; `None` if records have no key.
     keys: Option<u64>,
-    layout: Rc<Layout>,
-    fixed: Rc<[FixedCrcs]>,
+    layout: Layout,
+    fixed: Vec<FixedCrcs>,
 }
 
 /// Precomputed CRCs of the parts of a record that never change. loadgen sends the same batch repeatedly, and uses these
@@ -245,23 +293,14 @@ struct FixedCrcs {
     /// It is computed from a zero initial state and without the final inversion, so that it can be combined into the
     /// batch CRC.
     span_crc: u32,
+    /// The same for the span of a batch that ends with this record.
+    last_span_crc: u32,
 }
 
 impl Template {
-    /// Builds a reusable batch of `records` records, each with a value of `value_bytes` bytes. `keys` is the number of
-    /// distinct keys, or `None` for records without keys.
-    pub(crate) fn new(
-        records: usize,
-        value_bytes: usize,
-        keys: Option<u64>,
-        filler: Filler,
-        codec: Codec,
-        random: &mut Random,
-    ) -> Template {
-        assert!(
-            records > 0 && value_bytes >= STAMP_BYTES,
-            "a batch needs at least one record, and each value must fit the verification header"
-        );
+    /// Builds the largest batch of a valid `format`. Smaller batches are prefixes of it.
+    pub(crate) fn new(format: &BatchFormat, random: &mut Random) -> Template {
+        let BatchFormat { max_records: records, value_bytes, keys, ref filler, codec } = *format;
         let mut builder = BatchBuilder::new();
         let mut value = vec![0; value_bytes];
         for _ in 0..records {
@@ -272,41 +311,36 @@ impl Template {
         let batch = builder.finish();
         let layout = Layout::of(&batch, codec);
         let fixed = layout.fixed(&batch, value_bytes);
-        Template { bytes: Bytes::from(batch), keys, layout: Rc::new(layout), fixed }
+        Template { bytes: batch, value_bytes, keys, layout, fixed }
     }
 
-    /// Prepares this reusable batch for one send and returns its bytes. It fills in the producer, sequence numbers and
-    /// times from `stamp`.
+    /// Returns a batch with the producer, sequence numbers and times of `stamp`.
     ///
-    /// The buffer is updated in place. It is copied only if the bytes returned by the previous call are still in use.
-    pub(crate) fn stamp(&mut self, stamp: &Stamp) -> Bytes {
-        let bytes = std::mem::take(&mut self.bytes);
-        let mut batch = bytes.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-        stamp_header(&mut batch, stamp, self.layout.codec);
+    /// `buffer` must be empty or come from an earlier call on this template. It is updated in place, unless it is too
+    /// short or the batch of that call is still in use.
+    pub(crate) fn stamp(&self, buffer: &mut Bytes, stamp: &Stamp<'_>) -> Bytes {
+        let len = record_end(self.layout.values[stamp.records - 1], self.value_bytes);
+        let reusable = std::mem::take(buffer).try_into_mut().ok().filter(|bytes| bytes.len() >= len);
+        let mut bytes = reusable.unwrap_or_else(|| BytesMut::from(&self.bytes[..len]));
+        let batch = &mut bytes[..len];
+        stamp_header(batch, stamp, self.layout.codec);
         if self.layout.codec == Codec::None {
-            let crc = self.stamp_records::<true>(&mut batch, stamp);
-            put(&mut batch, CRC, crc.to_be_bytes());
-            self.bytes = batch.freeze();
-            return self.bytes.clone();
+            let crc = self.stamp_records::<true>(batch, stamp);
+            put(batch, CRC, crc.to_be_bytes());
+            *buffer = bytes.freeze();
+            return buffer.slice(..len);
         }
-        self.stamp_records::<false>(&mut batch, stamp);
-        let compressed = compress_batch(&batch, self.layout.codec);
-        self.bytes = batch.freeze();
+        self.stamp_records::<false>(batch, stamp);
+        let compressed = compress_batch(batch, self.layout.codec);
+        *buffer = bytes.freeze();
         Bytes::from(compressed)
-    }
-
-    /// Returns a copy of the prebuilt batch with its own buffer, which can be prepared for sending while the original
-    /// is in flight.
-    pub(crate) fn copy(&self) -> Template {
-        let bytes = Bytes::copy_from_slice(&self.bytes);
-        Template { bytes, keys: self.keys, layout: self.layout.clone(), fixed: self.fixed.clone() }
     }
 
     /// Writes a header at the start of each record value in `batch`, so that consumers can verify the record. The
     /// header holds the producer, partition, sequence number, send time and a checksum.
     ///
     /// Returns the batch's new CRC if `CHECKSUM` is true. Otherwise the result is meaningless.
-    fn stamp_records<const CHECKSUM: bool>(&self, batch: &mut [u8], stamp: &Stamp) -> u32 {
+    fn stamp_records<const CHECKSUM: bool>(&self, batch: &mut [u8], stamp: &Stamp<'_>) -> u32 {
         let key_distance = self.layout.key_distance;
         let mut register = match CHECKSUM {
             true => advance(!0, &batch[ATTRIBUTES..self.layout.values[0] - key_distance]),
@@ -315,9 +349,11 @@ impl Template {
         let mut fields = [0; STAMP_BYTES];
         put(&mut fields, 0, MAGIC.to_be_bytes());
         put(&mut fields, 8, stamp.producer.to_be_bytes());
-        put(&mut fields, 24, stamp.due_ns.to_be_bytes());
         let partition_bits = (stamp.partition as u64 + 1) << SEQUENCE_BITS;
-        for (i, (&at, fixed)) in self.layout.values.iter().zip(&*self.fixed).enumerate() {
+        for (i, (&at, fixed)) in self.layout.values[..stamp.records].iter().zip(&self.fixed).enumerate() {
+            if let Some(due) = stamp.due.get(i) {
+                put(&mut fields, 24, due.0.to_be_bytes());
+            }
             let sequence = stamp.sequence + i as u64;
             put(&mut fields, 16, (partition_bits | sequence).to_be_bytes());
             let sum = checksum(&fields, fixed.filler_crc);
@@ -328,11 +364,21 @@ impl Template {
             }
             if CHECKSUM {
                 let stamped = advance(register, &batch[at - key_distance..at + STAMP_BYTES]);
-                register = self.layout.shifts[self.layout.spans[i]].apply(stamped) ^ fixed.span_crc;
+                let (span, crc) = if i + 1 < stamp.records {
+                    (i, fixed.span_crc)
+                } else {
+                    (self.fixed.len() - 1, fixed.last_span_crc)
+                };
+                register = self.layout.shifts[self.layout.spans[span]].apply(stamped) ^ crc;
             }
         }
         !register
     }
+}
+
+/// Returns the end of the record whose value starts at `value`. One byte, the header count, follows the value.
+fn record_end(value: usize, value_bytes: usize) -> usize {
+    value + value_bytes + 1
 }
 
 /// Picks a record key in `0..keys` by hashing `number`.
@@ -365,11 +411,12 @@ impl Layout {
         Layout { codec, values, key_distance, spans, shifts }
     }
 
-    fn fixed(&self, batch: &[u8], value_bytes: usize) -> Rc<[FixedCrcs]> {
+    fn fixed(&self, batch: &[u8], value_bytes: usize) -> Vec<FixedCrcs> {
         let spans = span_ranges(&self.values, self.key_distance, batch.len());
         let of = |(&at, span): (&usize, std::ops::Range<usize>)| FixedCrcs {
             filler_crc: crc32c::crc32c(&batch[at + STAMP_BYTES..at + value_bytes]),
             span_crc: advance(0, &batch[span]),
+            last_span_crc: advance(0, &batch[at + STAMP_BYTES..record_end(at, value_bytes)]),
         };
         self.values.iter().zip(spans).map(of).collect()
     }
@@ -384,8 +431,12 @@ fn span_ranges(values: &[usize], key_distance: usize, end: usize) -> impl Iterat
     values.iter().zip(next).map(|(at, next)| at + STAMP_BYTES..next)
 }
 
-fn stamp_header(batch: &mut [u8], stamp: &Stamp, codec: Codec) {
-    put(batch, ATTRIBUTES, i16::from(codec.id()).to_be_bytes());
+fn stamp_header(batch: &mut [u8], stamp: &Stamp<'_>, codec: Codec) {
+    let attributes = i16::from(codec.id()) | if stamp.is_transactional { TRANSACTIONAL } else { 0 };
+    put(batch, BATCH_LENGTH, ((batch.len() - LOG_OVERHEAD) as i32).to_be_bytes());
+    put(batch, ATTRIBUTES, attributes.to_be_bytes());
+    put(batch, LAST_OFFSET_DELTA, (stamp.records as i32 - 1).to_be_bytes());
+    put(batch, RECORD_COUNT, (stamp.records as i32).to_be_bytes());
     put(batch, BASE_TIMESTAMP, stamp.wall_clock_ms.to_be_bytes());
     put(batch, MAX_TIMESTAMP, stamp.wall_clock_ms.to_be_bytes());
     if let Some((id, epoch, sequence)) = stamp.idempotent {
@@ -456,14 +507,20 @@ mod tests {
     use super::*;
     use engine::record::Scratch;
 
-    const STAMP: Stamp = Stamp {
+    const STAMP: Stamp<'_> = Stamp {
         producer: 77,
         partition: 5,
         sequence: 1 << 39,
-        due_ns: 123_456_789,
+        records: 1,
+        due: &[Instant(123_456_789)],
+        is_transactional: false,
         wall_clock_ms: 1_700_000_000_000,
         idempotent: Some((4242, 3, 99)),
     };
+
+    fn template(max_records: usize, value_bytes: usize, keys: Option<u64>, filler: Filler, codec: Codec) -> Template {
+        Template::new(&BatchFormat { max_records, value_bytes, keys, filler, codec }, &mut Random::new(1, 2))
+    }
 
     fn values(batch: &[u8]) -> Vec<Result<Stamped, Unverifiable>> {
         let view = BatchView::parse(batch).unwrap();
@@ -480,13 +537,14 @@ mod tests {
                 [(Codec::None, Filler::Random), (Codec::Lz4, Filler::Text), (Codec::Zstd, Filler::Zeros)]
             {
                 let keys = (codec != Codec::Zstd).then_some(1000);
-                let mut template = Template::new(records, size, keys, filler, codec, &mut Random::new(1, 2));
-                let mut kept = Vec::new();
-                for round in 0..3 {
-                    let stamp = Stamp { sequence: STAMP.sequence + round, due_ns: STAMP.due_ns * round, ..STAMP };
-                    let batch = template.stamp(&stamp);
+                let template = template(records, size, keys, filler, codec);
+                let (mut kept, mut buffer) = (Vec::new(), Bytes::new());
+                for (round, records) in (0..).zip([1, records, records.div_ceil(2), records, records]) {
+                    let due: Vec<_> = (0..records as u64).map(|i| Instant(round + i)).collect();
+                    let stamp = Stamp { sequence: STAMP.sequence + round, records, due: &due, ..STAMP };
+                    let batch = template.stamp(&mut buffer, &stamp);
                     let expected = |i| {
-                        let (sequence, due_ns) = (stamp.sequence + i, stamp.due_ns);
+                        let (sequence, due_ns) = (stamp.sequence + i, round + i);
                         Ok(Stamped { producer: 77, partition: Some(5), sequence, due_ns })
                     };
                     assert_eq!(values(&batch), (0..records as u64).map(expected).collect::<Vec<_>>());
@@ -494,7 +552,9 @@ mod tests {
                     assert_eq!((view.producer_id(), view.producer_epoch(), view.base_sequence()), (4242, 3, 99));
                     assert_eq!(view.max_timestamp(), STAMP.wall_clock_ms);
                     // Hold on to the batch: later stamping must not modify a batch in flight.
-                    kept.push((batch.clone(), batch.to_vec()));
+                    if round >= 3 {
+                        kept.push((batch.clone(), batch.to_vec()));
+                    }
                 }
                 assert!(kept.iter().all(|(sent, then)| sent[..] == then[..]));
             }
@@ -503,8 +563,8 @@ mod tests {
 
     #[test]
     fn keys_cover_the_configured_range() {
-        let mut template = Template::new(1000, 40, Some(50), Filler::Zeros, Codec::None, &mut Random::new(1, 2));
-        let batch = template.stamp(&STAMP);
+        let template = template(1000, 40, Some(50), Filler::Zeros, Codec::None);
+        let batch = template.stamp(&mut Bytes::new(), &Stamp { records: 1000, ..STAMP });
         let view = BatchView::parse(&batch).unwrap();
         let keys = Records::new(view.records_section(), view.record_count()).map(|record| {
             let key = record.unwrap().key.unwrap();
@@ -515,15 +575,16 @@ mod tests {
 
     #[test]
     fn released_batch_buffer_is_reused() {
-        let mut template = Template::new(4, 100, None, Filler::Random, Codec::None, &mut Random::new(1, 2));
-        let memory = template.stamp(&STAMP).as_ptr();
-        assert_eq!(template.stamp(&STAMP).as_ptr(), memory);
+        let template = template(4, 100, None, Filler::Random, Codec::None);
+        let mut buffer = Bytes::new();
+        let memory = template.stamp(&mut buffer, &STAMP).as_ptr();
+        assert_eq!(template.stamp(&mut buffer, &STAMP).as_ptr(), memory);
     }
 
     #[test]
     fn any_changed_byte_is_detected() {
-        let mut template = Template::new(1, 60, Some(7), Filler::Text, Codec::None, &mut Random::new(1, 2));
-        let batch = template.stamp(&STAMP);
+        let template = template(1, 60, Some(7), Filler::Text, Codec::None);
+        let batch = template.stamp(&mut Bytes::new(), &STAMP);
         let at = template.layout.values[0];
         let value = &batch[at..at + 60];
         assert!(read(value).is_ok());
@@ -543,7 +604,7 @@ mod tests {
             for (keys, key_bytes) in [(None, 0), (Some(5), KEY_BYTES)] {
                 let count = records_that_fit(bytes, key_bytes, size);
                 let section = |count| {
-                    let template = Template::new(count, size, keys, Filler::Zeros, Codec::None, &mut Random::new(0, 0));
+                    let template = template(count, size, keys, Filler::Zeros, Codec::None);
                     template.bytes.len() - HEADER_SIZE
                 };
                 assert!(count == 0 || section(count) <= bytes, "{count} records fit into {bytes}");

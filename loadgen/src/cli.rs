@@ -1,0 +1,362 @@
+//! The command line.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use serde::Serialize;
+
+use crate::client::security::SecurityArgs;
+use crate::load::schedule::Arrival;
+use crate::thresholds::Threshold;
+use crate::units::{parse_positive_seconds, parse_rate, parse_seconds, parse_size};
+use crate::workload::{Acks, Compression, Payload};
+
+const EXAMPLES: &str = "Examples:
+  loadgen run --html report.html                 Ten seconds against 127.0.0.1:9092, with a report
+  loadgen run fan-out -b broker:9092 -d 1m       A built-in workload; see `loadgen list`
+  loadgen run --rate 50k --fail-if 'p99>10ms'    A latency gate
+  loadgen sweep --html sweep.html                Latency against throughput, up to saturation
+  loadgen compare a.json b.json --html ab.html   Runs that were saved with --json
+
+Exit status: 0 passed, 1 failed, 2 invalid options, 3 a --fail-if condition was met, 130 interrupted.";
+
+/// Measure the throughput and latency of any Kafka-compatible cluster, and verify every record.
+#[derive(Debug, Parser)]
+#[command(name = "loadgen", version, after_help = EXAMPLES)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a workload: create topics, produce, consume, verify, report and clean up
+    Run(RunArgs),
+    /// Raise a workload's rate until saturation, and plot latency against throughput
+    ///
+    /// --rate is the first rate. --duration (2s) and --warmup (500ms) apply to each step, and --max-bytes to all steps
+    /// together. A step that meets a --fail-if condition counts as saturated.
+    Sweep(SweepArgs),
+    /// Compare runs or sweeps that were saved with --json
+    Compare(CompareArgs),
+    /// List the built-in workloads, or print one as a workload file
+    List {
+        /// The workload to print
+        name: Option<String>,
+    },
+    /// Only write records, to a topic that is kept
+    Produce(ProduceArgs),
+    /// Only read and verify records that loadgen wrote
+    Consume(ConsumeArgs),
+}
+
+#[derive(Debug, Clone, Args, Serialize)]
+#[command(next_help_heading = "Connection")]
+pub(crate) struct ConnectionArgs {
+    /// Address of a broker, or several separated by commas
+    #[arg(short, long, value_name = "HOST:PORT", default_value = "127.0.0.1:9092")]
+    pub(crate) bootstrap: String,
+    /// Fail the run if an acknowledgement, a new leader or a missing record takes longer than this
+    #[arg(long, alias = "ack-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_positive_seconds)]
+    #[serde(rename = "ack_timeout")]
+    pub(crate) timeout: f64,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) security: SecurityArgs,
+}
+
+#[derive(Debug, Clone, Args, Serialize)]
+#[command(next_help_heading = "CPUs")]
+pub(crate) struct CpuArgs {
+    /// CPUs to run on, such as 0,2-3, with one thread pinned to each [default: one unpinned thread]
+    #[arg(long, value_name = "LIST")]
+    pub(crate) cores: Option<IndexList>,
+    /// How long an idle thread busy-polls before sleeping. Improves timing precision at the cost of CPU time
+    #[arg(long, value_name = "MICROSECONDS", default_value_t = 0)]
+    pub(crate) spin_us: u64,
+    /// Report the CPU time of these local processes. `run` and `sweep` find brokers on loopback addresses themselves
+    #[arg(long, value_name = "PID,...", value_delimiter = ',')]
+    pub(crate) broker_pid: Vec<u32>,
+}
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Reports")]
+pub(crate) struct ReportArgs {
+    /// Write a self-contained page with charts
+    #[arg(long, value_name = "FILE")]
+    pub(crate) html: Option<PathBuf>,
+    /// Write the complete result, which `loadgen compare` reads
+    #[arg(long, value_name = "FILE")]
+    pub(crate) json: Option<PathBuf>,
+    /// Write the latency distribution in HdrHistogram text format, in milliseconds
+    #[arg(long, value_name = "FILE")]
+    pub(crate) hgrm: Option<PathBuf>,
+    /// Write an HdrHistogram interval log with each second's latencies
+    #[arg(long, value_name = "FILE")]
+    pub(crate) hlog: Option<PathBuf>,
+    /// Exit with status 3 on a condition such as 'p99>10ms', 'e2e.p99.9>50ms', 'delay.max>5ms', 'rate<50k',
+    /// 'throughput<100MB' or 'gap>5s'. May be repeated
+    #[arg(long, value_name = "CONDITION")]
+    pub(crate) fail_if: Vec<Threshold>,
+    /// Do not show progress
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RunArgs {
+    /// A built-in workload, or a workload file in the format of the OpenMessaging benchmark [default: simple; for a
+    /// sweep, max-rate]
+    #[arg(value_name = "NAME|FILE")]
+    pub(crate) workload: Option<String>,
+    /// Records per second of all producers, such as 50k. 0 sends as fast as the broker acknowledges
+    #[arg(short, long, value_name = "RECORDS/S", value_parser = parse_rate)]
+    pub(crate) rate: Option<f64>,
+    /// How long to measure, such as 30s or 5m. Also limits the workload's warm-up to a quarter of this time
+    #[arg(short, long, value_name = "TIME", value_parser = parse_positive_seconds)]
+    pub(crate) duration: Option<f64>,
+    /// How long to run before measuring
+    #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
+    pub(crate) warmup: Option<f64>,
+    /// Stop after this volume of record values, before replication [default: 2GB for a built-in workload]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<u64>)]
+    pub(crate) max_bytes: Option<u64>,
+    /// Change a key of the workload, such as messageSize=4KiB or acks=1; see `loadgen list simple`. May be repeated
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_assignment)]
+    pub(crate) set: Vec<(String, String)>,
+    /// Replication factor of the topics [default: 3, or the number of brokers if there are fewer]
+    #[arg(long, value_name = "N")]
+    pub(crate) replication_factor: Option<i16>,
+    /// Topic config, such as flush.messages=1. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_assignment)]
+    pub(crate) topic_config: Vec<(String, String)>,
+    /// Start of the names of the run's topics, groups and transactional ids. A random suffix follows
+    #[arg(long, value_name = "TEXT", default_value = "loadgen")]
+    pub(crate) prefix: String,
+    /// Do not delete the run's topics
+    #[arg(long)]
+    pub(crate) keep_topics: bool,
+    #[command(flatten)]
+    pub(crate) reports: ReportArgs,
+    #[command(flatten)]
+    pub(crate) connection: ConnectionArgs,
+    #[command(flatten)]
+    pub(crate) cpus: CpuArgs,
+}
+
+/// The default of `--factor`.
+pub(crate) const SWEEP_FACTOR: f64 = 2.0;
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SweepArgs {
+    /// The highest rate to try
+    #[arg(long, value_name = "RECORDS/S", value_parser = parse_rate)]
+    pub(crate) max_rate: Option<f64>,
+    /// Multiply the rate by this factor in each step
+    #[arg(long, default_value_t = SWEEP_FACTOR)]
+    pub(crate) factor: f64,
+    #[command(flatten)]
+    pub(crate) run: RunArgs,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct CompareArgs {
+    /// Result files. The first is the baseline, and the file names label the results
+    #[arg(value_name = "FILE", required = true)]
+    pub(crate) results: Vec<PathBuf>,
+    /// Write a self-contained page that overlays the results
+    #[arg(long, value_name = "FILE")]
+    pub(crate) html: Option<PathBuf>,
+}
+
+// Options shared by `produce` and `consume`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Common {
+    /// Topic to write to or read from
+    #[arg(long)]
+    pub(crate) topic: String,
+    /// Partitions to use, such as 0-5,7 [default: all]
+    #[arg(long, value_name = "LIST")]
+    pub(crate) partitions: Option<IndexList>,
+    /// Total number of TCP connections. Each broker's partitions are divided among the connections to that broker
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    pub(crate) connections: usize,
+    /// How long to measure, such as 30s or 5m
+    #[arg(short, long, value_name = "TIME", value_parser = parse_positive_seconds)]
+    pub(crate) duration: Option<f64>,
+    /// How long to run before measuring
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_seconds)]
+    pub(crate) warmup: f64,
+    /// Stop after this many records, including warm-up. When producing, the count is rounded up to whole requests
+    #[arg(long, value_name = "N", value_parser = parse_size::<u64>)]
+    pub(crate) records: Option<u64>,
+    /// Random seed for arrival times and payloads. The same seed gives the same schedule and payload bytes
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Reconnect and follow leader changes, as `run` does, instead of failing at the first error
+    #[arg(long)]
+    pub(crate) retry: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) reports: ReportArgs,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) connection: ConnectionArgs,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) cpus: CpuArgs,
+}
+
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct ProduceArgs {
+    /// Create the topic with N partitions if it does not exist
+    #[arg(long, value_name = "N")]
+    pub(crate) create: Option<i32>,
+    /// Replication factor for --create; -1 uses the broker's default
+    #[arg(long, value_name = "N", default_value_t = -1, requires = "create", allow_negative_numbers = true)]
+    pub(crate) replication_factor: i16,
+    /// Topic config for --create, such as flush.messages=1. May be repeated
+    #[arg(long, value_name = "NAME=VALUE", requires = "create")]
+    pub(crate) topic_config: Vec<String>,
+    /// Size of each record value. The minimum is 32, because loadgen stores 32 bytes of verification data in each value
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<usize>, default_value_t = 1024)]
+    pub(crate) record_bytes: usize,
+    /// Number of records per batch
+    #[arg(long, value_name = "N", conflicts_with_all = ["batch_bytes", "records_per_request"])]
+    pub(crate) batch_records: Option<usize>,
+    /// Target size of each record batch. A batch always holds at least one record [default: 65536]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<usize>, conflicts_with = "records_per_request")]
+    pub(crate) batch_bytes: Option<usize>,
+    /// Number of records per Produce request, divided evenly among its batches. An alternative to --batch-records
+    #[arg(long, value_name = "N")]
+    pub(crate) records_per_request: Option<usize>,
+    /// Number of partitions in each Produce request, with one batch per partition
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub(crate) partitions_per_request: usize,
+    /// Maximum number of unacknowledged requests per connection
+    #[arg(long, value_name = "N", default_value_t = 5)]
+    pub(crate) in_flight: usize,
+    /// Required acknowledgements: all, 1 or 0. With 0, the broker sends no responses, so loadgen cannot check that the
+    /// records were written
+    #[arg(long, default_value = "all")]
+    pub(crate) acks: Acks,
+    /// Send this many records per second in total, regardless of how fast the broker responds (open loop). Latency is
+    /// measured from each request's scheduled time, even if it is sent late. Without --rate, each connection sends as
+    /// fast as --in-flight allows, and latency is measured from the send
+    #[arg(short, long, value_name = "RECORDS/S", value_parser = parse_rate)]
+    pub(crate) rate: Option<f64>,
+    /// How Produce requests are spaced over time to reach the record rate set by --rate
+    #[arg(long, value_enum, default_value_t = Arrival::Uniform, requires = "rate")]
+    pub(crate) arrival: Arrival,
+    /// Number of Produce requests sent together in each burst, with --arrival burst
+    #[arg(long, value_name = "N", default_value_t = 16)]
+    pub(crate) burst: u32,
+    /// Compression codec
+    #[arg(long, value_enum, default_value_t = Compression::None)]
+    pub(crate) compression: Compression,
+    /// Record contents
+    #[arg(long, value_enum, default_value_t = Payload::Random)]
+    pub(crate) payload: Payload,
+    /// Give each record a key, chosen at random from N distinct keys. Compacted topics require keys. If compaction
+    /// removes records, a later `loadgen consume` run reports them as missing
+    #[arg(long, value_name = "N")]
+    pub(crate) keys: Option<u64>,
+    /// Use an idempotent producer on each connection
+    #[arg(long)]
+    pub(crate) idempotent: bool,
+    /// Allow other producers to write to the same partitions. loadgen then checks only that the offsets of its records
+    /// increase, not that they are consecutive
+    #[arg(long)]
+    pub(crate) shared: bool,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct ConsumeArgs {
+    /// Position in each partition at which the consumer starts reading
+    #[arg(long, value_enum, default_value_t = From::Earliest)]
+    pub(crate) from: From,
+    /// Stop consuming at the end offsets that the partitions had when loadgen started
+    #[arg(long)]
+    pub(crate) until_end: bool,
+    /// Maximum size of a fetch response
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<i32>, default_value_t = 4 << 20)]
+    pub(crate) max_bytes: i32,
+    /// Maximum data per partition in a fetch response
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<i32>, default_value_t = 1 << 20)]
+    pub(crate) partition_max_bytes: i32,
+    /// Minimum amount of data that the broker waits for before responding to a fetch
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<i32>, default_value_t = 1)]
+    pub(crate) min_bytes: i32,
+    /// Maximum time that the broker delays a fetch response while waiting for --min-bytes of data
+    #[arg(long, value_name = "MILLISECONDS", default_value_t = 500)]
+    pub(crate) max_wait_ms: i32,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum From {
+    /// Start at the oldest available record
+    Earliest,
+    /// Read only records written after the run starts
+    Latest,
+}
+
+/// Splits `NAME=VALUE`.
+pub(crate) fn parse_assignment(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or_else(|| format!("expected NAME=VALUE, found {text:?}"))?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+/// A sorted, deduplicated list of indexes, parsed from numbers and ranges such as `0-5,7`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct IndexList(pub(crate) Vec<usize>);
+
+impl FromStr for IndexList {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<IndexList, String> {
+        let number = |text: &str| text.trim().parse::<usize>().map_err(|_| format!("{text:?} is not a number"));
+        let mut indexes = Vec::new();
+        for part in text.split(',') {
+            let (first, last) = match part.split_once('-') {
+                Some((first, last)) => (number(first)?, number(last)?),
+                None => (number(part)?, number(part)?),
+            };
+            if first > last || last - first > 1 << 20 {
+                return Err(format!(
+                    "invalid range {part:?}; expected FIRST-LAST, such as 0-5, with LAST between FIRST and FIRST + \
+                     1048576"
+                ));
+            }
+            indexes.extend(first..=last);
+        }
+        indexes.sort_unstable();
+        indexes.dedup();
+        Ok(IndexList(indexes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lists_are_numbers_and_ranges() {
+        assert_eq!("7,0-2,1".parse(), Ok(IndexList(vec![0, 1, 2, 7])));
+        for wrong in ["", "3-1", "a", "1,", "-2"] {
+            assert!(wrong.parse::<IndexList>().is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn options_are_consistent() {
+        <Cli as clap::CommandFactory>::command().debug_assert();
+    }
+}

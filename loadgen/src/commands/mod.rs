@@ -1,0 +1,161 @@
+//! The subcommands, and the steps that they have in common.
+
+pub(crate) mod compare;
+pub(crate) mod run;
+pub(crate) mod standalone;
+pub(crate) mod sweep;
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use engine::record::Codec;
+
+use crate::cli::{ConnectionArgs, CpuArgs, ReportArgs};
+use crate::client::{Broker, Cluster, metadata};
+use crate::host::{self, Machine};
+use crate::load::producer::{Batching, ProducerSettings};
+use crate::load::{self, Plan, with_client};
+use crate::report::progress::Progress;
+use crate::report::{self, hlog, html, terminal};
+use crate::result::{FORMAT_VERSION, RunResult, Setup};
+use crate::units::{count, number, plural, short_ms};
+use crate::workload::{self, Workload};
+
+/// The exit status. clap uses 2 for invalid options.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Status {
+    Passed = 0,
+    Failed = 1,
+    ThresholdViolated = 3,
+    Interrupted = 130,
+}
+
+/// Runs `loadgen list`.
+pub(crate) fn list(name: Option<&str>) -> Result<Status> {
+    if let Some(name) = name {
+        let text = workload::built_in(name).with_context(|| format!("there is no built-in workload {name:?}"))?;
+        report::print(text.trim_end());
+        return Ok(Status::Passed);
+    }
+    for (name, _) in workload::BUILT_IN {
+        report::print(&format!("{:<17}{}", console::style(name).bold(), Workload::load(name, &[])?.description));
+    }
+    Ok(Status::Passed)
+}
+
+/// Logs in and finds all brokers.
+fn connect(args: &ConnectionArgs) -> Result<Cluster> {
+    let bootstrap = Cluster {
+        brokers: args.bootstrap.split(',').map(Broker::parse).collect::<Result<_>>()?,
+        security: args.security.load()?.into(),
+        timeout: Duration::from_secs_f64(args.timeout),
+    };
+    let brokers =
+        with_client(&bootstrap, async |client| load::interruptible(client, metadata::discover(client)).await)?;
+    Ok(Cluster { brokers, ..bootstrap })
+}
+
+/// Returns a plan that has no clients yet.
+fn empty_plan(cluster: &Cluster, cpus: &CpuArgs, reports: &ReportArgs, warmup: Duration, duration: Duration) -> Plan {
+    Plan {
+        cluster: cluster.clone(),
+        producers: Vec::new(),
+        consumers: Vec::new(),
+        subscriptions: Vec::new(),
+        warmup,
+        max_warmup_records: u64::MAX,
+        duration,
+        backlog_bytes: 0,
+        cpus: cpus.cores.as_ref().map_or(vec![None], |list| list.0.iter().copied().map(Some).collect()),
+        spin: Duration::from_micros(cpus.spin_us),
+        broker_pids: cpus.broker_pid.clone(),
+        keeps_intervals: reports.hlog.is_some(),
+    }
+}
+
+/// Rejects report paths that cannot be written, before a run is spent on them.
+fn check_paths(args: &ReportArgs) -> Result<()> {
+    for path in [&args.html, &args.json, &args.hgrm, &args.hlog].into_iter().flatten() {
+        let has_directory = std::path::absolute(path)?.parent().is_some_and(|parent| parent.is_dir());
+        ensure!(
+            has_directory && !path.is_dir(),
+            "cannot write {}: expected a file in an existing directory",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+/// Executes a plan and evaluates the thresholds.
+fn measure(plan: Plan, setup: Setup, args: &ReportArgs) -> Result<RunResult> {
+    let (machine, progress) = (Machine::now(), Progress::new(args.quiet, plan.warmup + plan.duration));
+    let measured = load::execute(plan, progress)?;
+    let thresholds: Vec<_> = args.fail_if.iter().map(|threshold| threshold.evaluate(&measured)).collect();
+    Ok(RunResult {
+        format_version: FORMAT_VERSION,
+        version: env!("CARGO_PKG_VERSION").into(),
+        command_line: std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect(),
+        setup,
+        machine,
+        load_average_after: host::load_average(),
+        ok: measured.failures.count == 0 && !thresholds.iter().any(|threshold| threshold.violated),
+        thresholds,
+        measured,
+    })
+}
+
+/// Prints the summary of a run and writes the requested files.
+fn publish(run: &RunResult, args: &ReportArgs) -> Result<Status> {
+    report::print(&terminal::run(run));
+    report::save(&args.json, || Ok(serde_json::to_string_pretty(run)? + "\n"))?;
+    report::save(&args.html, || html::run(run))?;
+    save_histograms(run, args)?;
+    Ok(match run.ok {
+        true => Status::Passed,
+        false if run.measured.failures.count > 0 => Status::Failed,
+        false => Status::ThresholdViolated,
+    })
+}
+
+fn save_histograms(run: &RunResult, args: &ReportArgs) -> Result<()> {
+    report::save(&args.hgrm, || Ok(run.measured.latency.histogram.hgrm()))?;
+    report::save(&args.hlog, || Ok(hlog::render(&run.measured)))
+}
+
+fn describe_cluster(args: &ConnectionArgs, cluster: &Cluster) -> (String, String) {
+    let brokers = plural(cluster.brokers.len(), "broker");
+    ("cluster".into(), format!("{}, {brokers}, {}", args.bootstrap, cluster.security.protocol()))
+}
+
+fn describe_producers(producers: usize, settings: &ProducerSettings) -> [(String, String); 2] {
+    let (format, time) = (&settings.format, |duration: Duration| short_ms(duration.as_secs_f64() * 1e3));
+    let acks = if settings.acks < 0 { "all".into() } else { settings.acks.to_string() };
+    let mut parts = vec![format!("{producers} with acks={acks}")];
+    match settings.transaction_interval {
+        Some(interval) => parts.push(format!("transactions of {}", time(interval))),
+        None => parts.extend(settings.idempotent.then(|| "idempotent".into())),
+    }
+    let records = plural(format.max_records, "record");
+    parts.push(match settings.batching {
+        Batching::Linger { linger, .. } if settings.rate.is_some() => {
+            format!("linger {}, batches up to {records}", time(linger))
+        }
+        _ => format!("batches of {records}"),
+    });
+    parts.extend((format.codec != Codec::None).then(|| format.codec.name().into()));
+    let size = count(format.value_bytes as f64);
+    let load = match settings.rate {
+        Some(rate) => format!("{} records/s of {size} B, open loop", number(rate)),
+        None => {
+            format!("records of {size} B, closed loop with {} in flight", plural(settings.max_in_flight, "request"))
+        }
+    };
+    [("load".into(), load), ("producers".into(), parts.join(", "))]
+}
+
+fn define_latency(settings: &ProducerSettings) -> String {
+    let unit = if matches!(settings.batching, Batching::Fixed { .. }) { "request" } else { "record" };
+    let from = if settings.rate.is_some() { "scheduled time" } else { "send" };
+    let until = if settings.acks == 0 { "write to the socket (acks=0)" } else { "acknowledgement" };
+    format!("one sample per {unit}: from its {from} until its {until}")
+}

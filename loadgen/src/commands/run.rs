@@ -1,0 +1,251 @@
+//! `loadgen run`: executes a workload on topics of its own.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+
+use super::{Status, sweep};
+use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
+use crate::client::Cluster;
+use crate::client::admin::{CreatedTopic, TopicSettings, create_topic};
+use crate::client::metadata::{LATEST, Topic, locate};
+use crate::host;
+use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
+use crate::load::producer::ProducerJob;
+use crate::load::verify::Subscription;
+use crate::load::{Plan, interruptible, with_client};
+use crate::report::{self, terminal};
+use crate::result::{RunResult, Setup};
+use crate::units::{bytes, plural, short};
+use crate::workload::{Scalar, Workload};
+
+const DEFAULT_REPLICATION_FACTOR: usize = 3;
+
+pub(crate) fn run(args: &RunArgs) -> Result<Status> {
+    let source = args.workload.as_deref().unwrap_or("simple");
+    let mut workload = load_workload(source, args)?;
+    if workload.sweep {
+        let run = RunArgs { workload: Some(source.into()), ..args.clone() };
+        return sweep::run(&SweepArgs { max_rate: None, factor: SWEEP_FACTOR, run });
+    }
+    workload.fit_backlog(args.duration.is_none());
+    let runner = Runner::connect(args)?;
+    report::print(&terminal::setup(&runner.describe(&workload)));
+    let mut topics = OwnTopics::new(&runner);
+    let result = runner.measure(&workload, &mut topics)?;
+    let status = super::publish(&result, &args.reports)?;
+    topics.delete()?;
+    Ok(if status == Status::Passed && result.measured.interrupted { Status::Interrupted } else { status })
+}
+
+/// Loads a workload and applies the options to it.
+pub(super) fn load_workload(source: &str, args: &RunArgs) -> Result<Workload> {
+    let options = [
+        ("producerRate", args.rate.map(|rate| rate.to_string())),
+        ("duration", args.duration.map(|seconds| seconds.to_string())),
+        ("warmup", args.warmup.map(|seconds| seconds.to_string())),
+        ("maxBytes", args.max_bytes.map(|bytes| bytes.to_string())),
+        ("replicationFactor", args.replication_factor.map(|factor| factor.to_string())),
+    ];
+    let mut overrides = args.set.clone();
+    overrides.extend(options.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))));
+    let mut workload = Workload::load(source, &overrides)?;
+    if args.duration.is_some() && !overrides.iter().any(|(key, _)| key.starts_with("warmup")) {
+        workload.warmup.0 = workload.warmup.0.min(workload.duration.0 / 4);
+    }
+    workload.topic_config.extend(args.topic_config.iter().map(|(name, value)| (name.clone(), Scalar(value.clone()))));
+    Ok(workload)
+}
+
+/// Runs workloads against one cluster.
+pub(super) struct Runner<'a> {
+    args: &'a RunArgs,
+    cluster: Cluster,
+    broker_pids: Vec<u32>,
+}
+
+impl<'a> Runner<'a> {
+    pub(crate) fn connect(args: &'a RunArgs) -> Result<Self> {
+        super::check_paths(&args.reports)?;
+        let cluster = super::connect(&args.connection)?;
+        let mut broker_pids = args.cpus.broker_pid.clone();
+        if broker_pids.is_empty() {
+            // The CPU time of only some brokers would mislead.
+            let all: Option<_> = cluster.brokers.iter().map(|broker| host::find_broker(broker.address)).collect();
+            broker_pids = all.unwrap_or_default();
+        }
+        Ok(Runner { args, cluster, broker_pids })
+    }
+
+    fn topic_settings(&self, workload: &Workload) -> TopicSettings {
+        let default = self.cluster.brokers.len().min(DEFAULT_REPLICATION_FACTOR) as i16;
+        TopicSettings {
+            partitions: workload.partitions_per_topic,
+            replication_factor: workload.replication_factor.unwrap_or(default),
+            configs: workload.topic_config.iter().map(|(name, value)| (name.clone(), value.0.clone())).collect(),
+        }
+    }
+
+    pub(crate) fn describe(&self, workload: &Workload) -> Setup {
+        let (producer, topic) = (workload.producer_settings(), self.topic_settings(workload));
+        let partitions = plural(topic.partitions as usize, "partition");
+        let topics = format!("{} with {partitions}, replication factor {}", workload.topics, topic.replication_factor);
+        let topics = topic.configs.iter().fold(topics, |text, (name, value)| format!("{text}, {name}={value}"));
+        let mut overview =
+            vec![super::describe_cluster(&self.args.connection, &self.cluster), ("topics".into(), topics)];
+        overview.extend(super::describe_producers(workload.topics * workload.producers_per_topic, &producer));
+        overview.push(("consumers".into(), describe_consumers(workload)));
+        overview.push(("volume".into(), describe_volume(workload)));
+        Setup {
+            command: "run".into(),
+            name: workload.name.clone(),
+            overview,
+            settings: workload.to_keys(),
+            seed: workload.seed,
+            partitions: workload.topics * topic.partitions as usize,
+            latency_is: super::define_latency(&producer),
+            broker_processes: self.broker_pids.iter().filter_map(|&pid| host::describe_process(pid)).collect(),
+            warnings: workload.warnings.clone(),
+        }
+    }
+
+    /// Creates the workload's topics in `topics`, and runs it.
+    pub(crate) fn measure(&self, workload: &Workload, topics: &mut OwnTopics<'_>) -> Result<RunResult> {
+        let (args, max_records) = (self.args, workload.producer_settings().max_records);
+        let mut plan = Plan {
+            max_warmup_records: max_records.map_or(u64::MAX, |records| records / 4),
+            backlog_bytes: workload.backlog_bytes(),
+            broker_pids: self.broker_pids.clone(),
+            ..super::empty_plan(&self.cluster, &args.cpus, &args.reports, workload.warmup.0, workload.duration.0)
+        };
+        if let Some(records) = max_records.filter(|_| workload.producer_rate > 0.0) {
+            // The warm-up is defined by due times, so it must end within the schedule even if the broker is slow.
+            let quarter = Duration::try_from_secs_f64(records as f64 / 4.0 / workload.producer_rate);
+            plan.warmup = plan.warmup.min(quarter.unwrap_or(Duration::MAX));
+        }
+        for topic in topics.create(workload.topics, self.topic_settings(workload))? {
+            add_clients(&mut plan, workload, &Arc::new(topic));
+        }
+        super::measure(plan, self.describe(workload), &args.reports)
+    }
+}
+
+fn describe_consumers(workload: &Workload) -> String {
+    let groups = workload.topics * workload.subscriptions_per_topic;
+    let kind = if workload.consumer_groups { "group" } else { "subscription" };
+    let text = format!("{} in {}", groups * workload.consumer_per_subscription, plural(groups, kind));
+    match workload.backlog_bytes() {
+        _ if groups == 0 => "none, so records are not read back".into(),
+        0 => text,
+        backlog => format!("{text}, starting {} behind", bytes(backlog)),
+    }
+}
+
+fn describe_volume(workload: &Workload) -> String {
+    let [duration, warmup] = [workload.duration.0, workload.warmup.0].map(humantime::format_duration);
+    let time = format!("{duration} after a warm-up of {warmup}");
+    match (workload.expected_bytes(), workload.scheduled_bytes()) {
+        (None, _) => format!("unlimited (see --max-bytes); {time}"),
+        (Some(limit), None) => format!("up to {} per replica; up to {time}", bytes(limit)),
+        (Some(limit), Some(scheduled)) if limit < scheduled => {
+            let seconds = short(limit as f64 / workload.message_size as f64 / workload.producer_rate);
+            format!("{} per replica, which ends the run after {seconds} s; raise --max-bytes for more", bytes(limit))
+        }
+        (Some(volume), _) => format!("{} per replica; {time}", bytes(volume)),
+    }
+}
+
+/// Adds the producers and consumers of one new topic.
+fn add_clients(plan: &mut Plan, workload: &Workload, topic: &Arc<Topic>) {
+    let (producer, all) = (workload.producer_settings(), topic.partitions());
+    for index in 0..workload.producers_per_topic {
+        // The producers start at different partitions.
+        let mut partitions = all.clone();
+        partitions.rotate_left(index * all.len() / workload.producers_per_topic);
+        let is_exclusive = workload.producers_per_topic == 1 && producer.transaction_interval.is_none();
+        plan.producers.push(ProducerJob { settings: producer.clone(), topic: topic.clone(), partitions, is_exclusive });
+    }
+    let settings = ConsumerSettings {
+        // Small responses keep verification from delaying the producers on the same thread.
+        max_bytes: 1 << 20,
+        partition_max_bytes: 1 << 20,
+        min_bytes: 1,
+        max_wait_ms: 500,
+        read_committed: producer.transaction_interval.is_some(),
+        sessions: true,
+        samples_records: true,
+        max_records: None,
+        retries: true,
+    };
+    let (starts, members) = (all.iter().map(|&partition| (partition, 0)).collect(), workload.consumer_per_subscription);
+    for group in 0..workload.subscriptions_per_topic {
+        let subscription = Subscription::new(topic.clone(), &starts, BTreeMap::new());
+        for member in 0..members {
+            let source = match workload.consumer_groups {
+                true => Source::Group { id: format!("{}-group-{group}", topic.name), members },
+                false => Source::Partitions(all.iter().copied().skip(member).step_by(members).collect()),
+            };
+            plan.consumers.push(ConsumerJob { settings: settings.clone(), subscription: subscription.clone(), source });
+        }
+        plan.subscriptions.push(subscription);
+    }
+}
+
+/// The topics that a run has created. Dropping this deletes them, so that an error leaves none behind.
+pub(super) struct OwnTopics<'a> {
+    runner: &'a Runner<'a>,
+    created: Vec<CreatedTopic>,
+}
+
+impl<'a> OwnTopics<'a> {
+    pub(crate) fn new(runner: &'a Runner<'a>) -> Self {
+        OwnTopics { runner, created: Vec::new() }
+    }
+
+    fn create(&mut self, count: usize, settings: TopicSettings) -> Result<Vec<Topic>> {
+        let (prefix, (sender, created)) = (self.runner.args.prefix.clone(), mpsc::channel());
+        let topics = with_client(&self.runner.cluster, async move |client| {
+            let (id, mut topics) = (client.io.random_u64() as u32, Vec::new());
+            for name in (0..count).map(|index| format!("{prefix}-{id:08x}-{index}")) {
+                // Not interruptible: only the response tells whether the topic is this run's to delete.
+                let topic = create_topic(client, &name, &settings).await?;
+                sender.send(topic.with_context(|| format!("topic {name:?} already exists, and is left unchanged"))?)?;
+                topics.push(interruptible(client, locate(client, &name, None, LATEST)).await?.0);
+            }
+            Ok(topics)
+        });
+        self.created.extend(created.try_iter());
+        topics
+    }
+
+    /// Deletes the topics, unless `--keep-topics` is set.
+    pub(crate) fn delete(&mut self) -> Result<()> {
+        let topics = std::mem::take(&mut self.created);
+        let names = match &topics[..] {
+            [] => return Ok(()),
+            [only] => format!("topic {}", only.name()),
+            [first, .., last] => format!("topics {} to {}", first.name(), last.name()),
+        };
+        if self.runner.args.keep_topics {
+            report::note(&format!("kept {names}"));
+            return Ok(());
+        }
+        let deleted = with_client(&self.runner.cluster, async move |client| {
+            for topic in topics {
+                topic.delete(client).await?;
+            }
+            Ok(())
+        });
+        deleted.with_context(|| format!("cannot delete {names}"))
+    }
+}
+
+impl Drop for OwnTopics<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.delete() {
+            report::note(&format!("loadgen: {error:#}"));
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! `loadgen sweep`: runs a workload at rising rates, and then narrows down the point of saturation.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+
+use super::Status;
+use super::run::{OwnTopics, Runner, load_workload};
+use crate::cli::SweepArgs;
+use crate::load::Interrupted;
+use crate::report::{self, html, terminal};
+use crate::result::{FORMAT_VERSION, Setup, Step, SweepResult};
+use crate::units::{bytes, count, optional};
+use crate::workload::Workload;
+
+const STEP_DURATION: Duration = Duration::from_secs(2);
+const STEP_WARMUP: Duration = Duration::from_millis(500);
+/// The first rate of a workload that has none, in records per second.
+const DEFAULT_FIRST_RATE: f64 = 10_000.0;
+/// A step must reach this share of its offered rate.
+const SUSTAINED_SHARE: f64 = 0.95;
+/// The number of steps between the highest sustained rate and the lowest rate that was not sustained.
+const BISECTIONS: usize = 2;
+
+/// Chooses the rate of each step.
+#[derive(Default)]
+struct Search {
+    factor: f64,
+    max_rate: f64,
+    sustained: Option<f64>,
+    saturated: Option<f64>,
+    bisections: usize,
+}
+
+impl Search {
+    /// Takes the outcome of a step, and returns the next rate, if any.
+    fn next(&mut self, rate: f64, is_sustained: bool) -> Option<f64> {
+        *(if is_sustained { &mut self.sustained } else { &mut self.saturated }) = Some(rate);
+        let Some(saturated) = self.saturated else {
+            return (rate < self.max_rate).then(|| (rate * self.factor).ceil().min(self.max_rate));
+        };
+        self.bisections += 1;
+        (self.bisections <= BISECTIONS).then(|| saturated.midpoint(self.sustained.unwrap_or(0.0)).ceil())
+    }
+}
+
+/// Why a sweep ended.
+enum End {
+    Searched,
+    VolumeLimit,
+    Interrupted,
+    Failed(String),
+}
+
+pub(crate) fn run(args: &SweepArgs) -> Result<Status> {
+    ensure!(args.factor > 1.0 && args.factor <= 100.0, "--factor must be above 1 and at most 100");
+    let (workload, reports) = (first_step(args)?, &args.run.reports);
+    let runner = Runner::connect(&args.run)?;
+    report::print(&terminal::setup(&describe(&runner, &workload)));
+    let mut search = Search { factor: args.factor, max_rate: args.max_rate.unwrap_or(f64::MAX), ..Search::default() };
+    let mut steps = Vec::new();
+    let end = match run_steps(&runner, &workload, &mut search, &mut steps) {
+        Ok(end) => end,
+        Err(error) if steps.is_empty() => return Err(error),
+        Err(error) if error.is::<Interrupted>() => End::Interrupted,
+        Err(error) => End::Failed(format!("{error:#}")),
+    };
+    ensure!(!steps.is_empty(), "the first step exceeds the volume limit; lower --rate or raise --max-bytes");
+    steps.sort_by_key(|step| step.run.measured.offered_records_per_s.map(|rate| rate as u64));
+    let status = match end {
+        End::Failed(_) => Status::Failed,
+        End::Interrupted => Status::Interrupted,
+        _ if search.sustained.is_some() => Status::Passed,
+        _ if steps[0].run.thresholds.iter().any(|threshold| threshold.violated) => Status::ThresholdViolated,
+        _ => Status::Failed,
+    };
+    let ok = search.sustained.is_some() && status != Status::Failed;
+    let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion: conclude(end, &steps), steps };
+    report::print(&terminal::sweep(&sweep));
+    report::save(&reports.json, || Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
+    report::save(&reports.html, || html::sweep(&sweep))?;
+    super::save_histograms(sweep.best().unwrap_or(&sweep.steps[0].run), reports)?;
+    Ok(status)
+}
+
+/// Returns the workload of the first step, with the volume limit of the whole sweep.
+fn first_step(args: &SweepArgs) -> Result<Workload> {
+    let mut workload = load_workload(args.run.workload.as_deref().unwrap_or("max-rate"), &args.run)?;
+    ensure!(workload.backlog_bytes() == 0, "a sweep cannot use a workload with a consumer backlog");
+    if !workload.sweep && args.run.duration.is_none() {
+        workload.duration.0 = STEP_DURATION;
+        workload.warmup.0 = args.run.warmup.map_or(STEP_WARMUP, Duration::from_secs_f64);
+    }
+    if workload.producer_rate == 0.0 {
+        workload.producer_rate = DEFAULT_FIRST_RATE;
+    }
+    let first = workload.producer_rate;
+    ensure!(args.max_rate.is_none_or(|max| max >= first), "--max-rate is below the first rate, {first}; lower --rate");
+    Ok(workload)
+}
+
+fn describe(runner: &Runner<'_>, first: &Workload) -> Setup {
+    let mut setup = Setup { command: "sweep".into(), ..runner.describe(first) };
+    let limit = if first.max_bytes > 0 { format!("up to {}", bytes(first.max_bytes)) } else { "unlimited".into() };
+    for (label, text) in &mut setup.overview {
+        match label.as_str() {
+            "load" => text.insert_str(0, "rising from "),
+            "volume" => *text = format!("{limit} in all; steps of {}", humantime::format_duration(first.duration.0)),
+            _ => {}
+        }
+    }
+    setup
+}
+
+/// Each step has new topics, so that it inherits no backlog.
+fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: &mut Vec<Step>) -> Result<End> {
+    let (mut workload, mut written) = (first.clone(), 0);
+    loop {
+        if first.max_bytes > 0 && workload.scheduled_bytes() > Some(first.max_bytes.saturating_sub(written)) {
+            return Ok(End::VolumeLimit);
+        }
+        let mut topics = OwnTopics::new(runner);
+        let mut run = runner.measure(&workload, &mut topics)?;
+        run.setup.overview = describe(runner, first).overview;
+        let (rate, measured) = (workload.producer_rate, &run.measured);
+        written += measured.throughput.records_with_warmup * workload.message_size as u64;
+        let reached = measured.throughput.records_per_s;
+        let sustained = run.ok && !measured.interrupted && reached >= Some(rate * SUSTAINED_SHARE);
+        let (offered, p99) = (count(rate), optional(measured.latency.p99_ms));
+        report::note(&format!("offered {offered:>10} records/s, reached {:>10}, p99 {p99} ms", optional(reached)));
+        let has_failed = measured.failures.count > u64::from(measured.overloaded);
+        let end = match has_failed {
+            true if !measured.interrupted || measured.latency.n > 0 => {
+                Some(End::Failed(measured.failures.first.join("; ")))
+            }
+            _ => measured.interrupted.then_some(End::Interrupted),
+        };
+        steps.push(Step { sustained, run });
+        topics.delete()?;
+        if let Some(end) = end {
+            return Ok(end);
+        }
+        let Some(next) = search.next(rate, sustained) else { return Ok(End::Searched) };
+        workload.producer_rate = next;
+    }
+}
+
+fn conclude(end: End, steps: &[Step]) -> String {
+    match (end, steps.iter().find(|step| !step.sustained)) {
+        (End::Failed(reason), _) => format!("A step failed: {reason}"),
+        (End::Interrupted, _) => "The sweep was interrupted.".into(),
+        (End::VolumeLimit, None) => "The volume limit ended the sweep before saturation; raise --max-bytes.".into(),
+        (End::Searched, None) => "The sweep reached --max-rate before saturation.".into(),
+        (_, Some(Step { run, .. })) => {
+            let rate = optional(run.measured.offered_records_per_s);
+            match run.thresholds.iter().find(|threshold| threshold.violated) {
+                _ if run.measured.loadgen_saturated => {
+                    format!("loadgen itself is saturated at {rate} records/s; give it more --cores.")
+                }
+                Some(threshold) => format!("{} at {rate} records/s.", threshold.condition),
+                None => format!("Saturated at {rate} records/s."),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_rises_and_then_approaches_the_capacity() {
+        let rates = |capacity, max_rate| {
+            let mut search = Search { factor: 2.0, max_rate, ..Search::default() };
+            std::iter::successors(Some(100.0), |&rate| search.next(rate, rate <= capacity)).collect::<Vec<_>>()
+        };
+        assert_eq!(rates(650.0, 1e9), [100.0, 200.0, 400.0, 800.0, 600.0, 700.0]);
+        assert_eq!(rates(650.0, 300.0), [100.0, 200.0, 300.0]);
+        assert_eq!(rates(10.0, 1e9), [100.0, 50.0, 25.0]);
+    }
+}

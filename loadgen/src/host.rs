@@ -1,0 +1,140 @@
+//! Describes this machine and its processes, from `/proc` and `/sys`. No load thread calls this module.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+/// Clock ticks per second in `/proc/PID/stat` (USER_HZ, fixed by the Linux ABI).
+const TICKS_PER_SECOND: f64 = 100.0;
+/// Prefixes of the process names of brokers. Any other owner of a broker's port may be a proxy.
+const BROKER_NAMES: [&str; 3] = ["corelog", "java", "redpanda"];
+
+/// The total CPU time of some processes, across all their threads including io_uring workers.
+pub(crate) struct CpuClock {
+    /// Each process id with its latest reading, which stays when the process exits.
+    ticks: Vec<(u32, Option<u64>)>,
+}
+
+impl CpuClock {
+    pub(crate) fn new(pids: &[u32]) -> CpuClock {
+        CpuClock { ticks: pids.iter().map(|&pid| (pid, None)).collect() }
+    }
+
+    /// Returns `None` if none of the processes has been seen.
+    pub(crate) fn seconds(&mut self) -> Option<f64> {
+        for (pid, ticks) in &mut self.ticks {
+            *ticks = read(format!("/proc/{pid}/stat")).and_then(|stat| parse_stat(&stat)).max(*ticks);
+        }
+        Some(self.ticks.iter().filter_map(|(_, ticks)| *ticks).reduce(|a, b| a + b)? as f64 / TICKS_PER_SECOND)
+    }
+}
+
+/// Parses a process's CPU time from the contents of `/proc/PID/stat`. Returns `None` if they are malformed.
+///
+/// The time is the sum of utime and stime, fields 14 and 15. Fields are counted from the last `)`, because the command
+/// name in field 2 may contain spaces and parentheses.
+fn parse_stat(stat: &str) -> Option<u64> {
+    let (_, after_command) = stat.rsplit_once(')')?;
+    let mut fields = after_command.split_whitespace().skip(11);
+    let mut ticks = || fields.next()?.parse::<u64>().ok();
+    Some(ticks()? + ticks()?)
+}
+
+fn read(path: impl AsRef<Path>) -> Option<String> {
+    Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
+}
+
+fn entries(directory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
+    std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Returns the broker process that listens on a loopback `address`, if this user may inspect it.
+pub(crate) fn find_broker(address: SocketAddr) -> Option<u32> {
+    const LISTENING: &str = "0A";
+    let port = address.ip().is_loopback().then(|| format!(":{:04X}", address.port()))?;
+    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| read(path).unwrap_or_default()).join("\n");
+    let socket = tables.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, local, _, LISTENING, _, _, _, _, _, inode, ..] if local.ends_with(&port) => {
+            Some(format!("socket:[{inode}]"))
+        }
+        _ => None,
+    })?;
+    let is_broker = |name: String| BROKER_NAMES.iter().any(|prefix| name.starts_with(prefix));
+    let mut brokers = entries("/proc").filter(|process| read(process.join("comm")).is_some_and(is_broker));
+    let is_socket = |descriptor: PathBuf| descriptor.read_link().is_ok_and(|target| target == Path::new(&socket));
+    brokers.find(|process| entries(process.join("fd")).any(is_socket))?.file_name()?.to_str()?.parse().ok()
+}
+
+/// Returns a process's name. Adds the flags of Corelog, which unlike other programs accepts no secrets there.
+pub(crate) fn describe_process(pid: u32) -> Option<String> {
+    let (name, command) = (read(format!("/proc/{pid}/comm"))?, read(format!("/proc/{pid}/cmdline"))?);
+    let flags = command.split_terminator('\0').skip(1).filter(|_| name.starts_with("corelog"));
+    Some(flags.fold(name.clone(), |text, flag| text + " " + flag))
+}
+
+pub(crate) fn load_average() -> Option<String> {
+    Some(read("/proc/loadavg")?.split(' ').take(3).collect::<Vec<_>>().join(" "))
+}
+
+/// The machine that loadgen runs on.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Machine {
+    pub(crate) kernel: Option<String>,
+    pub(crate) cpu: Option<String>,
+    pub(crate) cpus: Option<usize>,
+    pub(crate) cpu_governor: Option<String>,
+    pub(crate) memory_bytes: Option<u64>,
+    /// Each disk's name, model, filesystems and write cache mode.
+    pub(crate) disks: Vec<String>,
+    pub(crate) load_average_before: Option<String>,
+}
+
+impl Machine {
+    /// Collects the machine's details. Call before the run, since they include the load average.
+    pub(crate) fn now() -> Machine {
+        let field = |path, name| {
+            Some(read(path)?.lines().find(|line| line.starts_with(name))?.split_once(':')?.1.trim().to_owned())
+        };
+        let kibibytes = |text: String| text.strip_suffix(" kB")?.parse::<u64>().ok();
+        let mut disks: Vec<_> = entries("/sys/block").filter_map(|disk| describe_disk(&disk)).collect();
+        disks.sort();
+        Machine {
+            kernel: read("/proc/sys/kernel/osrelease"),
+            cpu: field("/proc/cpuinfo", "model name"),
+            cpus: std::thread::available_parallelism().ok().map(usize::from),
+            cpu_governor: read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
+            memory_bytes: field("/proc/meminfo", "MemTotal").and_then(kibibytes).map(|size| size << 10),
+            disks,
+            load_average_before: load_average(),
+        }
+    }
+}
+
+/// Returns `None` for virtual and read-only block devices.
+fn describe_disk(disk: &Path) -> Option<String> {
+    if !disk.join("device").exists() || read(disk.join("ro"))? == "1" {
+        return None;
+    }
+    let (name, mounts) = (disk.file_name()?.to_str()?, read("/proc/mounts")?);
+    let mounts = mounts.lines().filter(|line| line.starts_with(&format!("/dev/{name}")));
+    let mut details: Vec<_> = read(disk.join("device/model")).into_iter().collect();
+    details.extend(mounts.filter_map(|line| line.split(' ').nth(2).map(str::to_owned)));
+    details.extend(read(disk.join("queue/write_cache")));
+    details.dedup();
+    Some(format!("{name} ({})", details.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_time_is_parsed_for_any_command_name() {
+        let stat = "4242 (a) b (c)) S 1 4242 4242 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 1 0 100 200 300";
+        assert_eq!(parse_stat(stat), Some(200));
+        assert!(parse_stat("4242 (a").is_none());
+        assert!(CpuClock::new(&[std::process::id()]).seconds().is_some());
+        assert!(CpuClock::new(&[]).seconds().is_none());
+    }
+}

@@ -1,0 +1,235 @@
+//! Takes a run through its phases, and decides whether it passed.
+//!
+//! The phases are: connect, generate load, wait for the last acknowledgements, let the consumers catch up, and stop.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use engine::io::{Class, Instant, Io};
+
+use super::lock;
+use super::overload::keeps_growing;
+use super::sampler::Sampler;
+use super::shared::Shared;
+use crate::report::progress::Progress;
+use crate::result::{CatchUp, Measurements};
+use crate::units::count;
+
+/// The time from the last client being ready to the start. It lets every thread learn the start time in advance.
+const START_DELAY: Duration = Duration::from_millis(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// How long the clients get to finish after a signal or a fatal error, and to leave their groups.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Load threads that are busy for this share of the time are the bottleneck.
+const SATURATED_SHARE: f64 = 0.85;
+
+/// The side that fell behind the offered rate.
+enum Overload {
+    Producers { lag_ms: f64 },
+    Consumers { lag_ms: f64 },
+}
+
+pub(super) struct Monitor<'a> {
+    io: &'a Io,
+    shared: &'a Shared,
+    sampler: Sampler<'a>,
+    start: Instant,
+    /// The backlogs in milliseconds, at each tick of the measurement.
+    producer_lag: Vec<f64>,
+    consumer_lag: Vec<f64>,
+    /// When the consumers began to read their backlog, until they have caught up.
+    catching_up_since: Option<Instant>,
+    catch_up: Option<CatchUp>,
+    /// When to stop waiting for the clients, after a signal or a fatal error.
+    deadline: Option<Instant>,
+}
+
+impl Monitor<'_> {
+    pub(crate) async fn run(io: &Io, shared: &Arc<Shared>, progress: &Progress) -> Measurements {
+        io.spawn(Class::Foreground, stop_on_signal(io.clone(), shared.clone()));
+        while !shared.connecting.is_done() && !shared.stop_producers.is_set() {
+            progress.connecting();
+            io.sleep(POLL_INTERVAL).await;
+        }
+        let start = io.now() + START_DELAY;
+        let mut monitor = Monitor {
+            io,
+            shared,
+            sampler: Sampler::new(io, shared, progress, start),
+            start,
+            producer_lag: Vec::new(),
+            consumer_lag: Vec::new(),
+            catching_up_since: None,
+            catch_up: None,
+            deadline: None,
+        };
+        shared.start.get_or_init(|| start);
+        monitor.generate_load().await;
+        let overload = monitor.find_overload();
+        let overload = monitor.finish_producing(overload).await;
+        monitor.finish_consuming().await;
+        shared.stop_consumers.set();
+        let result = monitor.conclude(overload);
+        let deadline = io.now() + STOP_TIMEOUT;
+        while !shared.consumers.is_done() && io.now() < deadline {
+            io.sleep(POLL_INTERVAL).await;
+        }
+        shared.exit.set();
+        progress.finish();
+        Measurements { failures: lock(&shared.failures).clone(), ..result }
+    }
+
+    /// Sleeps briefly and does the periodic work. Returns false if the run must not wait any longer.
+    async fn poll(&mut self) -> bool {
+        let (shared, plan) = (self.shared, &self.shared.plan);
+        self.io.sleep_until(self.sampler.next_tick().min(self.io.now() + POLL_INTERVAL)).await;
+        let (now, (produced, consumed)) = (self.io.now(), shared.totals());
+        let is_warm = now >= self.start + plan.warmup || produced.records >= plan.max_warmup_records;
+        if is_warm && !self.sampler.is_measuring() {
+            self.sampler.end_warmup();
+        }
+        let elapsed_s = now.since(self.start).as_secs_f64();
+        let expected = produced.records * self.fan_out();
+        // The time that the producers took to write the records that are still unread.
+        let unread_ms = expected.saturating_sub(consumed.records) as f64 / expected.max(1) as f64 * elapsed_s * 1e3;
+        if now >= self.sampler.next_tick() {
+            let row = self.sampler.tick();
+            if !row.warmup && !shared.producers.is_done() {
+                self.producer_lag.push(row.lag_ms);
+                let uncommitted = plan.producers[0].settings.transaction_interval.unwrap_or_default();
+                self.consumer_lag.push(unread_ms - uncommitted.as_secs_f64() * 1e3);
+            }
+        }
+        if let Some(since) = self.catching_up_since.take_if(|_| unread_ms <= POLL_INTERVAL.as_millis() as f64) {
+            let from_s = since.since(self.start).as_secs_f64();
+            self.catch_up = Some(CatchUp { from_s, to_s: elapsed_s, bytes: consumed.bytes });
+        }
+        if (produced.bytes >= plan.backlog_bytes || shared.producers.is_done()) && shared.start_consumers.set() {
+            self.catching_up_since = Some(now);
+        }
+        !self.is_stopping() || now < *self.deadline.get_or_insert(now + STOP_TIMEOUT)
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.shared.interrupted.is_set() || self.shared.aborted.is_set()
+    }
+
+    /// Returns how many times each produced record must be consumed.
+    fn fan_out(&self) -> u64 {
+        let all = &self.shared.plan.subscriptions;
+        all.iter().filter(|subscription| Arc::ptr_eq(&subscription.topic, &all[0].topic)).count() as u64
+    }
+
+    async fn generate_load(&mut self) {
+        let shared = self.shared;
+        let clients = if shared.plan.producers.is_empty() { &shared.consumers } else { &shared.producers };
+        while !clients.is_done() && !self.is_stopping() && self.io.now() < shared.end(self.start) {
+            self.poll().await;
+        }
+    }
+
+    fn find_overload(&self) -> Option<Overload> {
+        let plan = &self.shared.plan;
+        plan.producers.first()?.settings.rate?;
+        // A backlog after a recent failover says nothing about capacity.
+        if self.shared.last_failover_ns.load(Relaxed) > self.start.0.midpoint(self.io.now().0) {
+            return None;
+        }
+        if keeps_growing(&self.producer_lag) {
+            return Some(Overload::Producers { lag_ms: *self.producer_lag.last()? });
+        }
+        let lag_ms = *self.consumer_lag.last()?;
+        (plan.backlog_bytes == 0 && keeps_growing(&self.consumer_lag)).then_some(Overload::Consumers { lag_ms })
+    }
+
+    /// Lets the producers send every record that was due, so that a late stall counts in full. An overloaded run
+    /// discards its backlog instead, because sending it could take arbitrarily long.
+    async fn finish_producing(&mut self, mut overload: Option<Overload>) -> Option<Overload> {
+        let (shared, began) = (self.shared, self.io.now());
+        while !shared.producers.is_done() {
+            if overload.is_none() && self.io.now().since(began) > shared.plan.cluster.timeout && shared.lag_ms() > 0.0 {
+                overload = Some(Overload::Producers { lag_ms: shared.lag_ms() });
+            }
+            if overload.is_some() {
+                shared.stop_producers.set();
+            }
+            if !self.poll().await {
+                shared.abort("the run was stopped while records were still unacknowledged".into());
+                break;
+            }
+        }
+        overload
+    }
+
+    /// Waits until every acknowledged record has been consumed. Sequence numbers cannot reveal a missing last record,
+    /// so this also compares the counts.
+    async fn finish_consuming(&mut self) {
+        let (shared, began) = (self.shared, self.io.now());
+        if shared.plan.subscriptions.is_empty() {
+            return;
+        }
+        while self.poll().await && lock(&shared.failures).count == 0 {
+            let acknowledged = lock(&shared.acknowledged);
+            let is_at_end = shared.plan.subscriptions.iter().all(|subscription| {
+                let mut ends = acknowledged.get(&subscription.topic.name).into_iter().flatten();
+                ends.all(|(&partition, &end)| subscription.position(partition) >= end)
+            });
+            let (produced, consumed) = shared.totals();
+            let (expected, consumed_records) = (produced.records * self.fan_out(), consumed.records);
+            if is_at_end && consumed_records >= expected {
+                return;
+            }
+            if self.io.now().since(began.max(consumed.last)) > shared.plan.cluster.timeout {
+                return shared.fail(format!(
+                    "acknowledged records are missing: the consumers received {consumed_records} of {expected}"
+                ));
+            }
+        }
+    }
+
+    fn conclude(self, overload: Option<Overload>) -> Measurements {
+        let (shared, plan) = (self.shared, &self.shared.plan);
+        let is_measured = self.sampler.is_measuring();
+        let result = self.sampler.finish();
+        let busy = result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.cores) / plan.cpus.len() as f64;
+        let offered = plan.producers.first().and_then(|job| job.settings.rate);
+        if let Some(overload) = &overload {
+            let (side, lag_ms, reached) = match overload {
+                Overload::Producers { lag_ms } => ("producers", lag_ms, Some(&result.throughput)),
+                Overload::Consumers { lag_ms } => ("consumers", lag_ms, result.consumed.as_ref()),
+            };
+            let (subject, remedy) = match busy >= SATURATED_SHARE {
+                true => ("loadgen", "give it more --cores"),
+                false => ("the broker", "use larger batches or more clients"),
+            };
+            shared.fail(format!(
+                "{subject} does not keep up with {} records/s: the {side} reached {} records/s and fell {lag_ms:.0} ms \
+                 behind, with loadgen {:.0}% busy; lower --rate, or {remedy}",
+                count(offered.unwrap_or(0.0)),
+                count(reached.and_then(|reached| reached.records_per_s).unwrap_or(0.0)),
+                busy * 100.0,
+            ));
+        } else if !shared.aborted.is_set() && (!is_measured || !plan.producers.is_empty() && result.latency.n == 0) {
+            shared.fail("nothing was measured: the run ended before any record was due after the warm-up".into());
+        }
+        Measurements {
+            offered_records_per_s: offered,
+            overloaded: overload.is_some(),
+            loadgen_saturated: busy >= SATURATED_SHARE && plan.spin.is_zero(),
+            interrupted: shared.interrupted.is_set(),
+            gaps: lock(&shared.gaps).clone(),
+            retried_batches: shared.retried_batches.load(Relaxed),
+            may_have_duplicates: shared.retried_batches.load(Relaxed) > 0 && !plan.producers[0].settings.idempotent,
+            transactions: shared.transactions.load(Relaxed),
+            catch_up: self.catch_up,
+            ..result
+        }
+    }
+}
+
+async fn stop_on_signal(io: Io, shared: Arc<Shared>) {
+    io.terminated().await;
+    shared.interrupted.set();
+    shared.stop_producers.set();
+}

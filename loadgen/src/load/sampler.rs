@@ -1,0 +1,233 @@
+//! Turns the counters of the load threads into time series and a summary.
+//!
+//! Invariant: every rate is the difference between two snapshots of the same counters, clock and CPU times.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use engine::io::{Instant, Io};
+
+use super::lock;
+use super::shared::{Histograms, Shared, Totals};
+use crate::host::CpuClock;
+use crate::report::progress::Progress;
+use crate::result::{Cpu, Interval, Measurements, Row, Throughput, per};
+
+const TICK: Duration = Duration::from_millis(250);
+/// A run with more ticks keeps only its per-second series.
+const MAX_TIMELINE_ROWS: usize = 400;
+
+#[derive(Clone, Copy, Default)]
+struct Snapshot {
+    at: Instant,
+    produced: Totals,
+    consumed: Totals,
+    broker_cpu_s: Option<f64>,
+    own_cpu_s: Option<f64>,
+}
+
+/// The start and the samples of an interval that has not ended yet.
+#[derive(Default)]
+struct Window {
+    from: Snapshot,
+    latencies: Histograms,
+}
+
+pub(super) struct Sampler<'a> {
+    io: &'a Io,
+    shared: &'a Shared,
+    progress: &'a Progress,
+    broker_clock: CpuClock,
+    own_clock: CpuClock,
+    start: Instant,
+    /// The state at the end of the warm-up.
+    measured_from: Option<Snapshot>,
+    tick: Window,
+    second: Window,
+    /// Empty histograms. Swapping them in keeps a load thread's lock short.
+    spare: Histograms,
+    result: Measurements,
+}
+
+impl<'a> Sampler<'a> {
+    pub(crate) fn new(io: &'a Io, shared: &'a Shared, progress: &'a Progress, start: Instant) -> Self {
+        let (broker_clock, own_clock) = (CpuClock::new(&shared.plan.broker_pids), CpuClock::new(&[std::process::id()]));
+        let (measured_from, tick, second, spare, result) = Default::default();
+        let mut sampler = Sampler {
+            io,
+            shared,
+            progress,
+            broker_clock,
+            own_clock,
+            start,
+            measured_from,
+            tick,
+            second,
+            spare,
+            result,
+        };
+        let first = Snapshot { at: start, ..sampler.snapshot() };
+        (sampler.tick.from, sampler.second.from) = (first, first);
+        sampler.measured_from = shared.plan.warmup.is_zero().then_some(first);
+        sampler.result.started_unix_ms = io.wall_clock_ms() as u64 + start.since(io.now()).as_millis() as u64;
+        shared.counters.iter().for_each(|counters| lock(counters).measured_from = start + shared.plan.warmup);
+        sampler
+    }
+
+    fn snapshot(&mut self) -> Snapshot {
+        let ((produced, consumed), at) = (self.shared.totals(), self.io.now());
+        Snapshot {
+            at,
+            produced,
+            consumed,
+            broker_cpu_s: self.broker_clock.seconds(),
+            own_cpu_s: self.own_clock.seconds(),
+        }
+    }
+
+    pub(crate) fn is_measuring(&self) -> bool {
+        self.measured_from.is_some()
+    }
+
+    pub(crate) fn end_warmup(&mut self) {
+        let snapshot = self.snapshot();
+        self.measured_from = Some(snapshot);
+        for mut counters in self.shared.counters.iter().map(lock) {
+            counters.measured_from = counters.measured_from.min(snapshot.at);
+        }
+    }
+
+    /// Returns the time at which [`Sampler::tick`] is next due.
+    pub(crate) fn next_tick(&self) -> Instant {
+        self.start + TICK * (self.tick.from.at.since(self.start).as_nanos() / TICK.as_nanos() + 1) as u32
+    }
+
+    /// Ends the current tick, and the current second if it is over. Returns the tick's row.
+    pub(crate) fn tick(&mut self) -> Row {
+        let now = self.collect();
+        let row = self.row(&self.tick, &now);
+        self.progress.tick(&row);
+        if self.result.timeline.len() <= MAX_TIMELINE_ROWS {
+            self.result.timeline.push(row.clone());
+        }
+        self.tick.from = now;
+        drain(&mut self.tick.latencies, &mut self.second.latencies);
+        if now.at.since(self.start).as_secs() > self.second.from.at.since(self.start).as_secs() {
+            let row = self.row(&self.second, &now);
+            self.progress.second(&row);
+            self.result.series.push(row);
+            self.end_second(now);
+        }
+        row
+    }
+
+    fn collect(&mut self) -> Snapshot {
+        let now = self.snapshot();
+        for counters in &self.shared.counters {
+            std::mem::swap(&mut lock(counters).recent, &mut self.spare);
+            drain(&mut self.spare, &mut self.tick.latencies);
+        }
+        now
+    }
+
+    fn end_second(&mut self, now: Snapshot) {
+        let from = std::mem::replace(&mut self.second.from, now).at;
+        for (tag, latencies) in
+            ["produce", "end-to-end", "scheduling-delay"].into_iter().zip(&mut self.second.latencies)
+        {
+            if self.shared.plan.keeps_intervals
+                && let Some(max_ms) = latencies.percentile_ms(100.0)
+            {
+                let (start, length) = (from.since(self.start), now.at.since(from));
+                self.result.intervals.push(Interval { tag, start, length, max_ms, histogram: latencies.encode() });
+            }
+            latencies.clear();
+        }
+    }
+
+    /// Returns the totals that the main fields of the result describe.
+    fn primary(&self, snapshot: &Snapshot) -> Totals {
+        if self.shared.plan.producers.is_empty() { snapshot.consumed } else { snapshot.produced }
+    }
+
+    fn row(&self, window: &Window, now: &Snapshot) -> Row {
+        let (plan, from) = (&self.shared.plan, &window.from);
+        let seconds = now.at.since(from.at).as_secs_f64();
+        let rate = |from: u64, to: u64| (to - from) as f64 / seconds;
+        let cores = |from: Option<f64>, to: Option<f64>| Some((to? - from?) / seconds);
+        let [produce, end_to_end, _] = &window.latencies;
+        let latencies = if plan.producers.is_empty() { end_to_end } else { produce };
+        let has_both = !plan.subscriptions.is_empty();
+        Row {
+            second: now.at.since(self.start).as_secs_f64(),
+            warmup: !self.is_measuring(),
+            records_per_s: rate(self.primary(from).records, self.primary(now).records),
+            mb_per_s: rate(self.primary(from).bytes, self.primary(now).bytes) / 1e6,
+            p50_ms: latencies.percentile_ms(50.0),
+            p99_ms: latencies.percentile_ms(99.0),
+            max_ms: latencies.percentile_ms(100.0),
+            in_flight: self.shared.gauges.iter().map(|gauge| gauge.in_flight.load(Relaxed)).sum(),
+            lag_ms: self.shared.lag_ms(),
+            consumed_per_s: has_both.then(|| rate(from.consumed.records, now.consumed.records)),
+            end_to_end_p99_ms: has_both.then(|| end_to_end.percentile_ms(99.0)).flatten(),
+            broker_cores: cores(from.broker_cpu_s, now.broker_cpu_s),
+            own_cores: cores(from.own_cpu_s, now.own_cpu_s),
+        }
+    }
+
+    /// Summarises the time since the warm-up. The monitor adds the events and the verdict.
+    pub(crate) fn finish(mut self) -> Measurements {
+        let to = self.collect();
+        drain(&mut self.tick.latencies, &mut self.second.latencies);
+        self.end_second(to);
+        let (plan, from) = (&self.shared.plan, self.measured_from.unwrap_or(to));
+        let mut measured = Histograms::default();
+        self.shared.counters.iter().for_each(|counters| drain(&mut lock(counters).measured, &mut measured));
+        let [produce, end_to_end, delay] = measured.map(|latencies| latencies.into_summary());
+        let has_both = !plan.subscriptions.is_empty();
+        let (latency, end_to_end) =
+            if plan.producers.is_empty() { (end_to_end, None) } else { (produce, has_both.then_some(end_to_end)) };
+        let throughput = throughput_between(from.at, self.primary(&from), self.primary(&to));
+        let cpu = |before: Option<f64>, after: Option<f64>| {
+            let seconds = after? - before?;
+            Some(Cpu {
+                seconds,
+                cores: per(seconds, to.at.since(from.at).as_secs_f64())?,
+                per_gb: per(seconds, throughput.bytes as f64 / 1e9),
+                per_million_records: per(seconds, throughput.records as f64 / 1e6),
+            })
+        };
+        if self.result.timeline.len() > MAX_TIMELINE_ROWS {
+            self.result.timeline.clear();
+        }
+        Measurements {
+            warmup_s: from.at.since(self.start).as_secs_f64(),
+            consumed: has_both.then(|| throughput_between(from.at, from.consumed, to.consumed)),
+            latency,
+            end_to_end,
+            scheduling_delay: (delay.n > 0).then_some(delay),
+            broker_cpu: cpu(from.broker_cpu_s, to.broker_cpu_s),
+            own_cpu: cpu(from.own_cpu_s, to.own_cpu_s),
+            throughput,
+            ..self.result
+        }
+    }
+}
+
+fn drain(from: &mut Histograms, into: &mut Histograms) {
+    into.iter_mut().zip(from).for_each(|(into, from)| into.drain_from(from));
+}
+
+fn throughput_between(start: Instant, from: Totals, to: Totals) -> Throughput {
+    let (seconds, records, bytes) =
+        (to.last.since(start).as_secs_f64(), to.records - from.records, to.bytes - from.bytes);
+    Throughput {
+        seconds,
+        records,
+        bytes,
+        requests: to.requests - from.requests,
+        records_with_warmup: to.records,
+        records_per_s: per(records as f64, seconds),
+        mb_per_s: per(bytes as f64 / 1e6, seconds),
+    }
+}

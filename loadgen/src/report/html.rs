@@ -1,0 +1,319 @@
+//! The HTML pages of a run, a sweep and a comparison. A page is one file, with no scripts and no external resources.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::Result;
+use serde::Serialize;
+
+use super::chart::{Band, Chart, Point, Rendered, Scale};
+use super::summary::{self, Facts, Labelled, Table, latency_named};
+use crate::histogram::Summary;
+use crate::result::{Measurements, Row, RunResult, SweepResult};
+use crate::units::{bytes, number, optional};
+
+const CURVE_POINTS: usize = 70;
+const HISTOGRAM_BUCKETS_PER_DECADE: f64 = 12.0;
+const TIME: Scale = Scale::Linear("s");
+const RATE: Scale = Scale::Linear("records/s");
+const CORES: Scale = Scale::Linear("cores");
+const PERCENTILE_CAPTION: &str = "Both axes are logarithmic. Each line ends at its maximum.";
+const INTERVAL_CAPTION: &str = "A record counts in the interval in which it completes.";
+const RATE_CAPTION: &str = "Against the records per second that were reached.";
+
+/// The variables of page.html.
+#[derive(Default, Serialize)]
+struct Page {
+    command: String,
+    title: String,
+    ok: Option<bool>,
+    verdict: String,
+    problems: Vec<String>,
+    warnings: Vec<String>,
+    tiles: Vec<Tile>,
+    tables: Vec<Table>,
+    footnote: String,
+    charts: Vec<Rendered>,
+    sections: Vec<(String, Facts)>,
+    settings: Facts,
+    commands: Vec<String>,
+}
+
+/// A headline number.
+#[derive(Serialize)]
+struct Tile {
+    label: String,
+    value: String,
+    unit: &'static str,
+    detail: String,
+}
+
+impl Page {
+    /// Returns a page with the setup, machine and command of `run`.
+    fn about(run: &RunResult) -> Page {
+        let settings = run.setup.settings.iter().filter(|(key, _)| !["name", "description"].contains(&key.as_str()));
+        Page {
+            command: run.setup.command.clone(),
+            title: run.setup.name.clone(),
+            warnings: run.setup.warnings.clone(),
+            sections: vec![("Setup".into(), setup(run)), ("Machine of loadgen".into(), machine(run))],
+            settings: settings.filter_map(|(key, value)| Some((key.clone(), summary::setting(value)?))).collect(),
+            commands: vec![command(run)],
+            ..Page::default()
+        }
+    }
+
+    fn render(mut self, charts: Vec<Chart>) -> Result<String> {
+        for chart in charts {
+            self.charts.extend(chart.render()?);
+        }
+        // The name's extension turns on HTML escaping.
+        Ok(minijinja::Environment::new().render_named_str("page.html", include_str!("page.html"), self)?)
+    }
+}
+
+pub(crate) fn run(run: &RunResult) -> Result<String> {
+    let (measured, latencies) = (&run.measured, summary::latencies(run));
+    let mut percentiles = Chart::new("Latency by percentile", PERCENTILE_CAPTION, Scale::Percentile, Scale::Latency);
+    let mut shares =
+        Chart::new("Latency histogram", "Share of the samples in each bucket.", Scale::Latency, Scale::Linear("%"));
+    for &(name, latency) in &latencies {
+        percentiles = percentiles.line(name, curve(Some(latency)));
+        if name != "own delay" {
+            shares = shares.line(name, histogram(latency));
+        }
+    }
+    let (bands, rows, main) = (bands(measured), measured.rows(), latencies.first().map_or("", |latency| latency.0));
+    let over_time = |title, caption, scale| Chart::new(title, caption, TIME, scale).bands(&bands);
+    let charts = vec![
+        percentiles,
+        shares,
+        over_time("Latency over time", INTERVAL_CAPTION, Scale::Latency)
+            .line(&format!("{main} p99"), series(rows, |row| row.p99_ms))
+            .line("end-to-end p99", series(rows, |row| row.end_to_end_p99_ms))
+            .line(&format!("{main} p50"), series(rows, |row| row.p50_ms)),
+        over_time("Throughput", "Records per second.", RATE)
+            .line(
+                if run.setup.command == "consume" { "consumed" } else { "produced" },
+                series(rows, |row| Some(row.records_per_s)),
+            )
+            .line("consumed", series(rows, |row| row.consumed_per_s)),
+        over_time("CPU", "Busy cores. Brokers appear only if they run on the same machine.", CORES)
+            .line("brokers", series(rows, |row| row.broker_cores))
+            .line("loadgen", series(rows, |row| row.own_cores)),
+    ];
+    let mut page = Page {
+        ok: Some(run.ok),
+        verdict: summary::verdict(run),
+        problems: summary::problems(run),
+        tiles: tiles(run),
+        tables: vec![summary::latency_table(run)],
+        ..Page::about(run)
+    };
+    page.footnote = format!(
+        "The first row has {}. Own delay is how late loadgen itself was; the other rows include it. p99.99 needs a \
+         million samples.",
+        run.setup.latency_is
+    );
+    page.warnings.extend(summary::warnings(measured));
+    page.sections.insert(0, ("Results".into(), summary::facts(run)));
+    page.render(charts)
+}
+
+pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
+    let mut percentiles = Chart::new(
+        "Produce latency by percentile",
+        "One line for each offered rate.",
+        Scale::Percentile,
+        Scale::Latency,
+    );
+    for step in sweep.steps.iter().rev().step_by(sweep.steps.len().div_ceil(8)).rev() {
+        percentiles = percentiles
+            .line(&optional(step.run.measured.offered_records_per_s), curve(Some(&step.run.measured.latency)));
+    }
+    let by_offer = |value: fn(&Measurements) -> Option<f64>| {
+        sweep
+            .steps
+            .iter()
+            .filter_map(|step| Some((step.run.measured.offered_records_per_s?, value(&step.run.measured))))
+            .collect()
+    };
+    let limit = sweep
+        .steps
+        .iter()
+        .any(|step| !step.sustained)
+        .then(|| sweep.best().and_then(|run| run.measured.offered_records_per_s));
+    let bands = limit.map(|rate| Band {
+        name: "above the sustained rate",
+        color: 0xe5484d,
+        range: rate.unwrap_or(0.0)..f64::MAX,
+    });
+    let charts = vec![
+        Chart::new("Latency against throughput", RATE_CAPTION, RATE, Scale::Latency)
+            .line("produce p99", by_rate(sweep, |step| step.latency.p99_ms))
+            .line("end-to-end p99", by_rate(sweep, |step| step.end_to_end.as_ref()?.p99_ms))
+            .line("produce p50", by_rate(sweep, |step| step.latency.p50_ms)),
+        Chart::new("Throughput against offered load", "Records per second. The lines part at saturation.", RATE, RATE)
+            .bands(bands.as_slice())
+            .line("reached", by_offer(|step| step.throughput.records_per_s))
+            .line("offered", by_offer(|step| step.offered_records_per_s)),
+        percentiles,
+        Chart::new("CPU against offered load", "Busy cores.", RATE, CORES)
+            .bands(bands.as_slice())
+            .line("brokers", by_offer(|step| Some(step.broker_cpu.as_ref()?.cores)))
+            .line("loadgen", by_offer(|step| Some(step.own_cpu.as_ref()?.cores))),
+    ];
+    let page = Page {
+        command: "sweep".into(),
+        ok: Some(sweep.ok),
+        verdict: summary::sweep_verdict(sweep),
+        tiles: sweep.best().map(tiles).unwrap_or_default(),
+        tables: vec![summary::sweep_table(sweep)],
+        footnote: "The numbers at the top of the page are those of the highest sustained rate.".into(),
+        ..Page::about(&sweep.steps[0].run)
+    };
+    page.render(charts)
+}
+
+/// If `sweeps` is not empty, `runs` holds the best step of each.
+pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, SweepResult>) -> Result<String> {
+    let of_runs = |chart, points: fn(&RunResult) -> Vec<Point>| {
+        runs.iter().fold(chart, |chart: Chart, (label, run)| chart.line(label, points(run)))
+    };
+    let of_sweeps = |title, value: fn(&Measurements) -> Option<f64>| {
+        let chart = Chart::new(title, RATE_CAPTION, RATE, Scale::Latency);
+        sweeps.iter().fold(chart, |chart, (label, sweep)| chart.line(label, by_rate(sweep, value)))
+    };
+    let percentiles = |title| Chart::new(title, PERCENTILE_CAPTION, Scale::Percentile, Scale::Latency);
+    let charts = vec![
+        of_sweeps("Produce p50 against throughput", |step| step.latency.p50_ms),
+        of_sweeps("Produce p99 against throughput", |step| step.latency.p99_ms),
+        of_runs(percentiles("Produce latency by percentile"), |run| curve(latency_named(run, "produce"))),
+        of_runs(percentiles("End-to-end latency by percentile"), |run| curve(latency_named(run, "end-to-end"))),
+        of_runs(Chart::new("p99 latency over time", INTERVAL_CAPTION, TIME, Scale::Latency), |run| {
+            series(run.measured.rows(), |row| row.p99_ms)
+        }),
+        of_runs(Chart::new("Throughput", "Records per second.", TIME, RATE), |run| {
+            series(run.measured.rows(), |row| Some(row.records_per_s))
+        }),
+        of_runs(Chart::new("Broker CPU", "Busy cores.", TIME, CORES), |run| {
+            series(run.measured.rows(), |row| row.broker_cores)
+        }),
+        of_runs(Chart::new("loadgen CPU", "Busy cores.", TIME, CORES), |run| {
+            series(run.measured.rows(), |row| row.own_cores)
+        }),
+    ];
+    let labelled = |texts: fn(&RunResult) -> Vec<String>| {
+        runs.iter()
+            .flat_map(|(label, run)| texts(run).into_iter().map(move |text| format!("{label}: {text}")))
+            .collect()
+    };
+    let scope =
+        if sweeps.is_empty() { "" } else { " Tables and time series show each sweep's highest sustained rate." };
+    let mut page = Page {
+        command: "compare".into(),
+        title: runs.iter().map(|(label, _)| label.as_str()).collect::<Vec<_>>().join(" vs "),
+        verdict: format!("Ratios are relative to {}.{scope}", runs[0].0),
+        problems: labelled(summary::problems),
+        warnings: labelled(|run| summary::warnings(&run.measured)),
+        tables: vec![summary::comparison(runs), summary::differences(runs)],
+        sections: runs.iter().map(|(label, run)| (label.clone(), [setup(run), machine(run)].concat())).collect(),
+        commands: runs.iter().map(|(_, run)| command(run)).collect(),
+        ..Page::default()
+    };
+    for (label, sweep) in sweeps {
+        if sweep.ok { &mut page.warnings } else { &mut page.problems }.push(format!("{label}: {}", sweep.conclusion));
+    }
+    page.render(charts)
+}
+
+fn series(rows: &[Row], value: fn(&Row) -> Option<f64>) -> Vec<Point> {
+    rows.iter().map(|row| (row.second, value(row))).collect()
+}
+
+fn by_rate(sweep: &SweepResult, value: fn(&Measurements) -> Option<f64>) -> Vec<Point> {
+    let steps = sweep.steps.iter().map(|step| &step.run.measured);
+    steps.filter_map(|step| Some((step.throughput.records_per_s?, value(step)))).collect()
+}
+
+fn curve(latency: Option<&Summary>) -> Vec<Point> {
+    latency
+        .iter()
+        .flat_map(|latency| latency.histogram.curve(CURVE_POINTS))
+        .map(|(nines, ms)| (nines, Some(ms)))
+        .collect()
+}
+
+/// Returns the outline of a histogram with logarithmic buckets.
+fn histogram(latency: &Summary) -> Vec<Point> {
+    let bucket = |percentile| {
+        (latency.histogram.percentile_ms(percentile).unwrap_or(1.0).log10() * HISTOGRAM_BUCKETS_PER_DECADE).ceil()
+            as i32
+    };
+    let bounds: Vec<_> = (bucket(0.0) - 1..=bucket(100.0))
+        .map(|index| 10f64.powf(f64::from(index) / HISTOGRAM_BUCKETS_PER_DECADE))
+        .collect();
+    let buckets = bounds.windows(2).zip(latency.histogram.shares(&bounds[1..]));
+    buckets.flat_map(|(edges, share)| edges.iter().map(move |&edge| (edge, Some(share * 100.0)))).collect()
+}
+
+fn bands(measured: &Measurements) -> Vec<Band> {
+    let warmup =
+        (measured.warmup_s > 0.0).then_some(Band { name: "warm-up", color: 0x8892a0, range: 0.0..measured.warmup_s });
+    let gaps = measured.gaps.iter().map(|gap| Band { name: "gap", color: 0xe5484d, range: gap.from_s..gap.to_s });
+    let catch_up =
+        measured.catch_up.iter().map(|span| Band { name: "catch-up", color: 0xb05fd6, range: span.from_s..span.to_s });
+    warmup.into_iter().chain(gaps).chain(catch_up).collect()
+}
+
+fn tiles(run: &RunResult) -> Vec<Tile> {
+    let (measured, tile) = (&run.measured, |label: &str, value, unit, detail| Tile {
+        label: label.into(),
+        value: optional(value),
+        unit,
+        detail,
+    });
+    let mb = format!("{} MB/s", optional(measured.throughput.mb_per_s));
+    let mut tiles = vec![tile("throughput", measured.throughput.records_per_s, "records/s", mb)];
+    for (name, latency) in summary::latencies(run).into_iter().take(2) {
+        let detail = format!("p50 {} ms, max {} ms", optional(latency.p50_ms), optional(latency.max_ms));
+        tiles.push(tile(&format!("{name} p99"), latency.p99_ms, "ms", detail));
+    }
+    if let Some(cpu) = &measured.broker_cpu {
+        tiles.push(tile("broker CPU", cpu.per_gb, "s per GB", format!("{} cores", number(cpu.cores))));
+    }
+    if !measured.gaps.is_empty() {
+        tiles.push(tile("longest gap", Some(measured.longest_gap_s()), "s", format!("{} in all", measured.gaps.len())));
+    }
+    tiles
+}
+
+fn setup(run: &RunResult) -> Facts {
+    let processes = run.setup.broker_processes.iter().take(1).map(|process| ("first broker".into(), process.clone()));
+    run.setup.overview.iter().cloned().chain(processes).collect()
+}
+
+fn machine(run: &RunResult) -> Facts {
+    let (machine, started) =
+        (&run.machine, UNIX_EPOCH + Duration::from_secs(u64::from((run.measured.started_unix_ms / 1000) as u32)));
+    let loads = machine.load_average_before.as_ref().zip(run.load_average_after.as_ref());
+    let facts = [
+        ("started", Some(format!("{}, loadgen {}", humantime::format_rfc3339_seconds(started), run.version))),
+        ("CPUs", machine.cpus.map(|cpus| format!("{cpus} × {}", machine.cpu.as_deref().unwrap_or("unknown model")))),
+        ("governor", machine.cpu_governor.clone()),
+        ("memory", machine.memory_bytes.map(bytes)),
+        ("disks", (!machine.disks.is_empty()).then(|| machine.disks.join(", "))),
+        ("kernel", machine.kernel.clone()),
+        ("load average", loads.map(|(before, after)| format!("{before} before, {after} after"))),
+    ];
+    facts.into_iter().filter_map(|(label, text)| Some((label.into(), text?))).collect()
+}
+
+/// Returns the command line, quoted for a shell.
+fn command(run: &RunResult) -> String {
+    run.command_line.iter().skip(1).fold("loadgen".into(), |line, word| {
+        match !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=.,:/".contains(c)) {
+            true => format!("{line} {word}"),
+            false => format!("{line} '{}'", word.replace('\'', r"'\''")),
+        }
+    })
+}

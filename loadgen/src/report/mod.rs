@@ -1,0 +1,34 @@
+//! Presents results. [`summary`] chooses the words and tables, and [`terminal`] and [`html`] lay them out.
+
+mod chart;
+pub(crate) mod hlog;
+pub(crate) mod html;
+pub(crate) mod progress;
+pub(crate) mod summary;
+pub(crate) mod terminal;
+
+use std::io::Write;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result};
+
+/// Prints a line to standard output. Ignores errors: after Ctrl-C has closed a pipe, the run must still clean up.
+pub(crate) fn print(text: &str) {
+    let _ = writeln!(std::io::stdout(), "{text}");
+}
+
+/// Like [`print()`], to standard error.
+pub(crate) fn note(text: &str) {
+    let _ = std::io::stderr().write_all(format!("{text}\n").as_bytes());
+}
+
+/// Renders and writes a file, if it was requested.
+#[allow(clippy::disallowed_methods, reason = "a report is written after the run, not on its data path")]
+pub(crate) fn save(path: &Option<PathBuf>, render: impl FnOnce() -> Result<String>) -> Result<()> {
+    let Some(path) = path else { return Ok(()) };
+    std::fs::write(path, render()?).with_context(|| format!("cannot write {}", path.display()))?;
+    if console::user_attended_stderr() {
+        note(&format!("wrote {}", path.display()));
+    }
+    Ok(())
+}

@@ -1,0 +1,226 @@
+//! The sentences and tables that the terminal and the HTML reports have in common.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::histogram::Summary;
+use crate::result::{Cpu, Measurements, RunResult, SweepResult, Throughput, per};
+use crate::units::{bytes, count, number, optional, plural};
+
+/// A report lists this many gaps, and counts the others.
+const MAX_LISTED_GAPS: usize = 5;
+/// A scheduling delay below this many milliseconds causes no warning.
+const NEGLIGIBLE_DELAY_MS: f64 = 1.0;
+
+/// Lines of text, each with a label.
+pub(crate) type Facts = Vec<(String, String)>;
+/// Results, each with a label.
+pub(crate) type Labelled<'a, T> = [(String, &'a T)];
+
+#[derive(Serialize)]
+pub(crate) struct Table {
+    pub(crate) header: Vec<String>,
+    pub(crate) rows: Vec<Vec<String>>,
+}
+
+fn row(label: &str, cells: impl IntoIterator<Item = String>) -> Vec<String> {
+    [label.to_owned()].into_iter().chain(cells).collect()
+}
+
+/// Returns the latencies that have samples, with their names. The main latency is first.
+pub(super) fn latencies(run: &RunResult) -> Vec<(&'static str, &Summary)> {
+    let (measured, main) = (&run.measured, if run.setup.command == "consume" { "end-to-end" } else { "produce" });
+    let all = [
+        (main, Some(&measured.latency)),
+        ("end-to-end", measured.end_to_end.as_ref()),
+        ("own delay", measured.scheduling_delay.as_ref()),
+    ];
+    all.into_iter()
+        .filter_map(|(name, summary)| Some((name, summary.filter(|summary| summary.histogram.len() > 0)?)))
+        .collect()
+}
+
+pub(super) fn latency_named<'a>(run: &'a RunResult, name: &str) -> Option<&'a Summary> {
+    latencies(run).into_iter().find(|(known, _)| *known == name).map(|(_, summary)| summary)
+}
+
+pub(super) fn latency_table(run: &RunResult) -> Table {
+    let cells = |summary: &Summary| summary.values().map(optional).into_iter().chain([count(summary.n as f64)]);
+    Table {
+        header: row("latency, ms", Summary::NAMES.into_iter().chain(["samples"]).map(String::from)),
+        rows: latencies(run).into_iter().map(|(name, summary)| row(name, cells(summary))).collect(),
+    }
+}
+
+/// Returns the throughput, CPU time and events of a run.
+pub(super) fn facts(run: &RunResult) -> Facts {
+    let (measured, total) = (&run.measured, &run.measured.throughput);
+    let rates = |of: &Throughput| {
+        let [records, mb, requests] =
+            [of.records_per_s, of.mb_per_s, per(of.requests as f64, of.seconds)].map(optional);
+        format!("{records} records/s, {mb} MB/s, {requests} requests/s")
+    };
+    // Scripts parse the cost per GB.
+    let cpu = |cpu: &Cpu| {
+        let [gb, million] = [cpu.per_gb, cpu.per_million_records].map(|cost| optional(cost).replace(',', ""));
+        format!("{:.2} cores, {gb} CPU-s/GB, {million} CPU-s per million records", cpu.cores)
+    };
+    let volume =
+        format!("{}, {} in {} s", plural(total.records as usize, "record"), bytes(total.bytes), number(total.seconds));
+    let mut facts = vec![("measured", volume), ("throughput", rates(total))];
+    facts.extend(measured.consumed.iter().map(|consumed| ("consumed", rates(consumed))));
+    facts.extend(measured.broker_cpu.iter().map(|broker| ("broker CPU", cpu(broker))));
+    facts.extend(measured.own_cpu.iter().map(|own| ("own CPU", cpu(own))));
+    if measured.transactions > 0 {
+        facts.push(("committed", plural(measured.transactions as usize, "transaction")));
+    }
+    if let Some(catch_up) = &measured.catch_up {
+        let seconds = catch_up.to_s - catch_up.from_s;
+        let rate = optional(per(catch_up.bytes as f64 / 1e6, seconds));
+        facts.push(("catch-up", format!("{} in {} s, {rate} MB/s", bytes(catch_up.bytes), number(seconds))));
+    }
+    for gap in measured.gaps.iter().take(MAX_LISTED_GAPS) {
+        facts.push((
+            "gap",
+            format!("{} s, starting at {:.1} s ({})", number(gap.to_s - gap.from_s), gap.from_s, gap.cause),
+        ));
+    }
+    if measured.gaps.len() > MAX_LISTED_GAPS {
+        facts.push((
+            "gaps",
+            format!("{} in all, the longest {} s", measured.gaps.len(), number(measured.longest_gap_s())),
+        ));
+    }
+    if measured.retried_batches > 0 {
+        facts.push(("retries", count(measured.retried_batches as f64)));
+    }
+    for threshold in run.thresholds.iter().filter(|threshold| !threshold.violated) {
+        facts.push(("threshold", format!("--fail-if '{}' passed with {}", threshold.condition, threshold.actual)));
+    }
+    facts.into_iter().map(|(label, text)| (label.to_owned(), text)).collect()
+}
+
+/// Returns the reasons to distrust the numbers.
+pub(super) fn warnings(measured: &Measurements) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let delay = measured.scheduling_delay.as_ref().and_then(|delay| delay.p99_ms).unwrap_or(0.0);
+    if measured.overloaded {
+        return warnings;
+    } else if measured.loadgen_saturated {
+        warnings.push("loadgen was saturated, so the cluster may be faster; give it more --cores".into());
+    } else if delay > NEGLIGIBLE_DELAY_MS && Some(delay * 2.0) > measured.latency.p99_ms {
+        warnings.push("loadgen's own delay is over half of the p99 latency; give it idle CPUs with --cores".into());
+    }
+    warnings
+}
+
+/// Returns the reasons why a run failed.
+pub(super) fn problems(run: &RunResult) -> Vec<String> {
+    let violated = run.thresholds.iter().filter(|threshold| threshold.violated);
+    let violated =
+        violated.map(|threshold| format!("--fail-if '{}': measured {}", threshold.condition, threshold.actual));
+    run.measured.failures.first.iter().cloned().chain(violated).collect()
+}
+
+pub(super) fn status(ok: bool) -> &'static str {
+    if ok { "OK" } else { "FAILED" }
+}
+
+/// Says how much of the data was verified.
+pub(super) fn verdict(run: &RunResult) -> String {
+    let (measured, records) = (&run.measured, run.measured.throughput.records_with_warmup);
+    let all = plural(records as usize, "record");
+    let text = match &measured.consumed {
+        _ if measured.failures.count > 0 => plural(measured.failures.count as usize, "failure"),
+        _ if !run.ok => "a --fail-if condition was met".into(),
+        Some(consumed) if measured.interrupted => {
+            format!("{all} written, {} read back and verified", count(consumed.records_with_warmup as f64))
+        }
+        Some(_) if measured.may_have_duplicates => {
+            format!("{all} verified; retries without idempotence may have duplicated some")
+        }
+        Some(_) => format!("{all} verified; none lost, duplicated, reordered or corrupt"),
+        None if run.setup.command == "consume" => format!("{all} verified"),
+        None => format!("{all} written and not read back"),
+    };
+    if measured.interrupted { format!("interrupted; {text}") } else { text }
+}
+
+pub(crate) fn sweep_verdict(sweep: &SweepResult) -> String {
+    let best = sweep.best().map_or("No rate was sustained".into(), |run| {
+        let [rate, p99] = [run.measured.offered_records_per_s, run.measured.latency.p99_ms].map(optional);
+        format!("Sustained {rate} records/s with a p99 of {p99} ms")
+    });
+    format!("{best}. {}", sweep.conclusion)
+}
+
+pub(super) fn sweep_table(sweep: &SweepResult) -> Table {
+    let header = ["offered/s", "reached/s", "MB/s", "p50 ms", "p99 ms", "e2e p99", "own CPU", "sustained"];
+    let rows = sweep.steps.iter().map(|step| {
+        let Measurements { offered_records_per_s, throughput, latency, end_to_end, own_cpu, .. } = &step.run.measured;
+        let (end_to_end, cores) =
+            (end_to_end.as_ref().and_then(|summary| summary.p99_ms), own_cpu.as_ref().map(|cpu| cpu.cores));
+        let values = [
+            *offered_records_per_s,
+            throughput.records_per_s,
+            throughput.mb_per_s,
+            latency.p50_ms,
+            latency.p99_ms,
+            end_to_end,
+            cores,
+        ];
+        values.map(optional).into_iter().chain([if step.sustained { "yes" } else { "no" }.into()]).collect()
+    });
+    Table { header: header.map(String::from).into(), rows: rows.collect() }
+}
+
+/// Returns a column for each run, with its ratio to the first run.
+pub(crate) fn comparison(runs: &Labelled<'_, RunResult>) -> Table {
+    let mut rows = vec![row("result", runs.iter().map(|(_, run)| status(run.ok).into()))];
+    let mut add = |label: &str, value: &dyn Fn(&RunResult) -> Option<f64>| {
+        let values: Vec<_> = runs.iter().map(|(_, run)| value(run)).collect();
+        let cells = values.iter().enumerate().map(|(index, &value)| {
+            match value.zip(values[0]).and_then(|(value, base)| per(value, base)) {
+                Some(ratio) if index > 0 => format!("{} ({ratio:.2}×)", optional(value)),
+                _ => optional(value),
+            }
+        });
+        if values.iter().any(|&value| value > Some(0.0)) {
+            rows.push(row(label, cells));
+        }
+    };
+    add("records/s", &|run| run.measured.throughput.records_per_s);
+    add("MB/s", &|run| run.measured.throughput.mb_per_s);
+    for name in ["produce", "end-to-end"] {
+        for (index, statistic) in
+            Summary::NAMES.iter().enumerate().filter(|(_, name)| !["mean", "p75", "p90"].contains(name))
+        {
+            add(&format!("{name} {statistic}, ms"), &|run| latency_named(run, name)?.values()[index]);
+        }
+    }
+    add("own delay p99, ms", &|run| run.measured.scheduling_delay.as_ref()?.p99_ms);
+    add("longest gap, s", &|run| Some(run.measured.longest_gap_s()));
+    add("broker CPU-s/GB", &|run| run.measured.broker_cpu.as_ref()?.per_gb);
+    add("own CPU-s/GB", &|run| run.measured.own_cpu.as_ref()?.per_gb);
+    Table { header: row("", runs.iter().map(|(label, _)| label.clone())), rows }
+}
+
+/// Returns the settings in which the runs differ.
+pub(crate) fn differences(runs: &Labelled<'_, RunResult>) -> Table {
+    let keys: BTreeSet<_> =
+        runs.iter().flat_map(|(_, run)| run.setup.settings.keys()).filter(|key| *key != "description").collect();
+    let cell = |run: &RunResult, key: &str| run.setup.settings.get(key).and_then(setting).unwrap_or("-".into());
+    let rows = keys.into_iter().map(|key| row(key, runs.iter().map(|(_, run)| cell(run, key))));
+    Table {
+        header: row("different settings", runs.iter().map(|(label, _)| label.clone())),
+        rows: rows.filter(|row| row[1..].iter().any(|cell| *cell != row[1])).collect(),
+    }
+}
+
+/// Formats the value of a setting. Returns `None` if it is unset.
+pub(super) fn setting(value: &Value) -> Option<String> {
+    let text = value.as_str().map_or_else(|| value.to_string().trim_end_matches(".0").replace('"', ""), str::to_owned);
+    (!["", "null", "{}", "[]"].contains(&text.as_str())).then_some(text)
+}

@@ -1,0 +1,103 @@
+//! Parses and formats durations, sizes and counts.
+
+use std::time::Duration;
+
+/// The longest duration that an option may have.
+pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 86_400);
+
+/// Parses `500ms` or `2m30s`. A plain number is in seconds.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = match text.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
+    };
+    let duration = duration.filter(|&duration| duration <= MAX_DURATION);
+    duration.ok_or_else(|| "expected a duration of up to 30 days, such as 500ms, 30s or 5m".into())
+}
+
+/// Like [`parse_duration`], in seconds.
+pub(crate) fn parse_seconds(text: &str) -> Result<f64, String> {
+    Ok(parse_duration(text)?.as_secs_f64())
+}
+
+/// Like [`parse_seconds`], but rejects zero.
+pub(crate) fn parse_positive_seconds(text: &str) -> Result<f64, String> {
+    Some(parse_seconds(text)?).filter(|&seconds| seconds > 0.0).ok_or_else(|| "the duration must be above 0".into())
+}
+
+/// Parses a size or a count: `100`, `50k`, `64KiB` or `2GB`.
+pub(crate) fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    let size = parse_size::parse_size(text).map_err(|_| "expected a number, such as 100, 50k, 64KiB or 2GB")?;
+    T::try_from(size).map_err(|_| "the number is too large".into())
+}
+
+/// Parses a rate per second: `0.5`, `50k` or `1M/s`.
+pub(crate) fn parse_rate(text: &str) -> Result<f64, String> {
+    let text = text.strip_suffix("/s").unwrap_or(text);
+    let rate = text.parse().ok().or_else(|| Some(parse_size::<u64>(text).ok()? as f64));
+    let rate = rate.filter(|rate| rate.is_finite() && *rate >= 0.0 && !text.ends_with(['B', 'b']));
+    rate.ok_or_else(|| "expected records per second, such as 5000, 50k or 1M".into())
+}
+
+/// Formats a number with at least three significant digits, and at most three decimals.
+pub(crate) fn number(value: f64) -> String {
+    match value.abs() {
+        0.0 | 99.95.. => count(value),
+        9.995.. => format!("{value:.1}"),
+        0.9995.. => format!("{value:.2}"),
+        _ => format!("{value:.3}"),
+    }
+}
+
+/// Like [`number`], with a dash for a value that was not measured.
+pub(crate) fn optional(value: Option<f64>) -> String {
+    value.map_or_else(|| "-".into(), number)
+}
+
+/// Formats a whole number with thousands separators.
+pub(crate) fn count(value: f64) -> String {
+    indicatif::HumanCount(value.round() as u64).to_string()
+}
+
+/// Formats a number for an axis: `0.5`, `20k`, `1.5M`.
+pub(crate) fn short(value: f64) -> String {
+    let (scale, suffix) =
+        [(1e9, "G"), (1e6, "M"), (1e3, "k")].into_iter().find(|(scale, _)| value >= *scale).unwrap_or((1.0, ""));
+    format!("{}{suffix}", (value / scale * 1e3).round() / 1e3)
+}
+
+/// Formats milliseconds for an axis: `200 µs`, `5 ms`, `1 s`.
+pub(crate) fn short_ms(ms: f64) -> String {
+    match ms {
+        999.5.. => format!("{} s", short(ms / 1e3)),
+        0.9995.. => format!("{} ms", short(ms)),
+        _ => format!("{} µs", short(ms * 1e3)),
+    }
+}
+
+/// Formats a size in decimal units.
+pub(crate) fn bytes(value: u64) -> String {
+    let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB")];
+    let (scale, unit) = units.into_iter().find(|(scale, _)| value as f64 >= *scale).unwrap_or((1e3, "kB"));
+    format!("{} {unit}", number(value as f64 / scale))
+}
+
+/// Formats `1 topic` or `2 topics`.
+pub(crate) fn plural(n: usize, noun: &str) -> String {
+    format!("{} {noun}{}", count(n as f64), if n == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_take_units() {
+        assert_eq!(["0.5", "500ms", "0.5s", "2m30s"].map(parse_seconds), [0.5, 0.5, 0.5, 150.0].map(Ok));
+        assert_eq!(["100", "64KiB", "1.5GB"].map(parse_size::<u64>), [100, 65_536, 1_500_000_000].map(Ok));
+        assert_eq!(["0.5", "50k", "1M/s"].map(parse_rate), [0.5, 5e4, 1e6].map(Ok));
+        assert!(["-1", "nan", "soon", "31days"].iter().all(|text| parse_duration(text).is_err()));
+        assert!(["-1", "inf", "10MB/s"].iter().all(|text| parse_rate(text).is_err()));
+        assert!(parse_size::<i32>("4GB").is_err());
+    }
+}

@@ -1,0 +1,6 @@
+description: "As many 1 KiB records as the cluster accepts (closed loop)"
+partitionsPerTopic: 12
+messageSize: 1KiB
+producersPerTopic: 3
+producerRate: 0
+consumerPerSubscription: 3

@@ -25,9 +25,14 @@ step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --doc
 step_quick_models() { scripts/check/models.sh quick; }
 step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
 step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
+# Uses the loadgen binary that the test step has built.
+step_loadgen() {
+  local target=${CARGO_TARGET_DIR:-target}
+  BROKER=$target/release/corelog LOADGEN=$target/debug/loadgen timeout 900 scripts/check/loadgen.sh
+}
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-run_steps packages format shared-engine test build planted-absent flush-count
+run_steps packages format shared-engine test build planted-absent flush-count loadgen
 # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
 run_steps_in_background clippy doc quick-models
 run_steps bad-disk interop

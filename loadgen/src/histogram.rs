@@ -18,6 +18,8 @@ const DIGITS: u8 = 3;
 /// Minimum sample count for reporting p99.99, so that 100 samples lie above it.
 const MIN_SAMPLES_FOR_P9999: u64 = 1_000_000;
 
+/// The first percentile of [`Latencies::curve`].
+pub(crate) const MEDIAN_NINES: f64 = std::f64::consts::LOG10_2;
 /// The magic numbers of HdrHistogram's V2 encoding and of its compressed wrapper.
 const COOKIE: u32 = 0x1c84_9313;
 const COMPRESSED_COOKIE: u32 = 0x1c84_9314;
@@ -64,11 +66,11 @@ impl Latencies {
         (!self.0.is_empty()).then(|| self.0.value_at_quantile(percentile / 100.0) as f64 / 1e6)
     }
 
-    /// Returns `points` pairs of a percentile and its latency in milliseconds, ending with the maximum. Percentiles are
-    /// evenly spaced in *nines*: 1 is p90, and 2 is p99.
+    /// Returns `points` pairs of a percentile and its latency in milliseconds, from the median to the maximum.
+    /// Percentiles are evenly spaced in *nines*: 1 is p90, and 2 is p99.
     pub(crate) fn curve(&self, points: usize) -> Vec<(f64, f64)> {
-        let last = (self.len() as f64 + 1.0).log10();
-        let nines = (0..points).map(|point| last * point as f64 / (points - 1) as f64);
+        let last = (self.len() as f64 + 2.0).log10();
+        let nines = (0..points).map(|point| MEDIAN_NINES + (last - MEDIAN_NINES) * point as f64 / (points - 1) as f64);
         nines.filter_map(|nines| Some((nines, self.percentile_ms(100.0 - 100.0 * 0.1f64.powf(nines))?))).collect()
     }
 

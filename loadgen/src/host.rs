@@ -41,6 +41,14 @@ fn parse_stat(stat: &str) -> Option<u64> {
     Some(ticks()? + ticks()?)
 }
 
+/// Returns the total time that this process's threads named `prefix...` have run or waited for a CPU, in seconds.
+pub(crate) fn runnable_seconds(prefix: &str) -> f64 {
+    let threads = entries("/proc/self/task")
+        .filter(|thread| read(thread.join("comm")).is_some_and(|name| name.starts_with(prefix)));
+    let nanoseconds = |stat: String| stat.split(' ').take(2).filter_map(|field| field.parse::<f64>().ok()).sum::<f64>();
+    threads.filter_map(|thread| read(thread.join("schedstat"))).map(nanoseconds).sum::<f64>() / 1e9
+}
+
 fn read(path: impl AsRef<Path>) -> Option<String> {
     Some(std::fs::read_to_string(path).ok()?.trim().to_owned())
 }

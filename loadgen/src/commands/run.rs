@@ -144,8 +144,8 @@ fn describe_consumers(workload: &Workload) -> String {
 }
 
 fn describe_volume(workload: &Workload) -> String {
-    let [duration, warmup] = [workload.duration.0, workload.warmup.0].map(humantime::format_duration);
-    let time = format!("{duration} after a warm-up of {warmup}");
+    let [duration, warmup] = [workload.duration.0, workload.warmup.0].map(|time| time.as_secs_f64());
+    let time = format!("{duration} s after a warm-up of {warmup} s");
     match (workload.expected_bytes(), workload.scheduled_bytes()) {
         (None, _) => format!("unlimited (see --max-bytes); {time}"),
         (Some(limit), None) => format!("up to {} per replica; up to {time}", bytes(limit)),

@@ -125,7 +125,11 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
         let (rate, measured) = (workload.producer_rate, &run.measured);
         written += measured.throughput.records_with_warmup * workload.message_size as u64;
         let reached = measured.throughput.records_per_s;
-        let sustained = run.ok && !measured.interrupted && reached >= Some(rate * SUSTAINED_SHARE);
+        // A stall at the very end lowers the rate too, but unlike saturation it leaves the median latency low.
+        let max_median_ms = workload.duration.0.as_secs_f64() * 1e3 * (1.0 - SUSTAINED_SHARE) / 2.0;
+        let keeps_up =
+            reached >= Some(rate * SUSTAINED_SHARE) || measured.latency.p50_ms.is_some_and(|ms| ms < max_median_ms);
+        let sustained = run.ok && !measured.interrupted && keeps_up;
         let (offered, p99) = (count(rate), optional(measured.latency.p99_ms));
         report::note(&format!("offered {offered:>10} records/s, reached {:>10}, p99 {p99} ms", optional(reached)));
         let has_failed = measured.failures.count > u64::from(measured.overloaded);

@@ -29,6 +29,8 @@ use producer::ProducerJob;
 use shared::Shared;
 use verify::Subscription;
 
+/// The start of the names of the load threads.
+const THREAD_NAME: &str = "loadgen";
 /// How often producers and consumers check for timeouts, new leaders and the end of the run.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -114,7 +116,7 @@ fn run_threads(threads: Vec<CoreSpec>, main: Arc<ThreadMain>) -> Result<()> {
 
 /// Runs the plan to its end, or until SIGINT or SIGTERM. Failures of the run are part of the measurements.
 pub(crate) fn execute(plan: Plan, progress: Progress) -> Result<Measurements> {
-    let name = |cpu: Option<usize>| cpu.map_or("loadgen".into(), |cpu| format!("loadgen-{cpu}"));
+    let name = |cpu: Option<usize>| cpu.map_or(THREAD_NAME.into(), |cpu| format!("{THREAD_NAME}-{cpu}"));
     let mut threads: Vec<_> = plan.cpus.iter().map(|&cpu| CoreSpec::new(name(cpu), cpu, plan.spin)).collect();
     threads.push(control_thread(plan.cpus[0]));
     let (shared, (sender, receiver)) = (Arc::new(Shared::new(plan)), mpsc::channel());

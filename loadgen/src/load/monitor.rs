@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use engine::io::{Class, Instant, Io};
 
-use super::lock;
 use super::overload::keeps_growing;
 use super::sampler::Sampler;
 use super::shared::Shared;
+use super::{THREAD_NAME, lock};
+use crate::host;
 use crate::report::progress::Progress;
 use crate::result::{CatchUp, Measurements};
 use crate::units::count;
@@ -65,12 +66,12 @@ impl Monitor<'_> {
             deadline: None,
         };
         shared.start.get_or_init(|| start);
-        monitor.generate_load().await;
+        let busy = monitor.generate_load().await;
         let overload = monitor.find_overload();
         let overload = monitor.finish_producing(overload).await;
         monitor.finish_consuming().await;
         shared.stop_consumers.set();
-        let result = monitor.conclude(overload);
+        let result = monitor.conclude(overload, busy);
         let deadline = io.now() + STOP_TIMEOUT;
         while !shared.consumers.is_done() && io.now() < deadline {
             io.sleep(POLL_INTERVAL).await;
@@ -96,7 +97,7 @@ impl Monitor<'_> {
         if now >= self.sampler.next_tick() {
             let row = self.sampler.tick();
             if !row.warmup && !shared.producers.is_done() {
-                self.producer_lag.push(row.lag_ms);
+                self.producer_lag.push(shared.max_ms(|gauge| &gauge.backlog_ns));
                 let uncommitted = plan.producers[0].settings.transaction_interval.unwrap_or_default();
                 self.consumer_lag.push(unread_ms - uncommitted.as_secs_f64() * 1e3);
             }
@@ -121,12 +122,15 @@ impl Monitor<'_> {
         all.iter().filter(|subscription| Arc::ptr_eq(&subscription.topic, &all[0].topic)).count() as u64
     }
 
-    async fn generate_load(&mut self) {
-        let shared = self.shared;
+    /// Returns the share of the time in which the load threads ran or waited for a CPU.
+    async fn generate_load(&mut self) -> f64 {
+        let (shared, began, before) = (self.shared, self.io.now(), host::runnable_seconds(THREAD_NAME));
         let clients = if shared.plan.producers.is_empty() { &shared.consumers } else { &shared.producers };
         while !clients.is_done() && !self.is_stopping() && self.io.now() < shared.end(self.start) {
             self.poll().await;
         }
+        let available = self.io.now().since(began).as_secs_f64() * shared.plan.cpus.len() as f64;
+        (host::runnable_seconds(THREAD_NAME) - before) / available
     }
 
     fn find_overload(&self) -> Option<Overload> {
@@ -188,19 +192,21 @@ impl Monitor<'_> {
         }
     }
 
-    fn conclude(self, overload: Option<Overload>) -> Measurements {
+    fn conclude(self, overload: Option<Overload>, busy: f64) -> Measurements {
         let (shared, plan) = (self.shared, &self.shared.plan);
         let is_measured = self.sampler.is_measuring();
         let result = self.sampler.finish();
-        let busy = result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.cores) / plan.cpus.len() as f64;
+        // CPU time is the fallback for kernels without scheduler statistics. A spinning thread always looks busy.
+        let busy = busy.max(result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.cores) / plan.cpus.len() as f64).min(1.0);
+        let loadgen_saturated = busy >= SATURATED_SHARE && plan.spin.is_zero();
         let offered = plan.producers.first().and_then(|job| job.settings.rate);
         if let Some(overload) = &overload {
             let (side, lag_ms, reached) = match overload {
                 Overload::Producers { lag_ms } => ("producers", lag_ms, Some(&result.throughput)),
                 Overload::Consumers { lag_ms } => ("consumers", lag_ms, result.consumed.as_ref()),
             };
-            let (subject, remedy) = match busy >= SATURATED_SHARE {
-                true => ("loadgen", "give it more --cores"),
+            let (subject, remedy) = match loadgen_saturated {
+                true => ("loadgen", "give it more idle CPUs with --cores"),
                 false => ("the broker", "use larger batches or more clients"),
             };
             shared.fail(format!(
@@ -216,7 +222,7 @@ impl Monitor<'_> {
         Measurements {
             offered_records_per_s: offered,
             overloaded: overload.is_some(),
-            loadgen_saturated: busy >= SATURATED_SHARE && plan.spin.is_zero(),
+            loadgen_saturated,
             interrupted: shared.interrupted.is_set(),
             gaps: lock(&shared.gaps).clone(),
             retried_batches: shared.retried_batches.load(Relaxed),

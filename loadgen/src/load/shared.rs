@@ -72,6 +72,8 @@ impl Counters {
 pub(super) struct Gauge {
     /// The age of the oldest record that is due but unsent.
     pub(crate) lag_ns: AtomicU64,
+    /// The same, including the records in flight if requests grow with the backlog and could thus hide it.
+    pub(crate) backlog_ns: AtomicU64,
     pub(crate) in_flight: AtomicU64,
 }
 
@@ -191,7 +193,12 @@ impl Shared {
 
     /// Returns how far the slowest producer is behind its schedule.
     pub(crate) fn lag_ms(&self) -> f64 {
-        self.gauges.iter().map(|gauge| gauge.lag_ns.load(Relaxed)).max().unwrap_or(0) as f64 / 1e6
+        self.max_ms(|gauge| &gauge.lag_ns)
+    }
+
+    /// Returns the highest value of a gauge in nanoseconds over all producers, in milliseconds.
+    pub(crate) fn max_ms(&self, field: fn(&Gauge) -> &AtomicU64) -> f64 {
+        self.gauges.iter().map(|gauge| field(gauge).load(Relaxed)).max().unwrap_or(0) as f64 / 1e6
     }
 
     /// Records a failure and lets the run continue.

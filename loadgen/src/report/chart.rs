@@ -7,6 +7,7 @@ use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, ValueFormatte
 use plotters::prelude::*;
 use serde::Serialize;
 
+use crate::histogram::MEDIAN_NINES;
 use crate::units::{number, short, short_ms};
 
 const SIZE: (u32, u32) = (560, 280);
@@ -16,7 +17,7 @@ const PALETTE: [u32; 8] = [0x2f7de1, 0xf08c1a, 0x14a38b, 0xb05fd6, 0xe0527a, 0x8
 /// A line with more points is thinned out.
 const MAX_POINTS: usize = 500;
 /// A line with at most this many points shows them as dots.
-const MAX_DOTS: usize = 20;
+const MAX_DOTS: usize = 16;
 
 /// The meaning of an axis.
 #[derive(Clone, Copy, PartialEq)]
@@ -73,7 +74,7 @@ impl Axis {
                 let ticks = round_values(min, max, &[1.0, 2.0, 5.0]);
                 (ticks[0]..ticks[ticks.len() - 1], if ticks.len() > 9 { round_values(min, max, &[1.0]) } else { ticks })
             }
-            Scale::Percentile => (0.0..max, vec![2f64.log10(), 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0]),
+            Scale::Percentile => (MEDIAN_NINES..max, vec![MEDIAN_NINES, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0]),
         };
         ticks.retain(|tick| (range.start..=range.end).contains(tick));
         Axis { scale, range, ticks }

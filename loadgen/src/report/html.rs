@@ -98,8 +98,8 @@ pub(crate) fn run(run: &RunResult) -> Result<String> {
             )
             .line("consumed", series(rows, |row| row.consumed_per_s)),
         over_time("CPU", "Busy cores. Brokers appear only if they run on the same machine.", CORES)
-            .line("brokers", series(rows, |row| row.broker_cores))
-            .line("loadgen", series(rows, |row| row.own_cores)),
+            .line("brokers", series(&measured.series, |row| row.broker_cores))
+            .line("loadgen", series(&measured.series, |row| row.own_cores)),
     ];
     let mut page = Page {
         ok: Some(run.ok),
@@ -196,10 +196,10 @@ pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, S
             series(run.measured.rows(), |row| Some(row.records_per_s))
         }),
         of_runs(Chart::new("Broker CPU", "Busy cores.", TIME, CORES), |run| {
-            series(run.measured.rows(), |row| row.broker_cores)
+            series(&run.measured.series, |row| row.broker_cores)
         }),
         of_runs(Chart::new("loadgen CPU", "Busy cores.", TIME, CORES), |run| {
-            series(run.measured.rows(), |row| row.own_cores)
+            series(&run.measured.series, |row| row.own_cores)
         }),
     ];
     let labelled = |texts: fn(&RunResult) -> Vec<String>| {

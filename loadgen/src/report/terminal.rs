@@ -4,7 +4,7 @@ use console::style;
 
 use super::chart::{percentile_label, round_values};
 use super::summary::{self, Facts, Table};
-use crate::histogram::Latencies;
+use crate::histogram::{Latencies, MEDIAN_NINES};
 use crate::result::{RunResult, Setup, SweepResult};
 use crate::units::{number, optional, short_ms};
 
@@ -117,8 +117,10 @@ fn percentile_plot(latencies: &Latencies) -> String {
         }
     }
     let (mut axis, mut labels) = (vec!['─'; PLOT_COLUMNS], String::new());
-    for tick in [2f64.log10(), 1.0, 2.0, 3.0, 4.0, 5.0, 6.0] {
-        if let Some(column) = nines.iter().position(|&at| at >= tick).filter(|&column| column > labels.len()) {
+    for tick in [MEDIAN_NINES, 1.0, 2.0, 3.0, 4.0, 5.0, 6.0] {
+        if let Some(column) =
+            nines.iter().position(|&at| at >= tick).filter(|&column| column == 0 || column > labels.len())
+        {
             axis[column] = '┬';
             labels = format!("{labels:column$}{}", percentile_label(tick));
         }

@@ -85,6 +85,11 @@ impl Link {
         now.since(self.in_flight.borrow().front().map_or(idle, |request| request.sent))
     }
 
+    /// Returns the due time of the first record in flight.
+    pub(crate) fn oldest_due(&self) -> Option<Instant> {
+        Some(self.in_flight.borrow().front()?.batches[0].due[0])
+    }
+
     pub(crate) fn push_ready(&self, slot: usize) {
         let mut ready = self.ready.borrow_mut();
         if ready.is_empty() {

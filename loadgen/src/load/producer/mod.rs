@@ -293,9 +293,14 @@ impl Producer {
             queues.discard_unsent();
         }
         let gauge = &self.shared.gauges[self.index];
-        // Keep the final lag while the last requests are in flight: a backlog that ends with the schedule was not cleared.
+        let age = |due: Instant| now.0.saturating_sub(due.0);
+        let lag = queues.oldest_unsent().map_or(0, age);
+        gauge.lag_ns.store(lag, Relaxed);
+        // Keep the final value: a backlog that ends only because the schedule ends was not cleared.
         if queues.remaining > 0 || queues.unsent > 0 {
-            gauge.lag_ns.store(queues.oldest_unsent().map_or(0, |due| now.0.saturating_sub(due.0)), Relaxed);
+            let requests_grow = matches!(self.job.settings.batching, Batching::Linger { .. });
+            let in_flight = links.iter().filter(|_| requests_grow).filter_map(|link| link.oldest_due());
+            gauge.backlog_ns.store(in_flight.map(age).fold(lag, u64::max), Relaxed);
         }
         gauge.in_flight.store(links.iter().map(|link| link.in_flight() as u64).sum(), Relaxed);
         let seconds = timeout.as_secs_f64();

@@ -1,0 +1,235 @@
+//! An in-memory broker that misbehaves on request. Each topic has one partition.
+//!
+//! It tampers as a faulty broker would: acknowledgements look normal, offsets stay contiguous, and batch CRCs are valid.
+//! Only loadgen's verification of each record can notice.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use engine::protocol::messages::{
+    api_versions::*, create_topics::*, delete_topics::*, fetch::*, init_producer_id::*, list_offsets::*, metadata::*,
+    produce::*, sasl_authenticate::*, sasl_handshake::*,
+};
+use engine::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, response_frame};
+use engine::record::{BatchBuilder, BatchView, Records};
+
+/// Later versions of Produce and Fetch identify topics by id.
+const MAX_VERSION: i16 = 12;
+const BATCHES_PER_FETCH: usize = 16;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) enum Fault {
+    Drop,
+    Duplicate,
+    Reorder,
+    Corrupt,
+    /// Handles no request for one second.
+    Stall,
+    /// Stores the batch, and closes the connection instead of responding.
+    Disconnect,
+    /// Rejects the batch with NOT_LEADER_OR_FOLLOWER.
+    Reject,
+}
+
+#[derive(Default)]
+pub(crate) struct Log {
+    /// The stored batches, by base offset.
+    batches: BTreeMap<i64, Vec<u8>>,
+    end: i64,
+    /// The number of records received. With one idempotent producer, this is also the next sequence number.
+    pub(crate) received: i64,
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) topics: BTreeMap<String, Log>,
+    /// The fault that is still to happen, and the number of the record that it affects.
+    pub(crate) fault: Option<(Fault, i64)>,
+    /// Simulates another client that creates every topic just before loadgen does.
+    pub(crate) topics_exist: bool,
+    /// The time that each Produce request takes.
+    pub(crate) delay: Duration,
+}
+
+#[derive(Clone)]
+pub(crate) struct Broker {
+    pub(crate) port: u16,
+    state: Arc<Mutex<State>>,
+}
+
+impl Broker {
+    pub(crate) fn start(state: State) -> Broker {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let broker = Broker { port: listener.local_addr().unwrap().port(), state: Arc::new(state.into()) };
+        let accepting = broker.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let broker = accepting.clone();
+                std::thread::spawn(move || broker.serve(stream));
+            }
+        });
+        broker
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    fn serve(&self, mut stream: TcpStream) -> Option<()> {
+        stream.set_nodelay(true).ok()?;
+        loop {
+            let mut size = [0; 4];
+            stream.read_exact(&mut size).ok()?;
+            let mut frame = vec![0; u32::from_be_bytes(size) as usize];
+            stream.read_exact(&mut frame).ok()?;
+            stream.write_all(&self.respond(&frame)?).ok()?;
+        }
+    }
+
+    /// Returns `None` to close the connection.
+    fn respond(&self, frame: &[u8]) -> Option<Vec<u8>> {
+        match RequestHeader::decode(&mut Decoder::new(frame)).ok()?.api_key {
+            ApiKey::ApiVersions => handle(frame, |_: ApiVersionsRequest<'_>| {
+                let api_keys =
+                    (0..50).map(|api_key| ApiVersion { api_key, min_version: 0, max_version: MAX_VERSION }).collect();
+                Some(ApiVersionsResponse { api_keys, ..Default::default() })
+            }),
+            ApiKey::SaslHandshake => handle(frame, |_: SaslHandshakeRequest<'_>| Some(Default::default())),
+            ApiKey::SaslAuthenticate => handle(frame, |request: SaslAuthenticateRequest<'_>| {
+                let is_valid = *request.auth_bytes == *b"\0alice\0open-sesame";
+                let error = if is_valid { ErrorCode::None } else { ErrorCode::SaslAuthenticationFailed };
+                Some(SaslAuthenticateResponse { error_code: error.into(), ..Default::default() })
+            }),
+            ApiKey::InitProducerId => handle(frame, |_: InitProducerIdRequest<'_>| {
+                Some(InitProducerIdResponse { producer_id: 1, ..Default::default() })
+            }),
+            ApiKey::CreateTopics => handle(frame, |request: CreateTopicsRequest<'_>| {
+                self.state().topics.insert(request.topics[0].name.to_string(), Log::default());
+                let error = if self.state().topics_exist { ErrorCode::TopicAlreadyExists } else { ErrorCode::None };
+                let topics = vec![CreatableTopicResult { error_code: error.into(), ..Default::default() }];
+                Some(CreateTopicsResponse { topics, ..Default::default() })
+            }),
+            ApiKey::DeleteTopics => handle(frame, |request: DeleteTopicsRequest<'_>| {
+                self.state().topics.remove(&*request.topic_names[0]);
+                Some(DeleteTopicsResponse { responses: vec![Default::default()], ..Default::default() })
+            }),
+            ApiKey::Metadata => handle(frame, |request| self.metadata(request)),
+            ApiKey::ListOffsets => handle(frame, |request| self.list_offsets(request)),
+            ApiKey::Produce => handle(frame, |request| self.produce(request)),
+            ApiKey::Fetch => handle(frame, |request| self.fetch(request)),
+            key => panic!("unexpected request {key:?}"),
+        }
+    }
+
+    fn metadata<'a>(&self, request: MetadataRequest<'a>) -> Option<MetadataResponse<'a>> {
+        let broker = MetadataResponseBroker { host: "127.0.0.1".into(), port: self.port.into(), ..Default::default() };
+        let topics = request.topics?.into_iter().map(|topic| MetadataResponseTopic {
+            name: topic.name,
+            partitions: vec![Default::default()],
+            ..Default::default()
+        });
+        Some(MetadataResponse { brokers: vec![broker], topics: topics.collect(), ..Default::default() })
+    }
+
+    fn list_offsets<'a>(&self, request: ListOffsetsRequest<'a>) -> Option<ListOffsetsResponse<'a>> {
+        let topic = &request.topics[0];
+        let offset = if topic.partitions[0].timestamp == -1 { self.state().topics.get(&*topic.name)?.end } else { 0 };
+        let partitions = vec![ListOffsetsPartitionResponse { offset, ..Default::default() }];
+        Some(ListOffsetsResponse {
+            topics: vec![ListOffsetsTopicResponse { name: topic.name.clone(), partitions }],
+            ..Default::default()
+        })
+    }
+
+    fn produce<'a>(&self, request: ProduceRequest<'a>) -> Option<ProduceResponse<'a>> {
+        let (topic, delay) = (&request.topic_data[0], self.state().delay);
+        std::thread::sleep(delay);
+        let batch = BatchView::parse(topic.partition_data[0].records.as_ref()?.slices().next()?).unwrap();
+        let State { topics, fault, .. } = &mut *self.state();
+        let (error, base_offset) = topics.get_mut(&*topic.name)?.append(&batch, fault)?;
+        let partition_responses =
+            [PartitionProduceResponse { error_code: error.into(), base_offset, ..Default::default() }].into();
+        Some(ProduceResponse {
+            responses: [TopicProduceResponse { partition_responses, ..Default::default() }].into(),
+            ..Default::default()
+        })
+    }
+
+    fn fetch<'a>(&self, request: FetchRequest<'a>) -> Option<FetchResponse<'a>> {
+        let (topic, mut records) = (&request.topics[0], Vec::new());
+        for (_, batch) in self
+            .state()
+            .topics
+            .get(&*topic.topic)?
+            .batches
+            .range(topic.partitions[0].fetch_offset..)
+            .take(BATCHES_PER_FETCH)
+        {
+            records.extend_from_slice(batch);
+        }
+        if records.is_empty() {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let partitions = vec![PartitionData { records: Some(Bytes::from(records).into()), ..Default::default() }];
+        Some(FetchResponse {
+            responses: vec![FetchableTopicResponse { partitions, ..Default::default() }],
+            ..Default::default()
+        })
+    }
+}
+
+fn handle<'a, R: Request<'a>>(frame: &'a [u8], respond: impl FnOnce(R) -> Option<R::Response<'a>>) -> Option<Vec<u8>> {
+    let mut d = Decoder::new(frame);
+    let header = RequestHeader::decode(&mut d).unwrap();
+    let response = respond(R::decode(&mut d, header.api_version).unwrap())?;
+    Some(response_frame::<R>(header.api_version, header.correlation_id, &response).unwrap().concat())
+}
+
+impl Log {
+    /// Returns the error and the base offset for the response, or `None` to close the connection.
+    fn append(&mut self, batch: &BatchView<'_>, fault: &mut Option<(Fault, i64)>) -> Option<(ErrorCode, i64)> {
+        assert!(batch.crc_ok());
+        let (first, count, sequence) =
+            (self.received, i64::from(batch.record_count()), i64::from(batch.base_sequence()));
+        if batch.producer_id() >= 0 && sequence != first {
+            return Some(if sequence < first {
+                (ErrorCode::None, sequence)
+            } else {
+                (ErrorCode::OutOfOrderSequenceNumber, -1)
+            });
+        }
+        let fault = fault.take_if(|(_, record)| *record < first + count);
+        let mut stored = match fault {
+            Some((Fault::Reject, _)) => return Some((ErrorCode::NotLeaderOrFollower, -1)),
+            Some((fault, record)) => tamper(batch, fault, (record - first) as usize),
+            None => batch.bytes().to_vec(),
+        };
+        engine::record::batch::set_base_offset(&mut stored, self.end);
+        let end = BatchView::parse(&stored).unwrap().last_offset() + 1;
+        self.batches.insert(self.end, stored);
+        (self.end, self.received) = (end, first + count);
+        (!matches!(fault, Some((Fault::Disconnect, _)))).then_some((ErrorCode::None, first))
+    }
+}
+
+fn tamper(batch: &BatchView<'_>, fault: Fault, index: usize) -> Vec<u8> {
+    let records = Records::new(batch.records_section(), batch.record_count());
+    let mut values: Vec<_> = records.map(|record| record.unwrap().value.unwrap().to_vec()).collect();
+    match fault {
+        Fault::Drop => _ = values.remove(index),
+        Fault::Duplicate => values.insert(index, values[index].clone()),
+        Fault::Reorder => values.swap(index, index.checked_sub(1).unwrap_or(1)),
+        Fault::Corrupt => *values[index].last_mut().unwrap() ^= 1,
+        Fault::Stall => std::thread::sleep(Duration::from_secs(1)),
+        Fault::Disconnect | Fault::Reject => {}
+    }
+    let mut builder = BatchBuilder::new();
+    for value in &values {
+        builder.append(0, None, Some(value), &[]);
+    }
+    builder.finish()
+}

@@ -1,0 +1,241 @@
+//! Runs the loadgen binary against a broker that misbehaves, and with bad input.
+//!
+//! Times are compared only with lower bounds that an injected delay guarantees, so a slow machine cannot fail a test.
+//! scripts/check/loadgen.sh covers real brokers.
+
+#![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "the tests use real processes, files and sockets")]
+
+mod broker;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::Value;
+
+use broker::{Broker, Fault, State};
+
+const RUN: &str = "run -s partitionsPerTopic=1 -s consumerGroups=false -s messageSize=40 --warmup 0";
+const MILLION: &str = "--rate 0 --duration 1h --max-bytes 40MB";
+const THOUSAND: &str = "--rate 0 --duration 1h --max-bytes 40kB -s batchSize=1kB";
+
+/// A broker and a working directory. Only one exists at a time, because all processes of a user share one limit on
+/// locked memory.
+struct Lab {
+    broker: Broker,
+    dir: PathBuf,
+    _exclusive: MutexGuard<'static, ()>,
+}
+
+impl Lab {
+    fn new(state: State) -> Lab {
+        static EXCLUSIVE: Mutex<()> = Mutex::new(());
+        let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("loadgen-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        Lab { broker: Broker::start(state), dir, _exclusive }
+    }
+
+    fn with_fault(fault: Fault, record: i64) -> Lab {
+        Lab::new(State { fault: Some((fault, record)), ..State::default() })
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_loadgen"));
+        command.args(words.split_whitespace()).current_dir(&self.dir);
+        if !words.starts_with("compare") && !words.contains(" -b ") {
+            command.args(["-b", &format!("127.0.0.1:{}", self.broker.port), "--json", "result.json"]);
+        }
+        command
+    }
+
+    /// Runs loadgen, checks its exit status, and returns its result.
+    #[track_caller]
+    fn run(&self, words: &str, status: i32) -> Value {
+        let output = self.command(words).output().unwrap();
+        assert_eq!(output.status.code(), Some(status), "{output:?}");
+        self.result()
+    }
+
+    /// Checks that loadgen fails with a single line that contains `message`.
+    #[track_caller]
+    fn assert_rejected(&self, words: &str, message: &str) {
+        let output = self.command(words).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(1) && text.lines().count() == 1 && text.contains(message), "{output:?}");
+    }
+
+    fn result(&self) -> Value {
+        serde_json::from_str(&self.read("result.json")).unwrap()
+    }
+
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.dir.join(name)).unwrap()
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.dir.join(name), text).unwrap();
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.dir);
+    }
+}
+
+#[track_caller]
+fn assert_failure(result: &Value, message: &str) {
+    assert!(result["ok"] == false && result["failures"].to_string().contains(message), "{}", result["failures"]);
+}
+
+#[test]
+fn a_million_intact_records_pass() {
+    let lab = Lab::new(State::default());
+    let result = lab.run(&format!("{RUN} {MILLION}"), 0);
+    for count in ["/records", "/consumed/records", "/latency/n", "/end_to_end/n"] {
+        assert_eq!(result.pointer(count).unwrap(), 1_000_000, "{count}");
+    }
+    assert!(lab.broker.state().topics.is_empty());
+}
+
+#[test]
+fn one_bad_record_in_a_million_fails_the_run() {
+    for (fault, record, message) in [
+        (Fault::Drop, 0, "offset 0: 1 records are missing"),
+        (Fault::Drop, 654_321, "offset 654321: 1 records are missing"),
+        (Fault::Duplicate, 654_321, "offset 654322: duplicate or out of order"),
+        (Fault::Duplicate, 999_999, "offset 1000000: duplicate or out of order"),
+        (Fault::Reorder, 654_321, "offset 654321: duplicate or out of order"),
+        (Fault::Corrupt, 654_321, "offset 654321 is corrupt"),
+    ] {
+        let lab = Lab::with_fault(fault, record);
+        assert_failure(&lab.run(&format!("{RUN} {MILLION}"), 1), message);
+        assert!(lab.broker.state().topics.is_empty(), "a failed run cleans up too");
+    }
+}
+
+#[test]
+fn losing_the_last_record_of_a_million_fails_the_run() {
+    let result = Lab::with_fault(Fault::Drop, 999_999).run(&format!("{RUN} {MILLION} --timeout 8s"), 1);
+    assert_failure(&result, "received 999999 of 1000000");
+}
+
+#[test]
+fn a_stall_counts_against_every_record_that_it_delays() {
+    let produce = "produce --topic t --create 1 --connections 1 --batch-records 1";
+    for (command, latencies) in [(RUN, &["latency", "end_to_end"][..]), (produce, &["latency"])] {
+        let result = Lab::with_fault(Fault::Stall, 20).run(&format!("{command} -r 200 -d 5s --fail-if p99>900ms"), 3);
+        // A fifth of the records are due during the stall, and wait for up to a second. Measured from the actual send,
+        // only the five requests in flight would be slow.
+        for latency in latencies.iter().map(|name| &result[name]) {
+            assert_eq!(latency["n"], 1000);
+            assert!(latency["p90_ms"].as_f64() > Some(450.0) && latency["max_ms"].as_f64() > Some(999.0), "{latency}");
+        }
+    }
+}
+
+#[test]
+fn retries_neither_lose_nor_repeat_records() {
+    for fault in [Fault::Disconnect, Fault::Reject] {
+        let result = Lab::with_fault(fault, 500).run(&format!("{RUN} {THOUSAND}"), 0);
+        assert!(result["retried_batches"].as_u64() > Some(0) && result["may_have_duplicates"] == false);
+        assert!(result["records"] == 1000 && result["consumed"]["records"] == 1000, "{fault:?}");
+    }
+}
+
+#[test]
+fn duplicates_from_retries_without_idempotence_are_reported_but_pass() {
+    let result = Lab::with_fault(Fault::Disconnect, 500).run(&format!("{RUN} {THOUSAND} -s acks=1"), 0);
+    assert!(result["records"] == 1000 && result["consumed"]["records"].as_u64() > Some(1000));
+    assert_eq!(result["may_have_duplicates"], true);
+}
+
+#[test]
+fn produce_stops_at_a_lost_connection_unless_it_may_retry() {
+    let produce = "produce --topic t --create 1 --connections 1 --records 1000 --batch-records 10 --idempotent";
+    let result = Lab::with_fault(Fault::Disconnect, 500).run(produce, 1);
+    assert!(result["records_with_warmup"].as_u64().unwrap() <= 500);
+    let lab = Lab::with_fault(Fault::Disconnect, 500);
+    lab.run(&format!("{produce} --retry"), 0);
+    assert_eq!(lab.run("consume --topic t --until-end", 0)["records"], 1000);
+    assert_failure(&lab.run("consume --topic t --until-end --records 1001", 1), "1000 records instead of 1001");
+}
+
+#[test]
+fn an_unsustainable_rate_fails_with_one_message() {
+    // The first rate is too high for this broker, and the second for loadgen on any machine.
+    for rate in ["10k", "10G"] {
+        let lab = Lab::new(State { delay: Duration::from_millis(20), ..State::default() });
+        let result = lab.run(&format!("{RUN} --rate {rate} -d 3s -s batchSize=1kB --max-bytes 0"), 1);
+        assert_failure(&result, "does not keep up with 10,000");
+        assert!(result["failures"]["count"] == 1 && result["overloaded"] == true);
+    }
+}
+
+#[test]
+fn bad_options_give_one_message() {
+    let lab = Lab::new(State::default());
+    lab.write("typo.yaml", "topics: 1\nmesageSize: 100\n");
+    lab.assert_rejected("run typo.yaml", "unknown key \"mesageSize\"");
+    lab.assert_rejected("run -s partitions=3", "did you mean partitionsPerTopic?");
+    lab.assert_rejected("run -s linger=soon", "invalid linger: expected a duration");
+    lab.assert_rejected("run absent", "neither a built-in workload");
+    lab.assert_rejected("run --html absent/report.html", "cannot write absent/report.html");
+    lab.assert_rejected("run -b 127.0.0.1:1", "cannot connect to 127.0.0.1:1");
+}
+
+#[test]
+fn only_the_right_password_is_accepted_and_no_report_contains_it() {
+    let lab = Lab::new(State::default());
+    let run = format!("{RUN} {THOUSAND} --user alice --password-file password --sasl-mechanism plain --html page");
+    lab.write("password", "guess\n");
+    lab.assert_rejected(&run, "check the user name and password");
+    lab.write("password", "open-sesame\n");
+    assert!(!lab.run(&run, 0).to_string().contains("sesame") && !lab.read("page").contains("sesame"));
+}
+
+#[test]
+fn compare_reads_results_and_rejects_other_files() {
+    let lab = Lab::new(State::default());
+    let text = lab.run(&format!("{RUN} {THOUSAND}"), 0).to_string();
+    lab.write("<script>.json", &text);
+    lab.run("compare result.json <script>.json --html page", 0);
+    assert!(lab.read("page").contains("(1.00×)") && !lab.read("page").contains("<script>"));
+    lab.assert_rejected("compare result.json absent.json", "cannot read the result absent.json");
+    for (contents, message) in [
+        (&text[..text.len() / 2], "invalid JSON"),
+        ("[]", "no format_version"),
+        ("{\"format_version\": 99}", "format version 99"),
+        (&text.replace("HISTF", "H"), "corrupt histogram"),
+    ] {
+        lab.write("bad.json", contents);
+        lab.assert_rejected("compare result.json bad.json", message);
+    }
+}
+
+#[test]
+fn ctrl_c_writes_the_reports_and_deletes_only_the_runs_topics() {
+    let lab =
+        Lab::new(State { topics: [("loadgen-00000000-0".into(), Default::default())].into(), ..State::default() });
+    let mut child =
+        lab.command(&format!("{RUN} -r 200 -d 10m -q -s topics=2 --html page")).stdout(Stdio::piped()).spawn().unwrap();
+    while lab.broker.state().topics.values().all(|log| log.received < 10) {
+        assert!(child.try_wait().unwrap().is_none());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    // In a pipeline, Ctrl-C also ends the reader of the output.
+    drop(child.stdout.take());
+    Command::new("sh").args(["-c", &format!("kill -INT {}", child.id())]).status().unwrap();
+    assert_eq!(child.wait().unwrap().code(), Some(130));
+    assert!(lab.result()["interrupted"] == true && lab.read("page").contains("Latency by percentile"));
+    assert!(lab.broker.state().topics.keys().eq(["loadgen-00000000-0"]));
+}
+
+#[test]
+fn an_existing_topic_is_neither_written_nor_deleted() {
+    let lab = Lab::new(State { topics_exist: true, ..State::default() });
+    lab.assert_rejected(RUN, "already exists");
+    assert!(lab.broker.state().topics.values().map(|log| log.received).eq([0]));
+}

@@ -1,0 +1,248 @@
+"""Implements loadgen.sh."""
+
+import argparse, contextlib, json, os, re, signal, socket, subprocess, sys, tempfile, time
+from pathlib import Path
+
+SCRIPTS = Path(__file__).resolve().parents[1]
+sys.path.append(str(SCRIPTS / "chaos/faults"))
+import wire
+
+BROKER, LOADGEN = os.environ["BROKER"], os.environ["LOADGEN"]
+PORT = int(os.environ.get("PORT", 32100))
+ADDRESS = f"127.0.0.1:{PORT}"
+JAVA = ["java", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{os.environ.get('KAFKA_LIBS')}/*"]
+# Seconds after which a step counts as hung.
+TIMEOUT = 180
+NO_REBALANCE_DELAY = "group.initial.rebalance.delay.ms=0"
+BRIEF = "--rate 1000 --duration 1s"
+
+
+def execute(*words, check=True, **options):
+    done = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT, **options)
+    assert not check or done.returncode == 0, f"{words} failed:\n{done.stdout}{done.stderr}"
+    return done
+
+
+def wait_until(condition, description):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"timed out waiting until {description}"
+        time.sleep(0.1)
+
+
+@contextlib.contextmanager
+def process(words, **options):
+    with subprocess.Popen(words, text=True, **options) as child:
+        try:
+            yield child
+        finally:
+            child.kill()
+
+
+@contextlib.contextmanager
+def broker(command, port):
+    """Runs the broker that `command` returns for a new data directory, and waits until it listens."""
+    def listens():
+        assert child.poll() is None, f"the broker exited:\n{Path(log.name).read_text()}"
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with tempfile.TemporaryDirectory() as data, open(f"broker-{port}.log", "w") as log:
+        with process(command(data), stdout=log, stderr=log) as child:
+            wait_until(listens, "the broker listens")
+            yield
+
+
+def corelog(data, flags=f"--listen {ADDRESS}"):
+    return [BROKER, "--data-dir", data, *small_node_flags(), "--metrics", "off", *flags.split()]
+
+
+def small_node_flags():
+    return ["--cores", str(min(os.sched_getaffinity(0))), "--memory", "512MiB", "--set", NO_REBALANCE_DELAY]
+
+
+def kafka(data):
+    controller = f"127.0.0.1:{PORT + 1}"
+    settings = f"""process.roles=broker,controller node.id=1 log.dirs={data} controller.listener.names=CONTROLLER
+        listeners=PLAINTEXT://{ADDRESS},CONTROLLER://{controller} controller.quorum.voters=1@{controller}
+        offsets.topic.replication.factor=1 offsets.topic.num.partitions=4 {NO_REBALANCE_DELAY}
+        transaction.state.log.replication.factor=1 transaction.state.log.min.isr=1
+        transaction.state.log.num.partitions=4"""
+    Path("kafka.properties").write_text("\n".join(settings.split()))
+    execute(*JAVA, "kafka.tools.StorageTool", "format", "-t", "Y29yZWxvZy1sb2FkZ2VuMQ", "-c", "kafka.properties")
+    return [*JAVA, "kafka.Kafka", "kafka.properties"]
+
+
+def metadata():
+    with contextlib.closing(wire.Client(PORT)) as client:
+        return client.request("Metadata", 1, {"Topics": None})
+
+
+def loadgen_command(name, words, address):
+    Path(f"{name}.json").unlink(missing_ok=True)
+    reports = ["--json", f"{name}.json", "--html", f"{name}.html"]
+    return [LOADGEN, *words.split(), "-b", address, "--timeout", "2m", *reports]
+
+
+def verified_result(name, status, output):
+    """Checks that a run or sweep read back all its records. The only accepted failure is a machine that is too slow."""
+    assert Path(f"{name}.html").exists() and Path(f"{name}.json").exists(), output
+    result = json.loads(Path(f"{name}.json").read_text())
+    assert (status == 0) == result["ok"] and "A step failed" not in output, output
+    for run in [step["run"] for step in result.get("steps", [])] or [result]:
+        assert run["failures"]["count"] == int(run["overloaded"]), output
+        expected = run["records_with_warmup"] * run["settings"]["subscriptionsPerTopic"]
+        assert run["consumed"]["records_with_warmup"] == expected > 0, output
+    print(f"  {name}: {'ok' if result['ok'] else 'verified, but too slow for its rate'}", flush=True)
+    return result
+
+
+def loadgen(name, words, address=ADDRESS):
+    done = execute(*loadgen_command(name, words, address), check=False)
+    return verified_result(name, done.returncode, done.stdout + done.stderr)
+
+
+def check_workloads():
+    options = {"max-rate": f"{BRIEF} --max-bytes 400kB", "throughput": "--warmup 0 --max-bytes 20MB"}
+    names = [line.split()[0] for line in execute(LOADGEN, "list").stdout.splitlines()]
+    results = {name: loadgen(name, f"run {name} {options.get(name, BRIEF)}") for name in names}
+    assert results["transactions"]["transactions"] > 0 and results["catch-up"]["catch_up"]
+    assert results["simple"]["broker_cpu"], "the broker's process was not found"
+    wait_until(lambda: all(topic["IsInternal"] for topic in metadata()["Topics"]), "the topics are deleted")
+
+
+def check_security():
+    sasl, tls = f"127.0.0.1:{PORT + 10}", f"127.0.0.1:{PORT + 11}"
+    execute(BROKER, "cert", "certs", "--node", "127.0.0.1", "--client", "app")
+    password = os.urandom(16).hex()
+    settings = ("sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512\n"
+                "listener.name.sasl_ssl.plain.sasl.jaas.config="
+                f'org.apache.kafka.common.security.plain.PlainLoginModule required user_app="{password}";')
+    files = {"users": f"app={password}", "right": password, "wrong": "guess", "sasl.properties": settings}
+    for name, text in files.items():
+        Path(name).touch(0o600)
+        Path(name).write_text(text + "\n")
+    flags = (f"--listen SASL_SSL://{sasl} --listen SSL://{tls} --tls-cert certs/node-127.0.0.1.pem "
+             "--tls-ca certs/ca.pem --scram-users users --config sasl.properties")
+    run = "run --rate 0 --warmup 0 --max-bytes 1MB --tls-ca certs/ca.pem"
+
+    def assert_rejected(words, message):
+        done = execute(*loadgen_command("rejected", words, sasl), check=False)
+        assert done.returncode == 1 and done.stderr.count("\n") == 1 and message in done.stderr, done
+
+    with broker(lambda data: corelog(data, flags), PORT + 11):
+        loadgen("client-certificate", f"{run} --tls-cert certs/client-app.pem", tls)
+        for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
+            login = f"{run} --user app --sasl-mechanism {mechanism} --password-file"
+            loadgen(mechanism, f"{login} right", sasl)
+            assert_rejected(f"{login} wrong", "check the user name and password")
+        assert_rejected(run, "--user")
+        assert_rejected("run", "--tls-ca")
+
+
+def check_failover():
+    with contextlib.ExitStack() as stack:
+        environment = {**os.environ, "CLUSTER_DIR": stack.enter_context(tempfile.TemporaryDirectory()),
+                       "CLUSTER_PORT": str(PORT + 20), "CLUSTER_FLAGS": " ".join(small_node_flags())}
+        cluster = lambda *words: execute(SCRIPTS / "cluster.sh", *words, env=environment).stdout.strip()
+        stack.callback(cluster, "wipe")
+        cluster("start", "3")
+        # The runs last until they are interrupted, so that the kill falls within them at any speed.
+        runs = {}
+        for workload in ("simple", "transactions"):
+            name, words = f"failover-{workload}", f"run {workload} --rate 500 --warmup 0 --duration 10m"
+            log = stack.enter_context(open(f"{name}.log", "w"))
+            runs[name] = stack.enter_context(process(loadgen_command(name, words, cluster("bootstrap")), stdout=log, stderr=log))
+
+        def progress(name):
+            output = Path(f"{name}.log").read_text()
+            assert runs[name].poll() is None, output
+            return re.findall(r"^ *\d+ s +(\d+) records/s.*?(?:behind (\d+) ms)?$", output, re.MULTILINE)
+
+        def wait_until_healthy():
+            """Waits for the third new progress line or a later one, with no record from before the call unsent."""
+            for name, seen in [(name, len(progress(name))) for name in runs]:
+                is_healthy = lambda: any(int(rate) > 0 and int(behind or 0) < 300 * (index + 1)
+                                         for index, (rate, behind) in enumerate(progress(name)[seen + 2:]))
+                wait_until(is_healthy, f"{name} keeps up")
+
+        wait_until_healthy()
+        # Every node leads some partitions. The pause ensures that requests are in flight when the node dies.
+        cluster("pause", "0")
+        time.sleep(1)
+        cluster("kill", "0")
+        wait_until_healthy()
+        for name, run in runs.items():
+            run.send_signal(signal.SIGINT)
+            status = run.wait(TIMEOUT)
+            result = verified_result(name, 0 if status == 130 else status, Path(f"{name}.log").read_text())
+            gaps = [round(gap["to_s"] - gap["from_s"], 2) for gap in result["gaps"]]
+            print(f"    gaps of {gaps} s, {result['retried_batches']} retries")
+            assert gaps and "</i>gap<" in Path(f"{name}.html").read_text()
+            assert result["latency"]["max_ms"] > 500
+
+
+def open_page(name):
+    """Returns a page's DOM and console messages. No host name resolves."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
+        done = execute("chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={profile}",
+                       "--disable-background-networking", "--host-resolver-rules=MAP * ~NOTFOUND", "--no-proxy-server",
+                       "--enable-logging=stderr", "--hide-scrollbars", "--window-size=1280,2300",
+                       f"--screenshot={name}.png", "--dump-dom", Path(f"{name}.html").resolve().as_uri())
+    return done.stdout, [line for line in done.stderr.splitlines() if ":CONSOLE" in line]
+
+
+def check_pages():
+    loadgen("run", "run --rate 1000 --duration 2s")
+    loadgen("lz4", "run --rate 1000 --duration 2s --set compression=lz4 --set linger=5ms")
+    loadgen("sweep", f"sweep {BRIEF} --max-rate 4000")
+    execute(LOADGEN, "compare", "run.json", "lz4.json", "--html", "compare.html")
+    execute(LOADGEN, "compare", "sweep.json", "sweep.json", "--html", "compare-sweeps.html")
+    for name, charts in {"run": 5, "sweep": 4, "compare": 6}.items():
+        dom, messages = open_page(name)
+        assert not messages, messages
+        assert dom.count('<svg class="chart"') == charts and "NaN" not in dom, f"{name}.html has missing charts"
+    Path("broken.html").write_text(Path("run.html").read_text().replace("<main>", '<main><img src="http://a.invalid">'))
+    assert open_page("broken")[1], "a page with an external resource must cause a console message"
+
+
+def check_p50():
+    """Both tools use one idempotent producer, acks=all, 16 KiB batches, one partition, and no consumer."""
+    rate, seconds = 1000, 20
+    execute(LOADGEN, "produce", "-b", ADDRESS, "--topic", "p50", "--create", "1", "--records", "1")
+    for linger in (0, 20):
+        java = execute(*JAVA, "org.apache.kafka.tools.ProducerPerformance", *f"""--topic p50 --record-size 100
+            --num-records {rate * seconds} --throughput {rate} --producer-props bootstrap.servers={ADDRESS} acks=all
+            linger.ms={linger} batch.size=16384""".split())
+        theirs = int(re.search(r"(\d+) ms 50th", java.stdout)[1])
+        execute(*loadgen_command("p50", f"""run --rate {rate} --duration {seconds} --warmup 0 -s messageSize=100
+            -s partitionsPerTopic=1 -s subscriptionsPerTopic=0 -s linger={linger}ms -s batchSize=16KiB""", ADDRESS))
+        ours = json.loads(Path("p50.json").read_text())["latency"]["p50_ms"]
+        print(f"  linger {linger} ms: loadgen {ours:.2f} ms, kafka-producer-perf-test {theirs} ms", flush=True)
+        assert abs(ours - theirs) <= max(1, theirs / 4)
+
+
+def main():
+    checks = {"workloads": check_workloads, "security": check_security, "failover": check_failover,
+              "pages": check_pages, "p50": check_p50}
+    parser = argparse.ArgumentParser(prog="loadgen.sh", description="The top of loadgen.sh describes the checks.")
+    parser.add_argument("--kafka", action="store_true")
+    parser.add_argument("--keep", metavar="DIR")
+    parser.add_argument("checks", nargs="*", default=[name for name in checks if name != "p50"])
+    options = parser.parse_args()
+    if not set(options.checks) <= set(checks):
+        parser.error(f"choose from {', '.join(checks)}")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with tempfile.TemporaryDirectory() as scratch:
+        os.makedirs(options.keep or scratch, exist_ok=True)
+        os.chdir(options.keep or scratch)
+        with broker(kafka if options.kafka else corelog, PORT):
+            wait_until(lambda: metadata()["Brokers"], "the broker is active")
+            for name in options.checks:
+                began = time.monotonic()
+                checks[name]()
+                print(f"{name}: passed after {time.monotonic() - began:.0f} s", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# Checks loadgen against real brokers. Usage: scripts/check/loadgen.sh [--kafka] [--keep DIR] [CHECK...]
+#   workloads  every built-in workload runs briefly, is verified, and leaves no topic behind
+#   security   TLS with each SASL mechanism, a wrong password, and client certificates (always against Corelog)
+#   failover   plain and transactional runs survive the kill of a leader and show the gap (always against Corelog)
+#   pages      the pages of a run, a sweep and a comparison open in Chromium, offline and without console messages
+#   p50        loadgen's p50 is within 1 ms or 25 % of kafka-producer-perf-test's. Needs a quiet machine
+# The default is every check except p50. Those checks do not depend on the machine's speed.
+#   --kafka          use Apache Kafka instead of Corelog
+#   --keep DIR       keep the results, pages and screenshots in DIR
+#   BROKER, LOADGEN  binaries (builds and uses the release build)
+#   KAFKA_LIBS       directory of Kafka's jars (downloaded with Maven)
+#   PORT             first of 100 ports (32100)
+set -euo pipefail
+ROOT=$(cd "$(dirname "$0")/../.." && pwd)
+source "$ROOT/scripts/lib/steps.sh"
+install_missing python3:python3 chromium:chromium
+if [[ " $* " == *" --kafka "* || " $* " == *" p50 "* ]]; then
+  install_missing java:default-jdk-headless mvn:maven
+  source "$ROOT/scripts/lib/kafka-libs.sh"
+  export KAFKA_LIBS
+fi
+[ -n "${BROKER:-}" ] || (cd "$ROOT" && "$CARGO" build --release --quiet --package corelog)
+[ -n "${LOADGEN:-}" ] || (cd "$ROOT" && "$CARGO" build --release --quiet --package corelog-loadgen --bin loadgen)
+RELEASE=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}/release")
+BROKER=$(realpath "${BROKER:-$RELEASE/corelog}") LOADGEN=$(realpath "${LOADGEN:-$RELEASE/loadgen}") \
+  python3 -B "$ROOT/scripts/check/loadgen.py" "$@"

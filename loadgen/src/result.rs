@@ -67,7 +67,7 @@ pub(crate) struct Measurements {
     pub(crate) interrupted: bool,
     /// Whether a backlog kept growing. This is also one of the failures.
     pub(crate) overloaded: bool,
-    /// Whether loadgen's own threads were almost always busy.
+    /// Whether loadgen's own threads were almost always running or waiting for a CPU.
     pub(crate) loadgen_saturated: bool,
     /// `None` for a closed loop.
     pub(crate) offered_records_per_s: Option<f64>,

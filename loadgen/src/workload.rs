@@ -229,7 +229,7 @@ impl Workload {
         (self.consumer_backlog_size_gb * f64::from(1 << 30)) as u64
     }
 
-    /// Makes the backlog fit into the run: by adding the time to write it if `may_extend`, and otherwise by reducing it.
+    /// Fits the backlog into the run: by adding the time to write it if `may_extend`, and otherwise by reducing it.
     pub(crate) fn fit_backlog(&mut self, may_extend: bool) {
         let backlog = self.backlog_bytes();
         if backlog > 0 && may_extend {

@@ -152,7 +152,8 @@ def check_failover():
         for workload in ("simple", "transactions"):
             name, words = f"failover-{workload}", f"run {workload} --rate 500 --warmup 0 --duration 10m"
             log = stack.enter_context(open(f"{name}.log", "w"))
-            runs[name] = stack.enter_context(process(loadgen_command(name, words, cluster("bootstrap")), stdout=log, stderr=log))
+            command = loadgen_command(name, words, cluster("bootstrap"))
+            runs[name] = stack.enter_context(process(command, stdout=log, stderr=log))
 
         def progress(name):
             output = Path(f"{name}.log").read_text()

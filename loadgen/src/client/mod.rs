@@ -77,6 +77,9 @@ pub(crate) struct Cluster {
     pub(crate) timeout: Duration,
 }
 
+/// The time and the result of a metadata refresh.
+type Refresh = (Instant, Option<Rc<Topic>>);
+
 /// One thread's access to a cluster.
 pub(crate) struct Client {
     pub(crate) io: Io,
@@ -85,7 +88,7 @@ pub(crate) struct Client {
     idle: Cell<Option<Connection>>,
     next_broker: Cell<usize>,
     refreshing: FifoLock,
-    refreshed: RefCell<BTreeMap<String, (Instant, Option<Rc<Topic>>)>>,
+    refreshed: RefCell<BTreeMap<String, Refresh>>,
 }
 
 impl Client {

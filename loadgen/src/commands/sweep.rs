@@ -159,7 +159,7 @@ fn conclude(end: End, steps: &[Step]) -> String {
             let rate = optional(run.measured.offered_records_per_s);
             match run.thresholds.iter().find(|threshold| threshold.violated) {
                 _ if run.measured.loadgen_saturated => {
-                    format!("loadgen itself is saturated at {rate} records/s; give it more --cores.")
+                    format!("loadgen itself was short of CPU at {rate} records/s; see --cores.")
                 }
                 Some(threshold) => format!("{} at {rate} records/s.", threshold.condition),
                 None => format!("Saturated at {rate} records/s."),

@@ -1,6 +1,6 @@
 //! Generates and measures load.
 //!
-//! [`execute`] distributes the [`producer`]s and [`consumer`]s of a [`Plan`] over the load threads. They record into the
+//! [`execute`] distributes the [`producer`]s and [`consumer`]s of a [`Plan`] over the load threads. They write to the
 //! [`shared`] state. The [`monitor`] reads that state on its own thread, so a slow terminal cannot delay the load.
 
 pub(crate) mod consumer;

@@ -200,6 +200,7 @@ impl Monitor<'_> {
         let busy = busy.max(result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.cores) / plan.cpus.len() as f64).min(1.0);
         let loadgen_saturated = busy >= SATURATED_SHARE && plan.spin.is_zero();
         let offered = plan.producers.first().and_then(|job| job.settings.rate);
+        let is_empty = !plan.producers.is_empty() && result.latency.n == 0 && !shared.interrupted.is_set();
         if let Some(overload) = &overload {
             let (side, lag_ms, reached) = match overload {
                 Overload::Producers { lag_ms } => ("producers", lag_ms, Some(&result.throughput)),
@@ -216,7 +217,7 @@ impl Monitor<'_> {
                 count(reached.and_then(|reached| reached.records_per_s).unwrap_or(0.0)),
                 busy * 100.0,
             ));
-        } else if !shared.aborted.is_set() && (!is_measured || !plan.producers.is_empty() && result.latency.n == 0) {
+        } else if !shared.aborted.is_set() && (!is_measured || is_empty) {
             shared.fail("nothing was measured: the run ended before any record was due after the warm-up".into());
         }
         Measurements {

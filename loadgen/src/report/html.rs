@@ -9,7 +9,7 @@ use super::chart::{Band, Chart, Point, Rendered, Scale};
 use super::summary::{self, Facts, Labelled, Table, latency_named};
 use crate::histogram::Summary;
 use crate::result::{Measurements, Row, RunResult, SweepResult};
-use crate::units::{bytes, number, optional};
+use crate::units::{bytes, number, optional, short};
 
 const CURVE_POINTS: usize = 70;
 const HISTOGRAM_BUCKETS_PER_DECADE: f64 = 12.0;
@@ -18,7 +18,7 @@ const RATE: Scale = Scale::Linear("records/s");
 const CORES: Scale = Scale::Linear("cores");
 const PERCENTILE_CAPTION: &str = "Both axes are logarithmic. Each line ends at its maximum.";
 const INTERVAL_CAPTION: &str = "A record counts in the interval in which it completes.";
-const RATE_CAPTION: &str = "Against the records per second that were reached.";
+const RATE_CAPTION: &str = "By offered records per second.";
 
 /// The variables of page.html.
 #[derive(Default, Serialize)]
@@ -127,16 +127,11 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
         Scale::Latency,
     );
     for step in sweep.steps.iter().rev().step_by(sweep.steps.len().div_ceil(8)).rev() {
-        percentiles = percentiles
-            .line(&optional(step.run.measured.offered_records_per_s), curve(Some(&step.run.measured.latency)));
+        percentiles = percentiles.line(
+            &short(step.run.measured.offered_records_per_s.unwrap_or(0.0)),
+            curve(Some(&step.run.measured.latency)),
+        );
     }
-    let by_offer = |value: fn(&Measurements) -> Option<f64>| {
-        sweep
-            .steps
-            .iter()
-            .filter_map(|step| Some((step.run.measured.offered_records_per_s?, value(&step.run.measured))))
-            .collect()
-    };
     let limit = sweep
         .steps
         .iter()
@@ -149,18 +144,19 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
     });
     let charts = vec![
         Chart::new("Latency against throughput", RATE_CAPTION, RATE, Scale::Latency)
+            .bands(bands.as_slice())
             .line("produce p99", by_rate(sweep, |step| step.latency.p99_ms))
             .line("end-to-end p99", by_rate(sweep, |step| step.end_to_end.as_ref()?.p99_ms))
             .line("produce p50", by_rate(sweep, |step| step.latency.p50_ms)),
         Chart::new("Throughput against offered load", "Records per second. The lines part at saturation.", RATE, RATE)
             .bands(bands.as_slice())
-            .line("reached", by_offer(|step| step.throughput.records_per_s))
-            .line("offered", by_offer(|step| step.offered_records_per_s)),
+            .line("reached", by_rate(sweep, |step| step.throughput.records_per_s))
+            .line("offered", by_rate(sweep, |step| step.offered_records_per_s)),
         percentiles,
         Chart::new("CPU against offered load", "Busy cores.", RATE, CORES)
             .bands(bands.as_slice())
-            .line("brokers", by_offer(|step| Some(step.broker_cpu.as_ref()?.cores)))
-            .line("loadgen", by_offer(|step| Some(step.own_cpu.as_ref()?.cores))),
+            .line("brokers", by_rate(sweep, |step| Some(step.broker_cpu.as_ref()?.cores)))
+            .line("loadgen", by_rate(sweep, |step| Some(step.own_cpu.as_ref()?.cores))),
     ];
     let page = Page {
         command: "sweep".into(),
@@ -212,7 +208,7 @@ pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, S
     let mut page = Page {
         command: "compare".into(),
         title: runs.iter().map(|(label, _)| label.as_str()).collect::<Vec<_>>().join(" vs "),
-        verdict: format!("Ratios are relative to {}.{scope}", runs[0].0),
+        verdict: format!("Ratios are relative to the first result.{scope}"),
         problems: labelled(summary::problems),
         warnings: labelled(|run| summary::warnings(&run.measured)),
         tables: vec![summary::comparison(runs), summary::differences(runs)],
@@ -232,7 +228,7 @@ fn series(rows: &[Row], value: fn(&Row) -> Option<f64>) -> Vec<Point> {
 
 fn by_rate(sweep: &SweepResult, value: fn(&Measurements) -> Option<f64>) -> Vec<Point> {
     let steps = sweep.steps.iter().map(|step| &step.run.measured);
-    steps.filter_map(|step| Some((step.throughput.records_per_s?, value(step)))).collect()
+    steps.filter_map(|step| Some((step.offered_records_per_s?, value(step)))).collect()
 }
 
 fn curve(latency: Option<&Summary>) -> Vec<Point> {

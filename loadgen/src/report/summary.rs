@@ -108,10 +108,11 @@ pub(super) fn warnings(measured: &Measurements) -> Vec<String> {
     let delay = measured.scheduling_delay.as_ref().and_then(|delay| delay.p99_ms).unwrap_or(0.0);
     if measured.overloaded {
         return warnings;
-    } else if measured.loadgen_saturated {
-        warnings.push("loadgen was saturated, so the cluster may be faster; give it more --cores".into());
+    }
+    if measured.loadgen_saturated {
+        warnings.push("loadgen was short of CPU, so the cluster may be faster; see --cores".into());
     } else if delay > NEGLIGIBLE_DELAY_MS && Some(delay * 2.0) > measured.latency.p99_ms {
-        warnings.push("loadgen's own delay is over half of the p99 latency; give it idle CPUs with --cores".into());
+        warnings.push("loadgen's own delay is over half of the p99 latency; see --cores".into());
     }
     warnings
 }
@@ -153,7 +154,7 @@ pub(crate) fn sweep_verdict(sweep: &SweepResult) -> String {
         let [rate, p99] = [run.measured.offered_records_per_s, run.measured.latency.p99_ms].map(optional);
         format!("Sustained {rate} records/s with a p99 of {p99} ms")
     });
-    format!("{best}. {}", sweep.conclusion)
+    format!("{best}.\n{}", sweep.conclusion)
 }
 
 pub(super) fn sweep_table(sweep: &SweepResult) -> Table {

@@ -1,6 +1,6 @@
 //! An in-memory broker that misbehaves on request. Each topic has one partition.
 //!
-//! It tampers as a faulty broker would: acknowledgements look normal, offsets stay contiguous, and batch CRCs are valid.
+//! It tampers as a faulty broker would: acknowledgements look normal, offsets stay contiguous, and CRCs are valid.
 //! Only loadgen's verification of each record can notice.
 
 use std::collections::BTreeMap;

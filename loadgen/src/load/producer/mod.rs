@@ -1,6 +1,6 @@
 //! A producer: plain, idempotent or transactional, in an open or a closed loop.
 //!
-//! - The pacer follows the schedule and adds *arrivals* to the [`queues`] of the partitions. An arrival is a record or a
+//! - On schedule, the pacer adds *arrivals* to the [`queues`] of the partitions. An arrival is a record or a
 //!   whole batch, represented only by the time at which it was due. The pacer never waits for a broker.
 //! - One [`link`] per leader makes batches from the arrivals, sends them and handles the acknowledgements.
 //! - The supervisor finds new leaders and enforces the timeout.

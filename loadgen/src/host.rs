@@ -10,24 +10,11 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// Prefixes of the process names of brokers. Any other owner of a broker's port may be a proxy.
 const BROKER_NAMES: [&str; 3] = ["corelog", "java", "redpanda"];
 
-/// The total CPU time of some processes, across all their threads including io_uring workers.
-pub(crate) struct CpuClock {
-    /// Each process id with its latest reading, which stays when the process exits.
-    ticks: Vec<(u32, Option<u64>)>,
-}
-
-impl CpuClock {
-    pub(crate) fn new(pids: &[u32]) -> CpuClock {
-        CpuClock { ticks: pids.iter().map(|&pid| (pid, None)).collect() }
-    }
-
-    /// Returns `None` if none of the processes has been seen.
-    pub(crate) fn seconds(&mut self) -> Option<f64> {
-        for (pid, ticks) in &mut self.ticks {
-            *ticks = read(format!("/proc/{pid}/stat")).and_then(|stat| parse_stat(&stat)).max(*ticks);
-        }
-        Some(self.ticks.iter().filter_map(|(_, ticks)| *ticks).reduce(|a, b| a + b)? as f64 / TICKS_PER_SECOND)
-    }
+/// Returns the total CPU time of some processes, across all their threads including io_uring workers. Returns `None` if
+/// there are none or one has exited, because the sum would then omit a restarted broker.
+pub(crate) fn cpu_seconds(pids: &[u32]) -> Option<f64> {
+    let ticks = pids.iter().map(|pid| parse_stat(&read(format!("/proc/{pid}/stat"))?)).sum::<Option<u64>>()?;
+    (!pids.is_empty()).then(|| ticks as f64 / TICKS_PER_SECOND)
 }
 
 /// Parses a process's CPU time from the contents of `/proc/PID/stat`. Returns `None` if they are malformed.
@@ -142,7 +129,7 @@ mod tests {
         let stat = "4242 (a) b (c)) S 1 4242 4242 0 -1 4194560 1 2 3 4 150 50 7 8 20 0 1 0 100 200 300";
         assert_eq!(parse_stat(stat), Some(200));
         assert!(parse_stat("4242 (a").is_none());
-        assert!(CpuClock::new(&[std::process::id()]).seconds().is_some());
-        assert!(CpuClock::new(&[]).seconds().is_none());
+        assert!(cpu_seconds(&[std::process::id()]).is_some());
+        assert!(cpu_seconds(&[]).is_none() && cpu_seconds(&[std::process::id(), u32::MAX]).is_none());
     }
 }

@@ -208,19 +208,25 @@ def check_pages():
 
 
 def check_p50():
-    """Both tools use one idempotent producer, acks=all, 16 KiB batches, one partition, and no consumer."""
-    rate, seconds = 1000, 20
+    """Both tools use one idempotent producer, acks=all, 16 KiB batches, one partition, and no consumer.
+
+    They run at the same time, so that they see the same disturbances. Kafka's tool reports whole milliseconds.
+    """
+    rate, seconds, medians = 500, 30, []
     execute(LOADGEN, "produce", "-b", ADDRESS, "--topic", "p50", "--create", "1", "--records", "1")
     for linger in (0, 20):
-        java = execute(*JAVA, "org.apache.kafka.tools.ProducerPerformance", *f"""--topic p50 --record-size 100
+        java = f"""-XX:TieredStopAtLevel=1 org.apache.kafka.tools.ProducerPerformance --topic p50 --record-size 100
             --num-records {rate * seconds} --throughput {rate} --producer-props bootstrap.servers={ADDRESS} acks=all
-            linger.ms={linger} batch.size=16384""".split())
-        theirs = int(re.search(r"(\d+) ms 50th", java.stdout)[1])
-        execute(*loadgen_command("p50", f"""run --rate {rate} --duration {seconds} --warmup 0 -s messageSize=100
-            -s partitionsPerTopic=1 -s subscriptionsPerTopic=0 -s linger={linger}ms -s batchSize=16KiB""", ADDRESS))
+            linger.ms={linger} batch.size=16384"""
+        run = f"""run --rate {rate} --duration {seconds} -s messageSize=100 -s partitionsPerTopic=1
+            -s subscriptionsPerTopic=0 -s linger={linger}ms -s batchSize=16KiB"""
+        with process(JAVA + java.split(), stdout=subprocess.PIPE) as tool:
+            execute(*loadgen_command("p50", run, ADDRESS))
+            theirs = int(re.search(r"(\d+) ms 50th", tool.communicate(timeout=TIMEOUT)[0])[1])
         ours = json.loads(Path("p50.json").read_text())["latency"]["p50_ms"]
         print(f"  linger {linger} ms: loadgen {ours:.2f} ms, kafka-producer-perf-test {theirs} ms", flush=True)
-        assert abs(ours - theirs) <= max(1, theirs / 4)
+        medians.append((ours, theirs))
+    assert all(abs(ours - theirs) <= max(1, theirs / 4) for ours, theirs in medians), "the medians differ too much"
 
 
 def main():

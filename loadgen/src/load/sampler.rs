@@ -9,7 +9,7 @@ use engine::io::{Instant, Io};
 
 use super::lock;
 use super::shared::{Histograms, Shared, Totals};
-use crate::host::CpuClock;
+use crate::host::cpu_seconds;
 use crate::report::progress::Progress;
 use crate::result::{Cpu, Interval, Measurements, Row, Throughput, per};
 
@@ -37,8 +37,6 @@ pub(super) struct Sampler<'a> {
     io: &'a Io,
     shared: &'a Shared,
     progress: &'a Progress,
-    broker_clock: CpuClock,
-    own_clock: CpuClock,
     start: Instant,
     /// The state at the end of the warm-up.
     measured_from: Option<Snapshot>,
@@ -51,21 +49,8 @@ pub(super) struct Sampler<'a> {
 
 impl<'a> Sampler<'a> {
     pub(crate) fn new(io: &'a Io, shared: &'a Shared, progress: &'a Progress, start: Instant) -> Self {
-        let (broker_clock, own_clock) = (CpuClock::new(&shared.plan.broker_pids), CpuClock::new(&[std::process::id()]));
         let (measured_from, tick, second, spare, result) = Default::default();
-        let mut sampler = Sampler {
-            io,
-            shared,
-            progress,
-            broker_clock,
-            own_clock,
-            start,
-            measured_from,
-            tick,
-            second,
-            spare,
-            result,
-        };
+        let mut sampler = Sampler { io, shared, progress, start, measured_from, tick, second, spare, result };
         let first = Snapshot { at: start, ..sampler.snapshot() };
         (sampler.tick.from, sampler.second.from) = (first, first);
         sampler.measured_from = shared.plan.warmup.is_zero().then_some(first);
@@ -74,14 +59,14 @@ impl<'a> Sampler<'a> {
         sampler
     }
 
-    fn snapshot(&mut self) -> Snapshot {
+    fn snapshot(&self) -> Snapshot {
         let ((produced, consumed), at) = (self.shared.totals(), self.io.now());
         Snapshot {
             at,
             produced,
             consumed,
-            broker_cpu_s: self.broker_clock.seconds(),
-            own_cpu_s: self.own_clock.seconds(),
+            broker_cpu_s: cpu_seconds(&self.shared.plan.broker_pids),
+            own_cpu_s: cpu_seconds(&[std::process::id()]),
         }
     }
 

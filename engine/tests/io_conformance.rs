@@ -430,10 +430,10 @@ async fn read_exactly(stream: &Stream, len: usize, at_once: usize) -> Vec<u8> {
     whole
 }
 
-async fn a_blocked_write_releases_shared_buffers(io: Io, world: Arc<World>) {
+async fn a_blocked_write_releases_shared_buffers(io: Io, _: Arc<World>) {
     on_core_0!(io);
-    // The simulation, whose directories are not real, has no resident memory to protect.
-    if !world.dir.exists() {
+    // The simulation, which reports no CPU time, has no resident memory to protect.
+    if io.busy_time().is_zero() {
         return;
     }
     let (server, client) = pair(&io).await;

@@ -840,10 +840,10 @@ impl Stream {
 }
 
 impl Socket {
-    /// Returns the core of a real socket, or `None` for a simulated socket.
-    fn uring(&self) -> Option<uring::UringIo> {
+    /// Returns the real socket, or `None` for a simulated socket.
+    fn uring(&self) -> Option<&uring::UringStream> {
         match &self.0 {
-            StreamBackend::Uring(stream) => Some(stream.io()),
+            StreamBackend::Uring(stream) => Some(stream),
             #[cfg(feature = "sim")]
             StreamBackend::Sim(_) => None,
         }

@@ -6,13 +6,13 @@
 //! takes long, the rest is copied.
 
 use std::collections::BTreeMap;
-use std::io::{self, IoSlice};
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_lite::future;
 
-use super::{Instant, Socket, advance};
+use super::{Instant, Socket, advance, is_transient};
 use crate::limits::COPIED_SLICE_BYTES;
 
 /// How long a write may hold shared buffers after it first had to wait.
@@ -39,14 +39,15 @@ impl Unsent {
 
     /// Writes all the bytes to a plaintext socket.
     pub(super) async fn write_to(mut self, socket: &Socket) -> io::Result<()> {
-        while socket.uring().is_some() && !self.is_copied {
-            let slices = self.chunks.iter().take(libc::UIO_MAXIOV as usize).map(|chunk| IoSlice::new(chunk));
-            let written = socket.try_write(&slices.collect::<Vec<_>>());
-            advance(&mut self.chunks, written);
-            let Some(first) = self.chunks.first() else {
-                socket.yield_now().await;
-                return Ok(());
-            };
+        while let Some(stream) = socket.uring().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
+            let result;
+            (result, self.chunks) = stream.send(self.chunks, false).await;
+            match result {
+                Ok(written) => advance(&mut self.chunks, written),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock || is_transient(&error) => {}
+                Err(error) => return Err(error),
+            }
+            let Some(first) = self.chunks.first() else { break };
             let own = Bytes::copy_from_slice(&first[..first.len().min(COPIED_SLICE_BYTES)]);
             advance(&mut self.chunks, own.len());
             self.write_first(socket, own).await?;
@@ -58,7 +59,8 @@ impl Unsent {
     pub(super) async fn write_first(&mut self, socket: &Socket, own: Bytes) -> io::Result<()> {
         let copy_when_due = async {
             // The simulation has no resident memory to protect.
-            if let Some(io) = socket.uring().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
+            if let Some(stream) = socket.uring().filter(|_| !self.is_copied && !self.chunks.is_empty()) {
+                let io = stream.io();
                 let copy_at = *self.copy_at.get_or_insert(io.coarse_now() + MAX_SHARED_WAIT);
                 io.sleep(copy_at.since(io.coarse_now())).await;
                 copy_out(&mut self.chunks);

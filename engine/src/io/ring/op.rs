@@ -105,6 +105,7 @@ pub(in crate::io) enum Op {
         socket: Descriptor,
         chunks: Vec<Bytes>,
         message: Option<Box<Message>>,
+        flags: i32,
     },
     /// Sends without a copy. The ring holds `send` beyond the result, until the kernel's notification.
     SendZeroCopy {
@@ -211,10 +212,12 @@ impl Message {
 }
 
 impl Op {
-    /// Creates an operation that sends up to [`MAX_CHUNKS`] of `chunks`.
-    pub(in crate::io) fn send(socket: Descriptor, chunks: Vec<Bytes>) -> Op {
+    /// Creates an operation that sends up to [`MAX_CHUNKS`] of `chunks`. Unless it `may_wait`, it sends only as much
+    /// as the socket accepts at once.
+    pub(in crate::io) fn send(socket: Descriptor, chunks: Vec<Bytes>, may_wait: bool) -> Op {
+        let flags = if may_wait { SEND_FLAGS } else { libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT };
         let message = (chunks.len() > 1).then(|| Message::new(&chunks));
-        Op::Send { socket, chunks, message }
+        Op::Send { socket, chunks, message, flags }
     }
 
     /// Creates an operation that sends the chunks of `send` without copying them.
@@ -298,7 +301,9 @@ impl Op {
                 let len = spare.len().min(*max).min(u32::MAX as usize) as u32;
                 opcode::Recv::new(target(&**socket), spare.as_mut_ptr().cast(), len).build()
             }
-            Op::Send { socket, chunks, message } => send_entry(target(&**socket), chunks, message.as_deref()),
+            Op::Send { socket, chunks, message, flags } => {
+                send_entry(target(&**socket), chunks, message.as_deref(), *flags)
+            }
             Op::SendZeroCopy { socket, message, .. } => {
                 let send = opcode::SendMsgZc::new(target(&**socket), &raw const message.header);
                 send.ioprio(REPORT_USAGE).flags(SEND_FLAGS as u32).build()
@@ -312,17 +317,15 @@ impl Op {
 }
 
 /// Builds the submission entry for a send.
-fn send_entry(socket: Fd, chunks: &[Bytes], message: Option<&Message>) -> squeue::Entry {
+fn send_entry(socket: Fd, chunks: &[Bytes], message: Option<&Message>, flags: i32) -> squeue::Entry {
     match message {
         Some(message) => {
             debug_assert_eq!(message.header.msg_iov.cast_const(), message.vector.as_ptr());
-            opcode::SendMsg::new(socket, &raw const message.header).flags(SEND_FLAGS as u32).build()
+            opcode::SendMsg::new(socket, &raw const message.header).flags(flags as u32).build()
         }
         None => {
             let chunk = &chunks[0];
-            opcode::Send::new(socket, chunk.as_ptr(), chunk.len().min(u32::MAX as usize) as u32)
-                .flags(SEND_FLAGS)
-                .build()
+            opcode::Send::new(socket, chunk.as_ptr(), chunk.len().min(u32::MAX as usize) as u32).flags(flags).build()
         }
     }
 }

@@ -112,9 +112,14 @@ impl UringStream {
 
     /// Performs a single send, which may write only a prefix of `chunks`. No chunk may be empty.
     pub(in crate::io) async fn write_once(&self, chunks: Vec<Bytes>) -> (io::Result<usize>, Vec<Bytes>) {
+        self.send(chunks, true).await
+    }
+
+    /// Like [`Self::write_once`]. Unless it `may_wait`, it fails with `WouldBlock` if the socket's buffer is full.
+    pub(in crate::io) async fn send(&self, chunks: Vec<Bytes>, may_wait: bool) -> (io::Result<usize>, Vec<Bytes>) {
         assert!(!chunks.is_empty(), "a socket write needs at least one chunk");
         debug_assert!(MAX_CHUNKS <= libc::UIO_MAXIOV as usize);
-        match self.core.start(Op::send(descriptor(&self.socket), chunks)).await {
+        match self.core.start(Op::send(descriptor(&self.socket), chunks, may_wait)).await {
             (result, Op::Send { chunks, .. }) => (result, chunks),
             _ => unreachable!("io_uring completed a socket write as a different kind of operation"),
         }

@@ -2,8 +2,8 @@
 //!
 //! A slice of 4 KiB can keep an arena block of 2 MiB alive after the tail cache has evicted it, and no budget counts
 //! that block. An io_uring send cannot give its buffers back while it waits for the peer. Shared slices are therefore
-//! passed only to non-blocking sends, and the writer waits for the socket with a few bytes of its own. If the write
-//! takes long, the rest is copied.
+//! passed only to non-blocking sends. When the socket is full, a blocking send gets a copy of the next 4 KiB.
+//! If the write takes long, the rest is copied.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -55,7 +55,7 @@ impl Unsent {
         socket.write(self.chunks).await
     }
 
-    /// Writes `own`, which shares no buffer and precedes the unsent bytes. Copies those if the time for that comes.
+    /// Writes `own`, a private buffer that precedes the unsent chunks. Copies those chunks after [`MAX_SHARED_WAIT`].
     pub(super) async fn write_first(&mut self, socket: &Socket, own: Bytes) -> io::Result<()> {
         let copy_when_due = async {
             // The simulation has no resident memory to protect.

@@ -63,7 +63,7 @@ impl ProduceTraffic {
 struct Slot {
     results: Parts<Produced>,
     missing: usize,
-    /// Notified by the last result. `None` once the requester has lost interest.
+    /// Notified by the last result. `None` once the `PendingProduce` has been dropped.
     completed: Option<Notify>,
 }
 
@@ -164,7 +164,7 @@ fn release(slots: &mut Slab<Slot>, slot: usize) {
     }
 }
 
-/// A produce request whose batches are on their way. Dropping it discards the results but does not cancel the appends.
+/// A produce request that waits for its results. Dropping it discards the results but does not cancel the appends.
 pub struct PendingProduce {
     exchange: Rc<Exchange>,
     slot: usize,

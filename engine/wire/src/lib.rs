@@ -1,7 +1,7 @@
 //! Kafka's data formats: record batches in [`record`], and frames and messages in [`protocol`].
 //!
-//! Everything in this crate is a pure function of its input. It is a separate crate so that it is compiled once for all
-//! its users and can be fuzzed without the engine.
+//! Apart from the test counters in [`costs`], everything in this crate is a pure function of its input. It is a separate
+//! crate so that it is compiled once for all its users and can be fuzzed without the engine.
 
 pub mod costs;
 pub mod protocol;

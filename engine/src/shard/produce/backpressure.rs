@@ -19,7 +19,7 @@ use crate::shard::Shard;
 use crate::shard::message::{DiskRequest, Request};
 use crate::shard::storage::data_dirs::DirAssignment;
 
-/// How often queued produce requests are checked for timeouts while the request ahead of them waits for disk space or
+/// How often queued batches are checked for timeouts while the batch ahead of them waits for disk space or
 /// memory.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -54,7 +54,10 @@ pub(super) async fn run_reactor(core: Rc<Core>) {
         if runnable.all > 0 {
             (reactor.idle_since, reactor.last_poll) = (None, None);
         }
-        if round == 0 || runnable.outside_foreground > 0 {
+        if runnable.all > 0 && runnable.all == runnable.outside_foreground {
+            // If the reactor stayed runnable, it would spend the foreground queue's whole CPU share on polling.
+            task::wait_for_task_outside_foreground().await;
+        } else if round == 0 || runnable.outside_foreground > 0 {
             super::yield_now().await;
         } else {
             futures_lite::future::yield_now().await;

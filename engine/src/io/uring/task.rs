@@ -18,6 +18,8 @@ thread_local! {
     /// Identifies the core that runs on this thread. Null on other threads.
     static CURRENT_CORE: Cell<*const RemoteWaker> = const { Cell::new(std::ptr::null()) };
     static RUNNABLE: Cell<Runnable> = const { Cell::new(Runnable { all: 0, outside_foreground: 0 }) };
+    /// The reactor's waker, while it waits in [`wait_for_task_outside_foreground`].
+    static WAITING_REACTOR: Cell<Option<Waker>> = const { Cell::new(None) };
 }
 
 /// The numbers of tasks that wait for the CPU.
@@ -30,6 +32,19 @@ pub(super) struct Runnable {
 /// Returns the counts of this thread's core.
 pub(super) fn runnable() -> Runnable {
     RUNNABLE.get()
+}
+
+/// Waits until a task outside the foreground class runs or is dropped. Such a task must be runnable.
+pub(super) async fn wait_for_task_outside_foreground() {
+    let mut has_waited = false;
+    std::future::poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        WAITING_REACTOR.set(Some(context.waker().clone()));
+        Poll::Pending
+    })
+    .await;
 }
 
 /// Declares that this thread runs the tasks of `core`.
@@ -67,6 +82,11 @@ impl TaskWaker {
             self.count(-1);
         }
         self.is_waiting.store(is_waiting, Ordering::Relaxed);
+        if self.class != Class::Foreground
+            && let Some(reactor) = WAITING_REACTOR.take()
+        {
+            reactor.wake();
+        }
     }
 }
 

@@ -27,7 +27,7 @@ impl WriteLoad {
     /// Returns the recent write rate in bytes per second.
     pub(super) fn bytes_per_second(&self, now: Instant) -> u64 {
         // Only a write ends a window.
-        if now.since(self.window_start) > 10 * WINDOW { 0 } else { self.bytes_per_second }
+        if now.since(self.window_start) > 2 * WINDOW { 0 } else { self.bytes_per_second }
     }
 
     /// Records a write that was in flight from `began` to `ended`.

@@ -47,5 +47,6 @@ pub mod replication;
 pub mod shard;
 pub mod sharing;
 pub mod stats;
+pub mod version;
 
 pub use wire::{costs, protocol, record};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 /// The engine's layers, lowest first. A module may use only modules of lower layers, not of its own layer.
 const LAYERS: &[&[&str]] = &[
-    &["costs", "limits", "planted", "golden"],
+    &["costs", "limits", "planted", "golden", "version"],
     &["memory"],
     &["stats"],
     &["io", "record"],

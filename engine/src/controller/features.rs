@@ -8,12 +8,14 @@ use super::Context;
 use super::request::truncate_name;
 use crate::metadata::configs::broker_configs::{ConfigSource, MIN_INSYNC_REPLICAS};
 use crate::metadata::features::{
-    ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, STREAMS_VERSION, find, level,
+    CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, STREAMS_VERSION, find, level,
+    max_version_of, version,
 };
 use crate::metadata::image::MetadataImage;
 use crate::metadata::min_isr::MIN_ISR_VERSION;
 use crate::metadata::records::MetadataRecord;
 use crate::protocol::{ApiError, ErrorCode};
+use crate::version::Version;
 
 /// A requested change of a feature's finalized level.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,9 +42,15 @@ pub(super) async fn update(
     let mut named = BTreeSet::new();
     for update in updates {
         context.yield_budget.spend(1).await;
-        let current = level(context.image, &update.name);
-        check(update, current, context.settings.node_id)?;
-        check_nodes(update, context.image)?;
+        let current = if update.name == CORELOG_VERSION {
+            check_corelog_version(update, context)?;
+            version(context.image).level()
+        } else {
+            let current = level(context.image, &update.name);
+            check(update, current, context.settings.node_id)?;
+            check_nodes(update, context.image)?;
+            current
+        };
         if !named.insert(&update.name) {
             return Err(ApiError::new(ErrorCode::InvalidRequest, "Each feature must appear at most once."));
         }
@@ -57,6 +65,46 @@ pub(super) async fn update(
         context.records.extend(records);
     }
     Ok(())
+}
+
+/// Checks a change of [`CORELOG_VERSION`]. The level never decreases, because files of the newer version may exist. Every
+/// voter and registered broker must have reported support for the level, including those that are stopped.
+fn check_corelog_version(
+    update: &FeatureUpdate,
+    Context { image, settings, .. }: &Context<'_>,
+) -> Result<(), ApiError> {
+    let (level, current) = (update.level, version(image).level());
+    let invalid = |reason: String| {
+        let reason = format!("Cannot set {CORELOG_VERSION} to {level}. {reason}");
+        Err(ApiError::new(ErrorCode::InvalidUpdateVersion, reason))
+    };
+    if level < current {
+        return invalid(format!("The cluster is at level {current}, and this feature cannot be downgraded."));
+    }
+    if level == current {
+        return Ok(());
+    }
+    // A single node has no voters and reports nothing about itself.
+    let brokers = image.brokers.keys().filter(|_| !image.voters.is_empty());
+    let nodes: BTreeSet<i32> = brokers.chain(image.voters.keys()).chain([&settings.node_id]).copied().collect();
+    let too_old =
+        |id: i32| match if id == settings.node_id { Some(settings.max_version()) } else { max_version_of(image, id) } {
+            Some(max) => (max.level() < level).then(|| format!("node {id} supports levels up to {max}")),
+            None => Some(format!("node {id} has not reported its version")),
+        };
+    match nodes.into_iter().filter_map(too_old).collect::<Vec<_>>().join(", ") {
+        nodes if nodes.is_empty() => Ok(()),
+        nodes => invalid(format!(
+            "Not every node supports that level: {nodes}. Start those nodes with a newer release, or remove them from \
+             the cluster."
+        )),
+    }
+}
+
+/// Returns the record that sets the version of a new cluster to `max_version`, unless that version is implicit.
+pub(super) fn initial_version(max_version: Version) -> Option<MetadataRecord> {
+    let record = MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: max_version.level() };
+    (max_version > Version::V1).then_some(record)
 }
 
 /// Removes per-broker values of `min.insync.replicas`, as Kafka does when ELR is enabled.

@@ -259,7 +259,8 @@ impl Controller {
         if !self.image.cluster_id.is_empty() {
             return Vec::new();
         }
-        vec![MetadataRecord::Cluster { id: cluster_id().to_string() }, features::enable_min_isr_version()]
+        let records = [MetadataRecord::Cluster { id: cluster_id().to_string() }, features::enable_min_isr_version()];
+        records.into_iter().chain(features::initial_version(self.settings.max_version())).collect()
     }
 
     /// Applies records from the metadata log. `last_offset` is the offset of the last one.

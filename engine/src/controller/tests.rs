@@ -527,7 +527,7 @@ fn feature_level_requires_support_of_all_nodes() {
         voter: Some(Voter { directory_id: Uuid([id as u8; 16]), address: "old:9093".to_owned() }),
     });
     cluster.controller.apply(&voters, 1).expect("the voter records apply");
-    let mut node_info = local_node_info(None);
+    let mut node_info = local_node_info(crate::version::Version::LATEST, None);
     node_info.features.remove(SHARE_VERSION);
     let announcement = node_info::NodeAnnouncement { id: 2, directory_id, address: "new:9093".to_owned(), node_info };
     let wrong_directory = node_info::NodeAnnouncement { directory_id: Uuid([3; 16]), ..announcement.clone() };

@@ -1,7 +1,13 @@
 //! Opening and writing a connection between cores on different nodes. [`super::reader`] reads it.
 //!
-//! The initiator first sends a [`Preamble`] that names the intended node. After that both sides exchange frames, and
-//! send empty frames as keep-alives when idle.
+//! A connection opens with a handshake of one round trip:
+//!
+//! 1. The initiator sends a keep-alive with its [`VersionOffer`], and a [`Preamble`] that names the intended node. The
+//!    preamble is encoded in the oldest version that the initiator accepts.
+//! 2. If the acceptor is that node, it responds with a keep-alive that has its own offer.
+//!
+//! Both sides then encode their frames in the newest version that both accept, and send keep-alives when idle. If they
+//! have no version in common, both close the connection.
 //!
 //! Invariant: a connection that receives no data times out, regardless of its TCP state.
 
@@ -14,9 +20,11 @@ use futures_lite::future::or;
 
 use super::field::{Field, fields, variants};
 use super::frame::{self, Sender};
+use super::reader::FrameReader;
 use super::trust::{self, Trust};
 use crate::io::local::Notify;
 use crate::io::{Io, Stream};
+use crate::version::{Version, VersionOffer};
 
 /// Maximum frame body size from a node of the same cluster. Any client request must fit.
 pub const MAX_FRAME_BYTES: usize = i32::MAX as usize;
@@ -65,26 +73,96 @@ pub struct Route {
 }
 fields!(Route { from, from_shards, to, to_shards });
 
-/// Resolves `HOST:PORT`, connects, authenticates the peer as a node and sends the preamble.
+/// An accepted connection from a shard of another broker, without its socket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShardPeer {
+    /// The process that opened the connection.
+    pub sender: Sender,
+    /// The shards at the two ends.
+    pub route: Route,
+    /// The negotiated version.
+    pub version: Version,
+}
+
+/// One end of a connection, as it introduces itself in the handshake.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Greeting {
+    /// The process at that end.
+    pub sender: Sender,
+    /// The versions that the process accepts.
+    pub offer: VersionOffer,
+}
+
+impl Greeting {
+    /// Returns the version of a connection between this end and `peer`.
+    ///
+    /// # Errors
+    /// Returns `Unsupported` if the two have no version in common.
+    pub fn negotiate(&self, peer: &Greeting) -> io::Result<Version> {
+        self.offer.negotiate(peer.offer).ok_or_else(|| {
+            let (node, own, other) = (peer.sender.node_id, self.offer, peer.offer);
+            let older = if other.max < own.max { format!("node {node}") } else { "this node".to_owned() };
+            let message = format!(
+                "node {node} accepts corelog.version {} to {}, but this node accepts {} to {}; install a newer \
+                 release of Corelog on {older}",
+                other.min, other.max, own.min, own.max
+            );
+            io::Error::new(io::ErrorKind::Unsupported, message)
+        })
+    }
+
+    pub(super) fn keep_alive(&self) -> Bytes {
+        frame::keep_alive(&self.sender, self.offer)
+    }
+}
+
+/// Resolves `HOST:PORT`, connects, authenticates the peer as a node and performs the handshake. Returns the connection
+/// and the peer's greeting, which the caller must pass to [`Greeting::negotiate`].
 ///
 /// # Errors
 /// Returns `ConnectionRefused` only if every resolved address refused the connection.
-pub async fn open(io: &Io, trust: &Trust, address: &str, local: Sender, preamble: Preamble) -> io::Result<Stream> {
+pub async fn open(
+    io: &Io,
+    trust: &Trust,
+    address: &str,
+    local: Greeting,
+    preamble: Preamble,
+) -> io::Result<(ShutdownOnDrop, Greeting)> {
     let mut errors = Vec::new();
     for address in with_timeout(io, LINK_TIMEOUT, io.resolve(address)).await? {
         match with_timeout(io, CONNECT_TIMEOUT, io.connect(address)).await {
             Ok(stream) => {
-                let stream = trust.as_client(stream)?;
-                with_timeout(io, LINK_TIMEOUT, trust::authenticate(&stream)).await?;
-                return with_timeout(io, LINK_TIMEOUT, stream.write(frame::encode(&local, &preamble)))
-                    .await
-                    .map(|()| stream);
+                let stream = ShutdownOnDrop(trust.as_client(stream)?);
+                with_timeout(io, LINK_TIMEOUT, trust::authenticate(&stream.0)).await?;
+                let peer = with_timeout(io, LINK_TIMEOUT, greet(io, &stream.0, local, preamble)).await?;
+                return Ok((stream, peer));
             }
             Err(error) => errors.push(error),
         }
     }
     let most_relevant = errors.into_iter().min_by_key(|error| error.kind() == io::ErrorKind::ConnectionRefused);
     Err(most_relevant.unwrap_or_else(|| io::Error::other("the other node's host name did not resolve to any address")))
+}
+
+/// Performs the initiator's part of the handshake.
+async fn greet(io: &Io, stream: &Stream, local: Greeting, preamble: Preamble) -> io::Result<Greeting> {
+    let preamble = frame::encode(&local.sender, local.offer.min, &preamble)
+        .expect("a kind of connection is used only once the cluster has finalized its version");
+    stream.write([vec![local.keep_alive()], preamble].concat()).await?;
+    let mut reader = FrameReader::unbuffered(io, stream);
+    let header = reader.read_accepted_header(|_| Some(MAX_NON_MEMBER_FRAME_BYTES)).await?;
+    // A shard of a build without negotiation begins with a periodic message, which may be skipped.
+    reader.read_body(header.body_bytes).await?;
+    Ok(Greeting { sender: header.sender, offer: header.offer() })
+}
+
+/// Shuts the socket down on drop, so that the connection closes even if the kernel still has a read pending on it.
+pub struct ShutdownOnDrop(pub Stream);
+
+impl Drop for ShutdownOnDrop {
+    fn drop(&mut self) {
+        self.0.shutdown();
+    }
 }
 
 /// Runs `work` with a timeout.
@@ -105,14 +183,30 @@ pub struct Outbox {
     chunks: RefCell<Vec<Bytes>>,
     /// Total queued bytes, including those currently being written.
     bytes: Cell<usize>,
+    /// The version in which frames are encoded.
+    version: Cell<Version>,
     filled: Notify,
     written: Notify,
 }
 
 impl Outbox {
+    /// Sets the version in which later frames are encoded. Queued frames keep their version.
+    pub fn set_version(&self, version: Version) {
+        self.version.set(version);
+    }
+
     /// Encodes `message` as a frame and queues it.
+    ///
+    /// The message is dropped if the connection's version cannot represent it. That happens only if the peer is too old
+    /// for the cluster, and is about to exit.
     pub fn push(&self, local: Sender, message: &impl Field) {
-        let chunks = frame::encode(&local, message);
+        match frame::encode(&local, self.version.get(), message) {
+            Some(chunks) => self.push_chunks(chunks),
+            None => tracing::debug!(version = %self.version.get(), "dropped a message that is too new for the peer"),
+        }
+    }
+
+    fn push_chunks(&self, chunks: Vec<Bytes>) {
         self.bytes.update(|bytes| bytes + chunks.iter().map(Bytes::len).sum::<usize>());
         self.chunks.borrow_mut().extend(chunks);
         self.filled.notify();
@@ -138,7 +232,7 @@ impl Outbox {
     ///
     /// # Errors
     /// Returns the error of the failed write.
-    pub async fn write_to(&self, io: &Io, stream: &Stream, local: impl Fn() -> Sender) -> io::Result<()> {
+    pub async fn write_to(&self, io: &Io, stream: &Stream, local: impl Fn() -> Greeting) -> io::Result<()> {
         let has_written = Cell::new(false);
         let write = async {
             loop {
@@ -155,10 +249,18 @@ impl Outbox {
             loop {
                 io.sleep_aligned(KEEP_ALIVE_INTERVAL).await;
                 if !has_written.take() && self.bytes() == 0 {
-                    self.push(local(), &());
+                    self.push_chunks(vec![local().keep_alive()]);
                 }
             }
         };
         or(write, keep_alive).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn preamble_matches_the_golden_files() {
+        crate::link::samples::check_golden::<super::Preamble>("preamble");
     }
 }

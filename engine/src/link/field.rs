@@ -1,6 +1,10 @@
 //! The binary encoding of inter-node messages. Numbers are little-endian, and variable-length values have a 32-bit
 //! length prefix.
 //!
+//! An encoding depends on a [`Version`]. A field or variant that a later version added has a `#[since(V2)]` attribute in
+//! the `fields!` or `variants!` macro. Older versions omit such a field and decode it as its default value. They cannot
+//! encode such a variant, so code may depend on a variant only once the cluster has finalized its version.
+//!
 //! Decoding allocates memory only for data that is actually present, never on the basis of a declared length.
 
 use std::borrow::Cow;
@@ -10,37 +14,90 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+#[cfg(test)]
+use super::samples::combine;
 use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 use crate::record::batches;
 use crate::record::crc::concatenated;
+use crate::version::Version;
 
 /// A value that can be encoded in an inter-node message.
-pub trait Field: Sized {
+pub trait Field: Sized + 'static {
     /// Appends the encoding of `self` to `out`.
     fn put(&self, out: &mut Encoder);
 
-    /// Decodes a value from the front of `bytes`. Returns `None` if the input is malformed, after which `bytes` is
-    /// unusable.
-    fn get(bytes: &mut Bytes) -> Option<Self>;
+    /// Decodes the next value from `input`. Returns `None` if the input is malformed, after which `input` is unusable.
+    fn get(input: &mut Decoder) -> Option<Self>;
+
+    /// Returns values that together cover every variant and field that `version` has. `seed` varies their contents.
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<Self>;
+}
+
+/// The remaining bytes of an encoded message, and the version in which they are encoded.
+pub struct Decoder {
+    bytes: Bytes,
+    version: Version,
+}
+
+impl Decoder {
+    /// Creates a decoder. Decoded byte strings share the memory of `bytes`.
+    pub fn new(bytes: Bytes, version: Version) -> Decoder {
+        Decoder { bytes, version }
+    }
+
+    /// Returns true if all bytes have been decoded.
+    pub fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    /// Returns the version in which the bytes are encoded.
+    pub fn version(&self) -> Version {
+        self.version
+    }
+
+    /// Decodes a field that the version `since` added. Returns the default value if the input is older.
+    pub fn get_since<T: Field + Default>(&mut self, since: Version) -> Option<T> {
+        if self.version >= since { T::get(self) } else { Some(T::default()) }
+    }
 }
 
 /// Builds an encoded message as a list of chunks. Large byte strings, such as record batches, are referenced rather
 /// than copied.
-#[derive(Default)]
 pub struct Encoder {
     chunks: Vec<Bytes>,
     open: BytesMut,
     /// The indexes of the chunks that consist of validated record batches, in ascending order.
     batch_chunks: Vec<usize>,
+    version: Version,
+    /// True if the message has a variant that `version` does not have.
+    is_too_new: bool,
 }
 
 impl Encoder {
-    /// Returns the encoded chunks in order.
-    pub fn finish(mut self) -> Vec<Bytes> {
+    /// Creates an encoder for the formats of `version`.
+    pub fn new(version: Version) -> Encoder {
+        Encoder { chunks: Vec::new(), open: BytesMut::new(), batch_chunks: Vec::new(), version, is_too_new: false }
+    }
+
+    /// Returns the encoded chunks in order, or `None` if the encoder's version cannot represent the message.
+    pub fn finish(mut self) -> Option<Vec<Bytes>> {
         self.close();
-        self.chunks
+        (!self.is_too_new).then_some(self.chunks)
+    }
+
+    /// Encodes a field that the version `since` added. Omits the field if the encoder's version is older.
+    pub fn put_since(&mut self, since: Version, value: &impl Field) {
+        if self.version >= since {
+            value.put(self);
+        }
+    }
+
+    /// Notes that only the version `since` and later ones can represent the message.
+    pub fn require(&mut self, since: Version) {
+        self.is_too_new |= self.version < since;
     }
 
     /// Encodes chunks of record batches exactly like a `Vec<Bytes>`. Each batch must match its stored CRC, from which
@@ -93,17 +150,48 @@ fn append_batch_crcs(mut crc: u32, chunk: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &chunk[covered..])
 }
 
-/// Implements [`Field`] for a struct. All fields must be listed, and are encoded in the listed order.
+/// Encodes, decodes or samples one field for [`fields!`] and [`variants!`]. The brackets hold its `since` version.
+macro_rules! field {
+    (put [] $value:ident, $out:ident) => {
+        $crate::link::field::Field::put($value, $out)
+    };
+    (put [$since:ident] $value:ident, $out:ident) => {
+        $out.put_since($crate::version::Version::$since, $value)
+    };
+    (get [] $input:ident) => {
+        $crate::link::field::Field::get($input)?
+    };
+    (get [$since:ident] $input:ident) => {
+        $input.get_since($crate::version::Version::$since)?
+    };
+    (pick [] $picker:ident) => {
+        $picker.pick()
+    };
+    (pick [$since:ident] $picker:ident) => {
+        $picker.pick_since($crate::version::Version::$since)
+    };
+}
+pub(crate) use field;
+
+/// Implements [`Field`] for a struct. All fields must be listed, and are encoded in the listed order. A new field goes
+/// at the end, with a `since` attribute.
 macro_rules! fields {
-    ($type:ident { $($field:ident),* $(,)? }) => {
+    ($type:ident { $($(#[since($since:ident)])? $field:ident),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
             fn put(&self, out: &mut $crate::link::field::Encoder) {
                 let $type { $($field),* } = self;
-                $($crate::link::field::Field::put($field, out);)*
+                $($crate::link::field::field!(put [$($since)?] $field, out);)*
             }
 
-            fn get(bytes: &mut bytes::Bytes) -> Option<$type> {
-                Some($type { $($field: $crate::link::field::Field::get(bytes)?),* })
+            fn get(input: &mut $crate::link::field::Decoder) -> Option<$type> {
+                Some($type { $($field: $crate::link::field::field!(get [$($since)?] input)),* })
+            }
+
+            #[cfg(test)]
+            fn samples(seed: u8, version: $crate::version::Version) -> Vec<$type> {
+                $crate::link::samples::combine(seed, version, |picker| $type {
+                    $($field: $crate::link::field::field!(pick [$($since)?] picker)),*
+                })
             }
         }
     };
@@ -111,13 +199,17 @@ macro_rules! fields {
 pub(crate) use fields;
 
 /// Implements [`Field`] for an enum, encoded as a tag byte followed by the variant's fields. A tag must never be reused
-/// for another variant.
+/// for another variant. A new variant has a `since` attribute before its tag.
 macro_rules! variants {
-    ($type:ident { $($code:literal => $variant:ident $(($($field:ident),*))? $({ $($named:ident),* })?),* $(,)? }) => {
+    ($type:ident { $(
+        $(#[since($since:ident)])?
+        $code:literal => $variant:ident $(($($field:ident),*))? $({ $($named:ident),* })?
+    ),* $(,)? }) => {
         impl $crate::link::field::Field for $type {
             fn put(&self, out: &mut $crate::link::field::Encoder) {
                 match self {
                     $($type::$variant $(($($field),*))? $({ $($named),* })? => {
+                        $(out.require($crate::version::Version::$since);)?
                         <u8 as $crate::link::field::Field>::put(&$code, out);
                         $($($crate::link::field::Field::put($field, out);)*)?
                         $($($crate::link::field::Field::put($named, out);)*)?
@@ -125,15 +217,28 @@ macro_rules! variants {
                 }
             }
 
-            fn get(bytes: &mut bytes::Bytes) -> Option<$type> {
-                match <u8 as $crate::link::field::Field>::get(bytes)? {
-                    $($code => {
-                        $($(let $field = $crate::link::field::Field::get(bytes)?;)*)?
-                        $($(let $named = $crate::link::field::Field::get(bytes)?;)*)?
+            fn get(input: &mut $crate::link::field::Decoder) -> Option<$type> {
+                match <u8 as $crate::link::field::Field>::get(input)? {
+                    $($code $(if input.version() >= $crate::version::Version::$since)? => {
+                        $($(let $field = $crate::link::field::Field::get(input)?;)*)?
+                        $($(let $named = $crate::link::field::Field::get(input)?;)*)?
                         Some($type::$variant $(($($field),*))? $({ $($named),* })?)
                     })*
                     _ => None,
                 }
+            }
+
+            #[cfg(test)]
+            fn samples(seed: u8, version: $crate::version::Version) -> Vec<$type> {
+                let mut samples = Vec::new();
+                $(if [$($crate::version::Version::$since)?].iter().all(|since| version >= *since) {
+                    samples.extend($crate::link::samples::combine(seed, version, |_picker| {
+                        $($(let $field = _picker.pick();)*)?
+                        $($(let $named = _picker.pick();)*)?
+                        $type::$variant $(($($field),*))? $({ $($named),* })?
+                    }));
+                })*
+                samples
             }
         }
     };
@@ -147,8 +252,13 @@ macro_rules! numbers {
                 out.open.put_slice(&self.to_le_bytes());
             }
 
-            fn get(bytes: &mut Bytes) -> Option<$number> {
-                array(bytes).map(<$number>::from_le_bytes)
+            fn get(input: &mut Decoder) -> Option<$number> {
+                array(input).map(<$number>::from_le_bytes)
+            }
+
+            #[cfg(test)]
+            fn samples(seed: u8, _: Version) -> Vec<$number> {
+                vec![(seed % 128) as $number]
             }
         }
     )*};
@@ -156,18 +266,26 @@ macro_rules! numbers {
 numbers!(u8, u16, u32, u64, i8, i16, i32, i64, f64);
 
 /// Implements [`Field`] for a type by converting it to another type. `$put` performs the conversion; `$get` reverses it
-/// and returns `None` for invalid values.
+/// and returns `None` for invalid values. `$sample` is needed if the other type's samples are all invalid.
 macro_rules! sent_as {
-    ($type:ty: $sent:ty, $put:expr, $get:expr) => {
+    ($type:ty: $sent:ty, $put:expr, $get:expr $(, sample: $sample:expr)?) => {
         impl $crate::link::field::Field for $type {
             fn put(&self, out: &mut $crate::link::field::Encoder) {
                 let put: fn(&$type) -> $sent = $put;
                 $crate::link::field::Field::put(&put(self), out);
             }
 
-            fn get(bytes: &mut bytes::Bytes) -> Option<$type> {
+            fn get(input: &mut $crate::link::field::Decoder) -> Option<$type> {
                 let get: fn($sent) -> Option<$type> = $get;
-                get($crate::link::field::Field::get(bytes)?)
+                get($crate::link::field::Field::get(input)?)
+            }
+
+            #[cfg(test)]
+            fn samples(seed: u8, version: $crate::version::Version) -> Vec<$type> {
+                let seeds = (0..=u8::MAX).map(|step| seed.wrapping_add(step));
+                let sent = seeds.flat_map(|seed| <$sent as $crate::link::field::Field>::samples(seed, version));
+                let get: fn($sent) -> Option<$type> = $get;
+                [$($sample)?].into_iter().chain(sent.filter_map(get)).take(1).collect()
             }
         }
     };
@@ -186,8 +304,13 @@ fields!(ApiError { error, message });
 impl Field for () {
     fn put(&self, _: &mut Encoder) {}
 
-    fn get(_: &mut Bytes) -> Option<()> {
+    fn get(_: &mut Decoder) -> Option<()> {
         Some(())
+    }
+
+    #[cfg(test)]
+    fn samples(_: u8, _: Version) -> Vec<()> {
+        vec![()]
     }
 }
 
@@ -200,8 +323,14 @@ impl<T: Field, E: Field> Field for Result<T, E> {
         }
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Result<T, E>> {
-        if bool::get(bytes)? { T::get(bytes).map(Ok) } else { E::get(bytes).map(Err) }
+    fn get(input: &mut Decoder) -> Option<Result<T, E>> {
+        if bool::get(input)? { T::get(input).map(Ok) } else { E::get(input).map(Err) }
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<Result<T, E>> {
+        let errors = E::samples(seed, version).into_iter().map(Err);
+        T::samples(seed, version).into_iter().map(Ok).chain(errors).collect()
     }
 }
 
@@ -210,14 +339,19 @@ impl<T: Field> Field for Box<T> {
         T::put(self, out);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Box<T>> {
-        T::get(bytes).map(Box::new)
+    fn get(input: &mut Decoder) -> Option<Box<T>> {
+        T::get(input).map(Box::new)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<Box<T>> {
+        T::samples(seed, version).into_iter().map(Box::new).collect()
     }
 }
 
-fn array<const N: usize>(bytes: &mut Bytes) -> Option<[u8; N]> {
+fn array<const N: usize>(input: &mut Decoder) -> Option<[u8; N]> {
     let mut array = [0; N];
-    bytes.try_copy_to_slice(&mut array).ok().map(|()| array)
+    input.bytes.try_copy_to_slice(&mut array).ok().map(|()| array)
 }
 
 impl Field for bool {
@@ -225,8 +359,13 @@ impl Field for bool {
         u8::from(*self).put(out);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<bool> {
-        u8::get(bytes).filter(|byte| *byte <= 1).map(|byte| byte == 1)
+    fn get(input: &mut Decoder) -> Option<bool> {
+        u8::get(input).filter(|byte| *byte <= 1).map(|byte| byte == 1)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, _: Version) -> Vec<bool> {
+        vec![seed % 2 == 1]
     }
 }
 
@@ -235,8 +374,13 @@ impl Field for Uuid {
         out.open.put_slice(&self.0);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Uuid> {
-        array(bytes).map(Uuid)
+    fn get(input: &mut Decoder) -> Option<Uuid> {
+        array(input).map(Uuid)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, _: Version) -> Vec<Uuid> {
+        vec![Uuid([seed; 16])]
     }
 }
 
@@ -251,9 +395,14 @@ impl Field for Bytes {
         }
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Bytes> {
-        let length = u32::get(bytes)? as usize;
-        (length <= bytes.len()).then(|| bytes.split_to(length))
+    fn get(input: &mut Decoder) -> Option<Bytes> {
+        let length = u32::get(input)? as usize;
+        (length <= input.bytes.len()).then(|| input.bytes.split_to(length))
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, _: Version) -> Vec<Bytes> {
+        vec![seed.to_string().into()]
     }
 }
 
@@ -263,8 +412,13 @@ impl<T: Field> Field for Option<T> {
         self.iter().for_each(|value| value.put(out));
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Option<T>> {
-        if bool::get(bytes)? { T::get(bytes).map(Some) } else { Some(None) }
+    fn get(input: &mut Decoder) -> Option<Option<T>> {
+        if bool::get(input)? { T::get(input).map(Some) } else { Some(None) }
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<Option<T>> {
+        T::samples(seed, version).into_iter().map(Some).chain([None]).collect()
     }
 }
 
@@ -274,8 +428,13 @@ impl<A: Field, B: Field> Field for (A, B) {
         self.1.put(out);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<(A, B)> {
-        Some((A::get(bytes)?, B::get(bytes)?))
+    fn get(input: &mut Decoder) -> Option<(A, B)> {
+        Some((A::get(input)?, B::get(input)?))
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<(A, B)> {
+        combine(seed, version, |picker| (picker.pick(), picker.pick()))
     }
 }
 
@@ -286,13 +445,18 @@ impl<A: Field, B: Field, C: Field> Field for (A, B, C) {
         self.2.put(out);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<(A, B, C)> {
-        Some((A::get(bytes)?, B::get(bytes)?, C::get(bytes)?))
+    fn get(input: &mut Decoder) -> Option<(A, B, C)> {
+        Some((A::get(input)?, B::get(input)?, C::get(input)?))
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<(A, B, C)> {
+        combine(seed, version, |picker| (picker.pick(), picker.pick(), picker.pick()))
     }
 }
 
-fn collect<T: Field, C: FromIterator<T>>(bytes: &mut Bytes) -> Option<C> {
-    (0..u32::get(bytes)?).map(|_| T::get(bytes)).collect()
+fn collect<T: Field, C: FromIterator<T>>(input: &mut Decoder) -> Option<C> {
+    (0..u32::get(input)?).map(|_| T::get(input)).collect()
 }
 
 impl<T: Field> Field for Vec<T> {
@@ -301,8 +465,13 @@ impl<T: Field> Field for Vec<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Vec<T>> {
-        collect(bytes)
+    fn get(input: &mut Decoder) -> Option<Vec<T>> {
+        collect(input)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<Vec<T>> {
+        combine(seed, version, |picker| vec![picker.pick()])
     }
 }
 
@@ -312,8 +481,13 @@ impl<T: Field + Ord> Field for BTreeSet<T> {
         self.iter().for_each(|item| item.put(out));
     }
 
-    fn get(bytes: &mut Bytes) -> Option<BTreeSet<T>> {
-        collect(bytes)
+    fn get(input: &mut Decoder) -> Option<BTreeSet<T>> {
+        collect(input)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<BTreeSet<T>> {
+        combine(seed, version, |picker| [picker.pick()].into())
     }
 }
 
@@ -326,7 +500,66 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
         }
     }
 
-    fn get(bytes: &mut Bytes) -> Option<BTreeMap<K, V>> {
-        collect::<(K, V), _>(bytes)
+    fn get(input: &mut Decoder) -> Option<BTreeMap<K, V>> {
+        collect::<(K, V), _>(input)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<BTreeMap<K, V>> {
+        combine(seed, version, |picker| [(picker.pick(), picker.pick())].into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Version {
+        /// A version that no build has, so that the tests do not depend on the versions that exist.
+        const FUTURE: Version = Version(200);
+    }
+
+    #[derive(Debug, PartialEq)]
+    struct Extended {
+        old: u8,
+        new: u16,
+    }
+    fields!(Extended {
+        old,
+        #[since(FUTURE)]
+        new
+    });
+
+    #[derive(Debug, PartialEq)]
+    enum Choice {
+        Old(Extended),
+        New,
+    }
+    variants!(Choice { 1 => Old(value), #[since(FUTURE)] 2 => New });
+
+    fn encode(message: &Choice, version: Version) -> Option<Vec<u8>> {
+        let mut encoder = Encoder::new(version);
+        message.put(&mut encoder);
+        encoder.finish().map(|chunks| chunks.concat())
+    }
+
+    fn decode(bytes: &'static [u8], version: Version) -> Option<Choice> {
+        Choice::get(&mut Decoder::new(bytes.into(), version))
+    }
+
+    #[test]
+    fn an_older_version_omits_a_new_field() {
+        let message = Choice::Old(Extended { old: 7, new: 9 });
+        assert_eq!(encode(&message, Version::V1), Some(vec![1, 7]));
+        assert_eq!(encode(&message, Version::FUTURE), Some(vec![1, 7, 9, 0]));
+        assert_eq!(decode(&[1, 7], Version::V1), Some(Choice::Old(Extended { old: 7, new: 0 })));
+        assert_eq!(decode(&[1, 7, 9, 0], Version::FUTURE), Some(message));
+    }
+
+    #[test]
+    fn an_older_version_has_no_encoding_of_a_new_variant() {
+        assert_eq!([encode(&Choice::New, Version::V1), encode(&Choice::New, Version::FUTURE)], [None, Some(vec![2])]);
+        assert_eq!([decode(&[2], Version::V1), decode(&[2], Version::FUTURE)], [None, Some(Choice::New)]);
+        assert_eq!([Version::V1, Version::FUTURE].map(|version| Choice::samples(0, version).len()), [1, 2]);
     }
 }

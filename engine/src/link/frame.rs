@@ -3,13 +3,14 @@
 //! | bytes | header field |
 //! |---|---|
 //! | 4 | "CLNK" |
-//! | 2 | version |
+//! | 2 | the [`Version`] in which the body is encoded |
 //! | 4 | length of the body |
-//! | 4 | CRC-32C of the body |
+//! | 4 | CRC-32C of the body; without a body, the sender's [`VersionOffer`] |
 //! | 40 | the [`Sender`] |
 //! | 4 | CRC-32C of the preceding header bytes |
 //!
-//! The magic number and version have the same position in all versions.
+//! The header is the same in all versions. A frame without a body is a *keep-alive*. It always has version 1, so that any
+//! two builds can exchange their offers. Builds without version negotiation ignore the offer, and send zero.
 //!
 //! Invariant: a receiver allocates memory for the body only after validating the header and its sender, so an unknown
 //! peer costs at most one header.
@@ -17,14 +18,13 @@
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
 
-use super::field::{Encoder, Field, fields};
+use super::field::{Decoder, Encoder, Field, fields};
 use crate::protocol::Uuid;
 use crate::record::crc;
+use crate::version::{Version, VersionOffer};
 
 /// Size of a frame header in bytes.
 pub const HEADER_BYTES: usize = 58;
-/// The frame format version. There has been only one so far.
-pub const VERSION: u16 = 1;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLNK");
 
@@ -49,8 +49,12 @@ pub enum FrameError {
     /// The magic number is wrong, so the peer uses a different protocol.
     #[error("the peer is not a Corelog node; Kafka clients must connect to a client listener, not the inter-node port")]
     BadMagic,
-    /// The frame version is unsupported, probably because the peer runs a newer release.
-    #[error("the peer uses inter-node frame format {0}, but this Corelog release supports only format {VERSION}")]
+    /// The body is encoded in a version that this build does not support.
+    #[error(
+        "the peer uses inter-node protocol version {0}, but this Corelog release supports versions {oldest} to {latest}",
+        oldest = Version::OLDEST,
+        latest = Version::LATEST
+    )]
     Version(u16),
     /// A checksum does not match: the frame was corrupted in transit or in memory.
     #[error("checksum mismatch in an inter-node frame: the data received from the other node is corrupt")]
@@ -68,21 +72,31 @@ pub enum FrameError {
     Malformed,
 }
 
-/// Encodes `message` as a frame, returned as a list of chunks.
-pub fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
-    let mut body = Encoder::default();
+/// Encodes `message` as a frame, returned as a list of chunks. Returns `None` if `version` cannot represent the message.
+pub fn encode(sender: &Sender, version: Version, message: &impl Field) -> Option<Vec<Bytes>> {
+    let mut body = Encoder::new(version);
     message.put(&mut body);
     let crc = body.crc();
-    let mut chunks = body.finish();
+    let mut chunks = body.finish()?;
     let length = u32::try_from(chunks.iter().map(Bytes::len).sum::<usize>())
         .expect("the length of a message must fit in 32 bits");
-    let mut header = Encoder::default();
-    ((MAGIC, VERSION), ((length, crc), *sender)).put(&mut header);
-    let mut header = BytesMut::from(&header.finish().concat()[..]);
+    assert!(length > 0, "only a keep-alive has an empty body");
+    chunks.insert(0, header(sender, version, length, crc));
+    Some(chunks)
+}
+
+/// Encodes a frame without a body, which carries `offer`.
+pub fn keep_alive(sender: &Sender, offer: VersionOffer) -> Bytes {
+    header(sender, Version::V1, 0, offer.to_bits())
+}
+
+fn header(sender: &Sender, version: Version, length: u32, crc_or_offer: u32) -> Bytes {
+    let mut header = Encoder::new(Version::V1);
+    ((MAGIC, u16::from(version.0)), ((length, crc_or_offer), *sender)).put(&mut header);
+    let mut header = BytesMut::from(&header.finish().expect("every version has the header").concat()[..]);
     header.extend_from_slice(&crc::of(&header).to_le_bytes());
     assert_eq!(header.len(), HEADER_BYTES);
-    chunks.insert(0, header.freeze());
-    chunks
+    header.freeze()
 }
 
 /// A parsed frame header.
@@ -92,7 +106,8 @@ pub struct Header {
     pub sender: Sender,
     /// Length of the frame body in bytes.
     pub body_bytes: usize,
-    body_crc: u32,
+    version: Version,
+    crc_or_offer: u32,
 }
 
 impl Header {
@@ -102,28 +117,36 @@ impl Header {
     /// Fails if the magic number, version or checksum is wrong, or if the body exceeds `max_bytes`.
     pub fn parse(bytes: &[u8; HEADER_BYTES], max_bytes: usize) -> Result<Header, FrameError> {
         let (checked, mut crc) = bytes.split_at(HEADER_BYTES - size_of::<u32>());
-        let fields = Field::get(&mut Bytes::copy_from_slice(checked));
-        let ((magic, version), ((length, body_crc), sender)): ((u32, u16), ((u32, u32), Sender)) =
+        let fields = Field::get(&mut Decoder::new(Bytes::copy_from_slice(checked), Version::V1));
+        let ((magic, version), ((length, crc_or_offer), sender)): ((u32, u16), ((u32, u32), Sender)) =
             fields.expect("fixed-size header fields always decode");
         let body_bytes = length as usize;
-        match () {
-            () if magic != MAGIC => Err(FrameError::BadMagic),
-            () if version != VERSION => Err(FrameError::Version(version)),
-            () if crc::of(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
-            () if body_bytes > max_bytes => Err(FrameError::TooLarge { bytes: body_bytes, max_bytes }),
-            () => Ok(Header { sender, body_bytes, body_crc }),
+        let is_supported = |known: &Version| u16::from(known.0) == version;
+        match Version::all().chain((length == 0).then_some(Version::V1)).find(is_supported) {
+            _ if magic != MAGIC => Err(FrameError::BadMagic),
+            _ if crc::of(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
+            None => Err(FrameError::Version(version)),
+            _ if body_bytes > max_bytes => Err(FrameError::TooLarge { bytes: body_bytes, max_bytes }),
+            Some(version) => Ok(Header { sender, body_bytes, version, crc_or_offer }),
         }
+    }
+
+    /// Returns the sender's offer, given that this is the first frame of a connection. A sender that begins with a
+    /// message does not negotiate, and supports only version 1.
+    pub fn offer(&self) -> VersionOffer {
+        VersionOffer::from_bits(if self.body_bytes == 0 { self.crc_or_offer } else { 0 })
     }
 
     /// Decodes the message in `body`. Byte fields of the message share the body's memory.
     ///
     /// # Errors
     /// Fails if the checksum is wrong or the body is not exactly one valid message.
-    pub fn message<M: Field>(&self, mut body: Bytes) -> Result<M, FrameError> {
+    pub fn message<M: Field>(&self, body: Bytes) -> Result<M, FrameError> {
         assert_eq!(body.len(), self.body_bytes, "the body length must match the frame header");
-        if crc::of(&body) != self.body_crc {
+        if crc::of(&body) != self.crc_or_offer {
             return Err(FrameError::Corrupt);
         }
+        let mut body = Decoder::new(body, self.version);
         M::get(&mut body).filter(|_| body.is_empty()).ok_or(FrameError::Malformed)
     }
 }
@@ -136,6 +159,10 @@ mod tests {
 
     const SENDER: Sender =
         Sender { cluster_id: Uuid([1; 16]), cluster_epoch: 2, node_id: 3, incarnation: Uuid([4; 16]) };
+
+    fn encode(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
+        super::encode(sender, Version::V1, message).expect("version 1 has the message")
+    }
 
     fn decode<M: Field>(frame: &[u8], max_bytes: usize) -> Result<(Sender, M), FrameError> {
         let (header, body) = frame.split_first_chunk().expect("the frame must contain a header");
@@ -162,10 +189,23 @@ mod tests {
             let error = decode::<Message>(&flipped, 1 << 20).expect_err("a flipped bit must be detected");
             match bit / 8 {
                 0..4 => assert_eq!(error, FrameError::BadMagic),
-                4..6 => assert!(matches!(error, FrameError::Version(_))),
                 _ => assert_eq!(error, FrameError::Corrupt),
             }
         }
+    }
+
+    #[test]
+    fn rejects_a_version_that_is_newer_than_the_build() {
+        let frame = super::encode(&SENDER, Version(200), &1u8).expect("every version has numbers").concat();
+        assert_eq!(decode::<u8>(&frame, 1_000), Err(FrameError::Version(200)));
+    }
+
+    #[test]
+    fn header_matches_the_golden_file() {
+        let offer = VersionOffer { min: Version(5), max: Version(7), finalized: Version(4) };
+        let keep_alive = (keep_alive(&SENDER, offer).to_vec(), format!("keep-alive from {SENDER:?} with {offer:?}"));
+        let message = (encode(&SENDER, &0x0102u16).concat(), format!("the number 0x0102 from {SENDER:?}"));
+        crate::link::samples::check_golden_bytes("v1/frame", Version::V1, &[keep_alive, message]);
     }
 
     #[test]

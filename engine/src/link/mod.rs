@@ -10,4 +10,6 @@ pub mod field;
 pub mod frame;
 pub mod peers;
 pub mod reader;
+#[cfg(test)]
+pub(crate) mod samples;
 pub mod trust;

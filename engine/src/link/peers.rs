@@ -17,14 +17,17 @@ use std::time::Duration;
 use futures_lite::future::or;
 
 use super::connection::{
-    self, Channel, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route,
+    self, Channel, Greeting, LINK_TIMEOUT, MAX_FRAME_BYTES, MAX_NON_MEMBER_FRAME_BYTES, Outbox, Preamble,
+    RECONNECT_DELAY, ShardPeer, ShutdownOnDrop,
 };
 use super::eviction::select_eviction_victim;
 use super::field::Field;
 use super::frame::Sender;
 use super::reader::FrameReader;
 use super::trust::{self, Trust};
+use crate::io::local::Notify;
 use crate::io::{Class, Instant, Io, Listener, Stream};
+use crate::version::{NodeTooOld, Version, VersionOffer};
 
 /// Size limit of a connection's send queue. Messages are dropped while the queue is full.
 const MAX_QUEUED_BYTES: usize = 8 << 20;
@@ -38,7 +41,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(20);
 /// The number of connections from peers not yet identified as cluster members is capped. Above the cap, the loop shuts
 /// some down and pauses until they have closed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
-/// Minimum interval between warnings about peers that belong to another cluster or fail authentication.
+/// Minimum interval between warnings about peers that belong to another cluster, fail authentication, or have no
+/// version in common with this node.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// An event from the inter-node connections.
@@ -49,9 +53,9 @@ pub enum Event<M> {
     /// The node with this id is not running: each of its addresses refused two connections in a row. The event repeats
     /// while that lasts.
     Refused(i32),
-    /// Another node opened a connection for partition traffic. It must be handed to the local CPU core that the `Route`
+    /// Another node opened a connection for partition traffic. It must be handed to the local shard that the route
     /// names.
-    Stream(Sender, Route, Stream),
+    Stream(ShardPeer, Stream),
 }
 
 /// Each node's addresses, as `HOST:PORT`.
@@ -62,6 +66,10 @@ pub struct Peers<M> {
     io: Io,
     trust: Trust,
     identity: Cell<Sender>,
+    offer: Cell<VersionOffer>,
+    /// Set once a peer has reported a finalized version that this node does not support.
+    too_old: Cell<Option<NodeTooOld>>,
+    too_old_notify: Notify,
     outbound: RefCell<BTreeMap<i32, Rc<Peer>>>,
     /// Inbound connections, keyed by the order in which they were accepted.
     accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
@@ -98,7 +106,7 @@ impl<M: Field + 'static> Peers<M> {
     pub fn start(
         io: &Io,
         trust: Trust,
-        identity: Sender,
+        local: Greeting,
         listener: Listener,
         max_unidentified: usize,
         deliver: impl Fn(Event<M>) + 'static,
@@ -107,7 +115,10 @@ impl<M: Field + 'static> Peers<M> {
         let peers = Rc::new(Peers {
             io: io.clone(),
             trust,
-            identity: Cell::new(identity),
+            identity: Cell::new(local.sender),
+            offer: Cell::new(local.offer),
+            too_old: Cell::new(None),
+            too_old_notify: Notify::default(),
             outbound,
             accepted,
             deliver: Box::new(deliver),
@@ -126,6 +137,37 @@ impl<M: Field + 'static> Peers<M> {
     /// Sets the identity that this node puts in outgoing frames.
     pub fn set_identity(&self, identity: Sender) {
         self.identity.set(identity);
+    }
+
+    /// Sets the cluster's finalized version. New connections do not accept an older version.
+    pub fn set_finalized_version(&self, finalized: Version) {
+        self.offer.update(|offer| VersionOffer::new(finalized, offer.max));
+    }
+
+    /// Waits until a node of this cluster reports a finalized version that this node does not support.
+    pub async fn too_old(&self) -> NodeTooOld {
+        self.too_old_notify.wait_until(|| self.too_old.get()).await
+    }
+
+    fn greeting(&self) -> Greeting {
+        Greeting { sender: self.identity(), offer: self.offer.get() }
+    }
+
+    /// Returns the version of a connection with `peer`, and logs a warning if there is none.
+    ///
+    /// `is_trusted` is true if the peer's finalized version is that of this node's cluster. That holds for a member of
+    /// the cluster, and for a configured controller while this node has no cluster yet.
+    fn negotiate(&self, peer: &Greeting, is_trusted: bool) -> io::Result<Version> {
+        let too_old = NodeTooOld::check(peer.offer.finalized, self.offer.get().max).err().filter(|_| is_trusted);
+        if too_old.is_some() {
+            self.too_old.set(too_old);
+            self.too_old_notify.notify();
+        }
+        self.greeting().negotiate(peer).inspect_err(|error| {
+            if too_old.is_none() && self.may_warn() {
+                tracing::warn!("closed an inter-node connection: {error}");
+            }
+        })
     }
 
     /// Returns the last peer that connected to this node for metadata quorum traffic, if any. Peers that have not
@@ -202,22 +244,21 @@ impl<M: Field + 'static> Peers<M> {
             let (addresses, mut have_all_refused) = (peer.addresses.borrow().clone(), true);
             let mut started = self.io.now();
             for address in addresses {
-                let preamble = Preamble { to: id, channel: Channel::Metadata };
-                let opened = connection::open(&self.io, &self.trust, &address, self.identity(), preamble).await;
+                let opened = self.open(id, &address).await;
                 self.warn_on_auth_failure(&address, &opened);
                 started = self.io.now();
                 have_all_refused &=
                     opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
                 // Queued messages are stale, and were addressed to a process that may have exited.
                 peer.outbox.clear();
-                let Ok(stream) = opened else { continue };
+                let Ok((ShutdownOnDrop(ref stream), version)) = opened else { continue };
+                peer.outbox.set_version(version);
                 let is_wanted = || peer.addresses.borrow().contains(&address);
-                let read = self.read(&stream, |from| from.node_id == id && is_wanted());
+                let read = self.read(stream, |from| from.node_id == id && is_wanted());
                 peer.is_connected.set(true);
-                let ended = or(peer.outbox.write_to(&self.io, &stream, || self.identity()), read).await;
+                let ended = or(peer.outbox.write_to(&self.io, stream, || self.greeting()), read).await;
                 peer.is_connected.set(false);
                 tracing::debug!(peer = id, ?ended, "outbound connection to another node closed");
-                stream.shutdown();
             }
             refused_attempts = if have_all_refused { refused_attempts.saturating_add(1) } else { 0 };
             if refused_attempts >= 2 {
@@ -225,6 +266,14 @@ impl<M: Field + 'static> Peers<M> {
             }
             self.io.sleep_until(started + if refused_attempts == 1 { PROBE_PAUSE } else { RECONNECT_DELAY }).await;
         }
+    }
+
+    /// Opens a connection for metadata quorum traffic to node `id`, and returns it with its version.
+    async fn open(&self, id: i32, address: &str) -> io::Result<(ShutdownOnDrop, Version)> {
+        let preamble = Preamble { to: id, channel: Channel::Metadata };
+        let (stream, peer) = connection::open(&self.io, &self.trust, address, self.greeting(), preamble).await?;
+        let is_trusted = self.is_cluster_member(peer.sender) || self.identity().cluster_id.is_zero();
+        Ok((stream, self.negotiate(&peer, is_trusted)?))
     }
 
     async fn accept(self: Rc<Self>, listener: Listener, max_unidentified: usize) {
@@ -275,7 +324,7 @@ impl<M: Field + 'static> Peers<M> {
         let InboundConnection { stream, .. } =
             Rc::into_inner(accepted).expect("a deregistered connection must have no other references");
         match served {
-            Ok((from, route)) => (self.deliver)(Event::Stream(from, route, stream)),
+            Ok(peer) => (self.deliver)(Event::Stream(peer, stream)),
             Err(error) => {
                 tracing::debug!(from = %address, "inbound connection from another node closed: {error}");
                 stream.shutdown();
@@ -286,33 +335,18 @@ impl<M: Field + 'static> Peers<M> {
     /// Authenticates an inbound connection, then handles it according to its kind:
     ///
     /// - Metadata traffic is served here until the connection fails.
-    /// - For partition traffic, returns the sender and route at once, so that the caller can hand the connection to the
-    ///   right core.
-    async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<(Sender, Route)> {
+    /// - For partition traffic, returns after the handshake, so that the caller can hand the connection to the right
+    ///   core.
+    async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<ShardPeer> {
         let (io, stream) = (&self.io, &accepted.stream);
         connection::with_timeout(io, LINK_TIMEOUT, trust::authenticate(stream))
             .await
             .inspect_err(|error| self.trust.report_failure(address, error))?;
-        let mut reader = FrameReader::unbuffered(io, stream);
-        let preamble = reader.read(|from| self.max_bytes(from).map(|_| MAX_NON_MEMBER_FRAME_BYTES));
-        let (from, Preamble { to, channel }, _) = connection::with_timeout(io, LINK_TIMEOUT, preamble).await?;
-        drop(reader);
-        match channel {
-            _ if to != self.identity().node_id => {
-                return Err(io::Error::other(format!(
-                    "the connection is addressed to node {to}, which is not this node"
-                )));
-            }
-            Channel::Shards(route) if self.is_cluster_member(from) => return Ok((from, route)),
-            Channel::Shards(_) => {
-                return Err(io::Error::other(
-                    "rejected a broker-to-broker connection because one of the two nodes has not joined a cluster \
-                     yet",
-                ));
-            }
-            Channel::Metadata if from.cluster_id.is_zero() => {}
-            Channel::Metadata => self.last_inbound_peer.set(Some(from)),
+        let (sender, channel, version) = connection::with_timeout(io, LINK_TIMEOUT, self.greet(stream)).await?;
+        if let Channel::Shards(route) = channel {
+            return Ok(ShardPeer { sender, route, version });
         }
+        accepted.outbox.set_version(version);
         let record_sender = |from: Sender| {
             let before = self.node_of(accepted);
             accepted.from.set(Some(from));
@@ -322,10 +356,42 @@ impl<M: Field + 'static> Peers<M> {
             true
         };
         let ended =
-            or(accepted.outbox.write_to(io, stream, || self.identity()), self.read(stream, record_sender)).await;
+            or(accepted.outbox.write_to(io, stream, || self.greeting()), self.read(stream, record_sender)).await;
         Err(ended.expect_err(
             "an inter-node connection's read or write loop returned Ok, but must run until the connection fails",
         ))
+    }
+
+    /// Performs the acceptor's part of the handshake. A peer of another cluster gets no response. A peer without a
+    /// common version does, so that it can report the reason.
+    async fn greet(&self, stream: &Stream) -> io::Result<(Sender, Channel, Version)> {
+        let mut reader = FrameReader::unbuffered(&self.io, stream);
+        let max_bytes = |from| self.max_bytes(from).map(|_| MAX_NON_MEMBER_FRAME_BYTES);
+        let first = reader.read_accepted_header(max_bytes).await?;
+        let from = first.sender;
+        let version = self.negotiate(&Greeting { sender: from, offer: first.offer() }, self.is_cluster_member(from));
+        // A build without negotiation begins with the preamble.
+        let Preamble { to, channel } = match first.body_bytes {
+            0 => reader.read(|next| max_bytes(next).filter(|_| next == from)).await?.1,
+            _ => reader.read_message(&first).await?,
+        };
+        match channel {
+            _ if to != self.identity().node_id => {
+                return Err(io::Error::other(format!(
+                    "the connection is addressed to node {to}, which is not this node"
+                )));
+            }
+            Channel::Shards(_) if !self.is_cluster_member(from) => {
+                return Err(io::Error::other(
+                    "rejected a broker-to-broker connection because one of the two nodes has not joined a cluster \
+                     yet",
+                ));
+            }
+            Channel::Metadata if !from.cluster_id.is_zero() => self.last_inbound_peer.set(Some(from)),
+            Channel::Metadata | Channel::Shards(_) => {}
+        }
+        stream.write(vec![self.greeting().keep_alive()]).await?;
+        Ok((from, channel, version?))
     }
 
     /// Reads and delivers messages until the connection fails or `is_allowed` rejects a sender.

@@ -63,21 +63,35 @@ impl<'a> FrameReader<'a> {
         max_bytes: impl Fn(Sender) -> Option<usize>,
     ) -> io::Result<(Sender, M, usize)> {
         loop {
-            let header = self.read_header().await?;
-            let Sender { node_id, cluster_id, .. } = header.sender;
-            if max_bytes(header.sender).is_none_or(|max| header.body_bytes > max) {
-                return Err(io::Error::other(format!(
-                    "rejected a frame from node {node_id} of cluster {cluster_id}: either that node is not the sender \
-                     expected on this inter-node connection, or the frame exceeds the connection's size limit"
-                )));
-            }
-            let frame_bytes = HEADER_BYTES + header.body_bytes;
-            self.expects_small_frame = frame_bytes <= BUFFER_BYTES;
+            let header = self.read_accepted_header(&max_bytes).await?;
             if header.body_bytes > 0 {
-                let body = self.read_body(header.body_bytes).await?;
-                return Ok((header.sender, header.message(body).map_err(io::Error::other)?, frame_bytes));
+                return Ok((header.sender, self.read_message(&header).await?, HEADER_BYTES + header.body_bytes));
             }
         }
+    }
+
+    /// Reads the header of the next frame, and checks it with `max_bytes` as [`FrameReader::read`] does. Unless the frame
+    /// is a keep-alive, the caller must read its body next.
+    pub(super) async fn read_accepted_header(
+        &mut self,
+        max_bytes: impl Fn(Sender) -> Option<usize>,
+    ) -> io::Result<Header> {
+        let header = self.read_header().await?;
+        let Sender { node_id, cluster_id, .. } = header.sender;
+        if max_bytes(header.sender).is_none_or(|max| header.body_bytes > max) {
+            return Err(io::Error::other(format!(
+                "rejected a frame from node {node_id} of cluster {cluster_id}: either that node is not the sender \
+                 expected on this inter-node connection, or the frame exceeds the connection's size limit"
+            )));
+        }
+        self.expects_small_frame = HEADER_BYTES + header.body_bytes <= BUFFER_BYTES;
+        Ok(header)
+    }
+
+    /// Reads and decodes the body that follows `header`.
+    pub(super) async fn read_message<M: Field>(&mut self, header: &Header) -> io::Result<M> {
+        let body = self.read_body(header.body_bytes).await?;
+        header.message(body).map_err(io::Error::other)
     }
 
     async fn read_header(&mut self) -> io::Result<Header> {
@@ -94,7 +108,7 @@ impl<'a> FrameReader<'a> {
         }
     }
 
-    async fn read_body(&mut self, bytes: usize) -> io::Result<Bytes> {
+    pub(super) async fn read_body(&mut self, bytes: usize) -> io::Result<Bytes> {
         if let Some(body) = self.buffer.get(..bytes).map(Bytes::copy_from_slice) {
             self.buffer.advance(bytes);
             return Ok(body);

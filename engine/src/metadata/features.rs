@@ -6,6 +6,11 @@
 use super::brokers::{Endpoint, NodeInfo};
 use super::image::MetadataImage;
 use super::min_isr::MIN_ISR_VERSION;
+use crate::version::Version;
+
+/// The feature whose level is the cluster's finalized [`Version`]. Level 1 is never stored, because builds that do not
+/// know the feature would refuse the record. The feature is not in [`FEATURES`], which lists only Kafka's features.
+pub const CORELOG_VERSION: &str = "corelog.version";
 
 /// The feature that enables eligible leader replicas (KIP-966) at level 1. `min.insync.replicas` can then be set per
 /// cluster and per topic, but not per broker.
@@ -58,18 +63,30 @@ pub(crate) fn find(name: &str) -> Option<&'static Feature> {
     FEATURES.iter().find(|feature| feature.name == name)
 }
 
-/// Builds the description that this node reports to the controller: the feature levels that this build supports, and
-/// `controller_endpoint`.
-pub(crate) fn local_node_info(controller_endpoint: Option<Endpoint>) -> NodeInfo {
+/// Builds the description that this node reports to the controller: the feature levels that this build supports, with
+/// [`CORELOG_VERSION`] up to `max_version`, and `controller_endpoint`.
+pub(crate) fn local_node_info(max_version: Version, controller_endpoint: Option<Endpoint>) -> NodeInfo {
     let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max));
-    let features = features.chain([(MIN_ISR_VERSION.to_owned(), 0..=1)]).collect();
+    let own = [(MIN_ISR_VERSION, 0..=1), (CORELOG_VERSION, Version::OLDEST.level()..=max_version.level())];
+    let features = features.chain(own.map(|(name, levels)| (name.to_owned(), levels))).collect();
     NodeInfo { features, controller_endpoint, ..NodeInfo::default() }
 }
 
 /// Returns the name and level of a finalized feature that this build does not support, if any.
 pub(crate) fn unsupported(image: &MetadataImage) -> Option<(&str, i16)> {
-    let own = local_node_info(None);
+    let own = local_node_info(Version::LATEST, None);
     image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !own.supports(name, *level))
+}
+
+/// Returns the cluster's finalized version, which limits the formats that any node may write.
+pub fn version(image: &MetadataImage) -> Version {
+    image.features.get(CORELOG_VERSION).map_or(Version::V1, |level| Version::from_level(*level))
+}
+
+/// Returns the newest version that node `id` last reported, or `None` if the node has reported nothing yet.
+pub fn max_version_of(image: &MetadataImage, id: i32) -> Option<Version> {
+    let levels = image.node_infos.get(&id)?.features.get(CORELOG_VERSION);
+    Some(levels.map_or(Version::V1, |levels| Version::from_level(*levels.end())))
 }
 
 /// Returns the finalized level of a feature, or 0 if the feature is unknown.

@@ -398,6 +398,9 @@ impl MetadataImage {
         if !cluster_id.is_empty() {
             records.push(MetadataRecord::Cluster { id: cluster_id.clone() });
         }
+        // Features come early, so that an older build sees the version before any record that it cannot decode.
+        let feature = |(name, level): (&String, &i16)| MetadataRecord::Feature { name: name.clone(), level: *level };
+        records.extend(features.iter().map(feature));
         records.extend(brokers.values().map(|broker| MetadataRecord::RegisterBroker(Broker::clone(broker))));
         records.extend(voters.iter().map(|(id, voter)| MetadataRecord::Voter { id: *id, voter: Some(voter.clone()) }));
         records.extend(
@@ -435,8 +438,6 @@ impl MetadataImage {
                 token: Some(token.clone().into()),
             }),
         );
-        let feature = |(name, level): (&String, &i16)| MetadataRecord::Feature { name: name.clone(), level: *level };
-        records.extend(features.iter().map(feature));
         for ((kind, resource), values) in resource_configs {
             let config = |(name, value): (&String, &String)| MetadataRecord::ResourceConfig {
                 kind: *kind,

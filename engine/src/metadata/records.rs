@@ -829,11 +829,16 @@ mod tests {
             MetadataRecord::Voter { id: 3, voter: None },
             MetadataRecord::NodeInfo {
                 id: 3,
-                node_info: crate::metadata::features::local_node_info(Some(Endpoint {
-                    listener: "CONTROLLER".to_owned(),
-                    host: "c".to_owned(),
-                    port: 9094,
-                })),
+                node_info: NodeInfo {
+                    features: [("share.version".to_owned(), 0..=1)].into(),
+                    controller_endpoint: Some(Endpoint {
+                        listener: "CONTROLLER".to_owned(),
+                        host: "c".to_owned(),
+                        port: 9094,
+                    }),
+                    disk_generation: 6,
+                    static_min_isr: [("min.insync.replicas".to_owned(), 2)].into(),
+                },
             },
             MetadataRecord::RemoveTopic { id },
             MetadataRecord::Acl { binding: acl(), removed: true },
@@ -885,6 +890,13 @@ mod tests {
         let kinds: BTreeSet<Kind> = records.iter().map(MetadataRecord::kind).collect();
         assert!(kinds.iter().eq(Kind::ALL), "the samples cover every record kind");
         assert_eq!(MetadataRecord::decode_all(encode_all(&records)), Ok(records));
+    }
+
+    #[test]
+    fn records_match_the_golden_file() {
+        let sample = |record: MetadataRecord| (encode_all(std::slice::from_ref(&record)).into(), format!("{record:?}"));
+        let samples: Vec<_> = one_of_each().into_iter().map(sample).collect();
+        crate::link::samples::check_golden_bytes("v1/metadata-records", crate::version::Version::V1, &samples);
     }
 
     #[test]

@@ -23,6 +23,7 @@ use crate::controller::sessions::SessionTiming;
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Class, File, Io, YieldBudget};
 use crate::limits::max_unauthenticated_peers;
+use crate::link::connection::ShardPeer;
 use crate::link::frame::Sender;
 use crate::link::trust::Trust;
 use crate::log::PartitionId;
@@ -318,7 +319,7 @@ impl Core {
             node_info: NodeInfo {
                 disk_generation: generation,
                 static_min_isr: min_isr::static_values(&config.settings),
-                ..local_node_info(cluster.controller_endpoint.clone())
+                ..local_node_info(config.settings.max_version(), cluster.controller_endpoint.clone())
             },
         };
         let mut incremented_at = self.io().now();
@@ -380,7 +381,7 @@ impl Core {
             MemberEvent::StaleMetadata => (0..self.shards()).for_each(|shard| self.send(shard, Message::StaleMetadata)),
             // A peer that assumes a different shard count has not seen this incarnation's registration yet, and is
             // disconnected.
-            MemberEvent::Stream(from, route, stream)
+            MemberEvent::Stream(peer @ ShardPeer { route, .. }, stream)
                 if route.to_shards as usize == self.shards()
                     && route.to < route.to_shards
                     && route.from < route.from_shards =>
@@ -388,7 +389,7 @@ impl Core {
                 stream
                     .detach()
                     .into_iter()
-                    .for_each(|stream| self.send(route.to as usize, Message::Stream(from, route, stream)));
+                    .for_each(|stream| self.send(route.to as usize, Message::Stream(peer, stream)));
             }
             MemberEvent::Stream(.., stream) => stream.shutdown(),
         }

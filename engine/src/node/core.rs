@@ -28,7 +28,7 @@ use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::local::{self, Notify};
 use crate::io::mailbox::Mailbox;
 use crate::io::{Class, DetachedStream, Io, Stream};
-use crate::link::connection::Route;
+use crate::link::connection::ShardPeer;
 use crate::link::frame::Sender;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
@@ -90,7 +90,7 @@ pub enum Message {
     /// entries, but this node cannot write its metadata log. See [`crate::quorum::member::MemberEvent::StaleMetadata`].
     StaleMetadata,
     /// Hands an incoming replication connection from another broker to the local shard that will serve it.
-    Stream(Sender, Route, DetachedStream),
+    Stream(ShardPeer, DetachedStream),
 }
 
 /// The origin of an accepted client connection.
@@ -537,9 +537,8 @@ impl Core {
             }
             Message::Lease(lease) => self.shard().on_lease(lease.sent, lease.unconfirmed),
             Message::StaleMetadata => self.shard().mark_image_stale(),
-            Message::Stream(from, route, stream) => {
-                self.io()
-                    .spawn(Class::Replication, self.shard().serve_leader_link(from, route, self.io().adopt(stream)));
+            Message::Stream(peer, stream) => {
+                self.io().spawn(Class::Replication, self.shard().serve_leader_link(peer, self.io().adopt(stream)));
             }
             Message::ReadJournals(_)
             | Message::JournalsRead(_)

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::message::SnapshotPart;
 use super::storage::raft_log::MAX_ENTRY_BYTES;
-use super::{MAX_REQUESTS_PER_COMMIT, too_many_changes};
+use super::{MAX_REQUESTS_PER_COMMIT, QuorumError, decode_records, too_many_changes};
 use crate::controller::brokers::Registration;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
@@ -317,7 +317,10 @@ fn apply(controller: &mut Controller, index: u64, data: Bytes) -> io::Result<Vec
             "entry {index} of the metadata log contains a record that cannot be applied: {problem}"
         ))
     };
-    let records = MetadataRecord::decode_all(data).map_err(|error| unknown(&error))?;
+    let records = decode_records(data, controller.settings()).map_err(|error| match error {
+        QuorumError::Record(error) => unknown(&error),
+        other => io::Error::other(other.to_string()),
+    })?;
     controller.apply(&records, index as i64).map_err(|error| unknown(&error))?;
     Ok(records)
 }

@@ -505,6 +505,7 @@ impl<'a> EventLoop<'a> {
             if image.offset >= self.member.hints.borrow().0 {
                 self.member.hints.take();
             }
+            self.peers.set_finalized_version(features::version(&image));
             self.peers.set_address_book(self.address_book(&image));
             self.member.set_image(image, active.take_delta());
             if self.member.is_registered() && !was_registered {

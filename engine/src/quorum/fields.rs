@@ -1,7 +1,6 @@
 //! Wire encoding of controller requests and replies between nodes.
 //!
-//! For compatibility, a variant number is never reused and a type's fields never change. Extensions are added as new
-//! variants.
+//! See [`crate::link::field`] for how to add a field or a variant.
 
 use bytes::Bytes;
 
@@ -125,7 +124,8 @@ sent_as!(
     |mut bytes| match MetadataRecord::decode(&mut bytes) {
         Ok(MetadataRecord::RegisterBroker(broker)) => Some(broker),
         _ => None,
-    }
+    },
+    sample: Broker::default()
 );
 sent_as!(
     NodeInfo: Bytes,
@@ -133,7 +133,8 @@ sent_as!(
     |mut bytes| match MetadataRecord::decode(&mut bytes) {
         Ok(MetadataRecord::NodeInfo { node_info: profile, .. }) => Some(profile),
         _ => None,
-    }
+    },
+    sample: NodeInfo::default()
 );
 fields!(NodeAnnouncement { id, directory_id, address, node_info });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
@@ -168,6 +169,7 @@ sent_as!(
     |mut bytes| match MetadataRecord::decode(&mut bytes) {
         Ok(MetadataRecord::DelegationToken { token, .. }) => token.map(|token| *token),
         _ => None,
-    }
+    },
+    sample: DelegationToken::expiring_at(7)
 );
 fields!(FeatureUpdate { name, level, upgrade_type });

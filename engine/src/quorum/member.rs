@@ -26,13 +26,14 @@ use crate::controller::sessions::{Heartbeat, SessionTiming};
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use crate::io::local::{self, Notify};
 use crate::io::{Instant, Io, Stream};
-use crate::link::connection::Route;
+use crate::link::connection::{Greeting, ShardPeer};
 use crate::link::frame::Sender;
 use crate::link::peers::{Event, Peers};
 use crate::link::trust::Trust;
 use crate::metadata::brokers::Broker;
 use crate::metadata::{MetadataDelta, MetadataImage, NewImage, Settings, random_id};
 use crate::protocol::Uuid;
+use crate::version::{Version, VersionOffer};
 
 /// How often this node checks on its unanswered requests to the controller. Until its broker is registered, it also
 /// sends heartbeats at this interval.
@@ -100,7 +101,7 @@ pub enum MemberEvent {
     StaleMetadata,
     /// Another broker has opened a connection to this node, for replication or inter-broker requests. The event hands
     /// the socket over to a local CPU core that serves partitions.
-    Stream(Sender, Route, Stream),
+    Stream(ShardPeer, Stream),
 }
 
 type Listener = Box<dyn Fn(MemberEvent)>;
@@ -176,7 +177,8 @@ impl Member {
             (identity.node_id, identity.directory_id, random_id(&mut || io.random_u64()));
         log.append(vec![RaftLogRecord::Started(incarnation)]).await?;
         let cluster_id = log.persistent().bootstrap.as_ref().map(|bootstrap| bootstrap.cluster_id).unwrap_or_default();
-        let own = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
+        let sender = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
+        let own = Greeting { sender, offer: VersionOffer::new(Version::V1, config.settings.max_version()) };
         let listener = io.listen(config.listen).await.map_err(|error| {
             io::Error::other(format!(
                 "cannot listen for other nodes on address {}: {error}; see --cluster-listen",
@@ -196,7 +198,8 @@ impl Member {
             self.changed.notify();
             or(event_loop.run(log), self.node_heartbeat(&io, &config, &peers)).await
         };
-        or(participate, self.forward(&io, &peers)).await
+        let too_old = async { Err(io::Error::other(peers.too_old().await)) };
+        or(participate, or(self.forward(&io, &peers), too_old)).await
     }
 
     /// Waits until the node has bootstrapped or joined a cluster.
@@ -367,7 +370,7 @@ impl Member {
             Event::Message(_, Message::Hello(_) | Message::Welcome(..), bytes) => bytes,
             Event::Message(from, ..) if own.is_none_or(|own| own.cluster_id != from.cluster_id) => return,
             Event::Message(from, _, bytes) if is_of_other_epoch(from) => bytes,
-            Event::Stream(from, _, stream) if is_of_other_epoch(from) => return stream.shutdown(),
+            Event::Stream(peer, stream) if is_of_other_epoch(peer.sender) => return stream.shutdown(),
             Event::Message(from, Message::ControllerHeartbeat(heartbeat), _) => {
                 return self.on_controller_heartbeat(io, from.node_id, heartbeat);
             }
@@ -381,7 +384,7 @@ impl Member {
             }
             Event::Message(_, _, bytes) => bytes,
             Event::Refused(_) => 0,
-            Event::Stream(from, route, stream) => return self.emit(MemberEvent::Stream(from, route, stream)),
+            Event::Stream(peer, stream) => return self.emit(MemberEvent::Stream(peer, stream)),
         };
         if self.unread_bytes.get() < MAX_UNREAD_BYTES && self.events.borrow().len() < MAX_UNREAD_EVENTS {
             self.unread_bytes.update(|unread| unread + bytes);

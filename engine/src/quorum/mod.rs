@@ -28,10 +28,12 @@ use thiserror::Error;
 
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
 use crate::io::{Io, YieldBudget};
+use crate::metadata::features::CORELOG_VERSION;
 use crate::metadata::image::ApplyError;
 use crate::metadata::records::{self, RecordError};
 use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use crate::protocol::{ApiError, ErrorCode};
+use crate::version::{NodeTooOld, Version};
 use storage::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog, MetadataLogError};
 
 pub(crate) use storage::raft_log::committed_records;
@@ -55,6 +57,9 @@ pub(crate) enum QuorumError {
     /// The log contains a record that cannot be decoded.
     #[error("the metadata log contains a record that cannot be decoded: {0}")]
     Record(#[from] RecordError),
+    /// The log has a finalized version that this node does not support.
+    #[error(transparent)]
+    TooOld(#[from] NodeTooOld),
     /// The log contains a record that is inconsistent with earlier ones.
     #[error("the metadata log contains a record that cannot be applied: {0}")]
     Apply(#[from] ApplyError),
@@ -265,9 +270,25 @@ fn storage_error(error: &io::Error) -> ApiError {
     ApiError::new(ErrorCode::KafkaStorageError, format!("The metadata log cannot be written: {error}"))
 }
 
+/// Decodes committed metadata records. Stops at a finalized version that this node does not support, because the records
+/// after that one may be undecodable.
+fn decode_records(mut bytes: Bytes, settings: &Settings) -> Result<Vec<MetadataRecord>, QuorumError> {
+    let mut records = Vec::new();
+    while !bytes.is_empty() {
+        let record = MetadataRecord::decode(&mut bytes)?;
+        if let MetadataRecord::Feature { name, level } = &record
+            && name == CORELOG_VERSION
+        {
+            NodeTooOld::check(Version::from_level(*level), settings.max_version())?;
+        }
+        records.push(record);
+    }
+    Ok(records)
+}
+
 fn replay(controller: &mut Controller, batch: Batch, last_index: i64) -> Result<(), QuorumError> {
     let Batch { index, count, payload, .. } = batch;
-    let records = MetadataRecord::decode_all(payload)?;
+    let records = decode_records(payload, controller.settings())?;
     if records.len() != count as usize {
         return Err(QuorumError::Count { index, count, found: records.len() });
     }

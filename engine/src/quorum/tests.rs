@@ -138,3 +138,9 @@ fn disk_failure_rejects_request_and_publishes_nothing() {
     });
     assert_eq!(failed, ErrorCode::KafkaStorageError);
 }
+
+#[test]
+fn encodings_match_the_golden_files() {
+    crate::link::samples::check_golden::<message::Message>("quorum-messages");
+    crate::link::samples::check_golden::<storage::raft_log::RaftLogRecord>("raft-log-records");
+}

@@ -18,7 +18,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_lite::future::or;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
@@ -28,7 +27,7 @@ use super::bootstrap::BootstrapRecord;
 use super::storage::raft_log::{RaftLog, RaftLogRecord, raft_id};
 use crate::io::local::Notify;
 use crate::io::{Class, Instant, Io};
-use crate::link::field::{Encoder, Field};
+use crate::link::field::{Decoder, Encoder, Field};
 use crate::metadata::MetadataImage;
 use crate::protocol::Uuid;
 
@@ -74,15 +73,34 @@ impl Field for Message {
         self.entries.to_vec().put(out);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Message> {
-        let (number, reject): (u8, bool) = Field::get(bytes)?;
+    fn get(input: &mut Decoder) -> Option<Message> {
+        let (number, reject): (u8, bool) = Field::get(input)?;
         let mut message = Message { msg_type: *TYPES.get(usize::from(number))?, reject, ..Message::default() };
         let Message { from, to, term, log_term, index, commit, commit_term, reject_hint, .. } = &mut message;
         for number in [from, to, term, log_term, index, commit, commit_term, reject_hint] {
-            *number = u64::get(bytes)?;
+            *number = u64::get(input)?;
         }
-        message.entries = Vec::<Entry>::get(bytes)?.into();
+        message.entries = Vec::<Entry>::get(input)?.into();
         Some(message)
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: crate::version::Version) -> Vec<Message> {
+        let sample = |msg_type| Message {
+            msg_type,
+            reject: true,
+            from: 1,
+            to: 2,
+            term: 3,
+            log_term: 4,
+            index: 5,
+            commit: 6,
+            commit_term: 7,
+            reject_hint: 8,
+            entries: Entry::samples(seed, version).into(),
+            ..Message::default()
+        };
+        TYPES.map(sample).into()
     }
 }
 

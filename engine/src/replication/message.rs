@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::LogView;
-use crate::link::field::{Encoder, Field, fields, variants};
+use crate::link::field::{Decoder, Encoder, Field, fields, sent_as, variants};
 use crate::log::{CompactionBounds, LeaderEpochs, PartitionId};
 
 /// A replication message between the shards of two brokers.
@@ -41,13 +41,20 @@ impl Field for Message {
         }
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Message> {
-        match u8::get(bytes)? {
-            1 => Field::get(bytes).map(Message::Appends),
-            2 => Field::get(bytes).map(Message::Responses),
+    fn get(input: &mut Decoder) -> Option<Message> {
+        match u8::get(input)? {
+            1 => Field::get(input).map(Message::Appends),
+            2 => Field::get(input).map(Message::Responses),
             3 => Some(Message::KeepAlive),
             _ => None,
         }
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: crate::version::Version) -> Vec<Message> {
+        let appends = Field::samples(seed, version).into_iter().map(Message::Appends);
+        let responses = Field::samples(seed, version).into_iter().map(Message::Responses);
+        appends.chain(responses).chain([Message::KeepAlive]).collect()
     }
 }
 
@@ -156,12 +163,4 @@ variants!(AppendError { 1 => NotReady, 2 => Storage });
 
 fields!(CompactionBounds { holes, settled, tombstones_removed, decided, clean });
 
-impl Field for LeaderEpochs {
-    fn put(&self, out: &mut Encoder) {
-        self.starts().to_vec().put(out);
-    }
-
-    fn get(bytes: &mut Bytes) -> Option<LeaderEpochs> {
-        LeaderEpochs::from_starts(Field::get(bytes)?)
-    }
-}
+sent_as!(LeaderEpochs: Vec<(i32, i64)>, |epochs| epochs.starts().to_vec(), LeaderEpochs::from_starts);

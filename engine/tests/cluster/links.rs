@@ -7,12 +7,12 @@ use bytes::Bytes;
 use engine::io::sim::{Faults, World};
 use engine::io::{Class, Io, Stream};
 use engine::link::connection::{LINK_TIMEOUT, Outbox};
-use engine::link::field::Field;
+use engine::link::field::{Decoder, Field};
 use engine::link::frame::{self, HEADER_BYTES, Sender};
 use engine::link::reader::FrameReader;
 use engine::replication::message::Message;
 
-use crate::ms;
+use crate::{encode_frame, ms};
 
 /// Runs `test` with the sending and the receiving end of a connection.
 fn with_connection(seed: u64, test: impl AsyncFnOnce(Io, Stream, Stream) + 'static) {
@@ -27,7 +27,7 @@ fn with_connection(seed: u64, test: impl AsyncFnOnce(Io, Stream, Stream) + 'stat
 }
 
 fn encode(message: &Bytes) -> Vec<Bytes> {
-    frame::encode(&Sender::default(), message)
+    encode_frame(&Sender::default(), message)
 }
 
 async fn read(reader: &mut FrameReader<'_>) -> Result<Bytes, ErrorKind> {
@@ -43,7 +43,7 @@ fn frames_survive_any_split() {
                 _ => io.random_u64() % [10, 300, 5_000, 20_000][io.random_u64() as usize % 4],
             };
             let messages: Vec<Bytes> = (0..60u8).map(|number| vec![number; size(number) as usize].into()).collect();
-            let keep_alive = frame::encode(&Sender::default(), &());
+            let keep_alive = vec![frame::keep_alive(&Sender::default(), Default::default())];
             let chunks: Vec<_> = messages.iter().flat_map(|it| [keep_alive.clone(), encode(it)].concat()).collect();
             let (mut rest, writer) = (Bytes::from(chunks.concat()), io.clone());
             io.spawn(Class::Foreground, async move {
@@ -70,7 +70,7 @@ fn keep_alive_times_do_not_depend_on_when_a_link_opened() {
             io.sleep(ms(delay)).await;
             let outbox = Outbox::default();
             let receive = async { receiving.read(bytes::BytesMut::with_capacity(1)).await.0.map(drop) };
-            futures_lite::future::or(receive, outbox.write_to(&io, &sending, Sender::default))
+            futures_lite::future::or(receive, outbox.write_to(&io, &sending, Default::default))
                 .await
                 .expect("no faults");
             assert!(io.now().0 / 1_000_000 % 500 < 20);
@@ -118,8 +118,9 @@ fn derived_checksum_leaves_the_frame_unchanged() {
     };
     let sizes: [&[usize]; 6] = [&[100], &[70_000], &[], &[4_096], &[80, 5_000, 4_096, 90, 4_095, 9_000, 70], &[99; 50]];
     let chunks: Vec<Bytes> = sizes.iter().map(|sizes| sizes.iter().flat_map(batch).collect()).collect();
-    let (id, append) = Field::get(&mut vec![0; 500].into()).expect("zeros are a valid partition id and append header");
+    let (id, append) = Field::get(&mut Decoder::new(vec![0; 500].into(), Default::default()))
+        .expect("zeros are a valid partition id and append header");
     let appends = vec![(id, (append, chunks)); 2];
-    let derived = frame::encode(&Sender::default(), &Message::Appends(appends.clone()));
-    assert!(derived == frame::encode(&Sender::default(), &(1u8, appends)));
+    let derived = encode_frame(&Sender::default(), &Message::Appends(appends.clone()));
+    assert!(derived == encode_frame(&Sender::default(), &(1u8, appends)));
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::link::field::Field;
 use engine::link::frame::{self, Header, Sender};
+use engine::version::Version;
 
 fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
@@ -41,9 +42,13 @@ fn failing_seeds(seeds: Range<u64>, run_seed: fn(u64)) -> impl Iterator<Item = u
     seeds.filter(move |seed| catch_unwind(|| run_seed(*seed)).is_err())
 }
 
+fn encode_frame(sender: &Sender, message: &impl Field) -> Vec<Bytes> {
+    frame::encode(sender, Version::LATEST, message).expect("the latest version has every message")
+}
+
 /// Encodes a message as a frame and returns the decoded sender and message.
 fn frame_round_trip<M: Field>(sender: &Sender, message: &M) -> (Sender, M) {
-    let frame = frame::encode(sender, message).concat();
+    let frame = encode_frame(sender, message).concat();
     let (header, body) = frame.split_first_chunk().expect("a frame has a header");
     let header = Header::parse(header, usize::MAX).expect("the frame header is valid");
     (header.sender, header.message(Bytes::copy_from_slice(body)).expect("the frame body decodes"))

@@ -12,7 +12,7 @@ use engine::controller::sessions::SessionTiming;
 use engine::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic};
 use engine::io::Class;
 use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::link::frame::{self, Sender};
+use engine::link::frame::Sender;
 use engine::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
 use engine::metadata::{MetadataImage, Settings};
 use engine::protocol::{ErrorCode, Uuid};
@@ -20,7 +20,7 @@ use engine::quorum::member::{Member, MemberConfig};
 use engine::quorum::unsafe_recovery;
 
 use crate::rng::Rng;
-use crate::{failing_seeds, ms, seeds};
+use crate::{encode_frame, failing_seeds, ms, seeds};
 
 const PORT: u16 = 9093;
 
@@ -326,7 +326,7 @@ fn run_seed(seed: u64) {
 
 #[test]
 fn acknowledged_changes_survive_faults() {
-    assert_eq!(failing_seeds(seeds(24), run_seed).collect::<Vec<_>>(), []);
+    assert_eq!(failing_seeds(seeds(24), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]
@@ -616,7 +616,7 @@ fn unknown_peer_gets_no_response() {
     let (address, before) =
         (SocketAddr::new(cluster.world.address(cluster.nodes[0].machine), PORT), cluster.nodes[0].member.image());
     let outsider = cluster.world.add_node();
-    for payload in [vec![vec![0; 100].into()], frame::encode(&of_another_cluster, &(5u8, 1u64)), Vec::new()] {
+    for payload in [vec![vec![0; 100].into()], encode_frame(&of_another_cluster, &(5u8, 1u64)), Vec::new()] {
         let bytes_read = cluster.world.block_on(outsider, |io| async move {
             let stream = io.connect(address).await.expect("the node is listening");
             stream.write(payload).await.expect("the socket buffer has capacity");

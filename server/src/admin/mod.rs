@@ -8,19 +8,23 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use engine::metadata::brokers::address;
+use engine::metadata::features::CORELOG_VERSION;
 use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
+use engine::protocol::messages::api_versions::ApiVersionsRequest;
 use engine::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
 };
 use engine::protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
 use engine::protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use engine::protocol::messages::sasl_handshake::SaslHandshakeRequest;
+use engine::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 use engine::protocol::{Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid, next_frame, request_frame};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, StreamOwned};
 
 use self::credentials::{Credentials, Password};
 use crate::config::host_and_port;
+use crate::handlers::api_versions::CORELOG_SOFTWARE_NAME;
 use crate::handlers::quorum::METADATA_TOPIC;
 use crate::security::sasl::Mechanism;
 use crate::security::sasl::scram::Login;
@@ -64,6 +68,15 @@ pub(crate) struct QuorumNode {
     /// The address at which other nodes reach this node. It is reported only for voters of the metadata quorum, so it
     /// is `None` for observers.
     pub address: Option<String>,
+}
+
+/// The levels of the feature `corelog.version`, as reported by one node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Versions {
+    /// The cluster's finalized level.
+    pub finalized: i16,
+    /// The highest level that the node supports.
+    pub max: i16,
 }
 
 impl Quorum {
@@ -187,6 +200,31 @@ impl Admin {
         let partitions = vec![RequestPartitionData { partition_index: 0 }];
         let topics = vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions }];
         self.send(&DescribeQuorumRequest { topics }, 2, |response| Quorum::from_response(&response))
+    }
+
+    /// Returns the connected node's versions, or `None` if it does not know the feature, as with Apache Kafka.
+    pub(crate) fn versions(&mut self) -> Result<Option<Versions>, String> {
+        let request = ApiVersionsRequest {
+            client_software_name: CORELOG_SOFTWARE_NAME.into(),
+            client_software_version: env!("CARGO_PKG_VERSION").into(),
+        };
+        self.send(&request, 3, |response| {
+            check_error(response.error_code, None)?;
+            let finalized = response.finalized_features.iter().find(|it| &*it.name == CORELOG_VERSION);
+            let supported = response.supported_features.iter().find(|it| &*it.name == CORELOG_VERSION);
+            Ok(finalized
+                .zip(supported)
+                .map(|(it, own)| Versions { finalized: it.max_version_level, max: own.max_version }))
+        })
+    }
+
+    /// Sends UpdateFeatures to finalize `corelog.version` at `level`, or only to check that the controller would.
+    pub(crate) fn finalize_version(&mut self, level: i16, validate_only: bool) -> Result<(), String> {
+        let update =
+            FeatureUpdateKey { feature: CORELOG_VERSION.into(), max_version_level: level, ..Default::default() };
+        let timeout_ms = RESPONSE_TIMEOUT.as_millis() as i32;
+        let request = UpdateFeaturesRequest { timeout_ms, feature_updates: vec![update], validate_only };
+        self.send(&request, 2, |response| check_error(response.error_code, response.error_message.as_deref()))
     }
 
     /// Sends AddRaftVoter. Without `address`, the controller uses the address from the node's broker registration.

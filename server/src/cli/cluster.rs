@@ -10,10 +10,11 @@ use clap::{Args, Subcommand};
 use engine::io::Io;
 use engine::node::claim_metadata;
 use engine::quorum::unsafe_recovery::{self, Survivor};
+use engine::version::Version;
 
 use super::connect::ConnectArgs;
 use super::status;
-use crate::admin::{Admin, Quorum, QuorumNode};
+use crate::admin::{Admin, Quorum, QuorumNode, Versions};
 use crate::cli::log::run_with_io;
 
 /// The subcommands of `corelog cluster`.
@@ -27,6 +28,19 @@ pub enum ClusterCommand {
         /// Print the cluster status as one JSON object
         #[arg(long)]
         json: bool,
+    },
+    /// Finish a rolling upgrade: enable the formats of the new release by raising the feature level corelog.version.
+    /// Afterwards, no node can be rolled back to a release without that level
+    Upgrade {
+        /// How to connect to the cluster.
+        #[command(flatten)]
+        bootstrap: ConnectArgs,
+        /// The new level [default: the highest that this release supports]
+        #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(i16).range(1..))]
+        to: Option<i16>,
+        /// Check that every node supports the level, but change nothing
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Add a running node to the controller quorum as a voter
     AddController {
@@ -89,6 +103,7 @@ pub struct StoppedNode {
 pub fn cluster(command: ClusterCommand) -> Result<(), String> {
     match command {
         ClusterCommand::Status { bootstrap, json } => status::show(&bootstrap, json),
+        ClusterCommand::Upgrade { bootstrap, to, dry_run } => upgrade(&bootstrap, to, dry_run),
         ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
         ClusterCommand::RemoveController(node) => remove_controller(&node),
         ClusterCommand::ReplaceDisk(node) => replace_disk(&node),
@@ -120,6 +135,22 @@ pub fn cluster(command: ClusterCommand) -> Result<(), String> {
 /// A message for the operator that explains the failure.
 pub fn metadata(MetadataCommand::ForceStandalone { node, confirm }: MetadataCommand) -> Result<(), String> {
     run_with_io(async move |io| force_standalone(&io, &node, confirm).await)
+}
+
+fn upgrade(bootstrap: &ConnectArgs, to: Option<i16>, dry_run: bool) -> Result<(), String> {
+    let mut admin = bootstrap.connect()?;
+    let Versions { finalized, max } = admin.versions()?.ok_or(
+        "The broker does not know the feature corelog.version; restart every node with the new release of Corelog first",
+    )?;
+    // This binary may be newer than the broker. The controller then names the nodes that are too old.
+    let level = to.unwrap_or(max.max(Version::LATEST.level()));
+    admin.finalize_version(level, dry_run)?;
+    match () {
+        () if level == finalized => println!("The cluster is already at corelog.version {level}."),
+        () if dry_run => println!("The cluster can be upgraded from corelog.version {finalized} to {level}."),
+        () => println!("Upgraded the cluster from corelog.version {finalized} to {level}."),
+    }
+    Ok(())
 }
 
 fn add_controller(node: &RunningNode, address: Option<&str>) -> Result<(), String> {

@@ -1,6 +1,6 @@
 //! The ApiVersions handler, and the handlers that reject SASL requests sent outside an authentication exchange.
 
-use engine::metadata::features::{self, FEATURES, Feature};
+use engine::metadata::features::{self, CORELOG_VERSION, FEATURES, Feature};
 use engine::metadata::image::MetadataImage;
 use engine::protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
@@ -8,6 +8,7 @@ use engine::protocol::messages::api_versions::{
 use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
 use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
 use engine::protocol::{ApiKey, ErrorCode, Str};
+use engine::version::Version;
 
 use crate::apis::{Api, SERVED};
 use crate::broker::Broker;
@@ -16,6 +17,10 @@ use crate::request::{ConnectionError, RequestContext, Response};
 /// First ApiVersions version that may list features with a minimum level of 0. Older clients treat that as an error
 /// (KAFKA-17011).
 const LEVEL_ZERO_VERSION: i16 = 4;
+
+/// The client software name of Corelog's own tools. Only they are told about `corelog.version`, so that Kafka's tools see
+/// exactly Kafka's features.
+pub const CORELOG_SOFTWARE_NAME: &str = "corelog";
 
 /// Handles ApiVersions: lists the supported APIs and features. For an unsupported request version, skips the body and
 /// returns UNSUPPORTED_VERSION in a version 0 response.
@@ -28,20 +33,32 @@ pub fn api_versions(broker: &Broker, context: &RequestContext) -> Result<Respons
         let error_code = ErrorCode::UnsupportedVersion.code();
         return context.respond_with_version(&ApiVersionsResponse { error_code, api_keys, ..Default::default() }, 0);
     }
-    if !has_valid_software_info(&context.decode()?, context.version) {
+    let request = context.decode()?;
+    if !has_valid_software_info(&request, context.version) {
         let error_code = ErrorCode::InvalidRequest.code();
         return context.respond(&ApiVersionsResponse { error_code, ..Default::default() });
     }
     let image = broker.image();
     let is_supported =
         |key: &ApiKey| Api::of(*key).is_some_and(|api| api.is_supported_on(context.client.endpoint_type()));
-    context.respond(&ApiVersionsResponse {
+    let mut response = ApiVersionsResponse {
         api_keys: SERVED.iter().copied().filter(is_supported).map(version_range).collect(),
         supported_features: supported_features(context.version),
         finalized_features_epoch: image.offset.max(0),
         finalized_features: finalized_features(&image),
         ..Default::default()
-    })
+    };
+    if &*request.client_software_name == CORELOG_SOFTWARE_NAME {
+        let (name, level) = (Str::Borrowed(CORELOG_VERSION), features::version(&image).level());
+        let (min_version, max_version) = (Version::OLDEST.level(), broker.settings().max_version().level());
+        response.supported_features.push(SupportedFeatureKey { name: name.clone(), min_version, max_version });
+        response.finalized_features.push(FinalizedFeatureKey {
+            name,
+            max_version_level: level,
+            min_version_level: level,
+        });
+    }
+    context.respond(&response)
 }
 
 /// Returns true if this ApiVersions request will succeed, so the client has no reason to retry it.

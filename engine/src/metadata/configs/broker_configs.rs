@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use super::topic_configs::{self, TOPIC_CONFIGS};
 use super::{ConfigDef, ConfigType as T, Constraint as V, list};
+use crate::version::Version;
 
 /// Whether, and at which scope, a broker config can be changed at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -341,9 +342,13 @@ pub(crate) const BROKER_CONFIGS: &[BrokerConfigDef] = &[
     def("unclean.leader.election.enable", T::Boolean, Some("false"), V::Any, Dynamic),
 ];
 
-/// Kafka's internal configs and Corelog's `log.scrub.interval.ms`, sorted by name. DescribeConfigs lists them only when
+/// The static config that makes a node act like a build whose newest [`Version`] is the config's value.
+pub const MAX_VERSION: &str = "corelog.version.max";
+
+/// Kafka's internal configs and Corelog's own, sorted by name. DescribeConfigs lists them only when
 /// they are set.
 pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
+    def(MAX_VERSION, T::Int, None, V::AtLeast(1), Fixed),
     def("follower.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("group.consumer.regex.refresh.interval.ms", T::Int, Some("600000"), V::AtLeast(10_000), Fixed),
     def("leader.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
@@ -584,6 +589,12 @@ impl Settings {
         let settings = Settings { node_id, static_configs };
         check_consistency(&BrokerValues::new(&settings, None, &BTreeMap::new()))?;
         Ok(Arc::new(settings))
+    }
+
+    /// Returns the newest version that this node may use: the build's latest, unless [`MAX_VERSION`] is lower.
+    pub fn max_version(&self) -> Version {
+        let limit = self.static_configs.get(MAX_VERSION).and_then(|level| level.trim().parse().ok());
+        limit.map_or(Version::LATEST, Version::from_level).clamp(Version::OLDEST, Version::LATEST)
     }
 }
 

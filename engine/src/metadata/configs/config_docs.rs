@@ -69,6 +69,11 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "The number of sample windows used to measure the controller mutation rate for quotas.",
     ),
     ("controller.quota.window.size.seconds", "The length of each sample window for controller mutation quotas."),
+    (
+        "corelog.version.max",
+        "The highest level of the feature corelog.version that this node supports. A new cluster starts at this level, \
+         so it can still be rolled back to an older release. The default is the highest level of the installed release.",
+    ),
     ("default.replication.factor", "The replication factor of topics created without an explicit one."),
     ("delegation.token.expiry.time.ms", "How long a delegation token is valid before it must be renewed."),
     ("delegation.token.max.lifetime.ms", "The maximum lifetime of a delegation token, including renewals."),

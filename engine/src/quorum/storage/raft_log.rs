@@ -23,16 +23,19 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use super::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog};
 use crate::io::Io;
 use crate::io::fault::retry_on_exhaustion;
-use crate::link::field::{Encoder, Field, variants};
+use crate::link::field::{Decoder, Encoder, Field, variants};
 use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::protocol::Uuid;
 use crate::quorum::bootstrap::{BootstrapRecord, Identity};
 use crate::quorum::message::SnapshotPart;
 use crate::quorum::snapshot_batches;
+use crate::version::Version;
 
 /// Maximum data size of one Raft entry, in bytes.
 pub(in crate::quorum) const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES - 1024;
 
+/// The version in which `RaftLogRecord`s are encoded. No later version has changed them.
+const RECORD_VERSION: Version = Version::V1;
 /// Marks a metadata log batch as written in cluster mode, so that it holds `RaftLogRecord`s. It is stored in the
 /// batch's term field, but is not a real Raft term. Batches written in single-node mode have 0 there and hold metadata
 /// records directly.
@@ -125,9 +128,15 @@ impl Field for Entry {
         ((self.term, self.index), self.data.clone()).put(out);
     }
 
-    fn get(bytes: &mut Bytes) -> Option<Entry> {
-        let ((term, index), data) = Field::get(bytes)?;
+    fn get(input: &mut Decoder) -> Option<Entry> {
+        let ((term, index), data) = Field::get(input)?;
         Some(Entry { term, index, data, ..Entry::default() })
+    }
+
+    #[cfg(test)]
+    fn samples(seed: u8, version: Version) -> Vec<Entry> {
+        let entry = |(term, index, data)| Entry { term, index, data, ..Entry::default() };
+        Field::samples(seed, version).into_iter().map(entry).collect()
     }
 }
 
@@ -165,9 +174,10 @@ pub(in crate::quorum) struct PersistentState {
 impl PersistentState {
     fn replay(batches: Vec<Batch>) -> io::Result<PersistentState> {
         let mut persistent = PersistentState::default();
-        for mut batch in batches {
-            let read = (0..batch.count).try_for_each(|_| persistent.add(RaftLogRecord::get(&mut batch.payload)?));
-            if read.is_none() || !batch.payload.is_empty() {
+        for batch in batches {
+            let mut input = Decoder::new(batch.payload, RECORD_VERSION);
+            let read = (0..batch.count).try_for_each(|_| persistent.add(RaftLogRecord::get(&mut input)?));
+            if read.is_none() || !input.is_empty() {
                 let reason = "the metadata log contains a record that this version of Corelog cannot read";
                 return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
             }
@@ -257,9 +267,9 @@ fn bytes_of(entry: &Entry) -> u64 {
 fn batches_of(log_records: &[RaftLogRecord]) -> Vec<(u32, Bytes)> {
     let mut batches: Vec<(u32, Vec<u8>)> = Vec::new();
     for log_record in log_records {
-        let mut bytes = Encoder::default();
+        let mut bytes = Encoder::new(RECORD_VERSION);
         log_record.put(&mut bytes);
-        let bytes = bytes.finish().concat();
+        let bytes = bytes.finish().expect("the log's version has every kind of record").concat();
         match batches.last_mut().filter(|(_, payload)| payload.len() + bytes.len() <= MAX_BATCH_BYTES) {
             Some((count, payload)) => {
                 payload.extend(bytes);

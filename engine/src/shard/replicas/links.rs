@@ -19,21 +19,25 @@ use super::rpc::{RpcRequest, RpcResponse};
 use super::{Cluster, incarnation_of};
 use crate::io::local::{self, FifoLock, Notify};
 use crate::io::{Class, Instant, RateLimiter, Stream, YieldBudget};
-use crate::link::connection::{self, Channel, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route};
+use crate::link::connection::{
+    self, Channel, Greeting, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route, ShardPeer, ShutdownOnDrop,
+};
 use crate::link::field::variants;
 use crate::link::frame::Sender;
 use crate::link::reader::FrameReader;
 use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
 use crate::metadata::brokers::Broker;
 use crate::metadata::partitions::NO_LEADER;
+use crate::metadata::{MetadataImage, features};
 use crate::protocol::Uuid;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{AppendResponse, Message};
 use crate::shard::Shard;
+use crate::shard::context::ShardContext;
 use crate::shard::message::{Reply, Request, owner};
 use crate::shard::node_events::NodeWarning;
 use crate::stats::PeerStats;
+use crate::version::VersionOffer;
 
 /// Maximum bytes of responses that a follower may have waiting to be sent to its leader. At the limit, the follower
 /// applies backpressure: it stops reading the batches that the leader pushes, and queues no more keep-alives.
@@ -43,6 +47,7 @@ const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 /// The body of a message between shards of different brokers.
+#[derive(Debug)]
 pub(super) enum Frame {
     Replication(Message),
     /// An inter-broker request, with a correlation id that the response echoes.
@@ -179,6 +184,11 @@ impl LeaderLink {
 }
 
 impl Cluster {
+    fn greeting(&self, context: &ShardContext) -> Greeting {
+        let offer = VersionOffer::new(features::version(&context.image()), context.settings.max_version());
+        Greeting { sender: self.own, offer }
+    }
+
     /// Notifies the `former` leader of a partition that a newer leader epoch exists.
     pub(super) fn fence(&self, former: i32, id: PartitionId, response: AppendResponse) {
         let leader_links = self.leader_links.borrow();
@@ -302,6 +312,10 @@ impl Shard {
     ) -> local::Receiver<Reply> {
         let (sender, receiver) = local::oneshot();
         if let Some(link) = self.link_for(&self.context.image(), broker, id) {
+            if !link.is_up.get() {
+                // Any version that the handshake can select is at least the finalized one.
+                link.outbox.set_version(features::version(&self.context.image()));
+            }
             link.last_correlation_id.update(|number| number + 1);
             link.in_flight.borrow_mut().insert(link.last_correlation_id.get(), sender);
             link.outbox
@@ -347,7 +361,7 @@ impl Shard {
     }
 
     async fn run_connection(self: &Rc<Shard>, link: &Rc<Link>, target: &Target) -> io::Result<()> {
-        let own = self.cluster().own;
+        let own = self.cluster().greeting(&self.context);
         let route = Route {
             from: self.context.number as u32,
             from_shards: self.context.shards as u32,
@@ -355,9 +369,9 @@ impl Shard {
             to_shards: target.shards,
         };
         let opening = Preamble { to: link.broker, channel: Channel::Shards(route) };
-        let stream = ShutdownOnDrop(
-            connection::open(&self.context.io, &self.cluster().trust, &target.address, own, opening).await?,
-        );
+        let (stream, peer) =
+            connection::open(&self.context.io, &self.cluster().trust, &target.address, own, opening).await?;
+        link.outbox.set_version(own.negotiate(&peer)?);
         let send = async {
             self.probe_all(link).await;
             or(self.send_from_memory(link), self.send_from_segments(link)).await
@@ -425,14 +439,16 @@ impl Shard {
 /// Incoming connections.
 impl Shard {
     /// Serves a connection opened by a shard of another broker until it closes.
-    pub(crate) async fn serve_leader_link(self: Rc<Shard>, from: Sender, route: Route, stream: Stream) {
+    pub(crate) async fn serve_leader_link(self: Rc<Shard>, peer: ShardPeer, stream: Stream) {
+        let ShardPeer { sender: from, route, version } = peer;
         let (cluster, stream, key) = (self.cluster(), ShutdownOnDrop(stream), (from.node_id, route.from as usize));
         let (no_wait_until, is_replaced, outbox, responses, notify) = Default::default();
         let stats = self.context.io.stats().replication.peer(from.node_id);
         let leader_link =
             Rc::new(LeaderLink { from, route, stats, no_wait_until, is_replaced, outbox, responses, notify });
         cluster.leader_links.borrow_mut().insert(key, leader_link.clone()).into_iter().for_each(|older| older.close());
-        let write = leader_link.outbox.write_to(&self.context.io, &stream.0, || cluster.own);
+        leader_link.outbox.set_version(version);
+        let write = leader_link.outbox.write_to(&self.context.io, &stream.0, || cluster.greeting(&self.context));
         let ended =
             or(self.send_responses(&leader_link), or(self.read_leader_link(&leader_link, &stream.0), write)).await;
         tracing::debug!(broker = from.node_id, shard = route.from, ?ended, "incoming replication connection closed");
@@ -514,11 +530,10 @@ fn wrong_direction() -> io::Error {
     io::Error::other("received a replication message that is only valid in the opposite direction")
 }
 
-/// Shuts the socket down on drop, so that the connection closes even if the kernel still has a read pending on it.
-struct ShutdownOnDrop(Stream);
-
-impl Drop for ShutdownOnDrop {
-    fn drop(&mut self) {
-        self.0.shutdown();
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn frames_match_the_golden_files() {
+        crate::link::samples::check_golden::<super::Frame>("shard-messages");
     }
 }

@@ -20,6 +20,7 @@ use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBat
 use crate::shard::message::{EndTransactionMarker, MarkerPart, RepairRange, Reply, Request, SharePartitionIds};
 
 /// The subset of shard requests that can be sent to another broker.
+#[derive(Debug)]
 pub(super) enum RpcRequest {
     WriteMarkers(Vec<MarkerPart>),
     AddPartitions {
@@ -43,6 +44,7 @@ variants!(RpcRequest {
 });
 
 /// The response to an `RpcRequest`.
+#[derive(Debug)]
 pub(super) enum RpcResponse {
     WriteMarkers(Vec<ErrorCode>),
     Partitions(Vec<(String, i32, ErrorCode)>),

@@ -258,7 +258,7 @@ pub(super) fn run_seed(seed: u64) {
 
 #[test]
 fn committed_records_survive_faults() {
-    assert_eq!(failing_seeds(seeds(500), run_seed).collect::<Vec<_>>(), []);
+    assert_eq!(failing_seeds(seeds(500), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]

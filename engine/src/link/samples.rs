@@ -1,0 +1,110 @@
+//! Generates sample values of every message type, and compares their encodings with the files in `engine/golden`.
+//!
+//! Each [`Field`] supplies its own samples, so a new field or variant appears in the golden files automatically. If it
+//! has no `since` attribute, it changes the bytes of an existing version, and the test fails.
+
+use std::any::Any;
+use std::fmt::{Debug, Write};
+
+use super::field::{Decoder, Encoder, Field};
+use crate::version::Version;
+
+/// Chooses the field values for one sample of a struct or variant.
+pub(crate) struct Picker {
+    seed: u8,
+    version: Version,
+    /// The position of the next field.
+    position: usize,
+    fields: Vec<FieldSamples>,
+}
+
+/// The samples of one field. Generating them again for each pick would take time exponential in the nesting depth.
+struct FieldSamples {
+    /// A `Vec` of the field's type, with the next sample last.
+    unused: Box<dyn Any>,
+    is_covered: bool,
+}
+
+impl Picker {
+    /// Returns a sample for the next field, or the default value if the field is newer than the sampled version.
+    pub(crate) fn pick_since<T: Field + Default>(&mut self, since: Version) -> T {
+        if self.version >= since { self.pick() } else { T::default() }
+    }
+
+    /// Returns a sample for the next field. Neighbouring fields get different values.
+    pub(crate) fn pick<T: Field>(&mut self) -> T {
+        if self.position == self.fields.len() {
+            self.fields.push(FieldSamples { unused: Box::new(Vec::<T>::new()), is_covered: false });
+        }
+        let field = &mut self.fields[self.position];
+        self.position += 1;
+        let unused: &mut Vec<T> = field.unused.downcast_mut().expect("each sample has the same fields");
+        if unused.is_empty() {
+            let seed = self.seed.wrapping_add(self.position as u8).wrapping_mul(3);
+            unused.extend(T::samples(seed, self.version).into_iter().rev());
+        }
+        field.is_covered |= unused.len() == 1;
+        unused.pop().expect("each type has a sample")
+    }
+}
+
+/// Calls `build` until every sample of every field has been used, and returns the results.
+pub(crate) fn combine<T>(seed: u8, version: Version, build: impl Fn(&mut Picker) -> T) -> Vec<T> {
+    let mut picker = Picker { seed, version, position: 0, fields: Vec::new() };
+    let mut samples = Vec::new();
+    loop {
+        picker.position = 0;
+        samples.push(build(&mut picker));
+        if picker.fields.iter().all(|field| field.is_covered) {
+            return samples;
+        }
+    }
+}
+
+/// Checks that the samples of `M` round-trip at every version, and that they match the golden file `name`.
+pub(crate) fn check_golden<M: Field + Debug>(name: &str) {
+    for version in Version::all() {
+        let mut lines = Vec::new();
+        for sample in M::samples(0, version) {
+            let mut encoder = Encoder::new(version);
+            sample.put(&mut encoder);
+            let bytes = encoder.finish().expect("a sample fits its version").concat();
+            let mut decoder = Decoder::new(bytes.clone().into(), version);
+            let (text, decoded) = (format!("{sample:?}"), M::get(&mut decoder).map(|it| format!("{it:?}")));
+            assert!(decoded.as_ref() == Some(&text) && decoder.is_empty(), "{text} was decoded as {decoded:?}");
+            lines.push((bytes, text));
+        }
+        check_golden_bytes(&format!("v{version}/{name}"), version, &lines);
+    }
+}
+
+/// Compares `samples`, which are encodings with their descriptions, with the golden file `name` of `version`.
+///
+/// With `UPDATE_GOLDEN=1` the file is rewritten, except that the bytes of a version before the latest cannot change.
+#[expect(clippy::disallowed_methods, reason = "a test helper that reads and writes the source tree")]
+pub(crate) fn check_golden_bytes(name: &str, version: Version, samples: &[(Vec<u8>, String)]) {
+    let mut actual = String::new();
+    for (bytes, text) in samples {
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        writeln!(actual, "# {text}\n{hex}").expect("writing to a String cannot fail");
+    }
+    let path = std::path::PathBuf::from(format!("{}/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")));
+    let expected = std::fs::read_to_string(&path).unwrap_or_default();
+    let may_update = std::env::var_os("UPDATE_GOLDEN").is_some();
+    let bytes_of = |text: &str| text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join("\n");
+    let first_difference = actual.lines().zip(expected.lines()).find(|(actual, expected)| actual != expected);
+    assert!(
+        bytes_of(&actual) == bytes_of(&expected) || may_update && (version == Version::LATEST || expected.is_empty()),
+        "the encoding of version {version} differs from golden/{name}.txt; put a new field or variant behind a new \
+         version. First difference (actual, expected): {first_difference:?}"
+    );
+    if may_update {
+        std::fs::create_dir_all(path.parent().expect("the path has a folder")).expect("the source tree is writable");
+        return std::fs::write(&path, actual).expect("the source tree is writable");
+    }
+    assert!(
+        actual == expected,
+        "golden/{name}.txt describes the same bytes differently. If only names changed, run this test with \
+         UPDATE_GOLDEN=1. First difference (actual, expected): {first_difference:?}"
+    );
+}

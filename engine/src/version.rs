@@ -1,0 +1,139 @@
+//! Versions of Corelog's own formats: inter-node messages, metadata records and files.
+//!
+//! One number covers all of them, and it is used in two ways:
+//!
+//! - The cluster's *finalized version* is the level of the feature `corelog.version`. No node writes a record or file of
+//!   a later version, or depends on a later message. Until an operator raises the level, any node can be rolled back.
+//! - The two ends of an inter-node connection [negotiate](VersionOffer::negotiate) the version in which they encode
+//!   messages.
+//!
+//! Invariant: the formats of a version never change. The golden files in `engine/golden` pin them.
+
+use std::fmt;
+
+/// A version of Corelog's formats. `server/docs/upgrading.md` lists the additions of each version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version(pub u8);
+
+impl Version {
+    /// The formats of every build that does not know the feature `corelog.version`.
+    pub const V1: Version = Version(1);
+
+    /// The oldest version that this build can read and write.
+    pub const OLDEST: Version = Version::V1;
+    /// The newest version that this build can read and write.
+    pub const LATEST: Version = Version::V1;
+
+    /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
+    pub fn from_level(level: i16) -> Version {
+        Version(level.clamp(1, u8::MAX.into()) as u8)
+    }
+
+    /// Returns this version as a level of the feature `corelog.version`.
+    pub fn level(self) -> i16 {
+        self.0.into()
+    }
+
+    /// Returns every version that this build supports, oldest first.
+    pub fn all() -> impl Iterator<Item = Version> {
+        (Version::OLDEST.0..=Version::LATEST.0).map(Version)
+    }
+}
+
+impl Default for Version {
+    fn default() -> Version {
+        Version::OLDEST
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(out)
+    }
+}
+
+/// The versions that one end of a connection accepts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct VersionOffer {
+    /// The oldest accepted version: the finalized version, or the oldest that the build supports if that is newer.
+    pub min: Version,
+    /// The newest accepted version.
+    pub max: Version,
+    /// The cluster's finalized version in the sender's metadata. Unlike `min`, it proves that a node with a lower `max`
+    /// can never rejoin the cluster.
+    pub finalized: Version,
+}
+
+impl VersionOffer {
+    /// Returns the offer of a node that supports versions up to `max`, and whose metadata has the version `finalized`.
+    pub fn new(finalized: Version, max: Version) -> VersionOffer {
+        VersionOffer { min: finalized.max(Version::OLDEST), max, finalized }
+    }
+
+    /// Returns the newest version that both ends accept, or `None` if they have no version in common.
+    pub fn negotiate(self, peer: VersionOffer) -> Option<Version> {
+        Some(self.max.min(peer.max)).filter(|version| *version >= self.min.max(peer.min))
+    }
+
+    /// Encodes the offer as one byte each for `min`, `max` and `finalized`, and a zero byte.
+    pub(crate) fn to_bits(self) -> u32 {
+        u32::from_le_bytes([self.min.0, self.max.0, self.finalized.0, 0])
+    }
+
+    /// Reverses [`VersionOffer::to_bits`]. Builds without negotiation send zero, which stands for version 1 alone.
+    pub(crate) fn from_bits(bits: u32) -> VersionOffer {
+        let [min, max, finalized, _] = bits.to_le_bytes().map(|byte| Version(byte).max(Version::V1));
+        VersionOffer { min, max, finalized }
+    }
+}
+
+/// The error of a node that does not support the finalized version of its cluster or data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this node is too old for its cluster: the cluster has been upgraded to corelog.version {finalized}, but this node \
+     supports versions up to {max}. An upgrade cannot be rolled back; install a newer release of Corelog on this node, \
+     or raise corelog.version.max if that setting is in use"
+)]
+pub struct NodeTooOld {
+    /// The cluster's finalized version.
+    pub finalized: Version,
+    /// The newest version that this node supports.
+    pub max: Version,
+}
+
+impl NodeTooOld {
+    /// Checks that a node with support up to `max` can run at the version `finalized`.
+    ///
+    /// # Errors
+    /// If `finalized` is newer than `max`.
+    pub fn check(finalized: Version, max: Version) -> Result<(), NodeTooOld> {
+        if finalized > max { Err(NodeTooOld { finalized, max }) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn offer(finalized: u8, max: u8) -> VersionOffer {
+        VersionOffer::new(Version(finalized), Version(max))
+    }
+
+    #[test]
+    fn negotiation_picks_the_newest_common_version() {
+        for (one, other, expected) in [
+            (offer(1, 1), offer(1, 3), Some(1)),
+            (offer(1, 2), offer(1, 3), Some(2)),
+            (offer(3, 3), offer(1, 4), Some(3)),
+            (offer(3, 3), offer(1, 2), None),
+        ] {
+            assert_eq!([one.negotiate(other), other.negotiate(one)], [expected.map(Version); 2]);
+        }
+    }
+
+    #[test]
+    fn offers_round_trip_and_zero_means_version_1() {
+        assert_eq!(VersionOffer::from_bits(offer(2, 5).to_bits()), offer(2, 5));
+        assert_eq!(VersionOffer::from_bits(0), offer(1, 1));
+    }
+}

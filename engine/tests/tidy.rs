@@ -252,13 +252,14 @@ fn server_modules_have_no_cycles() {
     assert!(left.is_empty(), "{left:#?}");
 }
 
-/// Paths that may use standard library sockets and threads: the `Io` backend, the metrics and logging threads, and the
-/// `corelog cluster` client, which runs outside the broker.
-const MAY_BYPASS_IO: [&str; 5] = [
+/// Paths that may use standard library sockets and threads: the `Io` backend, the metrics, logging and supervisor
+/// threads, and the `corelog cluster` client, which runs outside the broker.
+const MAY_BYPASS_IO: [&str; 6] = [
     "server/src/admin/mod.rs",
     "engine/src/io/ring",
     "engine/src/io/uring",
     "server/src/logging.rs",
+    "server/src/supervisor.rs",
     "server/src/http/mod.rs",
 ];
 

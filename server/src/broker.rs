@@ -32,6 +32,7 @@ use engine::stats::CoreStats;
 
 use crate::large_requests::LargeRequestPool;
 use crate::limits;
+use crate::logging::LevelControl;
 use crate::quota::{QuotaManager, QuotaUsage};
 use crate::security::audit::Audit;
 use crate::security::authorizer::{AuthorizationCache, Authorizer};
@@ -66,6 +67,10 @@ pub struct SharedState {
     pub stopping: AtomicBool,
     /// Whether shutdown has completed.
     pub stopped: AtomicBool,
+    /// Whether a SIGHUP has arrived since the certificates were last reloaded.
+    pub reload_requested: AtomicBool,
+    /// The node's log levels.
+    pub log_levels: LevelControl,
     /// How much of its quota each client has used recently. Clients without a quota are not tracked.
     pub quota_usage: Arc<Mutex<QuotaUsage>>,
     /// The statistics of each core that has started, by core index.

@@ -1,14 +1,16 @@
-//! Parses the command line and the configuration file into [`Settings`].
+//! Parses the command line, the environment and the configuration file into [`Settings`].
 //!
 //! Invariant: the result is either complete and consistent, or an error message that says what to change. Flags
-//! override the file, and `--set` overrides the file's Kafka broker configs. This module opens no file except the
-//! configuration file.
+//! override environment variables, which override the file. This module opens no file except the configuration file.
 
 mod cluster;
+mod environment;
 mod listeners;
+mod names;
 pub mod properties;
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -20,13 +22,16 @@ use engine::metadata::configs::broker_configs::is_secret;
 use engine::node::{BypassPolicy, ClusterConfig, JournalLocation, MaxDisk};
 use engine::replication::ReplicationTimeouts;
 
+use self::environment::Environment;
 use crate::cores::parse_cores;
+use crate::logging::{LogFormat, LogLevels, LogSettings};
 use crate::security::listener::ListenerConfig;
 use crate::security::node::SecurityConfig;
 use crate::security::stores::read_file;
 
-/// The broker's flags. All except `--config`, `--set` and `--accept-loss` can also be set in the configuration file,
-/// under the same name without the leading dashes.
+/// The broker's flags. All except `--check-config` can also be set as `CORELOG_*` environment variables. All except
+/// `--config`, `--check-config`, `--set` and `--accept-loss` can be set in the configuration file, under the same name
+/// without the leading dashes.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Serve {
     /// Data directory, created if missing. Repeat the flag to use several disks, with one directory per disk [default:
@@ -118,10 +123,21 @@ pub struct Serve {
     /// [default: 127.0.0.1:9644, if the port is free]
     #[arg(long, value_name = "HOST:PORT|off")]
     metrics: Option<String>,
+    /// Log level: off, error, warn, info, debug or trace. A list such as info,engine::quorum=debug sets levels for
+    /// single modules. SIGHUP reads it again from the configuration file [default: info]
+    #[arg(long, value_name = "LEVEL")]
+    log_level: Option<String>,
+    /// Format of the log on standard error; json writes one object per line [default: text]
+    #[arg(long, value_name = "text|json")]
+    log_format: Option<String>,
     /// Configuration file. A *.properties file is read as a Kafka server.properties. Any other file is read as TOML,
     /// with flag names and Kafka broker configs as keys
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Check the configuration, including certificates and resource limits, and exit without starting the node. Writes
+    /// no file and opens no port
+    #[arg(long)]
+    pub check_config: bool,
     /// Set a Kafka broker config, such as num.partitions=8. May be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -157,6 +173,9 @@ pub struct Serve {
     /// start only, never in a service file
     #[arg(long)]
     accept_loss: bool,
+    /// The flags that are set as environment variables.
+    #[arg(skip)]
+    environment: Environment,
     /// Whether a cluster node retries until the host names it listens on resolve, instead of failing.
     #[arg(skip)]
     retries_dns: bool,
@@ -298,23 +317,58 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
 }
 
 impl Serve {
-    /// Reads the configuration file, if any, and merges it with the flags.
+    /// Adds the `CORELOG_*` variables among `variables`.
+    ///
+    /// # Errors
+    /// If a value is not UTF-8, or `CORELOG_ACCEPT_LOSS` is not a boolean.
+    pub fn with_environment(
+        mut self,
+        variables: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<Serve, String> {
+        self.environment = Environment::new(variables)?;
+        fill(&mut self.config, self.environment.flags.get("config").map(PathBuf::from));
+        self.accept_loss |= parse_switch("accept-loss", self.environment.flags.get("accept-loss"))?;
+        Ok(self)
+    }
+
+    /// Returns the contents of the configuration file, or `None` if there is no `--config`.
+    ///
+    /// # Errors
+    /// If the file cannot be read.
+    pub fn read_file(&self) -> Result<Option<Vec<u8>>, String> {
+        let file = self.config.as_deref().map(read_file).transpose();
+        file.map_err(|reason| format!("Cannot read the configuration file: {reason}."))
+    }
+
+    /// Returns the settings of the log. Unlike [`Serve::settings`], this logs nothing and ignores all other settings.
+    ///
+    /// # Errors
+    /// If `file` is malformed, or the level or the format is invalid.
+    pub fn log_settings(&self, file: Option<&[u8]>) -> Result<LogSettings, String> {
+        let mut entries = self.entries(file)?;
+        let levels = self.log_level.clone().or(entries.remove("log-level")).map(|text| text.parse::<LogLevels>());
+        let format = match self.log_format.clone().or(entries.remove("log-format")).as_deref() {
+            None | Some("text") => LogFormat::Text,
+            Some("json") => LogFormat::Json,
+            Some(other) => return Err(format!("--log-format is {other}; expected text or json.")),
+        };
+        let levels = levels.transpose().map_err(|reason| format!("--log-level: {reason}."))?;
+        Ok(LogSettings { format, levels: levels.unwrap_or_default() })
+    }
+
+    /// Like [`Serve::settings`], but a cluster node waits until the host names that it listens on resolve.
     ///
     /// # Errors
     /// A message that describes the problem and how to fix it.
-    pub fn read(self) -> Result<Settings, String> {
-        Serve { retries_dns: true, ..self }.read_without_waiting()
+    pub fn settings_for_start(self, file: Option<&[u8]>) -> Result<Settings, String> {
+        Serve { retries_dns: !self.check_config, ..self }.settings(file)
     }
 
-    /// Like [`Serve::read`], but a host name that does not resolve is an error even for a cluster node.
+    /// Builds the settings from the flags, the environment of the process and the configuration file.
     pub(crate) fn read_without_waiting(self) -> Result<Settings, String> {
-        let file = self
-            .config
-            .as_deref()
-            .map(read_file)
-            .transpose()
-            .map_err(|reason| format!("Cannot read the configuration file: {reason}."))?;
-        self.settings(file.as_deref())
+        let flags = self.with_environment(std::env::vars_os())?;
+        let file = flags.read_file()?;
+        flags.settings(file.as_deref())
     }
 
     /// Builds the settings from the flags and the configuration file contents in `file`. Flags take precedence.
@@ -322,7 +376,9 @@ impl Serve {
     /// # Errors
     /// A message that describes the problem and how to fix it.
     pub fn settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
-        let mut broker_configs = self.collect_broker_configs(file.unwrap_or_default())?;
+        self.environment.warn_about_misspellings();
+        self.log_settings(file)?;
+        let mut broker_configs = self.collect_broker_configs(file)?;
         if self.listen.is_empty() {
             self.listen.push(DEFAULT_LISTEN.to_owned());
         }
@@ -393,14 +449,25 @@ impl Serve {
         })
     }
 
+    fn has_properties_file(&self) -> bool {
+        self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties")
+    }
+
+    /// Returns the entries of the configuration file, overlaid with the flags that are set as environment variables.
+    fn entries(&self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
+        let file = file.unwrap_or_default();
+        let mut entries = if self.has_properties_file() { properties::parse(file)? } else { read_toml(file)? };
+        let variables = self.environment.flags.clone().into_iter();
+        entries.extend(variables.filter(|(flag, _)| !names::NOT_IN_FILE.contains(&flag.as_str())));
+        Ok(entries)
+    }
+
     /// Returns the Kafka broker configs set in the configuration file and on the command line. A setting that has its
     /// own command-line flag is stored in that flag's field of `self` instead.
-    fn collect_broker_configs(&mut self, file: &[u8]) -> Result<BTreeMap<String, String>, String> {
-        let is_properties =
-            self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties");
-        let mut configs = if is_properties { properties::parse(file)? } else { read_toml(file)? };
+    fn collect_broker_configs(&mut self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
+        let mut configs = self.entries(file)?;
         self.apply_file_flags(&mut configs)?;
-        if is_properties {
+        if self.has_properties_file() {
             self.apply_properties(&mut configs)?;
         }
         for (name, path) in [("ssl.keystore.location", &self.tls_cert), ("ssl.truststore.location", &self.tls_ca)] {
@@ -408,6 +475,12 @@ impl Serve {
         }
         if self.tls_ca.is_some() {
             configs.entry("ssl.client.auth".to_owned()).or_insert("required".to_owned());
+        }
+        let from_environment = self.environment.flags.get("set").into_iter().flat_map(|lines| lines.lines());
+        for (line, number) in from_environment.zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
+            // The line is not shown, because it may be part of a secret.
+            let (key, value) = line.split_once('=').ok_or(format!("Line {number} of CORELOG_SET is not KEY=VALUE."))?;
+            configs.insert(key.trim().to_owned(), value.trim().to_owned());
         }
         for setting in &self.set {
             let (key, value) = setting.split_once('=').ok_or_else(|| {
@@ -425,6 +498,7 @@ impl Serve {
             *value = expand_env(name, value)?;
         }
         self.apply_kafka_aliases(&mut configs)?;
+        configs.keys().try_for_each(|name| names::check_broker_config(name))?;
         Ok(configs)
     }
 
@@ -444,12 +518,11 @@ impl Serve {
         }
     }
 
-    /// Applies the configuration file entries that are named after command-line flags, and removes them from `file`. A
-    /// flag given on the command line takes precedence.
+    /// Applies the entries that are named after command-line flags, and removes them from `file`. A flag given on the
+    /// command line takes precedence.
     fn apply_file_flags(&mut self, file: &mut BTreeMap<String, String>) -> Result<(), String> {
         let number = |name: &str, text: String| {
-            text.parse()
-                .map_err(|_| format!("The setting {name} in the configuration file is {text}, which is not a number."))
+            text.parse().map_err(|_| format!("The setting {name} is {text}, which is not a number."))
         };
         let mut take = |name: &str| file.remove(name);
         for (name, dirs) in [("data-dir", &mut self.data_dir), ("retire-dir", &mut self.retire_dir)] {
@@ -495,8 +568,10 @@ impl Serve {
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));
         let spin_us = take("spin-us").map(|text| number("spin-us", text)).transpose()?;
         fill(&mut self.spin_us, spin_us.map(|us: i64| u64::try_from(us).unwrap_or(0)));
-        self.zero_copy_send |= take("zero-copy-send").is_some_and(|text| text == "true");
-        self.insecure |= take("insecure").is_some_and(|text| text == "true");
+        fill(&mut self.log_level, take("log-level"));
+        fill(&mut self.log_format, take("log-format"));
+        self.zero_copy_send |= parse_switch("zero-copy-send", take("zero-copy-send").as_ref())?;
+        self.insecure |= parse_switch("insecure", take("insecure").as_ref())?;
         Ok(())
     }
 
@@ -536,6 +611,15 @@ impl Serve {
             Some((name, flag)) => Err(format!("{name} cannot be set as a broker config; use --{flag}.")),
             None => Ok(()),
         }
+    }
+}
+
+/// Parses the value of a flag that takes no value on the command line. An absent value means false.
+fn parse_switch(name: &str, text: Option<&String>) -> Result<bool, String> {
+    match text.map(|text| text.to_ascii_lowercase()).as_deref() {
+        None | Some("false" | "0") => Ok(false),
+        Some("true" | "1") => Ok(true),
+        Some(other) => Err(format!("The setting {name} is {other}; expected true or false.")),
     }
 }
 
@@ -833,6 +917,54 @@ mod tests {
         assert_eq!((read.node_id, read.cores), (7, Some(vec![2])));
         let configs = [("log.retention.ms", "5"), ("min.insync.replicas", "2"), ("num.partitions", "8")];
         assert_eq!(read.broker_configs, configs.map(|(name, value)| (name.to_owned(), value.to_owned())).into());
+    }
+
+    fn with_variables(flags: &[&str], variables: &[(&str, &str)]) -> Serve {
+        let serve = Cli::parse_from([&["corelog"], flags].concat()).serve;
+        serve.with_environment(variables.iter().map(|(name, value)| (name.into(), value.into()))).unwrap()
+    }
+
+    #[test]
+    fn every_flag_has_an_equivalent_variable() {
+        let merged = |mut serve: Serve| {
+            let configs = serve.collect_broker_configs(None).unwrap();
+            format!("{configs:?} {:?}", Serve { environment: Environment::default(), set: Vec::new(), ..serve })
+        };
+        for flag in names::flags().into_iter().filter(|flag| flag != "check-config") {
+            let value = if flag == "set" { "num.partitions=1" } else { "1" };
+            let is_switch = Cli::try_parse_from(["corelog", &format!("--{flag}")]).is_ok();
+            let word = if is_switch { format!("--{flag}") } else { format!("--{flag}={value}") };
+            let variable = environment::variable_of(&flag);
+            assert_eq!(merged(with_variables(&[], &[(&variable, value)])), merged(with_variables(&[&word], &[])));
+        }
+    }
+
+    #[test]
+    fn variables_override_the_file_and_flags_override_variables() {
+        let file = b"node-id = 1\nrack = 'file'\ninsecure = true\nnum.partitions = 1\nlog-level = 'warn'\ncores = '5'";
+        let variables = [
+            ("CORELOG_NODE_ID", "2"),
+            ("CORELOG_RACK", "variable"),
+            ("CORELOG_INSECURE", "false"),
+            ("CORELOG_CORES", ""),
+            ("CORELOG_DATA_DIR", "/a,/b"),
+            ("CORELOG_LOG", "debug"),
+            (
+                "CORELOG_SET",
+                "num.partitions=2\n\nlog.cleanup.policy=compact,delete\nssl.key.password=a=b\nlog.retention.ms=2",
+            ),
+        ];
+        let serve = with_variables(&["--node-id", "3", "--set", "log.retention.ms=3"], &variables);
+        assert_eq!(serve.log_settings(Some(file)).unwrap().levels.to_string(), "debug");
+        let read = serve.settings(Some(file)).unwrap();
+        assert_eq!((read.node_id, read.security.is_insecure, read.cores), (3, false, Some(vec![5])));
+        assert_eq!(read.data_dirs.len(), 2);
+        let values = Vec::from_iter(read.broker_configs.values());
+        assert_eq!(values, ["variable", "compact,delete", "3", "2", "a=b"]);
+        let both = with_variables(&[], &[("CORELOG_LOG", "debug"), ("CORELOG_LOG_LEVEL", "error")]);
+        assert_eq!(both.log_settings(None).unwrap().levels.to_string(), "error");
+        let error = with_variables(&[], &[("CORELOG_INSECURE", "no")]).settings(None).unwrap_err();
+        assert!(error.contains("expected true or false"), "{error}");
     }
 
     #[test]

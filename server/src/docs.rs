@@ -15,9 +15,15 @@ Corelog has [flags](#commands-and-flags) for the process, and settings with Kafk
 Some Kafka settings are [accepted but ignored](#ignored-settings).
 
 `--config FILE` reads TOML, or Kafka's format if the name ends in `.properties`. The file can hold broker settings and
-every `serve` flag except `--config`, `--set` and `--accept-loss`, written without the leading dashes. The command line
-overrides the file. `${env:NAME}` in a broker setting is replaced by that environment variable. Sizes in flags take the
-suffixes `KiB`, `MiB`, `GiB` and `TiB`. The environment variable `CORELOG_LOG` sets the log level.
+every `serve` flag except `--config`, `--check-config`, `--set` and `--accept-loss`, written without the leading dashes.
+`${env:NAME}` in a broker setting is replaced by that environment variable. Sizes in flags take the suffixes `KiB`,
+`MiB`, `GiB` and `TiB`.
+
+Every `serve` flag except `--check-config` can also be an environment variable, such as `CORELOG_DATA_DIR` for
+`--data-dir`. **Flags override variables, and variables override the file.** An empty variable counts as unset. Separate
+repeated values with commas, and write `true` or `false` for a flag without a value. `CORELOG_SET` takes one
+`KEY=VALUE` per line and, unlike `--set`, accepts secrets. `CORELOG_LOG` is short for `CORELOG_LOG_LEVEL`. Commands that
+contact a cluster read `CORELOG_BOOTSTRAP_SERVER` and `CORELOG_COMMAND_CONFIG`.
 
 A dynamic setting can be changed without a restart, for example with `kafka-configs.sh`. Key stores and trust stores
 are changed per listener, with the prefix `listener.name.NAME.`. Precedence, from highest to lowest: topic or group

@@ -9,8 +9,8 @@
 //! - [`handlers`] call the shards and the controller.
 //!
 //! All I/O goes through the engine's `Io`, and only the binary chooses its backend. The exceptions are the threads of
-//! [`logging`] and of [`http`], which exports the counters recorded by [`stats`]. The operator commands in [`cli`] and
-//! the checks in [`host`] also use blocking I/O.
+//! [`logging`], of [`supervisor`] and of [`http`], which exports the counters recorded by [`stats`]. The operator
+//! commands in [`cli`] and the checks in [`host`] also use blocking I/O.
 
 /// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
 /// without the `planted` feature.
@@ -51,6 +51,7 @@ pub mod run;
 pub mod security;
 pub mod sizing;
 pub mod stats;
+pub mod supervisor;
 
 #[cfg(test)]
 mod docs;

@@ -4,21 +4,44 @@
 //! logging never blocks a core, and costs it only the memory for the line. While [`LOG_QUEUE_LINES`] lines are queued,
 //! further lines are dropped and counted. Lines whose write fails are also lost.
 
+mod json;
+mod levels;
+
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, OnceLock};
 
 use engine::io::uring;
-use tracing_subscriber::EnvFilter;
+use tracing::Level;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{fmt, reload};
 
+pub use self::levels::{LevelControl, LogLevels, NOTICE_TARGET, ROOT_LOGGER, parse_level};
 use crate::limits::{AUDIT_QUEUE_LINES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_LINES};
 
-/// Environment variable with the log filter, such as `debug` or `corelog=trace,info`. The default is `info`.
-const FILTER_ENV: &str = "CORELOG_LOG";
+/// The format of the log (`--log-format`).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LogFormat {
+    /// Lines for people to read, in color on a terminal.
+    #[default]
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// The settings that the log needs before the rest of the configuration is read.
+#[derive(Debug, Clone, Default)]
+pub struct LogSettings {
+    /// The value of `--log-format`.
+    pub format: LogFormat,
+    /// The value of `--log-level`.
+    pub levels: LogLevels,
+}
 
 /// A message to the log writer thread.
 enum LogMessage {
@@ -35,23 +58,26 @@ static AUDIT: Mutex<Option<(SyncSender<String>, Receiver<()>)>> = Mutex::new(Non
 static QUEUED: AtomicUsize = AtomicUsize::new(0);
 /// Number of log lines dropped since the last one was written.
 static DROPPED: AtomicUsize = AtomicUsize::new(0);
+/// Whether the format is [`LogFormat::Json`].
+static IS_JSON: AtomicBool = AtomicBool::new(false);
 
-/// Installs the `tracing` subscriber and starts the thread that writes to standard error.
-///
-/// # Errors
-/// If `CORELOG_LOG` is not a valid filter.
-pub fn start() -> Result<(), String> {
-    let levels = std::env::var(FILTER_ENV).unwrap_or_else(|_| "info".to_owned());
-    let filter = EnvFilter::try_new(&levels).map_err(|error| {
-        format!("{FILTER_ENV}={levels} is not a valid log filter ({error}). Try debug, or corelog=trace,info.")
-    })?;
+/// Installs the `tracing` subscriber, starts the thread that writes to standard error, and logs the version.
+pub fn start(LogSettings { format, levels }: LogSettings) -> LevelControl {
+    let is_json = format == LogFormat::Json;
+    IS_JSON.store(is_json, Ordering::Relaxed);
     let (sender, queue) = channel();
     if uring::spawn_background_thread("log", move || write(&queue)).is_ok() {
         assert!(LOG_SENDER.set(sender).is_ok(), "logging is started only once");
     }
-    let ansi = io::IsTerminal::is_terminal(&io::stderr());
-    tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| QueueWriter).with_ansi(ansi).init();
-    Ok(())
+    let (filter, handle) = reload::Layer::new(levels.filter());
+    let subscriber = tracing_subscriber::registry().with(filter);
+    let output = fmt::layer().with_writer(|| QueueWriter);
+    match is_json {
+        true => subscriber.with(output.event_format(json::JsonFormat)).init(),
+        false => subscriber.with(output.with_ansi(io::IsTerminal::is_terminal(&io::stderr()))).init(),
+    }
+    tracing::info!(target: NOTICE_TARGET, pid = std::process::id(), "Corelog {}", env!("CARGO_PKG_VERSION"));
+    LevelControl::new(levels, handle)
 }
 
 /// Starts the thread that appends audit lines to `path` (`-` for standard output) and returns its channel.
@@ -101,7 +127,7 @@ fn is_at(file: &File, path: &Path) -> bool {
 /// First logs `exit_message`, even if the queue of log lines is full.
 pub fn finish(exit_message: Option<&str>) {
     if let Some(message) = exit_message {
-        enqueue(format!("corelog: {message}\n").into_bytes());
+        enqueue(unfiltered_line(Level::ERROR, message));
     }
     if let Some((lines, flushed)) = AUDIT.lock().expect("the audit channel lock is not poisoned").take() {
         drop(lines.try_send(String::new()));
@@ -111,6 +137,14 @@ pub fn finish(exit_message: Option<&str>) {
         let (written, flushed) = channel();
         drop(queue.send(LogMessage::Flush(written)));
         let _ = flushed.recv_timeout(LOG_FLUSH_TIMEOUT);
+    }
+}
+
+/// Formats a line that bypasses `tracing`, and so appears at every log level.
+fn unfiltered_line(level: Level, message: &str) -> Vec<u8> {
+    match IS_JSON.load(Ordering::Relaxed) {
+        true => json::Line::new(level, "corelog", message).render().into_bytes(),
+        false => format!("corelog: {message}\n").into_bytes(),
     }
 }
 
@@ -133,11 +167,11 @@ fn write(message: &Receiver<LogMessage>) {
             LogMessage::Line(line) => {
                 let lost = DROPPED.swap(0, Ordering::Relaxed);
                 if lost > 0 {
-                    drop(writeln!(
-                        stderr,
-                        "corelog: {lost} log lines are missing here; they were dropped because standard error \
-                         was not read fast enough."
-                    ));
+                    let notice = format!(
+                        "{lost} log lines are missing here; they were dropped because standard error was not read \
+                         fast enough."
+                    );
+                    drop(stderr.write_all(&unfiltered_line(Level::WARN, &notice)));
                 }
                 drop(stderr.write_all(&line));
                 QUEUED.fetch_sub(1, Ordering::Relaxed);

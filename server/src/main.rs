@@ -9,21 +9,23 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use corelog::allocator::{self, Allocator};
 use corelog::broker::{BrokerConfig, SharedState};
 use corelog::cli::{self, Cli, Command};
-use corelog::config::{self, Settings, check_address_space, check_descriptors, check_memory};
+use corelog::config::{self, Serve, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
 use corelog::host::{Host, checks, cpus};
+use corelog::logging::LevelControl;
 use corelog::security::audit::{Actor, Audit};
 use corelog::security::node::Security;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
+use corelog::supervisor::{self, Notifier, Phase};
 use corelog::{http, logging, run};
-use engine::io::Io;
 use engine::io::mailbox::Mailbox;
-use engine::io::uring::{self, CoreSpec};
+use engine::io::uring::{self, CoreSpec, Hangups};
+use engine::io::{Class, Io};
 use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
 use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
@@ -33,8 +35,11 @@ use engine::node::{Message, NodeConfig, node_mailboxes};
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    if cfg!(target_feature = "crt-static") {
+        uring::use_builtin_resolvers();
+    }
     let cli = Cli::parse();
-    let serve = match cli.command {
+    let flags = match cli.command {
         None => cli.serve,
         Some(Command::Serve(serve)) => *serve,
         Some(Command::Doctor(args)) => return exit_code(cli::host::doctor(*args)),
@@ -47,8 +52,14 @@ fn main() -> ExitCode {
         Some(Command::Metadata(command)) => {
             return exit_code(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS));
         }
+        Some(Command::Completions { shell }) => {
+            return exit_code(cli::generate::completions(Cli::command(), shell).map(|()| ExitCode::SUCCESS));
+        }
+        Some(Command::Man { dir }) => {
+            return exit_code(cli::generate::man_pages(Cli::command(), &dir).map(|()| ExitCode::SUCCESS));
+        }
     };
-    let outcome = logging::start().and_then(|()| serve.read()).and_then(|settings| run(&settings));
+    let outcome = flags.with_environment(std::env::vars_os()).and_then(serve);
     logging::finish(outcome.as_ref().err().map(|reason| with_period(reason)).as_deref());
     if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -60,18 +71,41 @@ fn exit_code(result: Result<ExitCode, String>) -> ExitCode {
     })
 }
 
-fn run(settings: &Settings) -> Result<(), String> {
+/// Runs the node, or only checks its configuration.
+fn serve(flags: Serve) -> Result<(), String> {
+    let hangups = Hangups::catch();
+    let file = flags.read_file();
+    // An error in the file is reported further down, in the log format that the flags select.
+    let log = flags.log_settings(file.as_ref().ok().and_then(Option::as_deref)).or_else(|_| flags.log_settings(None));
+    let log_levels = logging::start(log.unwrap_or_default());
+    let mut settings = flags.clone().settings_for_start(file?.as_deref())?;
+    if flags.check_config {
+        // Opening the audit log could create the file, and with the wrong owner.
+        settings.audit_log = Some("off".into());
+    }
     let host = Host::current();
-    let plan = place_threads(&host, settings)?;
-    let config = broker_config(&host, settings, &plan)?;
-    checks::log_problems(&host, settings, &plan);
+    let plan = place_threads(&host, &settings)?;
+    let config = broker_config(&host, &settings, &plan, log_levels)?;
+    checks::log_problems(&host, &settings, &plan);
+    if flags.check_config {
+        tracing::info!(target: logging::NOTICE_TARGET, "the configuration is valid");
+        return Ok(());
+    }
+    supervisor::reload_on_hangup(hangups, flags, config.clone())
+        .map_err(|error| format!("Cannot start the thread that handles SIGHUP: {error}."))?;
+    run(&settings, config, plan)
+}
+
+fn run(settings: &Settings, config: Arc<BrokerConfig>, plan: CorePlan) -> Result<(), String> {
+    let notifier = Notifier::start(&config)
+        .map_err(|error| format!("Cannot notify the service manager through NOTIFY_SOCKET: {error}."))?;
     allocator::tune_for_limit(config.node.memory_bytes);
     if let Some(listener) = http::listen(settings.metrics)? {
         http::serve(listener, config.clone(), &plan)
             .map_err(|error| format!("Cannot start the metrics thread: {error}."))?;
     }
     let mailboxes = node_mailboxes(&config.node).into_iter().map(Some).collect();
-    let node = Arc::new(Node { config, plan: plan.clone(), mailboxes: Mutex::new(mailboxes) });
+    let node = Arc::new(Node { config, plan: plan.clone(), notifier, mailboxes: Mutex::new(mailboxes) });
     let specs = core_specs(&plan, settings.spin);
     uring::run(specs, move |io| node.clone().run_core(io)).map_err(|error| with_period(&error.to_string()))
 }
@@ -94,7 +128,12 @@ fn place_threads(host: &Host, settings: &Settings) -> Result<CorePlan, String> {
     Ok(plan)
 }
 
-fn broker_config(host: &Host, settings: &Settings, plan: &CorePlan) -> Result<Arc<BrokerConfig>, String> {
+fn broker_config(
+    host: &Host,
+    settings: &Settings,
+    plan: &CorePlan,
+    log_levels: LevelControl,
+) -> Result<Arc<BrokerConfig>, String> {
     let descriptors = host.descriptors;
     // A dedicated controller gets the memory of one shard.
     let shards = plan.shards.len().max(1) as u64;
@@ -143,7 +182,8 @@ fn broker_config(host: &Host, settings: &Settings, plan: &CorePlan) -> Result<Ar
     }
     let security = security(settings, &node.settings)?;
     let has_volatile_storage = checks::has_volatile_storage(host, settings);
-    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared: SharedState::default() }))
+    let shared = SharedState { log_levels, ..SharedState::default() };
+    Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared }))
 }
 
 fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Security, String> {
@@ -190,6 +230,8 @@ fn core_specs(plan: &CorePlan, spin: Duration) -> Vec<CoreSpec> {
 struct Node {
     config: Arc<BrokerConfig>,
     plan: CorePlan,
+    /// `None` unless the node runs under systemd.
+    notifier: Option<Arc<Notifier>>,
     /// Each core's queue for messages from other cores. A core takes its entry at startup, leaving `None`.
     mailboxes: Mutex<Vec<Option<Mailbox<Message>>>>,
 }
@@ -198,6 +240,13 @@ impl Node {
     async fn run_core(self: Arc<Self>, io: Io) {
         let mailbox = self.mailboxes.lock().expect("the mailbox lock is not poisoned")[io.core()].take();
         let mailbox = mailbox.expect("each core takes its mailbox only once");
+        if let Some(notifier) = self.notifier.clone().filter(|_| io.core() == 0) {
+            let task_io = io.clone();
+            io.spawn(Class::Foreground, async move {
+                task_io.terminated().await;
+                notifier.advance(Phase::Stopping);
+            });
+        }
         let ready = |cluster_id: &str, addresses: &[SocketAddr]| {
             let listeners = self.config.security.listeners.iter().zip(addresses).map(|(listener, address)| {
                 match listener.config.name() {
@@ -209,6 +258,9 @@ impl Node {
             let state = if addresses.is_empty() { "ready".to_owned() } else { format!("listening on {listeners}") };
             let data_dirs = config::format_dirs(&self.config.node.data_dirs);
             tracing::info!("{state}, data in {data_dirs}, {}, cluster {cluster_id}", self.plan);
+            if let Some(notifier) = &self.notifier {
+                notifier.advance(Phase::Running);
+            }
         };
         exit_process(run::run_core(io, mailbox, self.config.clone(), ready).await);
     }
@@ -236,5 +288,5 @@ static ERROR_REPORTED: Once = Once::new();
 
 fn with_period(text: &str) -> String {
     let text = text.trim();
-    if text.ends_with('.') { text.to_owned() } else { format!("{text}.") }
+    if text.ends_with(['.', '?']) { text.to_owned() } else { format!("{text}.") }
 }

@@ -163,7 +163,7 @@ impl<'a> ConfigTarget<'a> {
             }
             ConfigResource::Group(name) => ConfigTarget::of_resource(context, ResourceKind::Group, name),
             ConfigResource::BrokerLogger(_) => {
-                let reason = "Log levels cannot be changed at runtime. Set CORELOG_LOG and restart the broker.";
+                let reason = "Log levels can be changed only with IncrementalAlterConfigs.";
                 Err(ApiError::new(ErrorCode::InvalidRequest, reason))
             }
             ConfigResource::Other { kind, .. } => {

@@ -71,9 +71,8 @@ pub fn describe(
             check_broker(name, settings.node_id)?;
             Ok(broker_entries(&image.broker_values(settings)))
         }
-        ConfigResource::BrokerLogger(name) => {
-            check_logger_broker(name, settings.node_id)?;
-            Ok(logger_entries())
+        ConfigResource::BrokerLogger(_) => {
+            Err(ApiError::new(ErrorCode::InvalidRequest, "Log levels are not part of the cluster metadata"))
         }
         ConfigResource::ClientMetrics(name) if name.is_empty() => {
             Err(ApiError::new(ErrorCode::InvalidRequest, "Client metrics subscription name must not be empty"))
@@ -115,15 +114,6 @@ fn client_metrics_entries(image: &MetadataImage, name: &str) -> Vec<ConfigEntry>
     entries.collect()
 }
 
-/// Returns the DescribeConfigs entries for a broker's log levels. There is only one, the read-only `root` logger. Its
-/// value is the most verbose log level that was enabled at startup.
-fn logger_entries() -> Vec<ConfigEntry> {
-    let def = ConfigDef::new("root", ConfigType::String, None, Constraint::Any);
-    let level = tracing::level_filters::LevelFilter::current().to_string().to_ascii_uppercase();
-    let source = ConfigSource::BrokerLogger;
-    vec![ConfigEntry { source, ..entry(&def, Some(level), Vec::new(), UpdateMode::Fixed) }]
-}
-
 /// Returns all configs of a group whose overrides are `own`.
 fn group_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> Vec<ConfigEntry> {
     let entries = ResourceKind::Group.configs().iter().map(|def| {
@@ -137,7 +127,11 @@ fn group_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> V
     entries.collect()
 }
 
-fn check_logger_broker(name: &str, node_id: i32) -> Result<(), ApiError> {
+/// Checks that `name`, the name of a `BROKER_LOGGER` resource, is this node's id.
+///
+/// # Errors
+/// Returns the error for the client.
+pub fn check_logger_broker(name: &str, node_id: i32) -> Result<(), ApiError> {
     match name.is_empty() {
         true => Err(ApiError::new(ErrorCode::InvalidRequest, "Broker id must not be empty")),
         false => check_broker(name, node_id),

@@ -34,7 +34,10 @@ use remote_waker::RemoteWaker;
 use task::CountedTask;
 use timers::Timers;
 
-pub use super::ring::system::{disk_space, inherited_cpus, max_address_space, permitted_cpus, raise_descriptor_limit};
+pub use super::ring::system::{
+    Hangups, disk_space, inherited_cpus, max_address_space, permitted_cpus, raise_descriptor_limit,
+    use_builtin_resolvers,
+};
 pub(super) use blocking::{resolve, spawn_blocking};
 pub use file::UringFile;
 pub(super) use file::unshared_len;

@@ -12,9 +12,10 @@ use crate::admin::credentials::Credentials;
 pub struct ConnectArgs {
     /// Brokers to connect to; the first reachable one is used
     #[arg(long, short, value_name = "HOST:PORT,...", value_delimiter = ',', default_value = "127.0.0.1:9092")]
+    #[arg(env = "CORELOG_BOOTSTRAP_SERVER", hide_env_values = true)]
     bootstrap_server: Vec<String>,
     /// Kafka client properties file with the TLS (PEM) and SASL (PLAIN or SCRAM) settings
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "CORELOG_COMMAND_CONFIG", hide_env_values = true)]
     command_config: Option<PathBuf>,
 }
 

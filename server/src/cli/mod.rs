@@ -3,9 +3,12 @@
 pub mod cert;
 pub mod cluster;
 pub mod connect;
+pub mod generate;
 pub mod host;
 pub mod log;
 mod status;
+
+use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
@@ -15,7 +18,15 @@ use self::host::{DoctorArgs, TuneArgs};
 use self::log::LogCommand;
 use crate::config::Serve;
 
-const EXAMPLES: &str = "Examples:
+const EXAMPLES: &str = "Environment:
+  Every flag except --check-config can be set as a variable, such as CORELOG_DATA_DIR for --data-dir. Separate
+  repeated values with commas; CORELOG_SET takes one KEY=VALUE per line. Flags override variables, and variables
+  override the configuration file.
+
+Signals:
+  SIGTERM and SIGINT stop the node cleanly. SIGHUP reloads the certificates and the log level.
+
+Examples:
   corelog                                     run a broker on 127.0.0.1:9092 with data in ./corelog-data
   corelog --data-dir /var/lib/corelog --cores 0-3 --memory 8GiB
   corelog --data-dir /disk1/corelog --data-dir /disk2/corelog
@@ -69,4 +80,16 @@ pub enum Command {
     Metadata(MetadataCommand),
     /// Create a certificate authority (CA) and TLS certificates for nodes and clients
     Cert(CertArgs),
+    /// Print a shell completion script
+    Completions {
+        /// The shell: bash, elvish, fish, powershell or zsh
+        #[arg(value_name = "SHELL", hide_possible_values = true)]
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages
+    Man {
+        /// Existing directory for the pages
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
 }

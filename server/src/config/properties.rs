@@ -11,7 +11,7 @@ use engine::metadata::brokers::CLUSTER_LISTENER;
 use engine::metadata::configs::{broker_configs, config_docs};
 
 use super::listeners::{protocol_of, split};
-use super::{Serve, fill};
+use super::{Serve, fill, names};
 use crate::security::listener::Protocol;
 use crate::security::scope::{Configs, Scope};
 
@@ -87,18 +87,16 @@ impl Serve {
                 () if file[name].is_empty() => ignored.push(name.clone()),
                 () => {
                     return Err(format!(
-                        "The setting {name} is not supported, and ignoring it could give clients more access than \
-                         intended; to start without this setting, remove it from the configuration file."
+                        "The setting {} is not supported, and ignoring it could give clients more access than \
+                         intended; to start without this setting, remove it from the configuration file.",
+                        with_suggestion(name)
                     ));
                 }
             }
         }
         file.retain(|name, _| !ignored.contains(name));
         if !ignored.is_empty() {
-            // A key that does not look like a config name may be a secret that ended up on its own line.
-            let shown = Vec::from_iter(
-                ignored.iter().map(|name| if name.contains('.') { name.as_str() } else { "(redacted)" }),
-            );
+            let shown = Vec::from_iter(ignored.iter().map(|name| with_suggestion(name)));
             tracing::warn!("these settings in the configuration file have no effect: {}", shown.join(", "));
         }
         Ok(())
@@ -147,6 +145,17 @@ impl Serve {
         fill(&mut self.cluster_listen, listen);
         fill(&mut self.cluster_advertise, advertise);
         Ok(())
+    }
+}
+
+/// Formats the name of a setting that has no effect, with a suggestion if it looks misspelled.
+fn with_suggestion(name: &str) -> String {
+    match names::suggest(name).filter(|_| !broker_configs::is_known(name)) {
+        Some(flag) if names::NOT_IN_FILE.contains(&flag.as_str()) => format!("{name} (use the flag --{flag})"),
+        Some(other) => format!("{name} (did you mean {other}?)"),
+        None if name.contains('.') => name.to_owned(),
+        // A key that does not look like a config name may be a secret that ended up on its own line.
+        None => "(redacted)".to_owned(),
     }
 }
 

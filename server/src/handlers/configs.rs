@@ -20,6 +20,7 @@ use engine::protocol::messages::list_config_resources::{
 use engine::protocol::messages::{alter_configs, incremental_alter_configs};
 use engine::protocol::{ApiError, ErrorCode, Shared, Str};
 
+use super::loggers::{self, DELETE};
 use super::{error_fields, exclusive_response_permit, response_permit};
 use crate::broker::Broker;
 use crate::request::{ConnectionError, RequestContext, Response};
@@ -29,8 +30,6 @@ use crate::security::node::{is_security_config, is_store_config};
 use crate::security::tls::Tls;
 use crate::security::{changes, reload};
 
-/// Wire code of `AlterConfigOp.OpType.DELETE`.
-const DELETE: i8 = 1;
 /// Cost of describing one resource's configs, in units of work. A long loop reports its work to a [`YieldBudget`],
 /// which decides when to yield to other tasks.
 const DESCRIBE_COST: usize = 50;
@@ -94,7 +93,11 @@ pub async fn describe(broker: &Broker, context: &RequestContext) -> Result<Respo
             continue;
         }
         yield_budget.spend(DESCRIBE_COST).await;
-        match allowed.and_then(|()| describe_resource(&image, broker.settings(), &resource)) {
+        let entries = allowed.and_then(|()| match &resource {
+            ConfigResource::BrokerLogger(node) => loggers::describe(broker, node),
+            _ => describe_resource(&image, broker.settings(), &resource),
+        });
+        match entries {
             Ok(entries) => {
                 let entries = select_entries(requested, entries, &yield_budget).await;
                 let shown = |entry| entry_result(entry, request.include_synonyms, request.include_documentation);
@@ -186,13 +189,25 @@ pub async fn incremental_alter(broker: &Rc<Broker>, context: &RequestContext) ->
             operation: config.config_operation,
             value: config.value.as_deref().map(str::to_owned),
         });
-        (ConfigResource::from_wire(resource.resource_type, resource.resource_name.to_string()), changes.collect())
+        (ConfigResource::from_wire(resource.resource_type, resource.resource_name.to_string()), Vec::from_iter(changes))
     });
-    let requested = ControllerRequest::IncrementalAlterConfigs {
-        resources: resources.collect(),
-        validate_only: request.validate_only,
-    };
-    let altered = apply_changes(broker, context, requested).await?;
+    let (mut for_controller, mut altered): (Vec<_>, Altered) = (Vec::new(), Vec::new());
+    let (validate_only, yield_budget) = (request.validate_only, YieldBudget::new(broker.io()));
+    for (resource, changes) in resources {
+        let ConfigResource::BrokerLogger(node) = &resource else {
+            for_controller.push((resource, changes));
+            continue;
+        };
+        yield_budget.spend(DESCRIBE_COST).await;
+        let result = authorize_resource(broker, context, Operation::AlterConfigs, &resource)
+            .and_then(|()| loggers::alter(broker, context, node, &changes, validate_only));
+        altered.push((resource, result));
+    }
+    // Log levels must stay changeable while the cluster has no active controller.
+    if !for_controller.is_empty() {
+        let requested = ControllerRequest::IncrementalAlterConfigs { resources: for_controller, validate_only };
+        altered.extend(apply_changes(broker, context, requested).await?);
+    }
     let responses = altered.iter().map(|(resource, result)| {
         let (resource_type, name) = resource.to_wire();
         let (error_code, error_message) = error_fields(result);

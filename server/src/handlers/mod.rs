@@ -13,6 +13,7 @@ pub mod credentials;
 pub mod fetch;
 pub mod group_offsets;
 pub mod groups;
+mod loggers;
 pub mod logs;
 pub mod metadata;
 pub mod offsets;

@@ -205,14 +205,14 @@ fn cores(shared: &SharedState) -> Vec<Arc<CoreStats>> {
 }
 
 /// Returns true if clients can connect and produce.
-fn is_ready(shared: &SharedState) -> bool {
+pub(crate) fn is_ready(shared: &SharedState) -> bool {
     let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
     listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
 }
 
 /// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
 /// `shards` threads that serve partitions and the one that manages the cluster metadata.
-fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
+pub(crate) fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
     let cores = cores(shared);
     cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
 }

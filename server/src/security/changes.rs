@@ -34,16 +34,23 @@ pub async fn sync_acls(broker: &Broker, context: &RequestContext) {
     }
 }
 
+/// Checks the result of [`sync_acls`] before a change.
+///
+/// # Errors
+/// If the request may have been authorized with outdated ACLs.
+pub fn check_acls_are_current(context: &RequestContext) -> Result<(), ApiError> {
+    let reason = "This node cannot confirm that its ACLs are up to date, so nothing was changed. Check that a majority \
+                  of the controllers is running.";
+    if context.has_stale_acls.get() { Err(ApiError::new(ErrorCode::RequestTimedOut, reason)) } else { Ok(()) }
+}
+
 /// Sends a client's change request to the controller and audits the result. Rejects the request if this node's ACLs are
 /// stale. Returns `None` if the node is stopping.
 pub async fn submit(broker: &Broker, context: &RequestContext, request: ControllerRequest) -> Option<ControllerReply> {
     let descriptions = broker.audit.is_enabled().then(|| split_into_lists(items(&request), AUDIT_LINES_PER_REQUEST));
-    let reply = if context.has_stale_acls.get() {
-        let reason = "This node cannot confirm that its ACLs are up to date, so nothing was changed. Check that a \
-             majority of the controllers is running.";
-        Some(request.rejected(&ApiError::new(ErrorCode::RequestTimedOut, reason)))
-    } else {
-        broker.core.controller(request).await
+    let reply = match check_acls_are_current(context) {
+        Ok(()) => broker.core.controller(request).await,
+        Err(error) => Some(request.rejected(&error)),
     };
     if let Some(descriptions) = descriptions {
         write(broker, context, descriptions, reply.as_ref().map_or(vec![ErrorCode::RequestTimedOut], errors));

@@ -5,6 +5,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use engine::controller::scram::ScramAlteration;
 use engine::controller::{ControllerReply, ControllerRequest};
@@ -72,9 +73,17 @@ impl StoreWatcher {
             broker.io().sleep(limits::REAPER_INTERVAL).await;
             let is_new = std::mem::replace(&mut offset, broker.image().offset) != offset
                 && effective_configs(&broker) != self.configs;
-            if is_new || broker.io().now() >= next_reload {
+            let is_requested = broker.config.shared.reload_requested.swap(false, Ordering::Relaxed);
+            if is_requested {
+                // The operator is waiting for the result, so repeat the warnings that still apply.
+                self.warnings.clear();
+            }
+            if is_new || is_requested || broker.io().now() >= next_reload {
                 next_reload = broker.io().now() + limits::TLS_RELOAD_INTERVAL;
                 self.reload(&broker).await;
+            }
+            if is_requested {
+                tracing::info!(warnings = self.warnings.len(), "read the certificate files again after SIGHUP");
             }
         }
     }

@@ -109,6 +109,11 @@ impl Broker {
         fs::read_to_string(&self.log).expect("the broker's log is readable")
     }
 
+    /// Waits until the log contains `words`.
+    pub(crate) fn await_log(&self, words: &str) {
+        await_some(&format!("\"{words}\" in the log"), || self.log().contains(words).then_some(()));
+    }
+
     /// Sends the signal that `flag` names, such as `-STOP`.
     pub(crate) fn signal(&self, flag: &str) {
         signal(&self.child, flag);

@@ -23,7 +23,7 @@ pub(crate) fn write_file(folder: &Folder, name: &str, text: &str) {
     fs::write(folder.path(name), text).expect("the folder is writable");
 }
 
-fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
+pub(crate) fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
     let mut command = command(folder);
     command.current_dir(folder.path("")).args(flags.split(' '));
     if !flags.contains("--metrics ") {

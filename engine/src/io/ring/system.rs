@@ -317,6 +317,51 @@ fn install_handler(signal: libc::c_int, flags: libc::c_int) -> io::Result<()> {
     Ok(())
 }
 
+/// Receives SIGHUP as an event instead of as a request to terminate.
+#[derive(Debug)]
+pub struct Hangups(());
+
+impl Hangups {
+    /// Blocks SIGHUP, so that it stays pending until [`Hangups::wait`] takes it. This also works under nohup. Call it
+    /// before the process starts any thread, because threads inherit the signal mask.
+    pub fn catch() -> Hangups {
+        // SAFETY: the set is valid for the call.
+        unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &Hangups::signal_set(), std::ptr::null_mut()) };
+        Hangups(())
+    }
+
+    /// Blocks the calling thread until SIGHUP arrives. Signals that arrive between two calls count as one.
+    pub fn wait(&self) {
+        let mut signal = 0;
+        // SAFETY: the set and `signal` are valid for the call.
+        let result = unsafe { libc::sigwait(&Hangups::signal_set(), &raw mut signal) };
+        assert_eq!(result, 0, "sigwait fails only for an invalid signal");
+    }
+
+    fn signal_set() -> libc::sigset_t {
+        // SAFETY: the set is valid for the calls.
+        unsafe {
+            let mut set = std::mem::zeroed();
+            libc::sigemptyset(&raw mut set);
+            libc::sigaddset(&raw mut set, libc::SIGHUP);
+            set
+        }
+    }
+}
+
+/// Makes glibc resolve host names with `/etc/hosts` and DNS only, whatever `/etc/nsswitch.conf` says. A statically linked
+/// program must call this first, because it can crash in a resolver plugin that was built for another version of glibc.
+pub fn use_builtin_resolvers() {
+    #[cfg(target_env = "gnu")]
+    {
+        unsafe extern "C" {
+            fn __nss_configure_lookup(database: *const libc::c_char, services: *const libc::c_char) -> libc::c_int;
+        }
+        // SAFETY: both strings are terminated, and `nss.h` declares the function with this signature.
+        unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
+    }
+}
+
 /// Runs `start` with the termination signals blocked, so that the threads it spawns inherit the mask. This keeps signal
 /// handlers from interrupting system calls on core threads.
 pub(in crate::io) fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {

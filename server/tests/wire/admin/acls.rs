@@ -111,6 +111,9 @@ fn acls_are_obeyed_by_every_handler() {
         let created = client.request(&CreateAclsRequest { creations: vec![acl(2, "x", "User:x", 2, 3)] }, 3).await;
         assert_eq!(created.results[0].error_code, cluster_denied);
         assert_eq!(client.request(&any_acl(), 3).await.error_code, cluster_denied);
+        let loggers = AlterConfigsResource { resource_type: 8, resource_name: "1".into(), configs: Vec::new() };
+        let request = IncrementalAlterConfigsRequest { resources: vec![loggers], validate_only: false };
+        assert_eq!(client.request(&request, 1).await.responses[0].error_code, cluster_denied);
         assert_eq!(client.request(&DescribeLogDirsRequest { topics: None }, 4).await.error_code, cluster_denied);
         assert_eq!(
             client.request(&quota("user", None, "request_percentage", 1.0), 1).await.entries[0].error_code,

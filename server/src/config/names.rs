@@ -1,0 +1,73 @@
+//! The names of all settings, and suggestions for misspelled ones.
+
+use clap::{Args, Command};
+use engine::metadata::configs::{broker_configs, reference};
+
+use super::Serve;
+
+/// The flags that the configuration file cannot set.
+pub(super) const NOT_IN_FILE: [&str; 4] = ["accept-loss", "check-config", "config", "set"];
+
+/// Returns the names of the broker's flags, without the leading dashes.
+pub(super) fn flags() -> Vec<String> {
+    let command = Serve::augment_args(Command::new("serve"));
+    command.get_arguments().filter_map(|arg| arg.get_long()).map(str::to_owned).collect()
+}
+
+/// Returns the flag or broker config that the unknown `name` most likely stands for.
+///
+/// Names are compared without regard to case and separators. A name may differ by one edit per six characters, and by at
+/// most three. The name of a topic config leads to the broker config that supplies its default.
+pub(super) fn suggest(name: &str) -> Option<String> {
+    if let Some(base_name) = broker_configs::strip_listener_prefix(name) {
+        let suggestion = suggest(base_name).filter(|it| broker_configs::is_known(it))?;
+        return Some(format!("{}{suggestion}", name.strip_suffix(base_name)?));
+    }
+    let normalize = |name: &str| name.trim_start_matches('-').to_ascii_lowercase().replace(['_', '-'], ".");
+    let (wanted, flags) = (normalize(name), flags());
+    let [(_, brokers), (_, topics), ..] = reference::by_resource();
+    let candidates = (flags.iter().map(|flag| (flag.as_str(), flag.as_str())))
+        .chain(brokers.iter().map(|config| (config.name, config.name)))
+        .chain(topics.iter().filter_map(|config| Some((config.name, config.inherits?))));
+    let (distance, suggestion) = candidates
+        .map(|(candidate, suggestion)| (strsim::osa_distance(&wanted, &normalize(candidate)), suggestion))
+        .min_by_key(|(distance, _)| *distance)?;
+    (distance <= (wanted.len() / 6).clamp(1, 3)).then(|| suggestion.to_owned())
+}
+
+/// Checks that `name` is a broker config. The keys that are named after flags must have been handled already.
+pub(super) fn check_broker_config(name: &str) -> Result<(), String> {
+    if broker_configs::is_known(name) {
+        return Ok(());
+    }
+    Err(match suggest(name) {
+        Some(flag) if flag == name || NOT_IN_FILE.contains(&flag.as_str()) => {
+            format!("{name} is not a broker config; use the flag --{flag}.")
+        }
+        Some(other) => format!("Unknown broker config name: {name}. Did you mean {other}?"),
+        None => format!("Unknown broker config name: {name}. The configuration reference lists the valid names."),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_names_are_suggested() {
+        for (name, suggestion) in [
+            ("data_dir", Some("data-dir")),
+            ("datadir", Some("data-dir")),
+            ("--listen", Some("listen")),
+            ("controlers", Some("controllers")),
+            ("NUM_PARTITIONS", Some("num.partitions")),
+            ("num.partitoins", Some("num.partitions")),
+            ("retention.ms", Some("log.retention.ms")),
+            ("listener.name.out.ssl.client.auht", Some("listener.name.out.ssl.client.auth")),
+            ("port", None),
+            ("com.example.plugin.option", None),
+        ] {
+            assert_eq!(suggest(name).as_deref(), suggestion, "{name}");
+        }
+    }
+}

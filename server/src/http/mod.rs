@@ -91,6 +91,9 @@ struct MetricsServer {
 /// An HTTP response: status, content type and body.
 type HttpResponse = (&'static str, &'static str, String);
 
+/// The paths whose status, but not body, is served without authentication.
+const PROBES: [&str; 2] = ["/live", "/ready"];
+
 const PLAIN: &str = "text/plain; charset=utf-8";
 
 impl MetricsServer {
@@ -147,6 +150,11 @@ impl MetricsServer {
     fn handle_request(&self, stream: &mut (impl Read + Write), peer: SocketAddr) -> io::Result<()> {
         let mut challenge = String::new();
         let (status, kind, body) = match (read_request(stream)?, &self.config.security.metrics) {
+            // The kubelet cannot send a secret with a probe. The body is withheld, because it may describe the cluster.
+            (Some(request), Some(_)) if request.authorization.is_empty() && PROBES.contains(&request.path.as_str()) => {
+                let (status, ..) = self.page(&request.path);
+                (status, PLAIN, String::new())
+            }
             (Some(request), Some(guard)) if !guard.admits(&request.authorization) => {
                 let actor = Actor { principal: None, peer, listener: METRICS_LISTENER };
                 let reason = if request.authorization.is_empty() {

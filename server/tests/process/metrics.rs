@@ -180,6 +180,18 @@ fn readiness_and_liveness_probes_respond() {
 }
 
 #[test]
+fn only_the_status_of_probes_is_served_without_the_token() {
+    let folder = Folder::new("probes-without-token");
+    crate::security::write_file(&folder, "token", "0123456789abcdef");
+    let (_broker, address) = start_with_metrics(&folder, &["--metrics-auth", &folder.path("token").to_string_lossy()]);
+    let with_token =
+        |token| http_request(address, &format!("GET /live HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n"));
+    assert_eq!([get(address, "/live"), get(address, "/ready")], [(200, String::new()), (200, String::new())]);
+    assert_eq!(with_token("0123456789abcdef"), (200, "ok\n".to_owned()));
+    assert_eq!([with_token("wrong").0, get(address, "/metrics").0, get(address, "/live/../metrics").0], [401; 3]);
+}
+
+#[test]
 fn explicit_metrics_port_in_use_fails_startup() {
     let folder = Folder::new("metrics-port");
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");

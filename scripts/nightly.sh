@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
-# A step that cannot run fails. `faults` needs root, and `advisories` needs access to github.com.
+# A step that cannot run fails. `faults` and `deploy` need root, and `advisories` needs access to github.com.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
@@ -17,7 +17,7 @@ source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
 ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams power-cut
-  large-machines many-cpus log-cleanup soak)
+  large-machines many-cpus log-cleanup deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -89,6 +89,7 @@ step_many_cpus() {
   CPUS=16 RUST_TEST_THREADS=16 TEST_PRELOAD=$STEP_DIR/many-cpus.so test_unprivileged --workspace --no-fail-fast
 }
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
+step_deploy() { scripts/check/deploy.sh; }
 step_soak() { build_release; scripts/chaos/soak.sh "${SOAK_HOURS:-2}"; }
 
 case ${1:-} in

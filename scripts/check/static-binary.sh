@@ -2,14 +2,16 @@
 # Builds a statically linked broker. Checks that it needs no dynamic loader or shared library, and that kcat can produce
 # and consume. The last line gives the binary's path.
 #   CARGO          cargo command
+#   PROFILE        cargo profile (release)
 #   STATIC_TARGET  target triple, such as x86_64-unknown-linux-musl (the host's)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
+PROFILE=${PROFILE:-release}
 TRIPLE=${STATIC_TARGET:-$(rustc -vV | sed -n 's/^host: //p')}
 # With --target, RUSTFLAGS does not apply to build scripts and procedural macros.
-RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static" "${CARGO:-cargo}" build --release --manifest-path "$ROOT/Cargo.toml" --package corelog --target "$TRIPLE"
-BINARY=$TARGET/$TRIPLE/release/corelog
+RUSTFLAGS="${RUSTFLAGS:-} -C target-feature=+crt-static" "${CARGO:-cargo}" build --profile "$PROFILE" --manifest-path "$ROOT/Cargo.toml" --package corelog --target "$TRIPLE"
+BINARY=$TARGET/$TRIPLE/$PROFILE/corelog
 
 fail() { echo "FAILED: $*"; exit 1; }
 ! readelf --program-headers "$BINARY" | grep -q INTERP || fail "$BINARY needs a dynamic loader"

@@ -5,6 +5,9 @@
 #   stop ID, kill ID         send SIGTERM or SIGKILL and wait for the node to exit
 #   pause ID, resume ID      send SIGSTOP or SIGCONT
 #   launch ID, restart ID    start a stopped node on its data; restart also waits until a broker is ready
+#   in-sync ID               wait until the node is in sync, so that another node can be stopped
+#   binary ID PATH           use another binary for the node's later starts
+#   empty ID                 remove the contents of a stopped node's data directories
 #   bootstrap, controllers   print the addresses for bootstrap.servers or bootstrap.controllers
 #   ids, alive               print the ids of all brokers, or of the running ones
 #   pid ID, log ID [LINES]   print a node's process id, or the end of its log
@@ -54,11 +57,11 @@ gone() {
     return 1
 }
 is_ready() {
-    (exec 3<>"/dev/tcp/127.0.0.1/$(port "$1" 2)" && printf 'GET /ready HTTP/1.1\r\nHost: node\r\n\r\n' >&3 && head -1 <&3 | grep -q ' 200 ') 2>/dev/null
+    (exec 3<>"/dev/tcp/127.0.0.1/$(port "$1" 2)" && printf 'GET /ready%s HTTP/1.1\r\nHost: node\r\n\r\n' "$2" >&3 && head -1 <&3 | grep -q ' 200 ') 2>/dev/null
 }
 wait_for() {
     for _ in $(seq $((${CLUSTER_WAIT:-120} * 20))); do
-        is_ready "$1" && return 0
+        is_ready "$1" "${2:-}" && return 0
         alive "$1" || break
         sleep 0.05
     done
@@ -144,6 +147,9 @@ case $verb in
     resume) alive "$1" && kill -CONT "$(list "$1/pid")";;
     launch) launch "$1";;
     restart) launch "$1"; [ "$1" -ge 3000 ] || wait_for "$1";;
+    in-sync) wait_for "$1" '?in-sync=1';;
+    binary) mapfile -t command < "$dir/$1/command"; printf '%s\n' "$2" "${command[@]:1}" > "$dir/$1/command";;
+    empty) ! alive "$1" || die "node $1 is still running"; find "${dir:?}/$1"/data* -mindepth 1 -delete;;
     # Nothing to do: acknowledged data is always durable, so startup does not depend on a clean shutdown.
     unclean) ! alive "$1" || die "node $1 is still running";;
     wipe) wipe;;

@@ -16,7 +16,7 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams power-cut
+ALL_STEPS=(deny advisories models planted-bugs node-seeds cluster-seeds fuzz faults kill9 kill-streams rolling power-cut
   large-machines many-cpus log-cleanup deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
@@ -60,6 +60,7 @@ step_faults() {
 }
 step_kill9() { build_release; scripts/chaos/kill9.sh; }
 step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; }
+step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
 step_power_cut() {
   local failed=0
   prepare_emulator

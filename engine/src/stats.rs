@@ -300,6 +300,15 @@ pub struct ReplicationStats {
     pub under_min_isr: Gauge,
     /// The number of partitions in the cluster that have no leader.
     pub offline: Gauge,
+    /// The number of this broker's replicas that have yet to join their ISR, apart from reassignments.
+    pub out_of_sync_replicas: Gauge,
+    /// 1 while this node should vote in the controller quorum but cannot.
+    pub is_vote_missing: Gauge,
+    /// 1 while this node is in contact with the active controller, is unfenced, has all its replicas in sync, and has
+    /// any vote that it should have. Always 0 in single-node mode.
+    pub is_in_sync: Gauge,
+    /// The finalized level of the feature `corelog.version`.
+    pub finalized_version: Gauge,
     /// The number of fenced brokers in the cluster.
     pub fenced_brokers: Gauge,
     /// The number of brokers that refused a connection but turned out to be alive.

@@ -18,11 +18,13 @@ pub struct Version(pub u8);
 impl Version {
     /// The formats of every build that does not know the feature `corelog.version`.
     pub const V1: Version = Version(1);
+    /// Adds the automatic restoration of votes.
+    pub const V2: Version = Version(2);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version that this build can read and write.
-    pub const LATEST: Version = Version::V1;
+    pub const LATEST: Version = Version::V2;
 
     /// Returns the version with the feature level `level`. A level outside 1 to 255 gives the nearest version.
     pub fn from_level(level: i16) -> Version {

@@ -45,9 +45,7 @@ fn main() -> ExitCode {
         Some(Command::Doctor(args)) => return exit_code(cli::host::doctor(*args)),
         Some(Command::Tune(args)) => return exit_code(cli::host::tune(*args).map(|()| ExitCode::SUCCESS)),
         Some(Command::Log(command)) => return exit_code(cli::log::run(command)),
-        Some(Command::Cluster(command)) => {
-            return exit_code(cli::cluster::cluster(command).map(|()| ExitCode::SUCCESS));
-        }
+        Some(Command::Cluster(command)) => return exit_code(cli::cluster::cluster(command)),
         Some(Command::Cert(args)) => return exit_code(cli::cert::generate(&args).map(|()| ExitCode::SUCCESS)),
         Some(Command::Metadata(command)) => {
             return exit_code(cli::cluster::metadata(command).map(|()| ExitCode::SUCCESS));

@@ -20,7 +20,7 @@ use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The number of scanned partitions that count as one unit of CPU work. A long request counts its work so that it
 /// yields to other tasks regularly; see [`crate::io::YieldBudget`].
-const PARTITIONS_PER_COST: usize = 16;
+pub(super) const PARTITIONS_PER_COST: usize = 16;
 
 /// A broker process's request to register with the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]

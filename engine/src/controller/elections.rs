@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::Context;
-use super::brokers::change_partitions;
+use super::brokers::{PARTITIONS_PER_COST, change_partitions};
 use super::partition_change::PartitionChange;
 use super::placement;
 use super::request::truncate_name;
@@ -78,15 +78,42 @@ pub(super) async fn change_each<T>(
 
 /// Moves leadership back to preferred leaders that are in sync (`auto.leader.rebalance.enable`).
 pub(super) async fn rebalance(context: &mut Context<'_>) {
-    let (image, mut left) = (context.image, MAX_PREFERRED_ELECTIONS);
+    elect_preferred(context, |_| true).await;
+}
+
+/// Moves leadership back to those of `brokers` that are in all of their ISRs. A broker that is still catching up gets
+/// none, because the load would slow it down. Returns the brokers that still miss leaderships.
+pub(super) async fn restore_leaders(context: &mut Context<'_>, brokers: &BTreeSet<i32>) -> BTreeSet<i32> {
+    let mut unfinished = BTreeSet::new();
+    for topic in context.image.topics.values() {
+        context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+        // A replica of a partition without a leader cannot catch up.
+        for state in topic.partitions.iter().filter(|state| state.leader != NO_LEADER) {
+            unfinished.extend(state.replicas.iter().filter(|id| brokers.contains(id) && state.is_catching_up(**id)));
+        }
+    }
+    let postponed = elect_preferred(context, |id| brokers.contains(&id) && !unfinished.contains(&id)).await;
+    unfinished.extend(postponed);
+    unfinished
+}
+
+/// Elects the preferred leader of each partition where that broker is in sync and passes `is_selected`, in at most
+/// [`MAX_PREFERRED_ELECTIONS`] partitions. Returns the preferred leaders of the remaining partitions.
+async fn elect_preferred(context: &mut Context<'_>, is_selected: impl Fn(i32) -> bool) -> BTreeSet<i32> {
+    let (image, mut left, mut postponed) = (context.image, MAX_PREFERRED_ELECTIONS, BTreeSet::new());
     let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
         let preferred = state.replicas[0];
-        let is_due = state.leader != preferred && state.isr.contains(&preferred) && !image.is_fenced(preferred);
-        left = left.checked_sub(1).filter(|_| is_due)?;
+        let can_lead = state.isr.contains(&preferred) && !image.is_fenced(preferred);
+        if state.leader == preferred || !can_lead || !is_selected(preferred) {
+            return None;
+        }
+        postponed.extend((left == 0).then_some(preferred));
+        left = left.checked_sub(1)?;
         Some(change().with_leader(preferred))
     });
     let changes = changes.await;
     context.records.extend(changes);
+    postponed
 }
 
 /// Performs two automatic repairs on partitions:

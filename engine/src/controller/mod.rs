@@ -18,6 +18,7 @@ pub(crate) mod placement;
 pub(crate) mod producer_ids;
 pub mod quotas;
 pub mod request;
+pub mod returning;
 pub mod scram;
 pub mod sessions;
 mod tokens;
@@ -162,6 +163,12 @@ impl Controller {
             ControllerRequest::RebalanceLeaders => {
                 elections::rebalance(&mut context).await;
                 ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::RestoreLeaders(ids) => {
+                ControllerReply::Pending(Ok(elections::restore_leaders(&mut context, ids).await))
+            }
+            ControllerRequest::RestoreVote(id, voter) => {
+                ControllerReply::Done(voters::restore(&mut context, *id, voter))
             }
             ControllerRequest::MaintainPartitions => {
                 elections::maintain_partitions(&mut context).await;

@@ -90,6 +90,12 @@ pub enum ControllerRequest {
     },
     /// Moves leadership back to the preferred leaders.
     RebalanceLeaders,
+    /// Moves leadership back to those of the given brokers that are in all of their ISRs. The reply lists the brokers that
+    /// still miss leaderships. Only the active controller itself makes this request.
+    RestoreLeaders(BTreeSet<i32>),
+    /// Takes the next step towards a vote for the given node and its current disk: removes the vote of the node's
+    /// previous disk, or else adds the new one.
+    RestoreVote(i32, Voter),
     /// Runs automatic unclean elections and adds missing replicas to internal topics. Sent once the set of live brokers
     /// has been stable for a while.
     MaintainPartitions,
@@ -381,9 +387,9 @@ impl ControllerRequest {
             ControllerRequest::AllocateProducerIds { .. } => ControllerReply::AllocateProducerIds(Err(reason.clone())),
             ControllerRequest::RegisterBroker(_) => ControllerReply::RegisterBroker(reject()),
             ControllerRequest::JoinCluster(_) => ControllerReply::JoinCluster(Err(reason.clone())),
-            ControllerRequest::FenceBrokers(_) | ControllerRequest::UnfenceBrokers(_) => {
-                ControllerReply::Pending(Err(reason.clone()))
-            }
+            ControllerRequest::FenceBrokers(_)
+            | ControllerRequest::UnfenceBrokers(_)
+            | ControllerRequest::RestoreLeaders(_) => ControllerReply::Pending(Err(reason.clone())),
             ControllerRequest::AlterPartitions(changes) => {
                 ControllerReply::AlterPartitions(vec![Err(reason.error); changes.len()])
             }
@@ -401,6 +407,7 @@ impl ControllerRequest {
             | ControllerRequest::UnregisterBroker(_)
             | ControllerRequest::AnnounceNode(_)
             | ControllerRequest::AddVoter(..)
+            | ControllerRequest::RestoreVote(..)
             | ControllerRequest::RemoveVoter(..) => ControllerReply::Done(reject()),
             ControllerRequest::DescribeQuorum => ControllerReply::DescribeQuorum(Err(reason.clone())),
             ControllerRequest::CreateAcls(acls) => ControllerReply::CreateAcls(acls.iter().map(|_| reject()).collect()),

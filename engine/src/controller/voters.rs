@@ -1,4 +1,5 @@
-//! Changes the voters of the metadata quorum: one voter at a time, and only on an operator's request.
+//! Changes the voters of the metadata quorum: one voter at a time, on an operator's request or with
+//! [`AUTO_REPLACE_DISK`].
 //!
 //! Error codes match Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
 
@@ -6,6 +7,9 @@ use super::Context;
 use crate::metadata::MetadataRecord;
 use crate::metadata::brokers::Voter;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
+
+/// The static config that lets the active controller restore the vote of a node whose disk was replaced.
+pub const AUTO_REPLACE_DISK: &str = "controller.auto.replace.disk";
 
 /// The state of the metadata quorum as seen by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,4 +73,14 @@ pub(super) fn remove(context: &mut Context<'_>, id: i32, directory_id: Uuid) -> 
     }
     context.records.push(MetadataRecord::Voter { id, voter: None });
     Ok(())
+}
+
+/// Takes one step towards making `voter` the voter `id`. Raft allows only one change at a time. The removal of the old
+/// directory comes first, because that voter will never respond again and would make a majority harder to reach.
+pub(super) fn restore(context: &mut Context<'_>, id: i32, voter: &Voter) -> Result<(), ApiError> {
+    match context.image.voters.get(&id).map(|current| current.directory_id) {
+        Some(current) if current == voter.directory_id => Ok(()),
+        Some(previous) => remove(context, id, previous),
+        None => add(context, id, voter),
+    }
 }

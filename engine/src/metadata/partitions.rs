@@ -84,6 +84,13 @@ impl PartitionState {
         !self.adding.is_empty() || !self.removing.is_empty()
     }
 
+    /// Returns true if `broker` is a replica that has yet to join the ISR. A replica that a reassignment is adding or
+    /// removing does not count, because the partition does not depend on it.
+    pub fn is_catching_up(&self, broker: i32) -> bool {
+        self.replicas.contains(&broker)
+            && [&self.isr, &self.adding, &self.removing].iter().all(|ids| !ids.contains(&broker))
+    }
+
     /// Returns the smallest ISR size at which records can be committed, given the topic's configured
     /// `min.insync.replicas`.
     ///

@@ -16,7 +16,9 @@ use futures_lite::future::or;
 use super::core::{BrokerState, Core, Message};
 use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
-use super::{NodeConfig, StartError};
+use super::events::EventLog;
+use super::vote::Vote;
+use super::{NodeConfig, StartError, health};
 use crate::controller::brokers::SuspectLogs;
 use crate::controller::node_info::NodeAnnouncement;
 use crate::controller::sessions::SessionTiming;
@@ -32,7 +34,7 @@ use crate::log::recovery::{Recovered, RecoveredLog, ReplayStep};
 use crate::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, NodeInfo};
 use crate::metadata::configs::broker_configs::ConfigSource;
 use crate::metadata::features::local_node_info;
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use crate::metadata::partitions::PartitionState;
 use crate::metadata::{MetadataImage, min_isr};
 use crate::quorum::METADATA_DIRECTORY;
 use crate::quorum::member::{Member, MemberConfig, MemberEvent};
@@ -56,13 +58,6 @@ const MIN_ISR_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// Interval between increments of the disk generation, a counter kept both on disk and in the cluster metadata to
 /// detect a disk restored from an older copy.
 const DISK_GENERATION_INTERVAL: Duration = Duration::from_mins(1);
-
-/// Interval between updates of the cluster metrics, such as the number of under-replicated partitions.
-///
-/// An update scans all partitions, so it uses a [`YieldBudget`] to let other tasks run. The scan is assumed to take one
-/// microsecond per `PARTITIONS_PER_COST` partitions.
-const STATS_INTERVAL: Duration = Duration::from_millis(500);
-const PARTITIONS_PER_COST: usize = 16;
 
 /// A node's cluster membership and network settings.
 #[derive(Debug, Clone)]
@@ -101,7 +96,7 @@ impl NodeConfig {
 /// # Errors
 /// If the node is running, or the directories contain no metadata log.
 pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
-    let directory = find_metadata(io, data_dirs).await?.join(METADATA_DIRECTORY);
+    let directory = find_metadata(io, data_dirs, None).await?.join(METADATA_DIRECTORY);
     if !MetadataLog::exists_in(io, &directory).await.unwrap_or(false) {
         return Err(StartError(format!("no metadata log found in directory {}", directory.display())));
     }
@@ -120,7 +115,7 @@ pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>
 /// - Records in the middle of the log are corrupt. This alone does not make the replica ineligible.
 ///
 /// These are rules R14 and R21 in `engine/model/src/replication/mod.rs`.
-fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64>) -> SuspectLogs {
+fn suspect_logs(recovered: &Recovered, journals_lost: bool, generation: Option<u64>) -> SuspectLogs {
     let logs_where = |predicate: fn(&RecoveredLog) -> bool| {
         recovered.logs.iter().filter(|(_, log)| predicate(log)).map(|(id, _)| *id).collect()
     };
@@ -129,7 +124,7 @@ fn suspect_logs(recovered: &Recovered, accept_loss: bool, generation: Option<u64
         log.record.corrupt_ranges.iter().any(is_kept)
             || log.steps.iter().any(|piece| matches!(piece, ReplayStep::Corrupt(_)))
     };
-    let may_be_incomplete = recovered.has_unknown_loss || recovered.has_no_checkpoints() || accept_loss;
+    let may_be_incomplete = recovered.has_unknown_loss || recovered.has_no_checkpoints() || journals_lost;
     SuspectLogs {
         unverified_ends: logs_where(|log| log.record.suspended),
         only_known: may_be_incomplete.then(|| logs_where(|_| true)),
@@ -210,7 +205,8 @@ impl Core {
     }
 
     /// Registers this broker with the controller, and returns the cluster metadata. The registration lists the logs
-    /// that may have lost data, and those whose directories are missing.
+    /// that may have lost data, and those whose directories are missing. If `journals_lost` is true, that includes
+    /// every partition that recovery did not find.
     ///
     /// The returned metadata is never older than what the broker saw before it restarted, provided that it still has
     /// the same disk.
@@ -220,6 +216,7 @@ impl Core {
         data_dir: &Path,
         recovered: &mut Recovered,
         without_files: BTreeSet<PartitionId>,
+        journals_lost: bool,
     ) -> Result<Arc<MetadataImage>, StartError> {
         let config = self.config();
         let endpoints =
@@ -227,7 +224,7 @@ impl Core {
         let rack = config.settings.static_configs.get("broker.rack").cloned();
         let broker = Broker { endpoints, rack, shards: config.shards as u32, ..Broker::default() };
         let mut suspects =
-            suspect_logs(recovered, config.accept_loss, DiskGeneration::new(self.io(), data_dir).read().await);
+            suspect_logs(recovered, journals_lost, DiskGeneration::new(self.io(), data_dir).read().await);
         if suspects.is_older_copy(&member.image(), config.node_id) {
             tracing::warn!(
                 "data directory {} is empty or was restored from an older copy; this broker leaves every ISR until \
@@ -267,12 +264,14 @@ impl Core {
     pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
         let core = self.downgrade();
         member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
+        let events = EventLog::default();
+        let vote = Vote::new(self, &member, member.joined().await.directory_id, self.cluster_address());
         let publish = async {
             loop {
-                let (image, delta) = member.next_image().await;
-                let offset = image.offset;
-                self.publish((image, delta)).await;
-                member.on_published(offset);
+                let (before, (image, delta)) = (self.image(), member.next_image().await);
+                self.publish((image.clone(), delta.clone())).await;
+                member.on_published(image.offset);
+                events.record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
             }
         };
         let forward = async {
@@ -295,10 +294,17 @@ impl Core {
             or(publish, forward),
             or(
                 self.maintain_node_info(&member, DiskGeneration::new(self.io(), &data_dir)),
-                self.publish_cluster_stats(&member),
+                or(health::monitor(self, &member, &vote, &events), vote.maintain()),
             ),
         )
         .await
+    }
+
+    /// Returns the address at which other nodes reach this node, as `HOST:PORT`.
+    fn cluster_address(&self) -> String {
+        let cluster = self.config().cluster.as_ref().expect("a node with a quorum member must have a cluster config");
+        let endpoint = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
+        endpoint.expect("the node's endpoints must include the cluster listener").address()
     }
 
     /// Task that keeps this node's entry in the cluster metadata up to date, once the node is listed there. The entry
@@ -309,13 +315,12 @@ impl Core {
     async fn maintain_node_info(&self, member: &Member, disk: DiskGeneration) {
         let (config, id) = (self.config(), self.config().node_id);
         let cluster = config.cluster.as_ref().expect("a node with a quorum member must have a cluster config");
-        let cluster_endpoint = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
         let generation =
             disk.read().await.or(member.image().node_infos.get(&id).map(|info| info.disk_generation)).unwrap_or(0);
         let mut update = NodeAnnouncement {
             id,
             directory_id: member.joined().await.directory_id,
-            address: cluster_endpoint.expect("the node's endpoints must include the cluster listener").address(),
+            address: self.cluster_address(),
             node_info: NodeInfo {
                 disk_generation: generation,
                 static_min_isr: min_isr::static_values(&config.settings),
@@ -337,41 +342,6 @@ impl Core {
                 }
             }
             self.io().sleep(NODE_INFO_INTERVAL).await;
-        }
-    }
-
-    async fn publish_cluster_stats(&self, member: &Member) {
-        let (stats, own, yield_budget) =
-            (&self.io().stats().replication, self.config().node_id, YieldBudget::new(self.io()));
-        let lease = SessionTiming::from_settings(&self.config().settings).lease;
-        loop {
-            let (image, has_controller) =
-                (self.image(), member.last_controller_contact().is_some_and(|at| self.io().now().since(at) < lease));
-            // Only a controller-only node becomes unready without an active controller. A broker keeps serving.
-            self.io().stats().is_unready.set((!has_controller && !self.config().is_broker()).into());
-            stats.is_controller.set(member.is_active().into());
-            stats.metadata_lag.set(member.lag());
-            if stats.metadata_offset.get() != image.offset {
-                let (mut under_replicated, mut under_min_isr, mut offline) = (0, 0, 0);
-                for topic in image.topics.values() {
-                    yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
-                    let (led, min) =
-                        (topic.partitions.iter().filter(|it| it.leader == own), image.min_insync_replicas(topic));
-                    under_replicated +=
-                        led.clone().filter(|it| it.isr.len() < it.replicas.len() - it.adding.len()).count();
-                    under_min_isr += led.filter(|it| it.isr.len() < it.effective_min_isr(min)).count();
-                    offline += topic.partitions.iter().filter(|it| it.leader == NO_LEADER).count();
-                }
-                stats.under_replicated.set(under_replicated as i64);
-                stats.under_min_isr.set(under_min_isr as i64);
-                stats.offline.set(offline as i64);
-                stats.fenced_brokers.set(image.brokers.keys().filter(|id| image.is_fenced(**id)).count() as i64);
-                stats
-                    .connection_refused_brokers
-                    .set(image.brokers.values().filter(|it| it.status.survived_connection_refused).count() as i64);
-                stats.metadata_offset.set(image.offset);
-            }
-            self.io().sleep(STATS_INTERVAL).await;
         }
     }
 

@@ -134,12 +134,17 @@ pub(super) fn warn_if_too_many_partitions(image: &MetadataImage, max_partitions:
     }
 }
 
-/// Returns the data directory that holds the metadata log, or the first directory for a new node.
+/// Returns the data directory that holds the metadata log, or the first directory for a new node. If the log is
+/// lost and the node can get the metadata from its cluster, `replacement` names the directory for the new log.
 ///
 /// # Errors
-/// If two directories hold a metadata log. Also if none does but records exist, since bootstrapping a new cluster would
-/// discard them.
-pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Result<&'a Path, StartError> {
+/// If two directories hold a metadata log. Also if none does, there is no `replacement` and records exist, since
+/// bootstrapping a new cluster would discard them.
+pub(super) async fn find_metadata<'a>(
+    io: &Io,
+    data_dirs: &'a [PathBuf],
+    replacement: Option<&'a Path>,
+) -> Result<&'a Path, StartError> {
     let (mut with_records, mut with_metadata) = (None, None);
     for data_dir in data_dirs {
         let entries =
@@ -169,6 +174,7 @@ pub(super) async fn find_metadata<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Resu
     }
     match (with_metadata, with_records) {
         (Some(data_dir), _) => Ok(data_dir),
+        (None, _) if let Some(replacement) = replacement => Ok(replacement),
         (None, Some(data_dir)) => Err(StartError(format!(
             "the data directory {} holds records but no metadata log (subdirectory @metadata). If @metadata is in \
              another data directory, add that one with --data-dir. Otherwise, restore an up-to-date copy of \

@@ -2,16 +2,16 @@
 //!
 //! The checks are read-only, so `corelog log verify` can report the same findings.
 //!
-//! Invariant: startup proceeds without any of these only if the operator accepts the loss, because the data might still
-//! be restorable.
+//! Invariant: startup proceeds without any of these only if other brokers have every affected partition, or if the
+//! operator accepts the loss. Otherwise the data might still be restorable.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use super::data_dir::{check_stale_directories, find_metadata, journals_dir};
 use super::meta_properties::Directories;
-use super::strays::DirScan;
-use super::{StartError, identity, journal_dir};
+use super::strays::{DirScan, LostJournals};
+use super::{NodeConfig, StartError, identity, journal_dir};
 use crate::io::Io;
 use crate::log::PartitionId;
 use crate::log::recovery::{Recovered, RecoveredLog};
@@ -21,9 +21,21 @@ use crate::quorum::METADATA_DIRECTORY;
 /// The result of the startup checks for missing data.
 pub(super) struct Losses {
     /// True if one of the shards' journals (write-ahead logs) may be missing from the data directories.
-    pub journals_missing: bool,
-    /// The outcome of the checks for missing data. An error stops startup unless `--accept-loss` is given.
-    pub startup_check: Result<(), StartError>,
+    journals_missing: bool,
+    /// Like `journals_missing`, but also true if an interrupted startup may have left a journal in a missing directory.
+    journals_may_be_missing: bool,
+    /// The outcome of the checks for missing data. An error stops startup unless [`Losses::resolve`] overrides it.
+    startup_check: Result<(), StartError>,
+}
+
+/// The way in which startup continues after the checks for missing data.
+pub(super) struct Resolution {
+    /// The handling of partition directories that no journal lists.
+    pub journals: LostJournals,
+    /// True if any partition that recovery did not find may have lost records.
+    pub suspects_unknown_logs: bool,
+    /// The number of replicas that are lost and will be copied from other brokers.
+    pub replicas_to_copy: usize,
 }
 
 impl Losses {
@@ -49,7 +61,63 @@ impl Losses {
                 .and_then(|()| if is_single_node { check_stale_metadata(data_dir, recovered, image) } else { Ok(()) })
                 .and_then(|()| check_missing_directory(&directories.missing, survey.lost(), journals_may_be_missing))
                 .and_then(|()| check_lost_journal(lost_journal));
-        Losses { journals_missing, startup_check }
+        Losses { journals_missing, journals_may_be_missing, startup_check }
+    }
+
+    /// Decides whether startup may continue.
+    ///
+    /// In a cluster, a loss needs no consent if every affected partition has an electable replica on another broker. A
+    /// directory that is no longer configured does need it, because it was probably left out by mistake.
+    ///
+    /// # Errors
+    /// If data is missing, and neither other brokers nor `--accept-loss` make up for it.
+    pub(super) fn resolve(
+        self,
+        config: &NodeConfig,
+        directories: &Directories,
+        scan: &DirScan<'_>,
+    ) -> Result<Resolution, StartError> {
+        let if_missing = |journals| if self.journals_missing { journals } else { LostJournals::None };
+        let error = match self.startup_check {
+            _ if config.accept_loss => {
+                let journals = if_missing(LostJournals::Accepted);
+                return Ok(Resolution { journals, suspects_unknown_logs: true, replicas_to_copy: 0 });
+            }
+            Ok(()) => {
+                let journals = if_missing(LostJournals::ToBeRestored);
+                return Ok(Resolution { journals, suspects_unknown_logs: false, replicas_to_copy: 0 });
+            }
+            Err(error) => error,
+        };
+        let is_configured = |path: &String| config.data_dirs.iter().any(|dir| dir == Path::new(path));
+        if config.cluster.is_none() || !directories.missing.iter().all(is_configured) {
+            return Err(error);
+        }
+        let (own, without_files, mut replicas_to_copy) = (config.node_id, scan.lost_ids(), 0);
+        for topic in scan.image.topics.values() {
+            for (partition, state) in (0..).zip(&topic.partitions).filter(|(_, state)| state.replicas.contains(&own)) {
+                let id = PartitionId { topic_id: topic.id, partition };
+                let is_unknown = !scan.recovered.logs.contains_key(&id) || scan.recovered.may_have_lost_segments_of(id);
+                if !(without_files.contains(&id) || self.journals_may_be_missing && is_unknown) {
+                    continue;
+                }
+                if state.electable().all(|replica| replica == own) {
+                    return Err(StartError(format!(
+                        "partition {}-{partition} has no in-sync replica on another broker, so this broker cannot copy \
+                         its missing data: {error}",
+                        topic.name
+                    )));
+                }
+                replicas_to_copy += 1;
+            }
+        }
+        let (journals, suspects_unknown_logs) =
+            (LostJournals::Replicated { node_id: own }, self.journals_may_be_missing);
+        Ok(Resolution {
+            journals: if suspects_unknown_logs { journals } else { LostJournals::None },
+            suspects_unknown_logs,
+            replicas_to_copy,
+        })
     }
 }
 
@@ -81,7 +149,7 @@ pub(crate) async fn dry_run_startup_checks(
         let directories = Directories::load(io, data_dirs, &image.cluster_id, node_id).await?;
         found.extend(directories.unreadable(data_dirs).map(corrupt));
         check_stale_directories(io, &directories.stale).await?;
-        let data_dir = find_metadata(io, data_dirs).await?;
+        let data_dir = find_metadata(io, data_dirs, None).await?;
         journal_dir::check(io, data_dir, separate.as_deref(), false).await?;
         Losses::detect(data_dir, node_id, &directories, &survey).startup_check
     };
@@ -160,6 +228,7 @@ fn check_missing_directory(missing: &[String], lost: usize, journals_missing: bo
              {lost} partitions are missing"
         ),
     };
-    Err(StartError(error)
-        .with_remedy("add the directory with --data-dir, or start with --accept-loss if its contents are lost"))
+    Err(StartError(error).with_remedy(
+        "mount the disk or add the directory with --data-dir, or start with --accept-loss if its contents are lost",
+    ))
 }

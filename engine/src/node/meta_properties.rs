@@ -244,6 +244,22 @@ impl Directories {
     }
 }
 
+/// Returns the directories among `data_dirs` that have no `meta.properties`, although another one lists their path.
+pub(super) async fn emptied_dirs<'a>(io: &Io, data_dirs: &'a [PathBuf]) -> Vec<&'a Path> {
+    let (mut used, mut without_file) = (Vec::new(), Vec::new());
+    for dir in data_dirs {
+        match read_text(io, dir).await {
+            Ok(text) => {
+                used.extend(MetaProperties::parse(&text).into_iter().flat_map(|it| it.directories.into_values()))
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => without_file.push(dir.as_path()),
+            Err(_) => {}
+        }
+    }
+    without_file.retain(|dir| used.iter().any(|path| Path::new(path) == *dir));
+    without_file
+}
+
 fn check(dir: &Path, found: &MetaProperties, cluster_id: &str, node_id: i32) -> Result<(), StartError> {
     if found.cluster_id == cluster_id && found.node_id == node_id {
         return Ok(());
@@ -257,14 +273,15 @@ fn check(dir: &Path, found: &MetaProperties, cluster_id: &str, node_id: i32) -> 
     )))
 }
 
+async fn read_text(io: &Io, dir: &Path) -> io::Result<String> {
+    let file = io.open(&dir.join(NAME), OpenMode::Read).await?;
+    let len = file.len().await? as usize;
+    let text = file.read_at(0, round_up(len)).await?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
 async fn read(io: &Io, dir: &Path) -> Option<MetaProperties> {
-    let read = async {
-        let file = io.open(&dir.join(NAME), OpenMode::Read).await?;
-        let len = file.len().await? as usize;
-        let text = file.read_at(0, round_up(len)).await?;
-        io::Result::Ok(String::from_utf8_lossy(&text).into_owned())
-    };
-    match read.await {
+    match read_text(io, dir).await {
         Ok(text) => {
             let found = MetaProperties::parse(&text);
             if found.is_none() {

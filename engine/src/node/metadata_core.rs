@@ -1,12 +1,14 @@
 //! The main loop of the thread dedicated to cluster metadata, called the "metadata core". After startup, it serves
 //! controller requests and publishes metadata images to the node's other threads.
 
-use crate::metadata::NewImage;
+use crate::io::YieldBudget;
+use crate::metadata::{NewImage, features};
 use crate::quorum::SingleNodeController;
 use crate::shard::message::Request;
 use crate::shard::storage::housekeeping::FILE_CHECK_INTERVAL;
 
 use super::core::{Core, Message};
+use super::events::EventLog;
 
 impl Core {
     /// Runs the controller of a single-node broker: serves its requests in order, until the metadata log fails.
@@ -35,8 +37,10 @@ impl Core {
                 self.0.failure.set("a write to the metadata log failed".to_owned());
                 return;
             }
-            if let Some(image) = image {
-                self.publish(image).await;
+            if let Some((image, delta)) = image {
+                let before = self.image();
+                self.publish((image.clone(), delta.clone())).await;
+                EventLog::default().record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
             }
             assert_eq!(requesters.len(), replies.len(), "the controller must return one reply per request");
             for ((from, token), reply) in requesters.into_iter().zip(replies) {
@@ -52,6 +56,7 @@ impl Core {
         self.broadcast(|| Request::Apply(image.clone(), delta.clone())).await;
         *self.0.published.borrow_mut() = image.clone().into();
         self.broadcast(|| Request::Publish(image.clone())).await;
+        self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
     }
 
     async fn broadcast(&self, request: impl Fn() -> Request) {

@@ -16,6 +16,8 @@ pub mod coordinators;
 pub(crate) mod core;
 mod data_dir;
 mod disk_generation;
+mod events;
+mod health;
 mod identity;
 pub(crate) mod journal_dir;
 pub(crate) mod losses;
@@ -25,6 +27,7 @@ mod recovery;
 pub mod share_groups;
 mod start;
 mod strays;
+mod vote;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
 pub use self::core::{Accepted, Core, LongPoll, Message, WeakCore};

@@ -21,15 +21,15 @@ use super::data_dir::{
     journals_dir, make_dir, quarantine_dir, remove_deleted_journals, warn_if_too_many_partitions,
 };
 use super::journal_dir::JournalDir;
-use super::losses::Losses;
-use super::meta_properties::Directories;
-use super::strays::{DirScan, LostJournals, PartitionLocations};
+use super::losses::{Losses, Resolution};
+use super::meta_properties::{self, Directories};
+use super::strays::{DirScan, PartitionLocations};
 use super::{StartError, identity};
 use crate::io::{Class, File};
 use crate::log::journal::reserve::StartupReserve;
 use crate::log::recovery::{self, Recovered, RecoveredJournal};
 use crate::log::segment::trash::{self, Trash};
-use crate::metadata::MetadataImage;
+use crate::metadata::{MetadataImage, features};
 
 /// The source of a node's metadata: its own single-node controller, or the controller quorum.
 enum MetadataSource {
@@ -48,6 +48,7 @@ impl Core {
             self.send(shard, Message::Ready(ready.clone()));
         }
         let (source, image) = result?;
+        self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
         *self.0.published.borrow_mut() = image.into();
         let core = self.clone();
         self.0.io.spawn(Class::Foreground, async move {
@@ -69,6 +70,29 @@ impl Core {
         Ok(lock_files)
     }
 
+    /// In a cluster, returns a data directory that the node has used before and that has lost its contents, if any.
+    ///
+    /// # Errors
+    /// If such a directory does not exist at all, which suggests a missing mount. This check precedes the creation of
+    /// the directories, so that it fails again at the next start.
+    async fn find_emptied_dir(&self) -> Result<Option<&Path>, StartError> {
+        let (io, config) = (self.io(), self.config());
+        if config.cluster.is_none() {
+            return Ok(None);
+        }
+        let emptied = meta_properties::emptied_dirs(io, &config.data_dirs).await;
+        for dir in emptied.iter().filter(|_| !config.accept_loss) {
+            if io.read_dir(dir).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+                return Err(StartError(format!(
+                    "the data directory {} does not exist, but this broker has used it before. Mount its disk. If the \
+                     disk was replaced, create the empty directory, and the broker copies its replicas again",
+                    dir.display()
+                )));
+            }
+        }
+        Ok(emptied.first().copied())
+    }
+
     fn hold_locks(&self, lock_files: Vec<File>) {
         let io = self.io().clone();
         self.io().spawn(Class::Background, async move {
@@ -83,7 +107,7 @@ impl Core {
     async fn start_controller(&self) -> Result<(MetadataSource, Arc<MetadataImage>), StartError> {
         self.hold_locks(self.claim_data_dirs().await?);
         let cluster = self.config().cluster.as_ref().expect("a controller-only node must have a cluster config");
-        let data_dir = find_metadata(self.io(), &self.config().data_dirs).await?;
+        let data_dir = find_metadata(self.io(), &self.config().data_dirs, None).await?;
         let (member, sender) = self.join(cluster, data_dir).await?;
         self.unless_expelled(member.caught_up()).await?;
         let image = member.start_publishing();
@@ -94,8 +118,11 @@ impl Core {
         let (io, config) = (&self.0.io, &self.0.config);
         let data_dirs = &config.data_dirs;
         config.max_disk.map_or(Ok(()), |limit| limit.check(config.all_journal_bytes())).map_err(StartError)?;
+        let emptied = self.find_emptied_dir().await?;
         let lock_files = self.claim_data_dirs().await?;
-        let data_dir = find_metadata(io, data_dirs).await?;
+        // A sole controller cannot get the metadata from anywhere else.
+        let has_peers = config.cluster.iter().flat_map(|it| it.controllers.keys()).any(|id| *id != config.node_id);
+        let data_dir = find_metadata(io, data_dirs, emptied.filter(|_| has_peers)).await?;
         check_metadata_dir_active(data_dir, config)?;
         let mut journal_dir = JournalDir::claim(io, config, data_dir).await?;
         for dir in data_dirs {
@@ -142,24 +169,24 @@ impl Core {
                 let image = self.unless_expelled(member.caught_up()).await?;
                 let scan =
                     DirScan::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(scan_failed))?;
-                if !config.accept_loss {
-                    Losses::detect(data_dir, config.node_id, &directories, &scan).startup_check?;
+                let losses = Losses::detect(data_dir, config.node_id, &directories, &scan);
+                let Resolution { suspects_unknown_logs, replicas_to_copy, .. } =
+                    losses.resolve(config, &directories, &scan)?;
+                if replicas_to_copy > 0 {
+                    tracing::warn!(
+                        replicas = replicas_to_copy,
+                        "a data directory is empty or has lost its journal; other brokers have the affected \
+                         partitions, so this broker copies them again"
+                    );
                 }
                 let without_files = scan.lost_ids();
-                self.register_broker(member, data_dir, &mut recovered, without_files).await?
+                self.register_broker(member, data_dir, &mut recovered, without_files, suspects_unknown_logs).await?
             }
         };
         warn_if_too_many_partitions(&image, config.limits().partitions);
         let scan = DirScan::new(io, data_dirs, &recovered, &image).await.map_err(StartError::io(scan_failed))?;
         let losses = Losses::detect(data_dir, config.node_id, &directories, &scan);
-        if !config.accept_loss {
-            losses.startup_check?;
-        }
-        let journals = match (losses.journals_missing, config.accept_loss) {
-            (false, _) => LostJournals::None,
-            (true, false) => LostJournals::ToBeRestored,
-            (true, true) => LostJournals::Accepted,
-        };
+        let Resolution { journals, .. } = losses.resolve(config, &directories, &scan)?;
         let locations = scan.remove_strays(journals).await.map_err(StartError::io(scan_failed))?;
         directories.record_startup(io, data_dirs).await;
         journal_dir

@@ -6,7 +6,8 @@
 //! be identified or removed is kept and logged, and startup continues.
 //!
 //! Invariant: a directory is removed as a stray only if the metadata log records its topic's deletion, or if it
-//! contains only log files without records.
+//! contains only log files without records. A replica's directory is also removed if its journal is lost and another
+//! broker has all of its committed records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -62,6 +63,10 @@ pub(super) enum LostJournals {
     ToBeRestored,
     /// Journals may be missing, and the operator has chosen to start anyway with `--accept-loss`.
     Accepted,
+    /// Journals may be missing, and the broker `node_id`, which is this one, copies the affected partitions again.
+    Replicated {
+        node_id: i32,
+    },
 }
 
 /// One of two directories found for the same partition, for example after a crash during a move between disks.
@@ -185,6 +190,16 @@ impl<'a> DirScan<'a> {
         Ok(locations)
     }
 
+    /// Returns true if this broker will copy partition `id` from an electable replica, and is not electable itself.
+    fn can_copy_again(&self, id: PartitionId, lost: LostJournals) -> bool {
+        let LostJournals::Replicated { node_id } = lost else { return false };
+        self.image.partition(id.topic_id, id.partition).is_some_and(|state| {
+            let is_elsewhere =
+                state.electable().next().is_some() && state.electable().all(|replica| replica != node_id);
+            state.replicas.contains(&node_id) && is_elsewhere && !self.recovered.logs.contains_key(&id)
+        })
+    }
+
     async fn handle_unlisted(
         &self,
         locations: &mut PartitionLocations,
@@ -202,6 +217,14 @@ impl<'a> DirScan<'a> {
             Ok(Disposition::MoveCopy(id)) => {
                 locations.moves.push((id, number));
                 return Ok(());
+            }
+            Ok(Disposition::NotInJournal(id)) if self.can_copy_again(id, lost) => {
+                tracing::info!(
+                    directory,
+                    "removing a replica whose journal is lost; it will be copied from its leader"
+                );
+                // The directory must be gone, or the new log would find the old segments.
+                return remove_partition_dir(io, &Trash::default(), data_dir, &dir).await;
             }
             Ok(Disposition::NotInJournal(id)) => {
                 let other = data_dir.join(fallback_name(id));

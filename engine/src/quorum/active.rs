@@ -17,7 +17,9 @@ use super::message::SnapshotPart;
 use super::storage::raft_log::MAX_ENTRY_BYTES;
 use super::{MAX_REQUESTS_PER_COMMIT, QuorumError, decode_records, too_many_changes};
 use crate::controller::brokers::Registration;
+use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
+use crate::controller::voters::AUTO_REPLACE_DISK;
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
 use crate::io::{Instant, Io, YieldBudget};
 use crate::link::frame::Sender;
@@ -70,6 +72,7 @@ pub(super) struct QuorumController {
     /// The next field, `rebalance_at`, is the due time of [`ControllerRequest::RebalanceLeaders`].
     maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
+    returning: ReturningBrokers,
 }
 
 impl QuorumController {
@@ -90,12 +93,18 @@ impl QuorumController {
             waiting: Vec::new(),
             maintenance_at: None,
             rebalance_at: None,
+            returning: ReturningBrokers::default(),
         }
     }
 
     /// Returns the metadata image of all applied entries.
     pub(super) fn image(&self) -> &Arc<MetadataImage> {
         self.controller.image()
+    }
+
+    /// Returns true if this node's startup settings allow the automatic restoration of votes.
+    pub(super) fn restores_votes(&self) -> bool {
+        self.image().broker_values(self.controller.settings()).boolean(AUTO_REPLACE_DISK)
     }
 
     pub(super) fn applied_term(&self) -> u64 {
@@ -121,6 +130,7 @@ impl QuorumController {
         let after_lease = self.io.now() + self.sessions.timing().lease;
         if self.delta.has_brokers {
             self.maintenance_at = Some(after_lease);
+            self.returning.observe(self.io.now(), self.controller.image());
         } else if self.delta.has_broker_configs || !self.delta.topics.is_empty() {
             self.maintenance_at.get_or_insert(after_lease);
         }
@@ -253,6 +263,7 @@ impl QuorumController {
             self.rebalance_at =
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
+        self.restore_leaders(&mut draft).await;
         while self.waiting.len() < MAX_REQUESTS_PER_COMMIT
             && let Some((from, request)) = self.queued.front()
             && let Some(reply) = self.add(&mut draft, request).await
@@ -264,6 +275,20 @@ impl QuorumController {
         // successor has changed.
         self.proposed =
             (!draft.data.is_empty() || !self.waiting.is_empty()).then(|| (propose(draft.data), self.io.now()));
+    }
+
+    /// Gives returning brokers their preferred leaderships back, if `auto.leader.rebalance.enable` is set.
+    async fn restore_leaders(&mut self, draft: &mut Draft) {
+        let due = self.returning.due(self.io.now());
+        if due.is_empty() || self.rebalance_at.is_none() {
+            return;
+        }
+        match self.add(draft, &ControllerRequest::RestoreLeaders(due.clone())).await {
+            Some(ControllerReply::Pending(Ok(unfinished))) => {
+                self.returning.on_checked(self.io.now(), &due, &unfinished)
+            }
+            _ => self.returning.on_checked(self.io.now(), &due, &due),
+        }
     }
 
     /// Processes pending broker registrations. Success gets no reply; the broker sees it in the metadata.

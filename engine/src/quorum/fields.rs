@@ -58,6 +58,8 @@ variants!(ControllerRequest {
     26 => InitScram { secret, first },
     27 => CreateDelegationToken(id, token),
     28 => SetDelegationTokenExpiry { id, expiry_ms, now_ms },
+    #[since(V2)] 29 => RestoreLeaders(ids),
+    #[since(V2)] 30 => RestoreVote(id, voter),
 });
 
 variants!(ControllerReply {

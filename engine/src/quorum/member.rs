@@ -223,6 +223,12 @@ impl Member {
         (self.committed.get().max(self.image().offset) - self.published()).max(0)
     }
 
+    /// Returns the highest Raft index that is committed and stored on this node's disk. It is 0 if the node has never
+    /// been a voter with this disk.
+    pub(crate) fn stored_index(&self) -> u64 {
+        self.stored.get()
+    }
+
     /// Returns when the last heartbeat from the active controller arrived, if any has.
     pub(crate) fn last_controller_contact(&self) -> Option<Instant> {
         self.controller.get().map(|contact| contact.at)
@@ -408,6 +414,9 @@ impl Member {
         let before = self.controller.get();
         if before.is_some_and(|before| before.term > term) {
             return;
+        }
+        if before.is_none_or(|before| before.term != term) && !self.is_active() {
+            tracing::info!(term, "node {node_id} is the active controller");
         }
         self.controller.set(Some(ControllerContact { node_id, term, at: io.now() }));
         self.committed.set(committed);

@@ -16,11 +16,12 @@ use super::active::{QuorumController, Requester};
 use super::message::{ForwardedRequest, Message, NodeHeartbeat, SnapshotPart};
 use super::snapshot_batches;
 use super::storage::raft_log::RaftLog;
-use crate::controller::voters::{NodeState, QuorumState};
+use crate::controller::voters::{AUTO_REPLACE_DISK, NodeState, QuorumState};
 use crate::controller::{ControllerReply, ControllerRequest};
 use crate::io::{Instant, Io};
 use crate::link::frame::Sender;
 use crate::metadata::MetadataImage;
+use crate::metadata::brokers::Voter;
 use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// How long the controller keeps its state for a peer node after the last heartbeat from it. It keeps state for at most
@@ -151,7 +152,7 @@ impl Publisher {
             return it.requests.get(&forwarded.number)?.clone();
         }
         it.requests.insert(forwarded.number, None);
-        match self.check_voter_change(&forwarded.request, active.image()) {
+        match self.check_voter_change(&forwarded.request, active) {
             Ok(()) => active.enqueue((from, forwarded.number), forwarded.request),
             Err(reason) => self.hold((from, forwarded.number), -1, forwarded.request.rejected(&reason)),
         }
@@ -160,15 +161,17 @@ impl Publisher {
 
     /// Rejects voter changes that could leave the quorum without a live majority: adding a node that has not caught up,
     /// or removing one while too few others are alive.
-    fn check_voter_change(&self, request: &ControllerRequest, image: &MetadataImage) -> Result<(), ApiError> {
+    fn check_voter_change(&self, request: &ControllerRequest, active: &QuorumController) -> Result<(), ApiError> {
+        let image = active.image();
+        if let ControllerRequest::RestoreVote(id, voter) = request {
+            return self
+                .check_restoration(*id, voter, active)
+                .map_err(|reason| ApiError::new(ErrorCode::InvalidRequest, reason));
+        }
         if let ControllerRequest::RemoveVoter(id, _) = request {
             let remaining: Vec<Uuid> =
                 image.voters.iter().filter(|(other, _)| *other != id).map(|(_, it)| it.directory_id).collect();
-            let is_alive = |it: &PeerState| self.io.now().since(it.last_seen) < VOTER_LIVENESS_TIMEOUT;
-            let alive = remaining
-                .iter()
-                .filter(|id| self.peers.values().any(|it| it.node_heartbeat.directory_id == **id && is_alive(it)))
-                .count();
+            let alive = remaining.iter().filter_map(|id| self.alive(*id)).count();
             let reason = format!("Removing node {id} would leave the quorum without a majority of live voters.");
             return (remaining.is_empty() || 2 * alive > remaining.len())
                 .then_some(())
@@ -183,10 +186,49 @@ impl Publisher {
                     it.node_heartbeat.directory_id, voter.directory_id
                 )
             }
-            Some(it) if self.io.wall_clock_ms() - it.caught_up_ms < CAUGHT_UP_WITHIN_MS => return Ok(()),
+            Some(it) if self.is_caught_up(it) => return Ok(()),
             _ => format!("Node {id} is not replicating the metadata log, or has not caught up yet."),
         };
         Err(ApiError::new(ErrorCode::RequestTimedOut, reason))
+    }
+
+    /// Allows the next step of an automatic restoration of a vote, or returns the reason to wait.
+    ///
+    /// The removal of the old vote has stricter conditions than an operator's request: every other voter must be alive,
+    /// caught up and storing entries. Votes are thus replaced one at a time, and never while the quorum is degraded.
+    fn check_restoration(&self, id: i32, new: &Voter, active: &QuorumController) -> Result<(), String> {
+        let voters = &active.image().voters;
+        if !active.restores_votes() {
+            return Err(format!("{AUTO_REPLACE_DISK} is not set on the active controller."));
+        }
+        if !self.alive(new.directory_id).is_some_and(|it| it.sender.node_id == id && self.is_caught_up(it)) {
+            return Err(format!("Node {id} has not caught up with the metadata log."));
+        }
+        let Some(old) = voters.get(&id).filter(|old| old.directory_id != new.directory_id) else { return Ok(()) };
+        if self.alive(old.directory_id).is_some() {
+            return Err(format!("Another process is still voting as node {id}."));
+        }
+        let is_healthy = |it: &PeerState| self.is_caught_up(it) && it.node_heartbeat.stored > 0;
+        let is_unhealthy =
+            |(other, voter): &(&i32, &Voter)| **other != id && !self.alive(voter.directory_id).is_some_and(is_healthy);
+        match voters.iter().find(is_unhealthy) {
+            Some((other, _)) => Err(format!("Voter {other} is down, lags behind or has lost its disk too.")),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the node that runs on the directory `directory_id`, if it has just sent a heartbeat.
+    fn alive(&self, directory_id: Uuid) -> Option<&PeerState> {
+        let is_alive = |it: &&PeerState| self.io.now().since(it.last_seen) < VOTER_LIVENESS_TIMEOUT;
+        self.peers
+            .values()
+            .filter(|it| it.node_heartbeat.directory_id == directory_id)
+            .filter(is_alive)
+            .max_by_key(|it| it.last_seen)
+    }
+
+    fn is_caught_up(&self, peer: &PeerState) -> bool {
+        self.io.wall_clock_ms() - peer.caught_up_ms < CAUGHT_UP_WITHIN_MS
     }
 
     /// Queues a controller reply for sending. `offset` is the metadata log offset on which the reply is based.
@@ -263,12 +305,16 @@ impl Publisher {
     }
 
     /// Builds the DescribeQuorum result, as seen by the active controller `leader` in `term`.
+    ///
+    /// The last entry of `image` confirmed the leadership for this request, and the other nodes cannot have reported it
+    /// yet. The result therefore describes the log before that entry, in which an idle cluster has no lag.
     pub(super) fn describe(&self, image: &MetadataImage, leader: i32, term: u64) -> QuorumState {
+        let committed = image.offset - 1;
         let state = |id, directory_id, is_voter| {
             let of_directory = self.peers.values().filter(|it| it.node_heartbeat.directory_id == directory_id);
             let (applied, last_seen_ms, caught_up_ms) = match of_directory.max_by_key(|it| it.last_seen) {
-                _ if is_voter && id == leader => (image.offset, self.io.wall_clock_ms(), self.io.wall_clock_ms()),
-                Some(it) => (it.node_heartbeat.applied, it.last_seen_ms, it.caught_up_ms),
+                _ if is_voter && id == leader => (committed, self.io.wall_clock_ms(), self.io.wall_clock_ms()),
+                Some(it) => (it.node_heartbeat.applied.min(committed), it.last_seen_ms, it.caught_up_ms),
                 None => (-1, -1, -1),
             };
             NodeState { id, directory_id, is_voter, applied, last_contact_ms: last_seen_ms, caught_up_ms }
@@ -280,7 +326,7 @@ impl Publisher {
             }
         }
         nodes.sort_by_key(|node| node.id);
-        QuorumState { leader, term, committed: image.offset, nodes }
+        QuorumState { leader, term, committed, nodes }
     }
 }
 

@@ -177,7 +177,8 @@ impl Admin {
             )
         };
         let response = response.map_err(|error| failed(&error))?;
-        let mut decoder = Decoder::new(&response);
+        // The metadata of a large cluster has more elements than a request may have.
+        let mut decoder = Decoder::with_max_elements(&response, usize::MAX);
         ResponseHeader::decode(&mut decoder, R::API_KEY, version).map_err(|error| failed(&error))?;
         read(Message::decode(&mut decoder, version).map_err(|error| failed(&error))?)
     }

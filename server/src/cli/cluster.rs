@@ -5,6 +5,7 @@
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
+use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use engine::io::Io;
@@ -20,7 +21,8 @@ use crate::cli::log::run_with_io;
 /// The subcommands of `corelog cluster`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// Show the nodes, the active controller, and any under-replicated or leaderless partitions
+    /// Show the nodes, the active controller, and any under-replicated or leaderless partitions. Exits with status 3 if
+    /// the cluster is not healthy
     Status {
         /// How to connect to the cluster.
         #[command(flatten)]
@@ -100,9 +102,9 @@ pub struct StoppedNode {
 ///
 /// # Errors
 /// A message for the operator that explains the failure.
-pub fn cluster(command: ClusterCommand) -> Result<(), String> {
-    match command {
-        ClusterCommand::Status { bootstrap, json } => status::show(&bootstrap, json),
+pub fn cluster(command: ClusterCommand) -> Result<ExitCode, String> {
+    let result = match command {
+        ClusterCommand::Status { bootstrap, json } => return status::show(&bootstrap, json),
         ClusterCommand::Upgrade { bootstrap, to, dry_run } => upgrade(&bootstrap, to, dry_run),
         ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
         ClusterCommand::RemoveController(node) => remove_controller(&node),
@@ -126,7 +128,8 @@ pub fn cluster(command: ClusterCommand) -> Result<(), String> {
             );
             Ok(())
         }),
-    }
+    };
+    result.map(|()| ExitCode::SUCCESS)
 }
 
 /// Runs a `corelog metadata` subcommand and prints its result.

@@ -3,25 +3,37 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::process::ExitCode;
 
 use engine::metadata::brokers::address;
 use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
 use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 use engine::protocol::messages::describe_log_dirs::DescribeLogDirsRequest;
+use engine::protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
 use engine::protocol::messages::metadata::MetadataRequest;
 use serde::Serialize;
 
 use super::connect::ConnectArgs;
+use crate::admin::credentials::Credentials;
 use crate::admin::{Admin, Quorum, check_error};
 
 /// Maximum number of unhealthy partitions listed in the table.
 const MAX_LISTED_PARTITIONS: usize = 20;
+/// The exit status for a cluster that responds but is not healthy.
+const UNHEALTHY: u8 = 3;
+/// The role of a voter that runs on a new disk, which has no vote.
+const LOST_DISK: &str = "controller(lost disk)";
 /// The config resource type code for topics.
 const TOPIC: i8 = 2;
 
 #[derive(Default, Serialize)]
 struct Status {
+    healthy: bool,
+    /// The reasons why the cluster is not healthy.
+    problems: Vec<String>,
     cluster_id: String,
+    /// The finalized level of `corelog.version`.
+    version: Option<i16>,
     controller: Option<i32>,
     controller_epoch: Option<i32>,
     metadata_offset: Option<i64>,
@@ -31,6 +43,21 @@ struct Status {
     under_min_isr: usize,
     leaderless: usize,
     unhealthy_partitions: Vec<Partition>,
+    reassignments: Vec<Reassignment>,
+}
+
+/// A partition that is being reassigned.
+#[derive(Serialize)]
+struct Reassignment {
+    topic: String,
+    partition: i32,
+    leader: Option<i32>,
+    adding: Vec<i32>,
+    removing: Vec<i32>,
+    /// The size of the replicas that are being added, as far as their brokers respond.
+    copied_bytes: i64,
+    /// The size that those replicas will have together.
+    total_bytes: i64,
 }
 
 #[derive(Default, Serialize)]
@@ -47,6 +74,14 @@ struct Node {
     replica_lag: Option<i64>,
     /// Number of committed metadata entries that the node has not applied.
     metadata_lag: Option<i64>,
+    /// The highest level of `corelog.version` that the broker supports.
+    max_version: Option<i16>,
+    /// True if the active controller has just heard from the node.
+    #[serde(skip)]
+    is_responsive: bool,
+    /// The size in bytes of each replica, by topic and partition.
+    #[serde(skip)]
+    sizes: BTreeMap<(String, i32), i64>,
 }
 
 #[derive(Serialize)]
@@ -61,38 +96,61 @@ struct Partition {
 
 type Nodes = BTreeMap<i32, Node>;
 
-pub(super) fn show(bootstrap: &ConnectArgs, json: bool) -> Result<(), String> {
+/// Prints the status. Returns success if the cluster is healthy, and otherwise the exit status 3.
+pub(super) fn show(bootstrap: &ConnectArgs, json: bool) -> Result<ExitCode, String> {
     let (mut admin, mut status, mut nodes) = (bootstrap.connect()?, Status::default(), Nodes::new());
+    status.version = admin.versions()?.map(|versions| versions.finalized);
     status.add_brokers(&mut admin, &mut nodes)?;
-    status.add_partitions(&mut admin, &mut nodes)?;
-    status.count_under_min_isr(&mut admin)?;
     match admin.quorum() {
-        Ok(quorum) => status.add_quorum(&quorum, &mut nodes),
+        Ok(quorum) => {
+            status.add_quorum(&quorum, &mut nodes);
+            status.add_reassignments(&mut admin)?;
+        }
         Err(reason) => {
             eprintln!("corelog: cannot describe the controller quorum, so this status may be stale: {reason}")
         }
     }
-    for node in nodes.values_mut().filter(|node| node.state == "up") {
-        node.replica_lag = node.address.clone().and_then(|address| replica_lag(address, bootstrap).ok());
-    }
+    status.add_partitions(&mut admin, &mut nodes)?;
+    status.count_under_min_isr(&mut admin)?;
+    let credentials = bootstrap.credentials()?;
+    nodes.values_mut().filter(|node| node.state == "up").for_each(|node| node.query(&credentials));
+    status.add_progress(&nodes);
     status.nodes = nodes.into_values().collect();
+    status.problems = status.find_problems();
+    status.healthy = status.problems.is_empty();
     let text =
         if json { serde_json::to_string(&status).expect("the status is serializable as JSON") } else { status.table() };
     // Ignore write errors, such as a closed pipe.
     writeln!(io::stdout(), "{text}").ok();
-    Ok(())
+    Ok(if status.healthy { ExitCode::SUCCESS } else { ExitCode::from(UNHEALTHY) })
 }
 
-fn replica_lag(address: String, bootstrap: &ConnectArgs) -> Result<i64, String> {
-    Admin::connect(&[address], &bootstrap.credentials()?)?.send(
-        &DescribeLogDirsRequest { topics: None },
-        4,
-        |response| {
+impl Node {
+    /// Adds the details that only the broker itself knows. They stay unknown if a request fails.
+    ///
+    /// Without an active controller, the metadata lists a dead broker as unfenced. A broker that neither this command
+    /// nor the controller can reach is therefore reported as unreachable.
+    fn query(&mut self, credentials: &Credentials) {
+        let Some(address) = self.address.clone() else { return };
+        let connected = Admin::connect(&[address], credentials).and_then(|mut admin| Ok((admin.versions()?, admin)));
+        let Ok((versions, mut admin)) = connected else {
+            self.state = if self.is_responsive { self.state } else { "unreachable" };
+            return;
+        };
+        self.max_version = versions.map(|versions| versions.max);
+        let lag = admin.send(&DescribeLogDirsRequest { topics: None }, 4, |response| {
             check_error(response.error_code, None)?;
-            let replicas = response.results.iter().flat_map(|dir| &dir.topics).flat_map(|topic| &topic.partitions);
-            Ok(replicas.filter(|replica| !replica.is_future_key).map(|replica| replica.offset_lag).sum())
-        },
-    )
+            let mut lag = 0;
+            for topic in response.results.iter().flat_map(|dir| &dir.topics) {
+                for replica in topic.partitions.iter().filter(|replica| !replica.is_future_key) {
+                    self.sizes.insert((topic.name.to_string(), replica.partition_index), replica.partition_size);
+                    lag += replica.offset_lag;
+                }
+            }
+            Ok(lag)
+        });
+        self.replica_lag = lag.ok();
+    }
 }
 
 impl Status {
@@ -115,6 +173,56 @@ impl Status {
         })
     }
 
+    fn add_reassignments(&mut self, admin: &mut Admin) -> Result<(), String> {
+        admin.send(&ListPartitionReassignmentsRequest::default(), 0, |response| {
+            check_error(response.error_code, response.error_message.as_deref())?;
+            for topic in response.topics {
+                self.reassignments.extend(topic.partitions.into_iter().map(|it| Reassignment {
+                    topic: topic.name.to_string(),
+                    partition: it.partition_index,
+                    leader: None,
+                    adding: it.adding_replicas,
+                    removing: it.removing_replicas,
+                    copied_bytes: 0,
+                    total_bytes: 0,
+                }));
+            }
+            self.reassignments.sort_by(|a, b| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+            Ok(())
+        })
+    }
+
+    fn add_progress(&mut self, nodes: &Nodes) {
+        for it in &mut self.reassignments {
+            let key = (it.topic.clone(), it.partition);
+            let size = |id: &i32| nodes.get(id).and_then(|node| node.sizes.get(&key)).copied().unwrap_or(0);
+            let full = it.leader.as_ref().map_or(0, size);
+            it.total_bytes = full * it.adding.len() as i64;
+            it.copied_bytes = it.adding.iter().map(|id| size(id).min(full)).sum();
+        }
+    }
+
+    fn find_problems(&self) -> Vec<String> {
+        let no_controller = self.controller.is_none().then(|| "no controller is reachable".to_owned());
+        let nodes = self.nodes.iter().filter_map(|node| match node.state {
+            "up" if node.roles.contains(&LOST_DISK) => {
+                Some(format!("node {0} has no vote; run `corelog cluster replace-disk {0}`", node.id))
+            }
+            "up" => None,
+            state => Some(format!("node {} is {state}", node.id)),
+        });
+        let counts = [
+            (self.leaderless, "leaderless"),
+            (self.under_min_isr, "under min ISR"),
+            (self.under_replicated, "under-replicated"),
+        ];
+        let partitions = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, condition)| match count {
+            1 => format!("1 partition is {condition}"),
+            _ => format!("{count} partitions are {condition}"),
+        });
+        no_controller.into_iter().chain(nodes).chain(partitions).collect()
+    }
+
     fn add_partitions(&mut self, admin: &mut Admin, nodes: &mut Nodes) -> Result<(), String> {
         let request = MetadataRequest { topics: None, allow_auto_topic_creation: false, ..Default::default() };
         admin.send(&request, 12, |response| {
@@ -125,12 +233,20 @@ impl Status {
                     for replica in &it.replica_nodes {
                         nodes.entry(*replica).and_modify(|node| node.replicas += 1);
                     }
-                    let (is_under_replicated, leader) =
-                        (it.isr_nodes.len() < it.replica_nodes.len(), Some(it.leader_id).filter(|id| *id >= 0));
+                    let (name, leader) =
+                        (topic.name.as_deref().unwrap_or_default(), Some(it.leader_id).filter(|id| *id >= 0));
+                    let moving = self
+                        .reassignments
+                        .binary_search_by(|other| (&*other.topic, other.partition).cmp(&(name, it.partition_index)));
+                    moving.into_iter().for_each(|at| self.reassignments[at].leader = leader);
+                    let adding = moving.map_or(&[][..], |at| &self.reassignments[at].adding);
+                    // As in the brokers' metrics, a replica that is still being added is not missing.
+                    let is_under_replicated =
+                        it.replica_nodes.iter().any(|id| !it.isr_nodes.contains(id) && !adding.contains(id));
                     self.under_replicated += usize::from(is_under_replicated);
                     self.leaderless += usize::from(leader.is_none());
                     self.unhealthy_partitions.extend((is_under_replicated || leader.is_none()).then(|| Partition {
-                        topic: topic.name.as_deref().unwrap_or_default().to_owned(),
+                        topic: name.to_owned(),
                         partition: it.partition_index,
                         leader,
                         leader_epoch: it.leader_epoch,
@@ -179,8 +295,11 @@ impl Status {
             let state = if it.is_responsive { "up" } else { "unresponsive" };
             let node = nodes.entry(it.id).or_insert_with(|| Node { id: it.id, state, ..Node::default() });
             let is_replaced = !it.is_responsive && quorum.observer(it.id).is_some();
-            node.roles.extend(it.is_voter.then_some(if is_replaced { "controller(lost disk)" } else { "controller" }));
-            node.metadata_lag = it.is_responsive.then(|| (quorum.end_offset - it.end_offset).max(0));
+            node.roles.extend(it.is_voter.then_some(if is_replaced { LOST_DISK } else { "controller" }));
+            if it.is_responsive {
+                node.state = if node.address.is_none() { state } else { node.state };
+                (node.is_responsive, node.metadata_lag) = (true, Some((quorum.end_offset - it.end_offset).max(0)));
+            }
         }
     }
 
@@ -200,7 +319,7 @@ impl Status {
         };
         let Status { cluster_id, partitions, under_replicated, under_min_isr, leaderless, .. } = self;
         let mut parts = vec![
-            format!("Cluster {cluster_id}: {controller}"),
+            format!("Cluster {cluster_id}: {controller}{}", self.version_line()),
             columns(head, self.nodes.iter().map(row)),
             format!(
                 "Partitions: {partitions}; under-replicated {under_replicated}, under min ISR {under_min_isr}, leaderless {leaderless}"
@@ -222,7 +341,35 @@ impl Status {
                 self.unhealthy_partitions.len() - MAX_LISTED_PARTITIONS
             ));
         }
+        parts.extend(self.reassignment_line());
+        parts.push(if self.healthy {
+            "The cluster is healthy.".to_owned()
+        } else {
+            format!("The cluster is NOT healthy: {}.", self.problems.join("; "))
+        });
         parts.join("\n\n")
+    }
+
+    /// Describes the finalized version and the progress of an upgrade, on a new line.
+    fn version_line(&self) -> String {
+        let Some(version) = self.version else { return String::new() };
+        let brokers = || self.nodes.iter().filter(|node| node.address.is_some());
+        let newest = brokers().filter_map(|node| node.max_version).max().unwrap_or(version);
+        let behind: Vec<i32> = brokers().filter(|node| node.max_version != Some(newest)).map(|node| node.id).collect();
+        match behind.is_empty() {
+            _ if newest <= version => format!("\ncorelog.version {version}"),
+            true => format!("\ncorelog.version {version}; all brokers support {newest}, see `corelog cluster upgrade`"),
+            false => format!("\ncorelog.version {version}; brokers {behind:?} are down or do not support {newest} yet"),
+        }
+    }
+
+    fn reassignment_line(&self) -> Option<String> {
+        let sum = |bytes: fn(&Reassignment) -> i64| self.reassignments.iter().map(bytes).sum::<i64>() as f64;
+        let (copied, total) = (sum(|it| it.copied_bytes), sum(|it| it.total_bytes));
+        let (count, mib) = (self.reassignments.len(), f64::from(1 << 20));
+        (count > 0).then(|| {
+            format!("Reassignments in progress: {count}; copied {:.1} of {:.1} MiB", copied / mib, total / mib)
+        })
     }
 }
 

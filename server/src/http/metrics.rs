@@ -199,6 +199,13 @@ impl Renderer<'_> {
         self.gauge("corelog_under_min_isr_partitions", help, |core| &core.replication.under_min_isr);
         let help = "Partitions in the cluster that have no leader.";
         self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
+        let help = "Replicas on this broker that have yet to join their ISR. Reassignments do not count.";
+        self.gauge("corelog_out_of_sync_replicas", help, |core| &core.replication.out_of_sync_replicas);
+        let help = "1 if this node should vote in the controller quorum but cannot, as after a disk replacement, \
+                    otherwise 0.";
+        self.gauge("corelog_vote_missing", help, |core| &core.replication.is_vote_missing);
+        let help = "The cluster's finalized level of the feature corelog.version.";
+        self.gauge("corelog_finalized_version", help, |core| &core.replication.finalized_version);
         let help = "Registered brokers that are fenced.";
         self.gauge("corelog_fenced_brokers", help, |core| &core.replication.fenced_brokers);
         let help = "Brokers that turned out to be alive after their ports refused connections, for example behind a \

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use engine::io::{Instant, uring};
 use engine::link::eviction::select_eviction_victim;
-use engine::stats::CoreStats;
+use engine::stats::{CoreStats, Gauge, ReplicationStats};
 use rustls::ServerConnection;
 
 use crate::broker::{BrokerConfig, SharedState};
@@ -152,7 +152,7 @@ impl MetricsServer {
         let (status, kind, body) = match (read_request(stream)?, &self.config.security.metrics) {
             // The kubelet cannot send a secret with a probe. The body is withheld, because it may describe the cluster.
             (Some(request), Some(_)) if request.authorization.is_empty() && PROBES.contains(&request.path.as_str()) => {
-                let (status, ..) = self.page(&request.path);
+                let (status, ..) = self.page(&request.path, &request.query);
                 (status, PLAIN, String::new())
             }
             (Some(request), Some(guard)) if !guard.admits(&request.authorization) => {
@@ -166,7 +166,7 @@ impl MetricsServer {
                 challenge = format!("WWW-Authenticate: {} realm=\"corelog\"\r\n", guard.scheme());
                 ("401 Unauthorized", PLAIN, "authentication required; see --metrics-auth\n".to_owned())
             }
-            (Some(request), _) => self.page(&request.path),
+            (Some(request), _) => self.page(&request.path, &request.query),
             (None, _) => ("400 Bad Request", PLAIN, "expected an HTTP GET request\n".to_owned()),
         };
         let head = format!(
@@ -177,7 +177,7 @@ impl MetricsServer {
         stream.write_all(body.as_bytes())
     }
 
-    fn page(&self, path: &str) -> HttpResponse {
+    fn page(&self, path: &str, query: &str) -> HttpResponse {
         let probe = |is_healthy: bool, failure: &str| match is_healthy {
             true => ("200 OK", PLAIN, "ok\n".to_owned()),
             false => ("503 Service Unavailable", PLAIN, format!("{failure}\n")),
@@ -185,10 +185,17 @@ impl MetricsServer {
         match path {
             "/metrics" => ("200 OK", metrics::CONTENT_TYPE, self.metrics()),
             "/costs" if engine::costs::ARE_COUNTED => ("200 OK", PLAIN, engine::costs::report()),
-            "/ready" => probe(
-                is_ready(&self.config.shared),
-                if self.shards > 0 { "not accepting produce requests" } else { "no quorum" },
-            ),
+            "/ready" => match wants_in_sync(query) {
+                None => ("400 Bad Request", PLAIN, "expected /ready or /ready?in-sync=1\n".to_owned()),
+                Some(_) if !is_ready(&self.config.shared) => {
+                    probe(false, if self.shards > 0 { "not accepting produce requests" } else { "no quorum" })
+                }
+                Some(wants_in_sync) => {
+                    let is_checked = wants_in_sync && self.config.node.cluster.is_some();
+                    let problem = is_checked.then(|| sync_problem(&cores(&self.config.shared))).flatten();
+                    probe(problem.is_none(), &problem.unwrap_or_default())
+                }
+            },
             "/live" => {
                 probe(is_live(&self.config.shared, self.shards, uring::now()), "a core is stalled or has not started")
             }
@@ -216,6 +223,30 @@ fn cores(shared: &SharedState) -> Vec<Arc<CoreStats>> {
 pub(crate) fn is_ready(shared: &SharedState) -> bool {
     let listens = shared.listening.load(Ordering::Relaxed) && !shared.stopping.load(Ordering::Relaxed);
     listens && cores(shared).iter().all(|core| core.is_unready.get() == 0)
+}
+
+/// Parses the query string of `/ready`. Returns `None` for an unknown one, so that a misspelled `in-sync` cannot pass as
+/// the weaker check.
+fn wants_in_sync(query: &str) -> Option<bool> {
+    match query {
+        "" | "in-sync=0" | "in-sync=false" => Some(false),
+        "in-sync" | "in-sync=1" | "in-sync=true" => Some(true),
+        _ => None,
+    }
+}
+
+/// Returns the reason why it is not yet safe to stop another node of the cluster, or `None` if this node is in sync.
+fn sync_problem(cores: &[Arc<CoreStats>]) -> Option<String> {
+    let sum =
+        |gauge: fn(&ReplicationStats) -> &Gauge| cores.iter().map(|core| gauge(&core.replication).get()).sum::<i64>();
+    match sum(|stats| &stats.out_of_sync_replicas) {
+        _ if sum(|stats| &stats.is_in_sync) > 0 => None,
+        _ if sum(|stats| &stats.is_vote_missing) > 0 => {
+            Some("this node has no vote in the controller quorum; its log gives the remedy".to_owned())
+        }
+        0 => Some("this node is fenced or has no contact with the active controller".to_owned()),
+        replicas => Some(format!("replicas that have not joined their ISR yet: {replicas}")),
+    }
 }
 
 /// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
@@ -265,6 +296,8 @@ impl Write for DeadlineStream<'_> {
 struct GetRequest {
     /// The request path, without the query string.
     path: String,
+    /// The query string, without the question mark; empty if absent.
+    query: String,
     /// The value of the Authorization header; empty if absent.
     authorization: String,
 }
@@ -301,7 +334,8 @@ fn parse(bytes: &[u8]) -> Parsed {
             (Some("GET"), Some(path)) => {
                 let header = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case("authorization"));
                 let authorization = String::from_utf8_lossy(header.map_or(&[], |header| header.value)).into_owned();
-                Parsed::Get(GetRequest { path: path.split('?').next().unwrap_or_default().to_owned(), authorization })
+                let (path, query) = path.split_once('?').unwrap_or((path, ""));
+                Parsed::Get(GetRequest { path: path.to_owned(), query: query.to_owned(), authorization })
             }
             _ => Parsed::Other,
         },
@@ -350,9 +384,11 @@ mod tests {
 
     #[test]
     fn only_get_requests_are_parsed() {
-        let get = |path: &str| Parsed::Get(GetRequest { path: path.to_owned(), authorization: String::new() });
-        assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n"), get("/metrics"));
-        assert_eq!(parse(b"GET /live?verbose=1 HTTP/1.0\r\n\r\n"), get("/live"));
+        let get = |path: &str, query: &str| {
+            Parsed::Get(GetRequest { path: path.to_owned(), query: query.to_owned(), authorization: String::new() })
+        };
+        assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n"), get("/metrics", ""));
+        assert_eq!(parse(b"GET /live?verbose=1 HTTP/1.0\r\n\r\n"), get("/live", "verbose=1"));
         assert_eq!(parse(b"GET /metrics HTTP/1.1\r\nHost:"), Parsed::Partial);
         assert_eq!(parse(b""), Parsed::Partial);
         for other in [&b"POST /metrics HTTP/1.1\r\n\r\n"[..], b"\0\0\0\x10\0\x12\0\x03", b"GET\r\n\r\n"] {

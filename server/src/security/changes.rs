@@ -165,6 +165,8 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::UnfenceBrokers(_)
         | R::AlterPartitions(_)
         | R::RebalanceLeaders
+        | R::RestoreLeaders(_)
+        | R::RestoreVote(..)
         | R::MaintainPartitions
         | R::AnnounceNode(_)
         | R::InitScram { .. }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 
 use corelog::security::stores::{Stores, read_text};
 use corelog::security::tls;
@@ -26,10 +26,10 @@ use crate::security::{corelog, write_file};
 
 /// A cluster of broker processes. A node's number is its id unless `--node-id` is given. Each node has its own loopback
 /// address to avoid port conflicts.
-struct Cluster {
+pub(crate) struct Cluster {
     name: u8,
-    nodes: BTreeMap<u8, Child>,
-    folders: Vec<Folder>,
+    pub(crate) nodes: BTreeMap<u8, Child>,
+    pub(crate) folders: Vec<Folder>,
     /// The nodes of `--controllers`.
     listed: Vec<u8>,
 }
@@ -47,13 +47,13 @@ impl Drop for Cluster {
 }
 
 impl Cluster {
-    fn new(name: u8, listed: &[u8]) -> Cluster {
+    pub(crate) fn new(name: u8, listed: &[u8]) -> Cluster {
         let folders = (0..4).map(|number| Folder::new(&format!("cluster-{name}-{number}"))).collect();
         Cluster { name, nodes: BTreeMap::new(), folders, listed: listed.to_vec() }
     }
 
     /// Three controllers, with a topic on `replicas` that has one record.
-    fn of_three(name: u8, replicas: &[i32]) -> Cluster {
+    pub(crate) fn of_three(name: u8, replicas: &[i32]) -> Cluster {
         let mut cluster = Cluster::new(name, &[0, 1, 2]);
         (0..3).for_each(|number| cluster.start(number, &[]));
         (0..3).for_each(|number| cluster.await_ready(number));
@@ -67,11 +67,11 @@ impl Cluster {
         SocketAddr::from(([127, 77, self.name, number + 1], port + 2 * process))
     }
 
-    fn client_address(&self, number: u8) -> SocketAddr {
+    pub(crate) fn client_address(&self, number: u8) -> SocketAddr {
         self.address(number, 14_000)
     }
 
-    fn start(&mut self, number: u8, flags: &[&str]) {
+    pub(crate) fn start(&mut self, number: u8, flags: &[&str]) {
         let listed: Vec<String> = self.listed.iter().map(|it| format!("{it}@{}", self.address(*it, 14_001))).collect();
         let mut command = command(&self.folders[number as usize]);
         let protocol = if flags.contains(&"--tls-cert") { "SSL://" } else { "" };
@@ -92,15 +92,15 @@ impl Cluster {
         assert!(self.nodes.insert(number, child).is_none(), "node {number} runs already");
     }
 
-    fn log(&self, number: u8) -> String {
+    pub(crate) fn log(&self, number: u8) -> String {
         fs::read_to_string(self.folders[number as usize].path("log")).expect("the broker's log is readable")
     }
 
-    fn await_log(&self, number: u8, words: &str) {
+    pub(crate) fn await_log(&self, number: u8, words: &str) {
         await_some(words, || self.log(number).contains(words).then_some(()));
     }
 
-    fn await_ready(&mut self, number: u8) {
+    pub(crate) fn await_ready(&mut self, number: u8) {
         await_some(&format!("the start of node {number}"), || {
             let status = self
                 .nodes
@@ -113,49 +113,49 @@ impl Cluster {
         });
     }
 
-    fn restart(&mut self, number: u8) {
+    pub(crate) fn restart(&mut self, number: u8) {
         self.start(number, &[]);
         self.await_ready(number);
     }
 
-    fn kill(&mut self, number: u8) {
+    pub(crate) fn kill(&mut self, number: u8) {
         self.nodes.get_mut(&number).expect("the process runs").kill().ok();
         self.await_exit(number);
     }
 
-    fn await_exit(&mut self, number: u8) {
+    pub(crate) fn await_exit(&mut self, number: u8) {
         let node = self.nodes.get_mut(&number).expect("the node was started");
         await_some("the process to exit", || node.try_wait().expect("the process status is available"));
         self.nodes.remove(&number);
     }
 
-    fn lose_disk(&mut self, number: u8) {
+    pub(crate) fn lose_disk(&mut self, number: u8) {
         self.kill(number);
         fs::remove_dir_all(self.folders[number as usize].data()).expect("the data directory exists");
     }
 
-    /// Runs `corelog` and returns its stdout on success or its stderr on failure.
-    fn run(&self, words: &[&str]) -> Result<String, String> {
-        let output = Command::new(env!("CARGO_BIN_EXE_corelog"))
-            .args(words)
-            .stdin(Stdio::null())
-            .output()
-            .expect("the process runs");
-        let text = |bytes| String::from_utf8(bytes).expect("valid UTF-8");
-        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    pub(crate) fn output(&self, words: &[&str]) -> Output {
+        Command::new(env!("CARGO_BIN_EXE_corelog")).args(words).stdin(Stdio::null()).output().expect("the process runs")
     }
 
-    fn cluster_command(&self, through: u8, words: &[&str]) -> Result<String, String> {
+    /// Runs `corelog` and returns its stdout, or its stderr on failure. The status of an unhealthy cluster is no failure.
+    fn run(&self, words: &[&str]) -> Result<String, String> {
+        let output = self.output(words);
+        let text = |bytes| String::from_utf8(bytes).expect("valid UTF-8");
+        if matches!(output.status.code(), Some(0 | 3)) { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    pub(crate) fn cluster_command(&self, through: u8, words: &[&str]) -> Result<String, String> {
         self.run(&[&["cluster"], words, &["-b", &self.client_address(through).to_string()]].concat())
     }
 
-    fn await_status(&self, through: u8, description: &str, holds: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn await_status(&self, through: u8, description: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let status = || serde_json::from_str(&self.cluster_command(through, &["status", "--json"]).ok()?).ok();
         await_some(description, || status().filter(&holds))
     }
 
     /// Retries a voter change until it succeeds, since the controller may not yet have seen the node start or stop.
-    fn await_voters(&self, through: u8, words: &[&str], voters: &str) {
+    pub(crate) fn await_voters(&self, through: u8, words: &[&str], voters: &str) {
         let is_done = || {
             let message = self.cluster_command(through, words).unwrap_or_else(|error| error);
             (message.contains(voters) || message.contains("is already a voter")).then_some(())
@@ -163,11 +163,11 @@ impl Cluster {
         await_some(voters, is_done);
     }
 
-    fn client(&self, number: u8) -> Client {
+    pub(crate) fn client(&self, number: u8) -> Client {
         Client::connect(self.client_address(number)).expect("the broker is listening")
     }
 
-    fn create_topic(&self, replicas: &[i32]) {
+    pub(crate) fn create_topic(&self, replicas: &[i32]) {
         let assignments = vec![CreatableReplicaAssignment { partition_index: 0, broker_ids: replicas.to_vec() }];
         let topic = CreatableTopic {
             name: TOPIC.into(),
@@ -192,7 +192,7 @@ impl Cluster {
         u8::try_from(leader.ok()??).ok().filter(|leader| self.nodes.contains_key(leader))
     }
 
-    fn produce(&self, through: u8, value: &[u8]) {
+    pub(crate) fn produce(&self, through: u8, value: &[u8]) {
         await_some("an acknowledgement", || {
             self.client(self.leader(through)?).produce(value).ok().filter(|response| response.0 == 0)
         });
@@ -200,7 +200,7 @@ impl Cluster {
 
     /// Produces a sentinel and returns all other values. Duplicates are removed, because a failed attempt may still
     /// have been appended.
-    fn values(&self, through: u8) -> Vec<String> {
+    pub(crate) fn values(&self, through: u8) -> Vec<String> {
         self.produce(through, b"end");
         let values =
             self.client(await_some("a leader", || self.leader(through))).consume().expect("the fetch succeeds");
@@ -212,7 +212,7 @@ impl Cluster {
     }
 }
 
-fn is_healthy(status: &Value) -> bool {
+pub(crate) fn is_healthy(status: &Value) -> bool {
     let is_up = |node: &Value| node["state"] == "up";
     status["controller"].is_i64()
         && status["unhealthy_partitions"] == Value::Array(Vec::new())
@@ -384,7 +384,7 @@ fn old_voters_rejoin_after_force_standalone() {
 }
 
 /// Returns a cluster in which node 2 is the only electable replica. Node 1 is down and does not have the second record.
-fn with_one_electable_replica(name: u8) -> Cluster {
+pub(crate) fn with_one_electable_replica(name: u8) -> Cluster {
     let mut cluster = Cluster::of_three(name, &[2, 1]);
     cluster.kill(1);
     cluster.produce(0, b"second");

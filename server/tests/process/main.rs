@@ -19,6 +19,7 @@ mod large_machines;
 mod log;
 mod log_command;
 mod metrics;
+mod operations;
 mod security;
 mod startup_errors;
 mod supervisor;

@@ -14,7 +14,8 @@ use corelog::broker::{BrokerConfig, SharedState};
 use corelog::run;
 use corelog::security::listener::{ListenerConfig, Protocol};
 use corelog::security::node::{Security, SecurityConfig};
-use engine::io::sim::{Faults, NodeId, World};
+use engine::io::Io;
+use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::limits::{
     CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS,
     log_descriptors,
@@ -194,6 +195,15 @@ impl Broker {
         *self.options.borrow_mut() = options;
     }
 
+    /// Sets or removes a broker config for later starts.
+    pub(crate) fn set_setting(&self, name: &str, value: Option<&str>) {
+        let settings = &mut self.options.borrow_mut().settings;
+        match value {
+            Some(value) => settings.insert(name.to_owned(), value.to_owned()),
+            None => settings.remove(name),
+        };
+    }
+
     /// Sets the per-shard journal and memory sizes for later starts.
     pub(crate) fn resize(&self, journal_bytes: u64, memory_bytes: u64) {
         let mut options = self.options.borrow_mut();
@@ -312,6 +322,31 @@ impl Broker {
     pub(crate) fn lose_disk(&self) {
         self.data_dirs.replace(vec![DATA_DIRS[1].into()]);
         self.journal_dir.set(JOURNAL_DIRS[1]);
+    }
+
+    /// Reverses `lose_disk`, as if the disk had only been unmounted.
+    pub(crate) fn restore_lost_disk(&self) {
+        self.data_dirs.replace(vec![DATA_DIR.into()]);
+        self.journal_dir.set(JOURNAL_DIRS[0]);
+    }
+
+    /// Removes the contents of the data directory with index `number`. The broker must be stopped.
+    pub(crate) fn empty_data_dir(&self, number: usize) {
+        async fn empty(io: &Io, dir: &Path) -> std::io::Result<()> {
+            for entry in io.read_dir(dir).await? {
+                let path = dir.join(&entry.name);
+                if entry.is_dir {
+                    Box::pin(empty(io, &path)).await?;
+                    io.remove_dir(&path).await?;
+                } else {
+                    io.remove_file(&path).await?;
+                }
+            }
+            io.sync_dir(dir).await
+        }
+        let dir = self.data_dirs.borrow()[number].clone();
+        self.world.block_on(self.broker, |io| async move { empty(&io, &dir).await.expect("the disk is healthy") });
+        self.world.crash(self.broker, CrashKind::Kill);
     }
 
     /// Copies the data directory and the journal directory to spare disks. The broker must be stopped.

@@ -11,12 +11,14 @@ mod corruption;
 mod known;
 mod load;
 mod nemesis;
+mod rolling;
 mod router;
 mod scenarios;
 mod scripted;
 mod sharing;
 mod stalls;
 pub(crate) mod unsafe_recovery;
+mod versions;
 mod voters;
 
 use std::cell::Cell;
@@ -82,6 +84,10 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool) -> Outcome {
     let factors = *rng.pick(&[(3, 3), (3, 3), (2, 3), (2, 2), (1, 3)]);
     let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut rng);
     let mut nemesis = Nemesis::new(&cluster, &clients, rng);
+    nemesis.builds = versions::Builds::new(seed, seed % 4 == 1);
+    for broker in cluster.brokers().iter().filter(|_| seed % 5 < 3) {
+        broker.set_setting("controller.auto.replace.disk", Some("true"));
+    }
     nemesis.begin();
     let has_enough = || match has_coordinators {
         true => clients.known.borrow().in_transactions >= MIN_IN_TRANSACTIONS,

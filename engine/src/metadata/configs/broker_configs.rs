@@ -348,6 +348,7 @@ pub const MAX_VERSION: &str = "corelog.version.max";
 /// Kafka's internal configs and Corelog's own, sorted by name. DescribeConfigs lists them only when
 /// they are set.
 pub(crate) const INTERNAL_CONFIGS: &[BrokerConfigDef] = &[
+    def("controller.auto.replace.disk", T::Boolean, Some("false"), V::Any, Fixed),
     def(MAX_VERSION, T::Int, None, V::AtLeast(1), Fixed),
     def("follower.replication.throttled.rate", T::Long, Some("9223372036854775807"), V::AtLeast(0), Dynamic),
     def("group.consumer.regex.refresh.interval.ms", T::Int, Some("600000"), V::AtLeast(10_000), Fixed),

@@ -65,6 +65,12 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
         "Whether a broker transfers partition leadership to other brokers before it shuts down.",
     ),
     (
+        "controller.auto.replace.disk",
+        "Whether the active controller restores the quorum vote of a node that has started on a new disk, as `corelog \
+         cluster replace-disk` does. It waits until the node has the metadata and all other voters are healthy. Set it \
+         on all controllers.",
+    ),
+    (
         "controller.quota.window.num",
         "The number of sample windows used to measure the controller mutation rate for quotas.",
     ),
@@ -191,7 +197,8 @@ pub(crate) const SUPPORTED: &[(&str, &str)] = &[
     ("group.streams.session.timeout.ms", "The default session timeout reported in the configs of streams groups."),
     (
         "leader.imbalance.check.interval.seconds",
-        "The interval at which the controller moves leadership back to the preferred replicas.",
+        "The interval at which the controller moves leadership back to the preferred replicas. A broker that has \
+         restarted does not wait for this interval.",
     ),
     (
         "leader.replication.throttled.rate",

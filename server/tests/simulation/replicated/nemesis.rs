@@ -9,6 +9,7 @@ use engine::io::sim::{CrashKind, Faults};
 
 use super::load::Clients;
 use super::ms;
+use super::versions::Builds;
 use crate::cluster::{Broker, Cluster};
 use crate::rng::TestRng;
 
@@ -20,6 +21,7 @@ pub(super) struct Nemesis<'a> {
     has_lost_disk: bool,
     /// The broker whose disk has been copied for a later restore.
     copied: Option<&'a Broker>,
+    pub builds: Builds,
     pub faults: u64,
     pub crashes: u64,
     pub starts: u64,
@@ -34,6 +36,7 @@ impl<'a> Nemesis<'a> {
             rng,
             has_lost_disk: false,
             copied: None,
+            builds: Builds::new(cluster.world.seed(), false),
             faults: 0,
             crashes: 0,
             starts: 0,
@@ -51,6 +54,9 @@ impl<'a> Nemesis<'a> {
 
     /// Injects one random fault and lets the cluster run for a while.
     pub(super) fn inject_fault(&mut self) {
+        if self.builds.advance(self.cluster, self.clients) {
+            *self.tally.entry("upgrades").or_default() += 1;
+        }
         let (brokers, world) = (self.cluster.brokers(), &self.cluster.world);
         let (one, other) = (self.rng.pick(brokers), self.rng.pick(brokers));
         let (kind, delay) = (*self.rng.pick(&[CrashKind::Kill, CrashKind::PowerLoss]), ms(self.rng.below(30)));
@@ -149,6 +155,7 @@ impl<'a> Nemesis<'a> {
                 "broker {id}, after {:?}",
                 self.tally
             );
+            self.builds.pick(broker);
             broker.start(self.rng.between(1, 3) as usize, false);
             self.starts += 1;
         }

@@ -1,0 +1,281 @@
+//! The log of cluster events. Every node logs the changes that it sees in the metadata, so the log of any surviving node
+//! explains a failure.
+//!
+//! Events come from comparing consecutive metadata images. Changes of brokers, voters, features and topics are logged
+//! at once. Changes of leaders and ISRs are counted, and [`EventLog::log_partition_changes`] logs one summary for all of
+//! them. The number of lines therefore does not grow with the number of partitions.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use super::health::ClusterTotals;
+use crate::io::YieldBudget;
+use crate::metadata::brokers::{Broker, FenceReason};
+use crate::metadata::features::{self, CORELOG_VERSION};
+use crate::metadata::image::Topic;
+use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use crate::metadata::{MetadataDelta, MetadataImage};
+
+/// Maximum number of topics or partitions that one line names.
+const MAX_NAMES: usize = 3;
+/// The number of scanned partitions that count as one unit of a [`YieldBudget`].
+pub(super) const PARTITIONS_PER_COST: usize = 16;
+
+/// Logs the changes between metadata images.
+#[derive(Default)]
+pub(super) struct EventLog {
+    /// The changes since the last summary.
+    partitions: RefCell<PartitionChanges>,
+}
+
+/// A count of topics or partitions, with the names of the first few.
+#[derive(Default)]
+struct Names {
+    count: usize,
+    first: Vec<String>,
+}
+
+impl Names {
+    fn add(&mut self, name: impl fmt::Display) {
+        self.count += 1;
+        if self.first.len() < MAX_NAMES {
+            self.first.push(name.to_string());
+        }
+    }
+
+    /// Returns a phrase such as `5 partitions (a-0, a-1, a-2, ...)`, or `None` if the count is zero.
+    fn phrase(&self, noun: &str) -> Option<String> {
+        let (plural, more) =
+            (if self.count == 1 { "" } else { "s" }, if self.count > MAX_NAMES { ", ..." } else { "" });
+        (self.count > 0).then(|| format!("{} {noun}{plural} ({}{more})", self.count, self.first.join(", ")))
+    }
+}
+
+/// A change of one broker's membership in an ISR.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum IsrEvent {
+    LeftFenced,
+    LeftLagging,
+    Joined,
+}
+
+#[derive(Default)]
+struct PartitionChanges {
+    /// By the id of the new leader.
+    elected: BTreeMap<i32, Names>,
+    leaderless: Names,
+    /// By broker id.
+    isr: BTreeMap<(IsrEvent, i32), Names>,
+}
+
+/// The changes of topics between two images.
+#[derive(Default)]
+struct TopicChanges {
+    created: Names,
+    deleted: Names,
+    grown: Names,
+    reconfigured: Names,
+    reassignments_started: Names,
+    reassignments_ended: Names,
+    elected_uncleanly: Names,
+}
+
+impl EventLog {
+    /// Logs or counts the changes from `before` to `after`, which `delta` lists.
+    pub(super) async fn record(
+        &self,
+        before: &MetadataImage,
+        after: &MetadataImage,
+        delta: &MetadataDelta,
+        yield_budget: &YieldBudget,
+    ) {
+        // A single node registers itself at every start, and has no other nodes.
+        if delta.has_brokers && !after.voters.is_empty() {
+            log_brokers(before, after, yield_budget).await;
+        }
+        log_voters(before, after);
+        log_features(before, after);
+        let mut topics = TopicChanges::default();
+        for id in &delta.topics {
+            let (old, new) = (before.topics.get(id), after.topics.get(id));
+            yield_budget.spend(1 + new.map_or(0, |topic| topic.partitions.len()) / PARTITIONS_PER_COST).await;
+            match (old, new) {
+                (Some(old), Some(new)) => self.compare(old, new, after, &mut topics),
+                (None, Some(new)) => topics.created.add(&new.name),
+                (Some(old), None) => topics.deleted.add(&old.name),
+                (None, None) => {}
+            }
+        }
+        topics.log();
+    }
+
+    fn compare(&self, old: &Topic, new: &Topic, image: &MetadataImage, topics: &mut TopicChanges) {
+        if new.partitions.len() > old.partitions.len() {
+            topics.grown.add(&new.name);
+        }
+        if new.configs != old.configs {
+            topics.reconfigured.add(&new.name);
+        }
+        let mut partitions = self.partitions.borrow_mut();
+        for (index, (old, state)) in old.partitions.iter().zip(&new.partitions).enumerate() {
+            if old.partition_epoch != state.partition_epoch {
+                let name = format_args!("{}-{index}", new.name);
+                topics.add_partition(name, old, state);
+                partitions.add(name, old, state, image);
+            }
+        }
+    }
+
+    /// Logs one line for all changes of leaders and ISRs since the last call, with the cluster's resulting `totals`.
+    pub(super) fn log_partition_changes(&self, totals: ClusterTotals) {
+        let PartitionChanges { elected, leaderless, isr } = self.partitions.take();
+        let is_failure = leaderless.count > 0 || isr.keys().any(|(event, _)| *event != IsrEvent::Joined);
+        let isr = isr.iter().filter_map(|((event, id), names)| {
+            let names = names.phrase("partition")?;
+            Some(match event {
+                IsrEvent::LeftFenced => format!("broker {id} left the ISR of {names} because it was fenced"),
+                IsrEvent::LeftLagging => format!("broker {id} left the ISR of {names} because it lagged"),
+                IsrEvent::Joined => format!("broker {id} joined the ISR of {names}"),
+            })
+        });
+        let elected = elected
+            .iter()
+            .filter_map(|(id, names)| Some(format!("broker {id} now leads {}", names.phrase("partition")?)));
+        let leaderless = leaderless.phrase("partition").map(|names| format!("no replica can lead {names}"));
+        let text = leaderless.into_iter().chain(isr).chain(elected).collect::<Vec<_>>().join("; ");
+        let ClusterTotals { under_replicated, under_min_isr, leaderless } = totals;
+        if is_failure {
+            tracing::warn!(under_replicated, under_min_isr, leaderless, "{text}");
+        } else if !text.is_empty() {
+            tracing::info!(under_replicated, under_min_isr, leaderless, "{text}");
+        }
+    }
+}
+
+impl PartitionChanges {
+    fn add(&mut self, name: fmt::Arguments<'_>, old: &PartitionState, new: &PartitionState, image: &MetadataImage) {
+        match new.leader {
+            leader if leader == old.leader => {}
+            NO_LEADER => self.leaderless.add(name),
+            leader => self.elected.entry(leader).or_default().add(name),
+        }
+        // The log of reassignments covers the replicas that were removed.
+        for &id in old.isr.iter().filter(|id| !new.isr.contains(id) && new.replicas.contains(id)) {
+            let event = if image.is_fenced(id) { IsrEvent::LeftFenced } else { IsrEvent::LeftLagging };
+            self.isr.entry((event, id)).or_default().add(name);
+        }
+        for &id in new.isr.iter().filter(|id| !old.isr.contains(id)) {
+            self.isr.entry((IsrEvent::Joined, id)).or_default().add(name);
+        }
+    }
+}
+
+impl TopicChanges {
+    fn add_partition(&mut self, name: fmt::Arguments<'_>, old: &PartitionState, new: &PartitionState) {
+        let is_target_new = (&old.adding, &old.removing) != (&new.adding, &new.removing);
+        if new.is_being_reassigned() && is_target_new {
+            self.reassignments_started.add(name);
+        } else if !new.is_being_reassigned() && (is_target_new || old.replicas != new.replicas) {
+            self.reassignments_ended.add(format_args!("{name} on {:?}", new.replicas));
+        }
+        if new.unclean_epoch != old.unclean_epoch {
+            self.elected_uncleanly.add(format_args!("{name} by broker {}", new.leader));
+        }
+    }
+
+    fn log(&self) {
+        for (event, names, noun) in [
+            ("deleted", &self.deleted, "topic"),
+            ("created", &self.created, "topic"),
+            ("added partitions to", &self.grown, "topic"),
+            ("changed the configuration of", &self.reconfigured, "topic"),
+            ("started the reassignment of", &self.reassignments_started, "partition"),
+            ("ended the reassignment of", &self.reassignments_ended, "partition"),
+        ] {
+            names.phrase(noun).into_iter().for_each(|names| tracing::info!("{event} {names}"));
+        }
+        if let Some(names) = self.elected_uncleanly.phrase("partition") {
+            tracing::warn!("unclean leader election in {names}; records that only other replicas had are lost");
+        }
+    }
+}
+
+async fn log_brokers(before: &MetadataImage, after: &MetadataImage, yield_budget: &YieldBudget) {
+    for id in before.brokers.keys().filter(|id| !after.brokers.contains_key(id)) {
+        tracing::info!("broker {id} was unregistered and has left the cluster");
+    }
+    for (&id, new) in &after.brokers {
+        let old = before.brokers.get(&id);
+        let is_new_process = old.is_none_or(|old| old.incarnation != new.incarnation);
+        // Images can be skipped, so a broker may have been fenced and have registered again in one step.
+        let fence = new.status.fence.filter(|_| !is_new_process).or(is_new_process.then_some(FenceReason::Restarted));
+        if let Some(reason) = fence.filter(|_| !before.is_fenced(id)) {
+            log_fenced(id, reason, before, yield_budget).await;
+        }
+        if is_new_process {
+            log_registered(old.map(|old| &**old), new);
+        }
+        if !after.is_fenced(id) && (is_new_process || before.is_fenced(id)) {
+            tracing::info!("broker {id} is unfenced and can lead partitions");
+        }
+    }
+}
+
+/// Logs that broker `id` was fenced, with the number of partitions that it led and stored in `before`.
+async fn log_fenced(id: i32, reason: FenceReason, before: &MetadataImage, yield_budget: &YieldBudget) {
+    let (mut leaders, mut replicas) = (0, 0);
+    for topic in before.topics.values() {
+        yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+        leaders += topic.partitions.iter().filter(|state| state.leader == id).count();
+        replicas += topic.partitions.iter().filter(|state| state.replicas.contains(&id)).count();
+    }
+    let cause = match reason {
+        FenceReason::Stopping => {
+            return tracing::info!(leaders, replicas, "broker {id} is fenced: it is shutting down");
+        }
+        FenceReason::Unresponsive => {
+            "it sent no heartbeat within broker.session.timeout.ms; check its host and network"
+        }
+        FenceReason::ConnectionRefused => "its port refuses connections, so its process has exited",
+        FenceReason::Starting | FenceReason::Restarted => "its process has restarted",
+    };
+    tracing::warn!(leaders, replicas, "broker {id} is fenced: {cause}");
+}
+
+fn log_registered(old: Option<&Broker>, new: &Broker) {
+    let (id, address) = (new.id, new.cluster_address().unwrap_or_default());
+    match old {
+        None => tracing::info!(address, shards = new.shards, "broker {id} joined the cluster"),
+        Some(old) if old.directories.iter().all(|directory| new.directories.contains(directory)) => {
+            tracing::info!(address, shards = new.shards, "broker {id} registered again after a restart");
+        }
+        Some(_) => tracing::warn!(
+            address,
+            shards = new.shards,
+            "broker {id} registered again with a different disk; it copies all of its replicas from their leaders"
+        ),
+    }
+}
+
+fn log_voters(before: &MetadataImage, after: &MetadataImage) {
+    let directory = |image: &MetadataImage, id| image.voters.get(id).map(|voter| voter.directory_id);
+    let voters = after.voters.keys();
+    for id in before.voters.keys().chain(voters.clone().filter(|id| !before.voters.contains_key(id))) {
+        let event = match (directory(before, id), directory(after, id)) {
+            (old, new) if old == new => continue,
+            (None, _) => "became a voter of",
+            (_, None) => "is no longer a voter of",
+            _ => "votes with a new disk in",
+        };
+        tracing::info!(?voters, "node {id} {event} the controller quorum");
+    }
+}
+
+fn log_features(before: &MetadataImage, after: &MetadataImage) {
+    for (name, level) in after.features.iter().filter(|(name, level)| before.features.get(*name) != Some(level)) {
+        let old =
+            if name == CORELOG_VERSION { features::version(before).level() } else { features::level(before, name) };
+        tracing::info!("the feature {name} changed from level {old} to level {level}");
+    }
+}
